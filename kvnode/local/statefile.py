@@ -34,7 +34,10 @@ SOCKET_FILE = "control.sock"
 CONFIG_FILE = "cluster.toml"
 LOGS = "logs"
 SOCKET_PATH_BYTES_MAX = 100
-"""Unix socket paths are limited to 104 bytes on macOS and 108 on Linux, including the terminating NUL."""
+"""Maximum length of the control socket's path.
+
+The operating system allows 104 bytes on macOS and 108 on Linux, including the terminating NUL.
+"""
 STATE_VERSION = 1
 POLL_S = 0.05
 
@@ -77,7 +80,10 @@ class State:
     is_proxied: bool = False
 
     def orphans(self) -> tuple[NodeState, ...]:
-        """Return the node and gateway processes that are still running. They are orphans if the supervisor is not."""
+        """Return the node and gateway processes that are still running.
+
+        These processes are orphans only if their supervisor has exited.
+        """
         children = (*self.nodes, *([self.gateway] if self.gateway else []))
         return tuple(child for child in children if child.is_alive)
 

@@ -34,8 +34,9 @@ from kvnode.local.statefile import LocalError
 from kvnode.util import files, logs
 
 START_TIMEOUT_S = 60.0
-"""A node that is not serving after this time is reported. It may still start later, for example after replaying a large
-log or reaching missing peers.
+"""How long the supervisor waits for a node to start serving before it reports a problem.
+
+The node may still start later, for example after it has replayed a large log or reached its missing peers.
 """
 START_AFTER_EXIT_S = 5.0
 """How much longer the supervisor waits for starting processes after one of them has exited.
@@ -43,7 +44,7 @@ START_AFTER_EXIT_S = 5.0
 It is shorter than `START_TIMEOUT_S`, because the others may be waiting for the process that exited.
 """
 STOP_GRACE_S = 5.0
-"""Time allowed beyond a node's drain timeout before it is killed."""
+"""Extra time that a stopping node gets after its drain timeout, before the supervisor kills it."""
 OWNER_POLL_S = 0.5
 GATEWAY = "gateway"
 
@@ -200,7 +201,10 @@ class Supervisor:
         return child
 
     def _follow_ring(self) -> None:
-        """Update `config` from the latest ring that the nodes have saved, and forget nodes that left and exited."""
+        """Update `config` to match the latest ring that the nodes have saved.
+
+        Also forget each node that has left the ring and whose process has exited.
+        """
         # Imported lazily because it loads the storage engine, which the supervisor rarely needs.
         from kvnode.server.process import bootstrap
 
@@ -219,9 +223,9 @@ class Supervisor:
 
     @staticmethod
     async def _wait_settled(children: Iterable[Child]) -> None:
-        """Wait until each child is serving, is waiting to be admitted, or has exited.
+        """Wait until each child process is serving, is waiting to join the cluster, or has exited.
 
-        Gives up after `START_TIMEOUT_S`, or `START_AFTER_EXIT_S` after one of them exits.
+        The wait lasts at most `START_TIMEOUT_S`. Once a child has exited, it lasts at most `START_AFTER_EXIT_S` longer.
         """
         loop = asyncio.get_running_loop()
         until_s = loop.time() + START_TIMEOUT_S

@@ -63,7 +63,10 @@ class RequestKind:
 
 
 class KeyRpc:
-    """Base class of an exchange about one key, whose requests may travel in batches. A subclass handles the replies."""
+    """Base class of an RPC about one key. Its requests may be batched with the requests for other keys.
+
+    A subclass handles the replies.
+    """
 
     __slots__ = ("epoch", "pending", "reached", "ticket")
 
@@ -73,7 +76,7 @@ class KeyRpc:
         self.pending = 0
         """Bitmask of the nodes whose replies are outstanding."""
         self.reached = 0
-        """Bitmask of the nodes that may receive the current request: those addressed, except where sending failed."""
+        """Bitmask of the nodes that may receive the current request. A node is removed if sending to it fails."""
         self.ticket = 0
         """A counter that identifies the current request, so that replies to earlier ones can be dropped."""
 
@@ -109,14 +112,14 @@ class Batch:
         self.items: list[Item] = []
         self.rpcs: list[KeyRpc] = []
         self.tickets: list[int] = []
-        """For each item, the ticket (id) of its RPC's request, or -1 once the item is answered or has failed."""
+        """The request id (`KeyRpc.ticket`) of each item. It becomes -1 once the item is answered or has failed."""
         self.size_bytes = 0
         self.left = 0
         """Number of items that have neither been answered nor failed."""
         self.link: Link | None = None
 
     def take(self, position: int) -> KeyRpc | None:
-        """Mark the item at `position` as answered or failed. Return its RPC, or None if that no longer waits for it."""
+        """Mark the item at `position` as finished, and return its RPC, or None if the RPC no longer waits for it."""
         ticket = self.tickets[position]
         if ticket < 0:
             return None
@@ -331,7 +334,8 @@ class Batcher:
     def notify(self, rpc: KeyRpc, index: int, reply: m.Message | NoReply) -> None:
         """Pass the reply of node `index`, or the reason why there is none, to `rpc`.
 
-        If its handler raises, only that RPC fails, unless the exception may mean corrupt node state.
+        If `rpc` raises an exception, normally only that RPC fails. The exception is re-raised if the node's state may
+        be corrupt or a message was malformed.
         """
         if not self.is_stopped:
             try:

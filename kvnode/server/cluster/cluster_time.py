@@ -32,8 +32,10 @@ from typing import Final
 from kvnode.server.runtime import Clock
 
 _PACE: Final = 0.9
-"""Speed of cluster time relative to real time while clocks that were set back catch up. A two-hour correction takes
-twenty hours, and timeouts and TTLs grow by at most a ninth.
+"""Speed of cluster time, as a fraction of real time, after the wall clocks were set back.
+
+Cluster time never goes back, so it runs slowly until the clocks catch up. A two-hour correction takes twenty hours.
+Meanwhile, timeouts and TTLs last at most a ninth longer.
 """
 
 _log: Final = logging.getLogger("kvnode")
@@ -46,8 +48,7 @@ class ClusterClock:
     """
 
     def __init__(self, clock: Clock, offset_ms_max: int, majority_time_ms: int = 0) -> None:
-        """Wrap the machine's `clock`.
-
+        """Create a cluster clock that is based on the machine's `clock`.
 
         `majority_time_ms` is the latest time that a majority of clocks had reached, as stored before the last restart.
         """
@@ -64,9 +65,12 @@ class ClusterClock:
         """
         self._majority_s, self._majority_ms = self._anchor_s, float(majority_time_ms)
         self._from_ms = self._until_ms = 0
-        """The range of wall clock readings that can be returned as cluster time without checking for a jump."""
+        """The start of a range of wall clock readings that need no check for a jump. `_until_ms` is its end."""
         self.ahead_ms = 0
-        """How far cluster time, which never goes back, is ahead of wall clocks that were set back; normally 0."""
+        """How far cluster time is ahead of the wall clocks; normally 0.
+
+        It is positive after the clocks were set back, because cluster time never goes back.
+        """
 
     def wall_ms(self) -> int:
         """Return the cluster time in milliseconds since the Unix epoch."""
@@ -87,18 +91,23 @@ class ClusterClock:
         return int(self._majority_at(self.monotonic_s()))
 
     def learn(self, majority_time_ms: int) -> None:
-        """Adopt another node's report of the latest time that a majority of clocks has reached, if it is later."""
+        """Advance the local majority time to the value that another node reports, if that value is later.
+
+        The majority time is the latest time that a majority of the nodes' clocks is known to have reached.
+        """
         now_s = self.monotonic_s()
         if majority_time_ms > self._majority_at(now_s):
             self._majority_s, self._majority_ms = now_s, float(majority_time_ms)
             self._from_ms = self._until_ms = 0
 
     def on_offsets(self, offsets_ms: Sequence[tuple[int, int]], nodes: int) -> None:
-        """Adjust cluster time to the majority of the measured clocks, or to the earliest clock if there is no majority.
+        """Adjust cluster time to agree with a majority of the nodes' clocks.
+
+        If no majority agrees, use the clock that is furthest behind.
 
         Args:
-            offsets_ms: For each reachable node, how far its clock is ahead of this node's time, and the measurement
-                error.
+            offsets_ms: A pair of (offset, measurement error) for each reachable node. The offset is how far that
+                node's clock is ahead of this node's time.
             nodes: The total number of nodes, including this one.
         """
         now_s = self.monotonic_s()
@@ -146,10 +155,11 @@ class ClusterClock:
             self._evaluate()
 
     def _evaluate(self) -> int:
-        """Return the cluster time: the wall clock, or a time extrapolated with the monotonic clock while the wall clock
-        has jumped forward or disagrees with the other nodes.
+        """Compute and return the current cluster time.
 
-        It is never less than the latest time that a majority of clocks has reached.
+        This is normally the wall clock. If that clock has jumped forward or disagrees with the other nodes, the time is
+        extrapolated with the monotonic clock instead. The result is never less than the latest time that a majority of
+        clocks has reached.
         """
         now_s = self.monotonic_s()
         now_ms = self._wall_ms()

@@ -66,10 +66,13 @@ class Epochs:
         enter: Callable[[Callable[[], None]], None],
         on_epoch: Callable[[], None],
     ) -> None:
-        """Start from the membership epoch that `peers.view` currently uses.
+        """Create the object that switches this node to newer rings, starting from the epoch of `peers.view`.
 
-        For each new ring, `on_nodes` is called as soon as the view has switched to it. Then `enter(on_epoch)` is
-        called. It must prepare this node for the ring, and call `on_epoch` once the node may take part.
+        Each new ring triggers three callbacks, in this order:
+
+        1. `on_nodes` is called as soon as the view has switched to the ring.
+        2. `enter` is called with `on_epoch` as its argument, and must prepare this node for the ring.
+        3. `enter` must call `on_epoch` once the node may take part in the ring.
         """
         self._peers = peers
         self._view = peers.view
@@ -106,7 +109,7 @@ class Epochs:
         return self._own.node_id in epoch.former or self._view.membership.member(self._own.name) is not None
 
     def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
-        """Handle a change to a local key: if it commits the Paxos decision on the next ring, adopt that ring (R39)."""
+        """Adopt the next ring if this change to a local key commits the Paxos decision on that ring (R39)."""
         if key.startswith(RING_PREFIX) and after.committed_ballot and not after.committed.is_tombstone:
             self.take(parse_decision(after.committed.body))
 

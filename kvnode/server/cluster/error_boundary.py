@@ -37,7 +37,10 @@ _COPIES: Final = (
     "kvnode.server.replica.",
     "kvnode.server.storage.",
 )
-"""Prefixes of the names of modules that hold replica state. An exception that passes through one stops the node."""
+"""Name prefixes of the modules that hold replica state.
+
+If an exception passes through one of these modules, the node stops, because that state may be half modified.
+"""
 _KINDS_MAX: Final = 256
 """Maximum number of distinct tracebacks that one process logs."""
 _TEXT: Final = "a request failed with an internal error; the node keeps running (logged once per kind of error)"

@@ -58,7 +58,10 @@ class DirectoryGeneration:
         """The value of the data directory's change counter (its generation) when this process started."""
         self.durable = self.found
         self.is_noted = False
-        """True if data was written since the directory's change counter last grew, so `tick` must increment it."""
+        """Whether an increment of the data directory's generation counter is pending, because data was written.
+
+        `tick` performs the increment when it is due.
+        """
         self.commit_s = 0.0
         """Seconds that the latest write of the generation counter took to sync. It serves as a disk latency sample."""
         self._engine = engine
@@ -69,9 +72,10 @@ class DirectoryGeneration:
         self._next_s = clock.monotonic_s()
 
     def note(self) -> None:
-        """Increment the directory's change counter, now or when next due, because a durable write is about to be made.
+        """Increment the data directory's generation counter. Call this before a durable write.
 
-        The call may be skipped while `is_noted` is true.
+        If the counter grew less than `PERIOD_S` ago, the increment is postponed. The call may be skipped while
+        `is_noted` is true.
         """
         now_s = self._clock.monotonic_s()
         if now_s >= self._next_s:

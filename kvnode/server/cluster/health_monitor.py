@@ -48,7 +48,7 @@ class _Probing:
         """When the outstanding probe was sent."""
         self.rtt_s = 0.0
         self.reported_s: float | None = None
-        """The delay that the peer last reported for itself."""
+        """The peer's own delay, as given in its latest reply to a health probe, or None."""
         self.sample_s = 0.0
 
 
@@ -69,7 +69,7 @@ class HealthMonitor:
         self._slot = 0
         self._slot_ends_s = 0.0
         self._loop_s = self._sync_s = 0.0
-        """The longest event-loop lag (`_loop_s`) and disk write (`_sync_s`) in the current sampling period."""
+        """The longest event-loop lag in the current sampling period. `_sync_s` is the longest disk write."""
         self._completed = self._sync_ticks = self._activity = self._times_degraded = 0
 
     def handlers(self) -> dict[type[m.Message], Callable[[Any, Any], None]]:
@@ -141,7 +141,10 @@ class HealthMonitor:
         self._announce(before)
 
     def on_catching_up(self, is_catching_up: bool) -> None:
-        """Record whether this node is receiving the backlog of an outage, and announce any change at once (R113)."""
+        """Record whether this node is catching up on writes that it missed during an outage (R113).
+
+        If that changes the node's health, announce the change at once.
+        """
         before = self._health.degraded
         self._health.on_catching_up(is_catching_up)
         self._announce(before)

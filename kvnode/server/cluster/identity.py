@@ -39,7 +39,10 @@ from kvnode.server.storage.engine import Engine
 from kvnode.server.storage.errors import REPLACE_NODE_ADVICE
 
 RESTORED_META: Final = "restored"
-"""Name of the metadata value that identifies the backup from which this node was restored, by a hex digest (R147)."""
+"""Name of the metadata entry that records which backup this node was restored from (R147).
+
+Its value is a hex digest.
+"""
 _CANDIDATES_MAX: Final = 64
 _SAVE_S: Final = 0.25
 """Minimum interval between disk writes of the change counters (generations) of other nodes' data directories.
@@ -55,7 +58,11 @@ class ProcessIdentity(NamedTuple):
     node_id: int
     incarnation: int
     process: int
-    """Random for each process. Distinguishes a reconnect from a clone with the same incarnation."""
+    """A random number that each process chooses at startup.
+
+    A cloned data directory can have the same start count (incarnation) as the original. This number distinguishes such
+    a clone from a reconnection of the original.
+    """
 
 
 class Identities:
@@ -80,7 +87,7 @@ class Identities:
         self._untried = set(self._others)
         self.is_new = is_new
         self.restored_from = (engine.load_meta(RESTORED_META) or b"").decode()
-        """The digest of the backup and the settings from which this node's directory was built, or ""."""
+        """A digest that identifies the backup and the settings used to restore this node, or "" if there is none."""
         self._bindings: dict[str, ProcessIdentity] = {}
         self._durable: dict[str, ProcessIdentity] = {}
         """The identity stored on disk for each node name. A new identity takes effect only once it is stored (R1)."""
@@ -116,9 +123,9 @@ class Identities:
 
     @property
     def bound(self) -> dict[str, int]:
-        """The id of each node's data directory, by node name, as far as this node knows them.
+        """Maps each node's name to the id of its data directory, for the nodes whose id is known.
 
-        This node's own id is included only once it may serve, because its directory may have been wiped.
+        This node is included only once it may serve clients, because its directory may have been wiped.
         """
         own = {self.own.name: self.own.node_id} if self.may_serve else {}
         return own | {name: each.node_id for name, each in self._bindings.items()}
@@ -185,11 +192,11 @@ class Identities:
         }
 
     def _placing(self) -> int:
-        """Return the hash of the replica placement that two nodes in the same epoch compare in their handshake.
+        """Return a hash of the replica placement. Nodes in the same epoch compare it in their handshake.
 
-        In the first epoch after a restore, the hash also covers the backup, so that even release 0.4 refuses a node
-        that was restored from other data. Later epochs do not need that, because they list their members' ids, and a
-        joining node gets its data from those members (R147).
+        In the first epoch after a restore, the hash also identifies the backup. Even release 0.4 therefore refuses a
+        node that was restored from another backup. Later epochs do not need this check, because they list their
+        members' ids, and a joining node gets its data from those members (R147).
         """
         if self.restored_from and self._view.membership.number == EPOCH:
             return self._view.digest ^ int(self.restored_from, 16)
@@ -246,9 +253,10 @@ class Identities:
         )
 
     def _check_without_tags(self, name: str) -> tuple[str, str] | None:
-        """Check a peer whose release predates the `hash_tags` setting. Return a rejection (code, text), or None (R163).
+        """Check whether to accept the peer `name`, whose release does not support `hash_tags` (R163).
 
-        It is rejected if a store uses that setting, or if it was downgraded while store settings are being changed.
+        Return None to accept the peer, or an error code and message to reject it. The peer is rejected if a store uses
+        `hash_tags`. It is also rejected if it was downgraded during a change of store settings.
         """
         if self._view.tagged:
             return codes.IDENTITY_REJECTED, (
@@ -358,7 +366,10 @@ class Identities:
             self._unsaved.clear()
 
     def bind(self, fields: dict[str, Any], callback: Callable[[], None]) -> None:
-        """Store the id and start count (incarnation) from a peer's handshake, and call `callback` once on disk."""
+        """Store a peer's identity from its handshake `fields`, and call `callback` once the identity is on disk.
+
+        The identity includes the peer's node id and start count (incarnation).
+        """
         other = ProcessIdentity(fields["name"], fields["node_id"], fields["incarnation"], fields["process"])
         is_ahead = fields["epoch"] > self._view.membership.number
         if self._durable.get(other.name) == other or other.name not in self._others or is_ahead:

@@ -120,13 +120,13 @@ class Peer:
     def __init__(self, name: str) -> None:
         self.name = name
         self.link: Link | None = None
-        """None if the node is not connected."""
+        """The connection to the node, or None if the node is not connected."""
         self.losses = 0
         """Number of times that the link to this node was lost."""
         self.refuses_until_s = 0.0
         """Monotonic time until which messages to the node are assumed to be lost, because it recently rejected one."""
         self.transfers_until_s = 0.0
-        """Monotonic time until which a large message to or from the node counts as making progress."""
+        """Monotonic time until which a large transfer to or from the node is assumed to be in progress."""
         self.load: Load | None = None
         self.epoch: int | None = None
         self.version = VERSION
@@ -194,9 +194,10 @@ class Peers:
         return reached
 
     def is_delayed_by_transfer(self, awaited: int, overdue_s: float) -> bool:
-        """Return whether to keep waiting for the nodes in `awaited`, although their replies are `overdue_s` late.
+        """Return whether a large transfer explains why replies are late, so that the caller should keep waiting.
 
-        A request that is repeated while a large message is on its way only adds to the queue (R103).
+        `awaited` is the bitmask of the nodes that have not replied, and `overdue_s` is how late they are. Repeating the
+        request would not help, because the copy would also queue behind the transfer (R103).
         """
         return bool(awaited & self.transferring) and overdue_s < self._overdue_s_max
 
@@ -223,7 +224,7 @@ class Peers:
         self.detector.lost(index)
 
     def on_refusal(self, index: int, now_s: float) -> None:
-        """Assume for a short time that node `index` misses messages, because it rejected a message."""
+        """Record that node `index` rejected a message. For a short time, it is assumed to miss further messages."""
         self.nodes[index].refuses_until_s = now_s + _REFUSING_S
 
     def on_heartbeat_reply(self, index: int, epoch: int, load: Load) -> None:
@@ -263,7 +264,10 @@ class Peers:
         return Load(self._statistics.in_flight, round(self._loop_s * 1e6), round(self._generation.commit_s * 1e6))
 
     def offsets_ms(self) -> list[tuple[int, int]]:
-        """Return how far each other node's clock was ahead of the local one at the last measurement, with the error."""
+        """Return a pair of (clock offset, measurement error) for each other node whose clock was measured.
+
+        The offset is how far that node's clock was ahead of the local one.
+        """
         return [offset for index in self.view.others if (offset := self._measures.offset_ms(index)) is not None]
 
     # -- status
@@ -271,7 +275,8 @@ class Peers:
     def is_cut_off(self) -> bool:
         """Return whether this node is cut off from the cluster.
 
-        It is if it reaches no majority of the nodes, and also no quorum for at least one partition that it replicates.
+        Two conditions must both hold. The node cannot reach a majority of all nodes, and it cannot reach a quorum for
+        at least one of the partitions that it replicates.
         """
         view, healthy = self.view, self.responsive
         if 2 * healthy.bit_count() > 1 + len(view.others):

@@ -32,9 +32,9 @@ class Ceiling:
         self.durable = int.from_bytes(stored, "big") if stored else 0
         """The HLC timestamp, stored on disk, up to which ballots can be promised without a disk sync."""
         self.restart_promise = ballot_greatest_at(self.durable) if stored else Ballot(b"")
-        """The ballot that every key is assumed to have promised at startup, or empty on a new node (R11).
+        """The promised ballot that this node assumes for every key after a restart, or empty on a new node (R11).
 
-        It is at least as high as any promise that was not written to disk before the restart.
+        Promises are not always written to disk, so this ballot is at least as high as any that the restart lost.
         """
         self._engine = engine
         self._clock = clock
@@ -44,9 +44,9 @@ class Ceiling:
         self._renewing = False
 
     def ballot(self, seen: Ballot, now_ms: int) -> tuple[Ballot, Ballot]:
-        """Return a new ballot above `seen`, and a second one just above it for the key's next round.
+        """Return two new ballots: one above `seen` for this round, and a slightly higher one for the key's next round.
 
-        Acceptors promise the second when they accept the first, so that the next round can skip its prepare.
+        An acceptor that accepts the first ballot also promises the second, so the next round can skip its prepare.
         """
         if timestamp_to_ms(self.durable) - now_ms <= self._reserve_ms // 2:
             self.renew(now_ms)
@@ -58,11 +58,13 @@ class Ceiling:
         return ballot_timestamp(ballot) <= self.durable
 
     def renew(self, now_ms: int) -> None:
-        """Raise the bound on disk below which Paxos promises need no sync, as part of the current group commit.
+        """Raise the promise ceiling, which is the stored bound up to which Paxos promises need no disk sync.
 
-        Does nothing if a raise is already in progress. `now_ms` is the time of a ballot that was just issued or
-        promised. The new bound is based on the earlier of that time and the local clock: if either were years ahead,
-        every key would otherwise count as promised that far after a restart.
+        The new ceiling is written with the current group commit. Nothing happens if such a write is in progress.
+
+        `now_ms` is the time of a ballot that was just issued or promised. The ceiling is based on the earlier of
+        `now_ms` and the local clock, because either may be years ahead. After a restart, such a ceiling would block
+        every key.
         """
         ceiling = timestamp_from_ms(min(now_ms, self._clock.wall_ms()) + self._reserve_ms)
         if self._renewing or ceiling <= self.durable:

@@ -21,14 +21,21 @@ BYTES_PER_S: Final = 16 << 20
 OPERATIONS_PER_S: Final = 6000
 """Default limit on repair operations per second. It does not apply to streaming, hints or anti-entropy."""
 _REST_FACTOR_MAX: Final = 3.0
-"""Maximum ratio of a bulk transfer's pause to the work before it.
+"""Maximum length of a bulk transfer's pause, as a multiple of the time that the preceding batch took.
 
-Transfers thus keep a quarter of the time however slow the clients are, because a replica is missing until they end.
+Transfers therefore get at least a quarter of the time, even if clients are slow. They must make progress because a
+replica is missing until they end.
 """
 _WORK_S_MAX: Final = 0.01
-"""Cap on the measured duration of one batch of a transfer. A longer one means that the process was paused."""
+"""Upper limit on the measured duration of one batch of a bulk transfer.
+
+A longer measurement is reduced to this value, because it means that the process was paused.
+"""
 _IDLE_SAMPLES_MAX: Final = 1
-"""A node counts as idle with at most this many latency samples in a second. One sample stands for about 15 requests."""
+"""Maximum number of client latency samples per second at which a node still counts as idle.
+
+About one request in 15 is sampled.
+"""
 _OBSERVE_S: Final = 0.25
 _OBSERVE_S_MAX: Final = 1.0
 """Maximum interval between two evaluations of client latency. With enough samples, they are more frequent."""
@@ -54,13 +61,13 @@ class RepairBudget:
         self._received_s = -_RECEIVING_S
 
     def configure(self, limits: Limits) -> None:
-        """Start with a full bucket at the rates of `limits`."""
+        """Apply the repair rates in `limits`, and refill the rate limiter's token bucket."""
         self._limits_bytes = limits.repair_bytes_per_s > 0
         self._limits_operations = limits.repair_operations_per_s > 0
         self.is_configured = self._limits_bytes or self._limits_operations
-        """Whether the operator has set a repair rate.
+        """Whether the operator has set a rate limit for repair.
 
-        If so, it also limits streaming, hints and anti-entropy, which then use small batches.
+        A configured limit also applies to streaming, hints and anti-entropy. Those transfers then use small batches.
         """
         self._rates = (limits.repair_bytes_per_s or BYTES_PER_S, limits.repair_operations_per_s or OPERATIONS_PER_S)
         self.budget = RateLimiter(self._rates[0], self._rates[1], self._clock.monotonic_s())
@@ -99,9 +106,10 @@ class RepairBudget:
         self.budget.used_operations += 0 if self._limits_operations else operations
 
     def rest_after(self, began_s: float) -> None:
-        """Pause bulk transfers after work that began at the monotonic time `began_s`, unless the node is idle.
+        """Pause bulk transfers after a batch of work, unless the node is idle.
 
-        They get half of the node's time at most, and down to a quarter as client latency rises.
+        `began_s` is the monotonic time at which the batch began. The pause limits transfers to half of the node's time.
+        That share falls to a quarter as client latency rises.
         """
         if not self.is_idle:
             now_s = self._clock.monotonic_s()
@@ -126,8 +134,7 @@ class RepairBudget:
     def slowness(self) -> float:
         """The factor by which low-priority background work should lengthen its pauses.
 
-        It grows as client latency reduces the allowed share of the budget, and is much higher while this node receives
-        hints.
+        The factor grows when client latency rises. It is much higher while this node is receiving hints.
         """
         is_receiving = self._clock.monotonic_s() - self._received_s < _RECEIVING_S
         return (_BEHIND if is_receiving else 1.0) / self.budget.share

@@ -55,7 +55,7 @@ MOVED_S: Final = 0.01
 
 
 Reply = tuple[int, m.Message | NoReply]
-"""The index of a node, and its reply or the reason why there is none."""
+"""A tuple of a node's index and its reply message. If the node did not reply, a `NoReply` gives the reason."""
 Waiting = Generator[float | None, Reply, T]
 """A part of an RPC that may wait, and returns a `T`. Call it with `yield from`."""
 Steps = Generator[float | None, Reply, None]
@@ -100,8 +100,9 @@ class Rpc:
         self.until_s = 0.0
         """Monotonic time at which the outstanding replies count as EXPIRED."""
         self.protocol_error: m.MessageError | None = None
-        """Set by the generator while it handles a malformed reply. The link that delivered the reply is closed, and the
-        RPC continues.
+        """The error for a malformed reply, or None. The RPC's generator sets it instead of raising it.
+
+        The link that delivered the reply is then closed, but the RPC continues.
         """
 
     # -- called by the generator
@@ -173,8 +174,8 @@ class Rpc:
     def has_moved(self, reply: m.Message | NoReply) -> bool:
         """Return whether `reply` means that the request failed because the ring changed.
 
-        Either the node rejected the epoch, or its link is gone and this node has moved to another epoch since the RPC
-        began.
+        This is the case if the other node rejected the request's epoch. It is also the case if the link to that node is
+        down and the local epoch has changed since the RPC began.
         """
         if isinstance(reply, m.Refused):
             return reply.code == codes.STALE_EPOCH
@@ -244,7 +245,10 @@ class Rpc:
                 self._replies.append((index, reply))
 
     def expire(self) -> None:
-        """Time out: deliver EXPIRED for each outstanding reply, or once if the generator waits in an `Inbox`."""
+        """Time out the RPC by delivering EXPIRED in place of each outstanding reply.
+
+        If the RPC's generator is waiting in an `Inbox` instead, it receives a single EXPIRED.
+        """
         pending, number = self.pending, self.number
         self.until_s = math.inf
         if not pending and self._is_waiting:

@@ -24,11 +24,15 @@ assert min(SLOT_S, LIMITS_S[SLOW_DISK], MISSED_READS_S) >= 2 * TICK_S, "these ar
 # -- commit notifications
 
 _ROUND_S: Final = 0.03
-"""Time allowed for a Paxos round to finish after a replica has accepted its proposal, without the commit delay."""
-_COMMIT_DELAY_S_MAX: Final = 0.1
-"""The longest `commit_delay_s` that an eventual write waits out, to learn whether a pending proposal was chosen.
+"""Time allowed for a Paxos round to finish after a replica has accepted its proposal.
 
-With a longer delay, the write asks the other replicas instead.
+It does not include `commit_delay_s`, the delay before the commit notification is sent.
+"""
+_COMMIT_DELAY_S_MAX: Final = 0.1
+"""The largest value of `commit_delay_s` for which an eventual write waits for a delayed commit notification.
+
+The write needs to know whether a pending proposal on its key was chosen. If the setting is larger, the write asks the
+other replicas instead.
 """
 
 
@@ -51,9 +55,15 @@ def undecided_query_s(limits: Limits) -> float:
 # -- recovery after a restart (R65)
 
 RECOVERY_QUERY_S: Final = 0.25
-"""How long a restarted node that checks a key with the other replicas waits for all of them, if it has a quorum."""
+"""How long a restarted node waits for all other replicas when it asks them for a key's chosen value.
+
+After this time, the replies of a quorum are enough.
+"""
 RECOVERY_S: Final = 1.0
-"""How long a key's recovery waits for a quorum, and how long a watch or a peer's read waits for that recovery."""
+"""How long a node waits for a quorum when it asks the other replicas for a key's chosen value (recovery).
+
+A watch or a peer's read waits equally long for the key to be recovered.
+"""
 
 assert RECOVERY_QUERY_S < RECOVERY_S / 2, "a silent replica must leave a waiting read time for a Paxos round"
 
@@ -61,9 +71,9 @@ assert RECOVERY_QUERY_S < RECOVERY_S / 2, "a silent replica must leave a waiting
 
 
 def freeze_s(limits: Limits) -> float:
-    """Return the shortest pause of this process after which the node assumes that it has missed writes (R113).
+    """Return how long this process must be paused before the node assumes that it has missed writes (R113).
 
-    Peers do not suspect a node that is silent for less.
+    A shorter pause does not count, because it is too short for the other nodes to suspect this one.
     """
     return TICK_S + max(1.0, limits.heartbeat_s)
 
@@ -83,8 +93,8 @@ def candidate_gone_s(limits: Limits) -> float:
 INTENT_GRACE_S: Final = 0.02
 """How long an operation waits for a transaction's lock (intent) before it queries that transaction's status.
 
-The query aborts the transaction's current try, unless it reaches the transaction's own coordinator. The wait therefore
-doubles with each restart of the transaction. Otherwise a slow transaction could be aborted again and again.
+A status query aborts the transaction's current try, unless the transaction's own coordinator answers it. The wait
+therefore doubles each time the transaction restarts, so that a slow transaction is not aborted again and again.
 """
 INTENT_DOUBLINGS_MAX: Final = 5
 INTENT_WAIT_S: Final = 1.0
@@ -105,11 +115,20 @@ assert TXN_LAST_QUERY_MS < KEEP_AFTER_DEADLINE_MS, "the primary must still have 
 REPORT_S: Final = 2.0
 """How long the node that changes the membership or the store settings waits for the other nodes' reports."""
 HURRIED_REPORT_S: Final = 0.4
-"""How long a status query waits for the nodes' reports while one is unhealthy, so that `kvnode status` stays fast."""
+"""How long a status query waits for the nodes' reports if any node is unhealthy.
+
+The wait is short so that `kvnode status` stays fast.
+"""
 FENCED_S: Final = 4.0
-"""How long a change of a store's type waits for the nodes' reports before it unblocks the store's writes (R121)."""
+"""How long a change of a store's type waits for all nodes to report that the store is empty (R121).
+
+The store's writes are blocked meanwhile. After this time, the change is rejected and they are unblocked.
+"""
 FENCE_ABANDONED_S: Final = 10.0
-"""Time after which any node unblocks a store whose type was being changed, as the changing node may have failed."""
+"""How long a store may stay blocked for a change of its type before any node may unblock it.
+
+The limit is needed because the node that runs the change may have failed.
+"""
 RING_UPDATE_JITTER_S: Final = 1.0
 """The longest random delay before a client is sent a new ring or new store settings."""
 CLIENTS_FOLLOW_S: Final = 1.5

@@ -20,8 +20,9 @@ PAUSE_S_MAX: Final = 600.0
 _log: Final = logging.getLogger("kvnode")
 
 Unreachable = tuple[str, float, str]
-"""Details of an unreachable node: its address, the monotonic time since which it has been unreachable, and the error of
-the last connection attempt.
+"""A tuple that describes an unreachable node.
+
+It holds the node's address, the monotonic time at which it became unreachable, and the last connection error.
 """
 
 _NAMED_MAX: Final = 8

@@ -35,9 +35,10 @@ def check_ballot(key: bytes, ballot: bytes) -> None:
 
 
 def check_parts(key: bytes, ballot: bytes, body: bytes, dedup_table: bytes, entry: bytes) -> None:
-    """Raise MessageError unless a key, committed record and eventual write from another replica are well formed.
+    """Validate a key and its state from another replica. Raises MessageError if any part is malformed.
 
-    The record and the entry may each be empty.
+    `ballot`, `body` and `dedup_table` form the committed record, and `entry` is the latest eventual write. The record
+    and the entry may each be empty.
     """
     check_record(ballot, body, dedup_table)
     if entry:
@@ -61,7 +62,7 @@ def check_entry(entry: bytes) -> None:
 
 
 def _check_state(body: bytes, at: int = 0) -> None:
-    """Raise MessageError if the CRDT state in the body at offset `at` cannot be decoded."""
+    """Raise MessageError unless `body` holds a valid CRDT state. The stored value begins at offset `at`."""
     try:
         decode(body_content(body, at))
     except ValueError as error:
@@ -101,8 +102,8 @@ def check_records(fields: list[bytes]) -> list[list[bytes]]:
 def promise_message(number: int, key_state: KeyState, floor: Ballot, before: Ballot) -> m.Promise:
     """Build the Paxos Promise message that reports `key_state`.
 
-    `before` is the ballot that was promised before this request. `floor` is the ballot up to which the replica has
-    purged keys of the partition; it is included only if the key is absent (R37).
+    `before` is the ballot that the replica had promised before this request. `floor` is the ballot up to which the
+    replica has purged keys in this partition. The message includes `floor` only if the key is absent (R37).
     """
     accepted, committed = key_state.accepted, key_state.committed
     return m.Promise(
@@ -121,17 +122,17 @@ def promise_message(number: int, key_state: KeyState, floor: Ballot, before: Bal
 
 
 def holds_only(key_state: KeyState, ballot: Ballot) -> bool:
-    """Return whether `key_state` holds the value committed at `ballot`, and no proposal or eventual write (R97).
+    """Return whether `key_state` holds nothing but the value that was committed at `ballot` (R97).
 
-    A tombstone that is ready to be purged does not qualify. A ballot has only one value (R18), so comparing the ballots
-    suffices.
+    The result is False if the key also has a proposal or an eventual write, or is a tombstone that is ready to be
+    purged. Comparing ballots is enough, because a ballot has only one value (R18).
     """
     is_plain = not (key_state.accepted_ballot or key_state.overlay or key_state.settled)
     return is_plain and key_state.committed_ballot == ballot
 
 
 def committed_only(key_state: KeyState) -> ReplicaState:
-    """Return the promise contents of a replica that holds only the committed value of `key_state`, if there is one.
+    """Return a `ReplicaState` that has only the committed ballot and record of `key_state`.
 
     The field `floor`, which describes purged keys, stays empty, because a Paxos round does not use it (R36).
     """

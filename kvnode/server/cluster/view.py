@@ -40,13 +40,17 @@ from kvnode.server.metrics import StoreTraffic
 EPOCH: Final = 1
 """Number of a cluster's initial epoch."""
 RING_PREFIX: Final = b"\xff\xfe"
-"""Prefix of the internal keys on which Paxos decides membership changes. Other keys have a partition number there."""
+"""The first two bytes of the internal keys on which Paxos decides membership changes.
+
+All other row keys begin with a partition number instead.
+"""
 _RINGS: Final = b"\0ring/"
 _DIGITS_MAX: Final = 18
 _name_digest: Final = xxh3_64_digest
 """The hash function that assigns a key to its partition.
 
-It equals the client's `name_hash`, but returns eight big-endian bytes, which compiled code reads faster.
+It computes the same hash as the client's `name_hash`. It returns the hash as eight big-endian bytes, because compiled
+code reads those faster.
 """
 _STORE_FIELDS: Final = tuple(field.name for field in fields(StoreConfig) if field.name != "name")
 _CLIENT_FALLBACKS: Final = 2
@@ -73,11 +77,11 @@ class Placement(NamedTuple):
     owners: tuple[int, ...]
     """The replicas. During a membership change, the future replicas follow the current ones."""
     members: int
-    """`owners` as a bitmask."""
+    """Bitmask of the replicas, which are the nodes in `owners`."""
     quorums: Quorums
     store: StoreConfig
     others: tuple[int, ...]
-    """`owners` without the local node."""
+    """The indexes of the replicas (`owners`), except for the local node."""
     is_local: bool
     """True if the local node is a current replica. A node that is still joining the replica set does not count."""
     voters: Voters
@@ -165,7 +169,7 @@ class View:
         ]
         """For each partition, a map from each replication factor in use to the partition's replicas and quorums."""
         self.voters = list(alike.values())
-        """The distinct combinations of replicas and quorum sizes, over all stores and partitions."""
+        """The distinct combinations of replica set and quorum sizes that any partition of any store uses."""
         self._rings = self._place_rings(epoch)
 
     def _adopt_stores(self, epoch: Epoch) -> None:
@@ -198,9 +202,9 @@ class View:
         """
 
     def use_own_stores(self, tables: Tables) -> None:
-        """Use `tables`, the store settings of this node's own file, while the cluster has not agreed on any.
+        """Use the store settings `tables` until the cluster agrees on shared settings.
 
-        Call it only while `is_active` is true.
+        `tables` comes from this node's own cluster file. Call this only while `is_active` is true.
         """
         self.store_tables = tables
         self.adopt(self.membership)
@@ -259,7 +263,10 @@ class View:
         )
 
     def _place_rings(self, epoch: Epoch) -> Placement:
-        """Return the placement of the key on which Paxos chooses the next ring. Only current members vote (R39)."""
+        """Return the replicas and quorums for the Paxos decision on the next ring.
+
+        Only the members of `epoch` vote (R39).
+        """
         owners = tuple(self.names.index(node.id) for node in epoch.ring.nodes if node.node_id not in epoch.dead)
         half, members = len(owners) // 2 + 1, _bits(owners)
         quorums = Quorums(len(owners), half, half)
@@ -276,9 +283,11 @@ class View:
     def of_key(self, key: bytes) -> Placement:
         """Return the replicas and quorums of a row key (partition number, store and key). Raises BadName.
 
-        A key whose partition number predates a change of its store's `hash_tags` gets no replicas. The internal key on
-        which Paxos chooses another epoch's next ring gets a placement with that epoch, so that every node rejects
-        requests for it.
+        There are two special cases:
+
+        - A row key gets no replicas if a change of its store's `hash_tags` has made its partition number outdated.
+        - Each epoch has an internal key on which Paxos chooses the next ring. The key of another epoch gets a
+          placement with that epoch's number, so every node rejects requests for it.
         """
         if not key.startswith(RING_PREFIX):
             placement = self.of(key[2:])
@@ -353,10 +362,10 @@ class View:
             return False
 
     def may_load(self, key: bytes) -> bool:
-        """Return whether the replica may load `key` into its cache.
+        """Return whether the local replica may load the row key `key` into its cache.
 
-        It must be a valid row key, or one whose partition number predates a change of its store's `hash_tags`. Nothing
-        is ever stored under the latter.
+        Any valid row key may be loaded. So may a key whose partition number is outdated because its store's `hash_tags`
+        has changed. Nothing is ever stored under an outdated key.
         """
         return self.is_row_key(key) or (bool(self._retagged) and self._is_stale(key))
 
@@ -413,9 +422,9 @@ def store_of(key: bytes) -> bytes:
 
 
 def _store_end(name: bytes, start: int) -> int:
-    """Return the position of the first zero byte from `start`, or -1.
+    """Return the position of the zero byte that ends the store name, searching from `start`, or -1 if there is none.
 
-    Compiled, the loop takes a fifth of the instructions of `bytes.find` for a usual store name.
+    This is a loop because, when compiled, it needs a fifth of the instructions of `bytes.find` for a typical name.
     """
     for at in range(start, min(len(name), start + STORE_BYTES_MAX + 1)):
         if not name[at]:
@@ -453,7 +462,10 @@ def crdt_types(tables: Tables) -> dict[str, str]:
 
 
 def types_digest(tables: Tables) -> int:
-    """Return a digest of the store types and hash tags for comparing two configurations; 0 if no store has any."""
+    """Return a digest of the stores' types and `hash_tags` settings, for comparing two configurations.
+
+    The digest is 0 if no store has a CRDT type or uses hash tags.
+    """
     typed = sorted(crdt_types(tables).items()) + [(store, "hash_tags") for store in tagged(tables)]
     return xxh3_64_intdigest(repr(typed).encode()) if typed else 0
 

@@ -24,7 +24,10 @@ class OpenWrites:
 
 
 class WriteFence:
-    """Blocks writes to stores whose type or `hash_tags` is changing, and counts earlier writes still in progress."""
+    """Blocks writes to a store while its type or its `hash_tags` setting is changing.
+
+    It also counts the unfinished writes that were admitted before the block.
+    """
 
     def __init__(self) -> None:
         self.stores: frozenset[bytes] = frozenset()
@@ -41,7 +44,7 @@ class WriteFence:
     def set_wanted(self, stores: Iterable[str]) -> None:
         """Block writes to `stores`, because this node's cluster file asks to change their type or `hash_tags`.
 
-        Only an empty store can be changed, so a write could prevent that.
+        Writes are blocked because these settings can be changed only while a store is empty.
         """
         self._wanted = frozenset(store.encode() for store in stores)
         self._update()
@@ -54,7 +57,7 @@ class WriteFence:
 
     @property
     def is_drained(self) -> bool:
-        """Whether all writes that were already in progress when a store was last blocked have ended."""
+        """Whether every write that was admitted before the most recent blocking of a store has finished."""
         return not any(writes.count for writes in self._earlier)
 
     def blocks(self, name: bytes) -> bool:
@@ -70,9 +73,10 @@ class WriteFence:
             )
 
     def admit(self, name: bytes) -> OpenWrites:
-        """Count a new write to `name` as in progress, and return the counter, which the caller decrements at its end.
+        """Count a new write to the key `name` as unfinished, and return the counter that includes it.
 
-        Raises StoreFenced if writes to the key's store are blocked.
+        The caller must decrement the counter when the write ends. Raises StoreFenced if writes to the key's store are
+        blocked.
         """
         if self.stores:
             self.check(name)

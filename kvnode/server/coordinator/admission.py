@@ -151,7 +151,7 @@ class Admission:
 
     @property
     def is_refusing(self) -> bool:
-        """True while the node is so overloaded that it rejects every new request of some user or connection."""
+        """Whether overload makes this node reject all new requests of at least one user or connection."""
         return self._backlog.is_shedding
 
     def on_request(self, link: SocketLink | ClientLink, message: Any) -> None:
@@ -601,7 +601,10 @@ def _reply_after_fallback(request: Request, why: str, result: Result) -> None:
 
 
 def _forward(number: int, epoch: int, message: Any) -> m.Forward:
-    """Build a Forward message. It carries no epoch, because the receiver looks up the key's placement itself."""
+    """Wrap a client's request in a Forward message for another node.
+
+    `epoch` is ignored, because the receiver looks up the key's replicas itself.
+    """
     return m.Forward(number, message)
 
 
@@ -623,11 +626,13 @@ def _max_wait_s(message: Any, now_ms: int) -> float:
 
 
 def _is_only_attempt(message: Any) -> bool:
-    """Return whether this must be the operation's first attempt, so that rejecting it proves that it had no effect.
+    """Return whether `message` is certainly the client's first attempt at its operation.
 
-    The result is False for a retry. It is also False for an eventual write, which the client may have sent before with
-    the same timestamp. The earlier attempt may have been applied even if this one is rejected, because limits can
-    differ between nodes and over time (R21).
+    Only then does a rejection prove that the operation had no effect (R21). An earlier attempt may have been applied,
+    because limits differ between nodes and over time.
+
+    The result is False for a retry. It is also False for an eventual write, because the client may have sent that write
+    before with the same timestamp.
     """
     return message.attempt == 1 if isinstance(message, m.Mutate) else not isinstance(message, m.Write)
 
@@ -637,7 +642,7 @@ _EXPLAIN: Final = m.Explain
 _PLAIN_TYPE: Final = StoreConfig.type
 _RETRY_S: Final = 5.0
 _FUTURE_MS: Final = 3_600_000
-"""How far the issue time that a client gives an operation may be ahead of this node's clock.
+"""How far an operation's client-supplied issue time may be ahead of this node's clock.
 
 The limit is generous because the client may have got its time from another node, and strong operations must keep
 working when clocks differ (R4).

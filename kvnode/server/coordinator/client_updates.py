@@ -1,4 +1,7 @@
-"""Give clients the ring and the store settings in the handshake, and announce later changes and the node's health."""
+"""Keep clients informed about the ring, the store settings and this node's health.
+
+A client receives the ring and the settings in the handshake. Later changes are announced on its connection.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +20,9 @@ from kvnode.server.net.listener import Listener
 from kvnode.server.runtime import Runtime
 
 _STORES_UPDATE_S: Final = 0.005
-"""Seconds per connected client over which the announcements of new store settings are randomly spread.
+"""Seconds per connected client in the time window for announcing new store settings.
 
-The total is at most `RING_UPDATE_JITTER_S`.
+Each client is notified at a random time in the window. The window is at most `RING_UPDATE_JITTER_S` long.
 """
 _PRIVATE: Final = ("incarnation", "process", "found", "age", "ring", "placing")
 """The handshake fields about a node's identity that only other nodes may see (R1).
@@ -71,7 +74,7 @@ class ClientUpdates:
     def update(self) -> None:
         """Rebuild the routing table, and send it to the clients.
 
-        During a membership change, it is sent only if the store settings have changed.
+        While a membership change is in progress, the table is sent only if the store settings have changed.
         """
         view = self._view
         self._table = table_for_clients(self._config, view)

@@ -1,8 +1,9 @@
-"""Sends the clients of several zones back to a key's primary while they compete for that key (R127).
+"""Direct clients in different zones to one coordinator while they compete for the same key (R127).
 
-A client with a zone uses the replica in its zone as the coordinator (R126). Coordinators of the same key preempt each
-other's Paxos rounds, whereas one coordinator runs the operations of all clients in shared rounds. A node therefore
-marks a key as *contended* when another coordinator gets in its way, and says so with every reply for that key.
+A client with a zone normally uses the replica in its zone as the coordinator (R126). Several coordinators of one key
+preempt each other's Paxos rounds, whereas a single coordinator runs the operations of all clients in shared rounds. A
+node therefore marks a key as *contended* when it detects another coordinator. It reports this with every reply for the
+key, and the clients then use the key's first replica.
 
 This affects only speed. Nothing is recorded while no client with a zone is connected.
 """
@@ -33,10 +34,15 @@ class Contention:
     def __init__(self, peers: Peers, clock: Clock) -> None:
         self._peers, self._clock = peers, clock
         self.clients: dict[Link, str] = {}
-        """The zone of each client connection that has one. While it is empty, callers skip this class."""
+        """Maps each client connection to its zone. Clients without a zone are left out.
+
+        While the map is empty, callers skip contention tracking.
+        """
         self._keys: dict[bytes, tuple[float, str | None]] = {}
-        """For each contended row key, the time at which the contention ends and its latest request's zone; oldest
-        first.
+        """Maps each contended row key to a tuple of an expiry time and a zone.
+
+        The key counts as contended until that monotonic time. The zone is where the key's latest request came from. The
+        least recently marked key comes first.
         """
         self._epoch = 0
         self._zones: dict[int, str] = {}
@@ -52,7 +58,10 @@ class Contention:
             raise m.MessageError(str(error)) from error
 
     def mark(self, key: bytes, zone: str | None = None) -> None:
-        """Record a sign of competition for `key`. `zone` is that of its latest request, if it is known."""
+        """Mark `key` as contended between coordinators for the next `CONTENDED_S` seconds.
+
+        `zone` is the zone from which the key's latest request came, or None if that is unknown.
+        """
         if self.clients:
             keys = self._keys
             if keys.pop(key, None) is None and len(keys) >= KEYS_MAX:
@@ -71,12 +80,12 @@ class Contention:
         callback(result)
 
     def advise(self, link: Link, key: bytes) -> None:
-        """If coordinators are competing for `key`, tell a request's sender, so that it uses the key's first replica.
+        """Tell the sender on `link` to use the first replica of `key`, if coordinators are competing for that key.
 
-        Call this before replying, because the sender may not wait for anything after the reply.
+        Call this before replying to the request, because the sender may stop listening after the reply.
 
-        A request from another zone than the previous one also counts as competition. Otherwise the clients would
-        periodically return to the replicas in their own zones, whose Paxos rounds would preempt each other again.
+        A key stays contended while its requests come from different zones. Otherwise the clients would periodically
+        return to the replicas in their own zones, and those replicas would preempt each other's Paxos rounds again.
         """
         if not self._is_contended(key):
             return

@@ -1,7 +1,7 @@
 """Counts the keys of this node's replicas, for a scan with SCAN_COUNT (R107).
 
-A count needs no order, so it reads one partition after the other. That saves the seek in every partition and the merge
-that each page of a scan costs.
+Unlike a listing, a count needs no sorted order, so it reads one partition after the other. This avoids the cost of
+seeking in every partition and merging the rows for each page.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ STEPS: Final = 2048
 _STEP_BYTES: Final = 16 * 1024
 _SEEK_STEPS: Final = 16
 _UNDECIDED_STEPS: Final = 4
-"""Extra work charged for each key that a count cannot decide because a write is in progress.
+"""Extra steps charged against a count's work limit for each key that has a write in progress.
 
-The reply lists each of these keys, and the charge keeps it below half a megabyte.
+The reply lists these keys individually, so the charge keeps the reply below half a megabyte.
 """
 _TOKENS: Final = TOKENS.encode()
 _QUEUE_MARK: Final = b"\x1f"
@@ -31,11 +31,16 @@ _QUEUE_MARK: Final = b"\x1f"
 def count_keys(
     registers: Registers, reading: LiveRows, scan: m.Scan, now_ms: int, has_locks: bool, unrecovered: list[bytes]
 ) -> tuple[int, int, str, list[tuple[str, bytes]]]:
-    """Count the keys that `scan` selects, up to the work limit, without the auxiliary keys of locks.
+    """Count the keys that `scan` selects, up to the work limit. The auxiliary keys of locks are not counted.
 
-    Return the count, the number of finished partitions, the key after which to continue, and the keys that were left
-    out because a write is in progress. Keys that this node must first check with the other replicas, as after a
-    restart, are appended to `unrecovered` (R65).
+    Return a tuple of four values:
+
+    - the count;
+    - the number of finished partitions;
+    - the key after which to continue;
+    - the keys that were not counted because a write is in progress, each with its metadata.
+
+    A key is appended to `unrecovered` if its local state may be stale, as after a restart (R65).
     """
     prefix, after = scan.prefix.encode(), scan.after.encode()
     keys, steps, with_marks = 0, 0, scan.options & m.SCAN_MARKS

@@ -112,8 +112,8 @@ class Explanations:
 def _transactions(request: Request, states: dict[int, ReplicaState], now_ms: int) -> dict[str, Any]:
     """Return the EXPLAIN fields for multi-key transactions that involve the key (R54, R55).
 
-    They name the transaction that locks the key, and the other keys on which a transaction that committed at this key
-    still has to be completed.
+    "held_by" describes the transaction that locks the key. "owes" concerns transactions that have committed at this
+    key: it lists their other keys, on which the commit still has to be applied.
     """
     _, record = max((state.greatest for state in states.values()), key=itemgetter(0), default=(NO_BALLOT, NO_RECORD))
     dedup_table, report = DedupTable.decode(record.dedup_table), dict[str, Any]()
@@ -175,9 +175,10 @@ def _part(ballot: bytes, body: bytes) -> dict[str, Any] | None:
 
 
 def _operations(body: bytes) -> dict[str, int]:
-    """Return how many of a CRDT's operations each node issued, keyed by part of the node's id in hex (R85).
+    """Return a map from each node to the number of operations that it has issued on a CRDT (R85).
 
-    Operations that were applied through Paxos are counted under "rounds".
+    A node is identified by part of its id, in hex. Operations that were applied through Paxos are counted under the key
+    "rounds".
     """
     counts = Counter[str]()
     for actor, number in decode(body_content(body)).seen.items():

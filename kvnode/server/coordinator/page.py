@@ -50,7 +50,10 @@ class PageReader:
         """The examined keys that this node must check with the other replicas before use, as after a restart (R65)."""
 
     def read(self) -> int:
-        """Read one page of keys into `rows`, and return whether more follow: NO_MORE, MORE or MORE_AFTER_CURSOR."""
+        """Read one page of keys into `rows`.
+
+        Return a code that says whether more keys follow: NO_MORE, MORE or MORE_AFTER_CURSOR.
+        """
         start, end = self._bounds()
         if (few := self._few_rows(start, end)) is not None:
             return self._take(few[::-1] if self._reverse else few)
@@ -69,7 +72,10 @@ class PageReader:
         return more
 
     def _bounds(self) -> tuple[bytes, bytes]:
-        """Return the scan's inclusive start and exclusive end, each as a store name, a zero byte and a key."""
+        """Return the inclusive start and the exclusive end of the scan's range.
+
+        Each bound consists of a store name, a zero byte and a key.
+        """
         scan = self._scan
         prefix: bytes = scan.prefix.encode()
         start, end = prefix, prefix + b"\xff"  # keys are UTF-8, which never contains this byte
@@ -119,10 +125,10 @@ class PageReader:
         return m.NO_MORE
 
     def _body(self, row_key: bytes, stored: KeyState) -> bytes | None:
-        """Return what the page lists for a key: its value, metadata or size, as the scan requests. None omits the key.
+        """Return the key's value, metadata or size, whichever the scan requests, or None to omit the key.
 
-        If the scan asks about undecided keys, a key that may have a newer write in progress gives empty bytes. With
-        SCAN_MARKS, it gives UNDECIDED_MARK followed by the usual result instead.
+        A key is *undecided* if a newer write may be in progress. If the scan asks for undecided keys, the result for
+        such a key is empty bytes. With SCAN_MARKS, it is UNDECIDED_MARK followed by the usual result.
         """
         is_undecided = self._with_undecided and self._scans.may_hide(row_key, stored)
         if is_undecided and not self._with_marks:

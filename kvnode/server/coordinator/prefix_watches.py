@@ -33,11 +33,14 @@ from kvnode.server.runtime import Runtime
 LEASE_S: Final = 10.0
 """How long a subscription survives without a poll."""
 _REPLY_KEYS_MAX: Final = 512
-"""Keys in one reply. With keys of the maximum length that is about 540 KiB, which fits into every client's frames."""
-_NODE_KEYS_MAX: Final = 65_536
-"""Limit on the changed keys that all subscriptions together hold for their clients' next polls.
+"""Maximum number of keys in one reply.
 
-Once it is reached, a subscription with `_RESERVED_KEYS` or more keys overflows at its next change.
+With keys of the maximum length, a reply has about 540 KiB, which is within every client's frame limit.
+"""
+_NODE_KEYS_MAX: Final = 65_536
+"""Maximum number of changed keys that all subscriptions on a node may buffer until their clients poll.
+
+At this limit, a subscription overflows on its next change, unless it holds fewer than `_RESERVED_KEYS` keys.
 """
 _RESERVED_KEYS: Final = 64
 _SWEEP_S: Final = 0.5
@@ -58,7 +61,10 @@ class _Subscription:
         self.has_overflowed = False
         self.poll: Request | None = None
         self.until_s = 0.0
-        """Monotonic time at which the waiting poll gets an empty reply or, if there is none, the subscription ends."""
+        """Monotonic deadline of the subscription.
+
+        If a poll is waiting at that time, it gets an empty reply. Otherwise the subscription ends.
+        """
 
 
 class PrefixWatches:
@@ -78,9 +84,9 @@ class PrefixWatches:
         self._subscriptions: dict[int, _Subscription] = {}
         self._by_name: dict[bytes, list[_Subscription]] = {}
         self._ends: list[int] = []
-        """The distinct offsets in a storage key at which a subscribed prefix ends, in ascending order.
+        """The distinct lengths of the subscribed prefixes, measured from the start of a row key, in ascending order.
 
-        A changed key is cut at each of them to look up its subscriptions.
+        To find the subscriptions for a changed key, the key is truncated to each length and looked up.
         """
         self._voters: dict[bytes, set[Voters]] = {}
         """For each watched store, the replica sets of the partitions that this node replicates."""
@@ -175,7 +181,7 @@ class PrefixWatches:
             statistics.on_idle()
 
     def _release(self, subscription: _Subscription) -> Request | None:
-        """Return the subscription's waiting request, if any, which the caller must answer."""
+        """Detach and return the subscription's waiting request, or None. The caller must reply to it."""
         request, subscription.poll = subscription.poll, None
         if request is not None:
             request.statistics.in_flight += 1
@@ -211,7 +217,10 @@ class PrefixWatches:
                 return
 
     def _flush(self) -> None:
-        """Report the changes of a loop iteration: commits at once, and eventual writes when they are durable (R6)."""
+        """Report the keys that changed in this event-loop iteration to their subscriptions.
+
+        A Paxos commit is reported at once. An eventual write is reported when it is durable (R6).
+        """
         changed, self._changed = self._changed, {}
         if unwritten := [key for key, has_overlay in changed.items() if has_overlay]:
             self._registers.when_written(partial(self._report, unwritten))
@@ -291,7 +300,10 @@ class PrefixWatches:
 
 
 def _parse_store(name: bytes) -> bytes:
-    """Return the store of `store + 0x00 + prefix`. Raises BadField if that is not a valid prefix of names."""
+    """Return the store name from `name`, which consists of a store name, a zero byte and a key prefix.
+
+    Raises BadField if `name` is malformed.
+    """
     store, separator, prefix = name.partition(b"\0")
     if not separator or not 0 < len(store) <= STORE_BYTES_MAX or len(prefix) > KEY_BYTES_MAX:
         raise BadField(

@@ -90,7 +90,10 @@ class Request:
         self.is_explained = False
         self.omits_value = False
         self.may_have_effect = False
-        """True once a message was sent or a write was made that may change data, so "not applied" may be false."""
+        """Whether the request may already have changed data, through a local write or a message to a replica.
+
+        If so, it is no longer safe to reply "not applied".
+        """
         self.open_writes: OpenWrites | None = None
         """For a write, the shared counter of unfinished writes that its reply decrements; otherwise None.
 
@@ -106,9 +109,9 @@ class Request:
         self.omits_value = flags & m.GET_HEADER != 0
 
     def weigh(self, content: bytes) -> None:
-        """Count `content` towards the node's limit on value bytes in flight, if it exceeds `LARGE_BYTES`.
+        """Add the size of `content` to the node's total of value bytes in flight, if it is above `LARGE_BYTES`.
 
-        Smaller values are bounded by the limit on the number of requests.
+        Smaller values are not counted, because the limit on the number of requests already bounds their total.
         """
         if len(content) > LARGE_BYTES:
             self.statistics.value_bytes_in_flight += len(content) - self._value_bytes  # a held write is weighed again
@@ -151,9 +154,10 @@ class Request:
         statistics.on_reply(self.kind, self.started_s, self.store_class, outcome)
 
     def _shortened(self, message: Message) -> Message:
-        """Return a short reply to send when the client's outbox is full.
+        """Return a short replacement for the reply `message`, for use when the client's outbox is full.
 
-        Some reply must be sent, because after GOODBYE a client takes a missing reply to mean "not applied" (R21).
+        The reply cannot simply be dropped. If the node later sends GOODBYE, the client treats every unanswered request
+        as "not applied" (R21).
         """
         if isinstance(message, m.ItemReply | m.Page | m.SnapshotPage | m.Result) and not self.may_have_effect:
             return m.Failed(self.number, codes.OVERLOADED, "not applied", 0, _UNREAD)
@@ -188,7 +192,8 @@ class Request:
     def reply_unknown(self, why: str = codes.IN_DOUBT) -> None:
         """Reply that the operation may or may not have taken effect.
 
-        With the default `why`, a retry may determine the outcome. With any other, it cannot.
+        `why` is the error code. The default code tells the client that a retry may determine the outcome. Any other
+        code means that a retry cannot.
         """
         self.reply(make_reply(self.number, Result(op.UNKNOWN, code=why)))
 

@@ -36,9 +36,9 @@ from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Runtime
 
 _CAUGHT_UP_PART: Final = 0.25
-"""Maximum fraction of its timeout that a scan waits for pending hints to arrive.
+"""Maximum fraction of its timeout that a scan waits for this node to receive the writes that it missed.
 
-The same limit applies to its wait for other replicas to confirm that this node's ring is current.
+A scan waits at most equally long for other replicas to confirm that this node's ring is current.
 """
 _NOT_CONFIRMED: Final = (
     "no quorum: a complete scan needs more replicas to confirm that this node is up to date; start the"
@@ -51,9 +51,12 @@ An empty page would wrongly say that they have no keys.
 """
 _NO_KEYS: Final[list[tuple[bytes]]] = []
 SEEKS: Final = 16
-"""Seeks per event-loop iteration when listing stores."""
+"""Maximum number of disk seeks in one event-loop iteration while listing stores."""
 ROWS: Final = 64
-"""Maximum number of deleted or expired rows that a listing of stores skips in one step before it saves its position."""
+"""Maximum number of deleted or expired rows that one seek examines while listing stores.
+
+The listing then saves its position, and continues with a later seek.
+"""
 
 
 class Scans:
@@ -81,11 +84,11 @@ class Scans:
         self._stores = Stores(registers, runtime, self._errors)
 
     def scan(self, request: Request, scan: m.Scan) -> None:
-        """Reply with one sorted page of the partitions' keys, or of store names if `scan.store` is empty.
+        """Reply with one sorted page of keys from the requested partitions. If `scan.store` is empty, list store names.
 
-        A page ends at the work limit even if it is empty, and then carries the last key examined as a cursor. A client
-        that does not set SCAN_STEPS gets its reply only once a key is found or the scan ends. A restarted node first
-        waits for its hints (R65).
+        A page ends when it reaches the work limit, even if it is still empty. It then carries the last examined key as
+        a cursor. Without the option SCAN_STEPS, the node replies only once it finds a key or the scan ends. A restarted
+        node first waits to receive the writes that it missed (R65).
         """
         if scan.partitions and not 0 <= min(scan.partitions) <= max(scan.partitions) < self._view.partitions:
             request.fail(codes.INVALID_REQUEST, f"partition numbers must be 0 to {self._view.partitions - 1}")
@@ -113,19 +116,19 @@ class Scans:
             self._dispatch(request, scan)
 
     def _is_confirmed_by_client(self, scan: m.Scan) -> bool:
-        """Return whether this node may serve `scan` without asking other nodes if its ring is current (R164).
+        """Return whether this node can skip asking other nodes to confirm its ring before it serves `scan` (R164).
 
-        It may if the client names the same ring and no change is in progress. The client then collects replies from a
-        quorum, which confirms the ring just as well.
+        It can if the client uses the same ring and no change is in progress. The client collects replies from a quorum
+        of replicas, and those replies confirm the ring just as well.
         """
         view = self._view
         is_stable = view.is_active and not view.membership.is_joint and not view.is_fenced(scan.store)
         return is_stable and scan.epoch == view.epoch
 
     def _confirm_ring(self, rpc: Rpc, request: Request, scan: m.Scan) -> Steps:
-        """Continue the scan once enough replicas confirm that they use the same ring as this node.
+        """Ask the other replicas whether they use this node's ring, and continue the scan once enough confirm it.
 
-        Their replies rule out that writes have completed in a newer ring (J18 in docs/explanation/correctness.md).
+        Their replies prove that no write has completed in a newer ring (J18 in docs/explanation/correctness.md).
         """
         view, until_s = self._view, self._clock.monotonic_s() + _CAUGHT_UP_PART * self._timeout_s
         while self._check_serves(request, scan):
@@ -261,7 +264,7 @@ class _Names:
         self.more = 0
         start = max(prefix, _after_store(after)) if after else prefix
         self.todo = [(number.to_bytes(2, "big"), start) for number in sorted(set(scan.partitions))]
-        """The partitions that need a seek, each with its start key."""
+        """The partitions in which the next store name must still be found, as tuples of (partition, start key)."""
         self.heads: list[tuple[bytes, bytes]] = []
         """Heap of (next store name, partition) for the partitions whose next store has already been found."""
 
@@ -324,9 +327,9 @@ class Stores:
         reading.finish()
 
     def _seek(self, reading: LiveRows, listing: _Names, partition: bytes, start: bytes) -> None:
-        """Find the next store in `partition` with a readable key.
+        """Find the next store in `partition` that has a readable key, and add it to `listing`.
 
-        After `ROWS` rows without one, save the position for later.
+        If `ROWS` rows contain no such key, save the position in `listing` so that a later call continues there.
         """
         now_ms = self._runtime.clock.wall_ms()
         rows = reading.rows(partition + start, partition + listing.end)

@@ -41,7 +41,10 @@ class _Lease:
         self.time_ms = time_ms
         self.ends_s = ends_s
         self.pause: TimerHandle | None = None
-        """The timer that ends the pause in which the node acknowledges no writes for this snapshot, or None."""
+        """The timer that ends the snapshot's write pause, or None.
+
+        During the pause, the node acknowledges no writes.
+        """
 
 
 class Snapshots:
@@ -64,8 +67,8 @@ class Snapshots:
     def on_request(self, request: Request, message: m.TakeSnapshot | m.KeepSnapshot | m.ReadSnapshot) -> None:
         """Handle a backup tool's request to take, keep or read a snapshot.
 
-        Only reads wait in the request queue. The others run at once, because the node acknowledges no writes between
-        taking a snapshot and the request that ends that pause.
+        A request to read waits in the request queue. The other two run at once, because they begin and end a pause in
+        which the node acknowledges no writes.
         """
         if isinstance(message, m.TakeSnapshot):
             self._take(request, message)

@@ -47,11 +47,17 @@ Once it is reached, keys from the list are evicted instead.
 _RESCAN_S: Final = 10.0
 """Minimum time between two scans of a store that is over its budget, but has no known key to evict."""
 _FAILED_S: Final = 1.0
-"""How long after a failed eviction a node reports no keys to evict, so that the other nodes make room instead."""
+"""How long a node reports no eviction candidates after one of its evictions has failed.
+
+The other nodes then evict their keys instead.
+"""
 
 
 class Evictor:
-    """Evicts the least recently used keys of one store, in the partitions for whose size this node is responsible."""
+    """Evicts the least recently used keys of one store.
+
+    Each partition has one replica that evicts its keys. This object covers the partitions where that is this node.
+    """
 
     def __init__(
         self,
@@ -73,14 +79,17 @@ class Evictor:
         self._wake = wake
         self._led: set[int] = set()
         self._latest = b""
-        """The key of the store's latest write, which is not evicted; empty if another node is responsible for it."""
+        """The most recently written key of the store, which is protected from eviction.
+
+        It is empty if that key is in a partition from which another node evicts.
+        """
         self._running = 0
         self._running_bytes = 0
         self._scanned = 0
         self._rescan_s = 0.0
         self._offers_after_s = 0.0
         self._is_paused = False
-        """Whether eviction is paused, which it is from a failed eviction round until the next tick."""
+        """Whether eviction is paused. A failed eviction round pauses it until the next tick."""
         self._clock = clock
 
     def on_read(self, key: bytes) -> None:
@@ -173,9 +182,10 @@ class Evictor:
         return ahead_bytes
 
     def _begin(self, key: bytes) -> bool:
-        """Start the Paxos round that evicts `key`, and return True. Skip a key that has no value or belongs to a lock.
+        """Try to start the Paxos round that evicts `key`. Return False if the key must be kept for now.
 
-        Return False if the key is busy or is the store's latest write. It then counts as the most recently used key.
+        A key is kept if it is busy or is the store's most recently written key. It then counts as the most recently
+        used key. A key that has no value or belongs to a lock is skipped, and the result is True.
         """
         placement = self._rpcs.peers.view.of_key(key)
         if partition_of(key) not in self._led or not placement.is_local or is_lock_internal(key[2:]):

@@ -42,7 +42,10 @@ from kvnode.server.runtime import Clock
 
 _WAIT_S: Final = 1.0
 _RECENCY_BYTES_MAX: Final = 48 << 20
-"""Memory for the recently used keys of all stores, in equal shares: about 150,000 keys of 40 bytes."""
+"""Total memory for the LRU lists of all stores that evict, divided equally among those stores.
+
+It is enough for about 150,000 keys of 40 bytes.
+"""
 _DELETE: Final = "delete keys"
 _WRITE_LESS: Final = "write less at once"
 
@@ -58,7 +61,7 @@ class _Waiting(NamedTuple):
 
 
 class _Demand:
-    """How many bytes one request writes to a store with a budget, and by how many it grows that store."""
+    """The space that one request needs in a store with a size limit: the bytes written and the net growth."""
 
     def __init__(self, placement: Placement) -> None:
         self.placement = placement
@@ -96,7 +99,10 @@ class Budgets:
         self._evictors: dict[bytes, Evictor] = {}
         self._waiting: dict[StoreBudget, list[_Waiting]] = {}
         self._fetched: dict[Request, dict[bytes, int]] = {}
-        """The sizes of a transaction's keys as read from other replicas, kept while its size check is repeated."""
+        """Maps a transaction's request to the current sizes of its keys, as fetched from other replicas.
+
+        An entry exists only while the transaction is checked again against the stores' size limits.
+        """
         self._listener: Callable[[bytes, KeyState, KeyState], None] = self._on_change
 
     def tick(self, now_s: float) -> None:
@@ -203,7 +209,10 @@ class Budgets:
     def _demands(
         self, steps: list[Step], first: Placement, first_name: bytes, fetched: dict[bytes, int] | None
     ) -> dict[StoreBudget, _Demand]:
-        """Return the bytes that `steps` would write and add to each store that has a budget. Raises BadField."""
+        """Return a map from each affected store's budget to the space that `steps` need in that store.
+
+        Stores without a size limit are left out. Raises BadField.
+        """
         demands: dict[StoreBudget, _Demand] = {}
         for step in steps:
             placement = first if step.name == first_name else self._view.of(step.name)
@@ -225,7 +234,10 @@ class Budgets:
         return demands
 
     def _remedy(self, budget: StoreBudget, size_bytes: int, demand: _Demand) -> str:
-        """Return "" if a store of `size_bytes` has room for the write `demand`, or else advice for the error."""
+        """Return advice for the error message if a write must be refused for lack of room, and otherwise "".
+
+        `size_bytes` is the store's current size, and `demand` is the space that the write needs.
+        """
         bytes_max = budget.gauge.bytes_max
         if max(demand.growth_bytes, demand.written_bytes) > bytes_max:
             return _WRITE_LESS
@@ -255,9 +267,9 @@ class Budgets:
     # -- the keys of a transaction on other replicas
 
     def _remote_steps(self, message: Any, steps: list[Step]) -> list[tuple[Step, Placement, int]]:
-        """Return the writes of a multi-key transaction for which the key's current size must be read from another node.
+        """Return the steps of a multi-key transaction that need their key's current size from another node.
 
-        Each comes with its key's placement and the index of the replica to ask.
+        Each element is a tuple of the step, the key's placement, and the index of the replica to ask.
         """
         remote: list[tuple[Step, Placement, int]] = []
         if isinstance(message, m.Mutate) and message.action == m.ATOMIC:
@@ -278,9 +290,10 @@ class Budgets:
         until_s: float,
         resume: Resume,
     ) -> Steps:
-        """Read the sizes of a transaction's keys from the replicas in `remote`, and then retry its admission.
+        """Fetch the sizes of a transaction's keys from other replicas, and then check its size limits again.
 
-        The keys are read one at a time, to bound memory.
+        Each element of `remote` is a tuple of a step, its key's placement, and the replica to ask. The keys are read
+        one at a time, to bound memory.
         """
         fetched: dict[bytes, int] = {}
         for step, placement, replica in remote:

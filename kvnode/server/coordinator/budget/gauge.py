@@ -17,7 +17,7 @@ from kvnode.server.cluster.peers import Peers
 from kvnode.server.replica.usage import StoreUsage, Usage
 
 REFRESH_S: Final = 0.5
-"""The longest time between two reports in which a node tells the others the sizes of its partitions."""
+"""Maximum interval at which a node reports the sizes of its partitions to the other nodes."""
 _SILENCE_S: Final = 4 * REFRESH_S
 """If a node sends no report of its partitions' sizes for this long, other replicas take over reporting them."""
 _NUMBER_MAX: Final = 1 << 56
@@ -32,7 +32,10 @@ class Received:
 
 
 class Gauge:
-    """Tracks the cluster-wide size of one store with a size limit, and which partitions' sizes this node reports."""
+    """Tracks the cluster-wide size of one store that has a size limit.
+
+    It also determines the partitions whose sizes this node must report to the other nodes.
+    """
 
     def __init__(self, store: StoreConfig, peers: Peers, usage: StoreUsage, now_s: float) -> None:
         self.store = store
@@ -40,13 +43,20 @@ class Gauge:
         self.bytes_max: int = store.bytes_max
         self.nodes = 1
         self.state = m.BUDGET_COUNTING
-        """Whether this node's sizes are current (BUDGET_READY), still being counted, or stale after missed writes."""
+        """The state of this node's partition sizes.
+
+        It is BUDGET_READY if they are current, BUDGET_COUNTING while they are being counted, and BUDGET_BEHIND if the
+        node may have missed writes.
+        """
         self.led: set[int] = set()
         """The partitions that this node leads. It reports their sizes and evicts their keys."""
         self.own_bytes = 0
         """The total size of the partitions that this node counts from its own rows, as of the last `size_bytes`."""
         self.reports: list[Received] = []
-        """The latest budget report of each other node that is responsive and still reporting, as of the last tick."""
+        """The latest budget reports of the other nodes, as of the last tick.
+
+        A node is left out if it is unresponsive or has stopped reporting.
+        """
         self.awaits_reports = True
         """Whether the store's size limit is so new that some node has not reported its partitions' sizes yet."""
         self._peers = peers
@@ -57,20 +67,23 @@ class Gauge:
         self._owners: list[tuple[int, ...]] = []
         self._local: list[int] = []
         self._own: set[int] = set()
-        """The partitions whose sizes this node takes from its own rows.
+        """The partitions whose sizes this node computes from its own rows.
 
-        They are the partitions that it reports to the others, and those that it replicates and no node reports.
+        These are the partitions whose sizes it reports to other nodes, plus any local partition that no node reports.
         """
         self._sizes: list[int] = []
         self._total_bytes = 0
         self._unreported = 0
-        """Number of partitions whose size is unknown, because only nodes of release 0.4 have them available.
+        """Number of partitions whose size is unknown, because all their available replicas run release 0.4.
 
         That release does not report sizes.
         """
         self._followed = (-1, -1, -1)
         self._counted = Usage()
-        """The store's local key and byte counts when its partitions' sizes were last read, to detect later changes."""
+        """The store's local key and byte counts at the time when the partition sizes were last read.
+
+        Comparing them with the current counts shows whether the sizes must be read again.
+        """
         self.configure(store)
 
     def configure(self, store: StoreConfig) -> None:
@@ -165,9 +178,9 @@ class Gauge:
         self._sizes[at] = size_bytes
 
     def on_change(self, at: int, grown_bytes: int) -> None:
-        """Add `grown_bytes` to the size of partition `at`, but only while that partition's counts are being rebuilt.
+        """Add `grown_bytes` to the size of partition `at` if that partition is being recounted.
 
-        Its size would otherwise stay fixed during the rebuild, and evictions would seem to free nothing.
+        Without this, the size would stay fixed until the recount ends, and evictions would seem to free nothing.
         """
         if self._usage.partitions[at] is None:
             grown_bytes = max(grown_bytes, -self._sizes[at])
@@ -196,7 +209,10 @@ class Gauge:
         return (self.size_bytes() - self.bytes_max) * (partitions - self._unreported) // partitions
 
     def led_sizes(self) -> list[tuple[int, int]]:
-        """Return (partition, size) for each partition whose size this node must report, unless that size is unknown."""
+        """Return a pair of (partition, size in bytes) for each partition that this node must report to the others.
+
+        A partition is left out if its size is not known yet.
+        """
         self._count()
         return [(at, self._sizes[at]) for at in self.led if self._sizes[at] or self._usage.partitions[at] is not None]
 

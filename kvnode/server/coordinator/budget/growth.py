@@ -25,7 +25,10 @@ class Step(NamedTuple):
 
 
 def steps_of(message: m.Mutate | m.Write | m.Merge) -> list[Step]:
-    """Return, for each key that a write changes, the last step that does so. Raises BadField."""
+    """Return one `Step` for each key that a write request changes. Raises BadField.
+
+    If a transaction changes a key several times, only the last change is returned.
+    """
     if isinstance(message, m.Write):
         return [Step(message.name, m.PUT if message.content else m.DELETE, m.CHECK_NONE, message.content)]
     if isinstance(message, m.Merge):
@@ -55,7 +58,7 @@ def held_bytes(name: bytes, placement: Placement, registers: Registers) -> int:
 
 
 def fetch_held_bytes(rpc: Rpc, name: bytes, placement: Placement, replica: int, until_s: float) -> Waiting[int]:
-    """Ask node `replica` for the size of a key and its current value. Return -1 if it does not reply."""
+    """Ask node `replica` for the combined size of the key `name` and its value. Return -1 if it does not reply."""
     key, rpc.epoch = placement.prefix + name, placement.epoch
     rpc.send((replica,), until_s, m.Read, key, m.READ_STATE)
     _, reply = yield NEXT_REPLY

@@ -15,9 +15,9 @@ from kvnode.server.coordinator.request import Request
 from kvnode.server.replica.register_cache import Registers
 
 _SHARE: Final = 0.05
-"""The fraction of a store's size limit by which locks may exceed that limit.
+"""The fraction by which locks may take a store over its size limit.
 
-The nodes share it equally, and each node's share is clamped between `_BYTES_MIN` and `_BYTES_MAX`.
+This allowance is divided equally among the nodes. Each node's part is clamped between `_BYTES_MIN` and `_BYTES_MAX`.
 """
 _BYTES_MIN: Final = 4 * 1024
 _BYTES_MAX: Final = 64 * 1024
@@ -32,9 +32,10 @@ class LockAllowance:
         self._bytes = 0
 
     def take(self, request: Request, key: bytes, size_bytes: int, share_bytes: int) -> bool:
-        """Return whether a full store may still accept the lock `key`, and if so add it to the locks over the limit.
+        """Try to reserve `size_bytes` for the lock `key` in a full store, and return whether that succeeded.
 
-        `share_bytes` is the store's size limit divided by the number of nodes. Raises DamagedRow.
+        The bytes come from this node's allowance for locks beyond the store's size limit. `share_bytes` is that limit
+        divided by the number of nodes. Raises DamagedRow.
         """
         bytes_max = max(_BYTES_MIN, min(_BYTES_MAX, int(_SHARE * share_bytes)))
         if self._bytes + size_bytes > bytes_max:

@@ -114,7 +114,10 @@ class Recency:
                 self.expired_bytes += use.size_bytes
 
     def follow(self, before: set[int], led: set[int]) -> None:
-        """Update the LRU list after the partitions that this node evicts from have changed from `before` to `led`."""
+        """Update the LRU list after a change in the set of partitions from which this node evicts.
+
+        `before` is the old set of partitions, and `led` is the new one.
+        """
         if before - led:
             for key in [key for key in self._listed if partition_of(key) not in led]:
                 self._remove(key)
@@ -184,10 +187,11 @@ class Recency:
 
 
 def bytes_used_before(oldest: list[tuple[int, int]], idle_ms: float) -> int:
-    """Return the total size of the keys that have been unused for longer than `idle_ms`, according to `oldest`.
+    """Return the total size of the keys that have been unused for longer than `idle_ms`.
 
-    `oldest` is a summary from `Recency.oldest`: pairs of (idle milliseconds, total size of the keys idle that long).
-    Between the last two pairs, the result is interpolated linearly.
+    `oldest` is a summary from `Recency.oldest`. Each of its pairs holds an idle time in milliseconds, and the total
+    size of the keys that have been idle for at least that long. Between the last two pairs, the result is interpolated
+    linearly.
     """
     before_ms = before_bytes = 0
     for at, (pair_ms, total_bytes) in enumerate(oldest):

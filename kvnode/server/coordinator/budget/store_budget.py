@@ -1,8 +1,8 @@
-"""Enforce one store's size limit, or *budget*, on one node: count its writes in flight and report its size (R157).
+"""Enforce one store's size limit, or *budget*, on one node (R157).
 
-A node reports its partitions' sizes and its writes in flight to the other nodes every `REFRESH_S`, and sooner the more
-they have changed. When the store is nearly full, the unreported changes of all nodes together stay below `1 /
-_PRECISION` of the budget.
+A node counts its writes in flight, and reports them to the other nodes together with the sizes of its partitions. It
+sends a report every `REFRESH_S`, or sooner after a large change. When the store is nearly full, the unreported changes
+of all nodes together stay below the budget divided by `_PRECISION`.
 """
 
 from __future__ import annotations
@@ -25,17 +25,23 @@ from kvnode.server.runtime import Clock
 POLL_S: Final = 0.005
 _MARGIN: Final = 0.05
 _MARGIN_BYTES_MIN: Final = 8 * 1024
-"""A store that evicts may exceed its budget by the fraction `_MARGIN`, or by this much, before its writes wait."""
+"""Minimum number of bytes by which an evicting store may exceed its size limit before writes must wait.
+
+The actual margin is the larger of this value and the fraction `_MARGIN` of the limit.
+"""
 _PRECISION: Final = 50
 _MESSAGE_S: Final = 0.005
-"""After a small change in a store's size, a node's reports are this far apart for each node in the cluster.
+"""Seconds per cluster node between two size reports, while a store's size changes only slightly.
 
-The rate of reports that one node receives therefore does not grow with the cluster.
+The interval is this value times the number of nodes, so a node in a larger cluster does not receive more reports.
 """
 _REFUSING_S: Final = 60.0
-"""How long after refusing a write a store is reported as refusing, unless it has room for that write again."""
+"""How long STATUS shows a store as refusing writes after it has refused one.
+
+The status clears earlier if the store has room for that write again.
+"""
 _LOWERED_S: Final = 600.0
-"""How long STATUS keeps reporting that a store exceeded its budget when that budget was set."""
+"""How long STATUS shows that a store was already larger than its size limit when the limit was set."""
 
 _log: Final = logging.getLogger("kvnode")
 
@@ -57,7 +63,10 @@ class _InFlight:
         return self._bytes + self._answered_bytes
 
     def open_bytes(self) -> int:
-        """Return the bytes of the oldest unanswered write and of all writes that were admitted after it."""
+        """Return the total bytes of the writes in flight.
+
+        An answered write still counts until all writes that were admitted before it are answered too.
+        """
         while self._writes and not self._writes[0][0].is_open:
             self._bytes -= self._writes.popleft()[1]
         return self._bytes
@@ -83,9 +92,10 @@ class StoreBudget:
         self._send = send
         self._growing, self._shrinking = _InFlight(), _InFlight()
         self._backlog_bytes = -1
-        """The store's smallest excess over its budget since the settings changed, or -1 if it is not measured yet.
+        """The number of bytes by which the store may exceed its size limit without delaying writes.
 
-        This much excess is tolerated, so that writes do not wait while a store shrinks to a lowered budget.
+        It is the smallest excess measured since the settings changed, or -1 before the first measurement. Writes
+        therefore do not wait while the store shrinks to a lowered limit.
         """
         self._sent = m.BudgetReport(gauge.store.name, m.BUDGET_BEHIND, [], 0, 0, 0, 0, [])
         self._sent_bytes = 0
@@ -98,7 +108,10 @@ class StoreBudget:
         self._refused_bytes, self._refused_s = 0, -inf
 
     def on_settings(self) -> None:
-        """Reset the tolerated excess and make a budget report due, after the store's settings or the ring changed."""
+        """React to a change of the store's settings or of the ring.
+
+        The next tick sends a budget report, and measures again how far the store is over its size limit.
+        """
         self._backlog_bytes, self._sent_s = -1, -inf
 
     # -- writes
@@ -114,16 +127,19 @@ class StoreBudget:
     def _growing_bytes(self) -> int:
         """Return the bytes that this node's writes in flight add to the store.
 
-        A store that refuses writes when full cannot evict to undo an excess. Its writes therefore count for a little
-        while after their replies, until the nodes' size reports include them.
+        If the store refuses writes when it is full, a write also counts for a short time after its reply. This covers
+        the delay until the size reports include the write, because such a store cannot evict to undo an excess.
         """
         return self._growing.recent_bytes() if self.evictor is None else self._growing.open_bytes()
 
     def must_wait(self, size_bytes: int, growth_bytes: int) -> bool:
-        """Return whether a write of `growth_bytes` must wait, because whether it fits depends on the writes in flight.
+        """Return whether a write must wait, because the writes in flight decide whether the store has room for it.
 
-        The average other node is assumed to have at least as many bytes in flight as this one, because reports lag. In
-        a store that evicts, `growth_bytes` is ignored, because eviction makes room only after the write.
+        `size_bytes` is the store's size, and `growth_bytes` is what the write adds. A store that evicts ignores
+        `growth_bytes`, because eviction makes room only after the write.
+
+        Reports from other nodes lag. Those nodes are therefore assumed to have, on average, at least as many bytes in
+        flight as this one.
         """
         reports = self.gauge.reports
         if self.evictor is None:
@@ -160,7 +176,10 @@ class StoreBudget:
             self.wake()
 
     def tick(self, now_s: float, *, is_behind: bool, is_cut_off: bool) -> None:
-        """Update the store's size, evict keys if it is over its budget, and send a budget report if one is due."""
+        """Update the store's size, evict keys if it is over its budget, and send a budget report if one is due.
+
+        `is_behind` means that this node may have missed writes. `is_cut_off` means that it cannot reach a quorum.
+        """
         gauge = self.gauge
         gauge.tick(now_s, is_behind=is_behind or is_cut_off)
         self._growing.tick()

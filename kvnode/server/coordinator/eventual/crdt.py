@@ -57,10 +57,10 @@ class CrdtWrites:
         replication: Replication,
         runtime: Runtime,
     ) -> None:
-        """Connect the collaborators.
+        """Create the coordinator for eventual CRDT operations.
 
-        `since` is the writer id (node id and start count) of this node's first start after its last unclean shutdown.
-        The node has lost none of the operations that it issued from then on (R85).
+        `since` identifies this node's first start after its last unclean shutdown, by node id and start count. No
+        operation that the node has issued since that start has been lost (R85).
         """
         self._rpcs = rpcs
         self._peers = rpcs.peers

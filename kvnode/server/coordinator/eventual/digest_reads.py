@@ -1,9 +1,10 @@
-"""The first try of an eventual read with R > 1: compare digests, as Cassandra does, instead of fetching values (R31).
+"""Digest reads: an eventual read with R > 1 first compares digests instead of fetching values, as in Cassandra (R31).
 
-If R - 1 other replicas have the digest of the local one, they have the same visible version, so the local value is the
-result and nothing needs repair. Reads that arrive together share one request and one reply for each node (R97). If a
-digest differs, or too few replicas remain, the caller reads the full states instead. A waiting read holds no value in
-memory.
+If R - 1 other replicas report the same digest as the local replica, they have the same visible version. The local value
+is then the result, and nothing needs repair. If a digest differs, or too few replicas remain, the caller reads the full
+states instead.
+
+Reads that arrive together share one request and one reply for each node (R97). A waiting read holds no value in memory.
 """
 
 from __future__ import annotations
@@ -33,9 +34,10 @@ class DigestRead(KeyRpc):
         local: int,
         on_done: Callable[[DigestRead, bool], None],
     ) -> None:
-        """Prepare to compare the other replicas' digests with `digest`, that of the local replica with index `local`.
+        """Create a read that compares the other replicas' digests of `key` with the local `digest`.
 
-        `on_done` receives this read, and whether R replicas agree. The caller enforces `deadline_s`.
+        `local` is this node's index. The callback `on_done` receives this object, and True if `r` replicas agree. The
+        caller must enforce `deadline_s`.
         """
         KeyRpc.__init__(self, placement.epoch)
         self.request = request
@@ -58,7 +60,7 @@ class DigestRead(KeyRpc):
         self._count()
 
     def on_reply(self, index: int, reply: m.Message | NoReply) -> None:
-        """Handle node `index` rejecting the digest request, or not replying to it."""
+        """Handle a digest request that failed because node `index` rejected it or did not reply."""
         self._count()
 
     def _count(self) -> None:

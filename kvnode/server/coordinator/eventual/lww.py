@@ -87,7 +87,8 @@ class EventualWrite(PendingWrite):
     def assign(self, version: Version, is_absent: bool) -> None:
         """Give the write its version, and encode it in the form that replicas store.
 
-        `is_absent` is true if the key had no value in the strong state on which the version is based.
+        `version` builds on the key's latest strong write. `is_absent` is true if there is no such write, or if it left
+        the key without a value.
         """
         created_ms = timestamp_to_ms(version_timestamp(version))
         expires_ms = created_ms + self.ttl_ms if self.ttl_ms and self.content else 0
@@ -192,10 +193,10 @@ class Eventual:
     # -- timestamps
 
     def _is_clear(self, key: bytes, token: Version) -> bool:
-        """Return whether a write can be assigned its version now.
+        """Return whether an eventual write to `key` can be given its version now.
 
-        The version builds on the key's latest strong write. This replica must know that write to be chosen, and no
-        transaction may be about to replace it (R7, R56).
+        The version builds on the key's latest strong write. The local replica must therefore know that the strong write
+        was chosen, and no transaction may be about to replace it (R7, R56).
         """
         register = self._registers.get(key)
         latest = register.latest
@@ -222,9 +223,10 @@ class Eventual:
             proceed(write)
 
     def _may_be_base(self, key: bytes, version: Version) -> bool:
-        """Return whether the strong write that a client-supplied `version` refers to is acceptable as its base (R7).
+        """Return whether an eventual write may use the client-supplied `version` (R7).
 
-        Call this after a strong read of the key, so that the local replica knows the latest chosen write.
+        A version contains the ballot of a strong write, which the local replica must have reached. Call this after a
+        strong read of the key, so that the replica knows the latest chosen write.
         """
         register = self._registers.get(key)
         return not is_unconfirmed(version, register.latest) or is_past(version, register)
@@ -267,7 +269,10 @@ class Eventual:
                 return
 
     def _read_strongly(self, rpc: Rpc, write: EventualWrite) -> Steps:
-        """Read the key strongly, which also commits the chosen record locally. If that fails, fail the request."""
+        """Run a strong read of the key of `write`, so that the local replica commits the key's chosen record.
+
+        If the read fails, fail the write's request.
+        """
         remaining_ms = max(0, int((write.deadline_s - self._clock.monotonic_s()) * 1000))
         result = yield from self._strong.read(rpc, write.key, write.placement, remaining_ms)
         if result.code:
@@ -286,10 +291,11 @@ class Eventual:
         return request.is_open
 
     def _write_when_confirmed(self, rpc: Rpc, write: EventualWrite, version: Version) -> Steps:
-        """Submit a write once a strong read has confirmed the strong write on which the client's `version` is based.
+        """Check the client-supplied `version` with a strong read of the key, and submit the write if it is valid.
 
-        A client may resend a write with the same version any number of times (R25). A version that no coordinator
-        issued is rejected, because the ballot in it could outrank every future ballot (R7).
+        Clients supply a version so that they can resend a write any number of times (R25). The version contains the
+        ballot of a strong write. If no replica has reached that ballot, the write is rejected, because an invented
+        ballot could outrank every future one (R7).
         """
         yield from self._read_strongly(rpc, write)
         if not (write.request.is_open and self._can_reach(write)):
@@ -311,11 +317,11 @@ class Eventual:
         rpc.run(self._keep(rpc, write))
 
     def _keep(self, rpc: Rpc, write: EventualWrite) -> Steps:
-        """Store the write as hints, versioned as if the key were absent, and reply once they are durable.
+        """Store a w="any" write as hints for its unreachable replicas, and reply once the hints are durable.
 
-        This node knows of no strong write to the key, so any replica that has one keeps it and the hinted write is
-        superseded. The request is rejected if the client's version token refers to a strong write, because only a read
-        could confirm that write.
+        This node knows of no strong write to the key, so it assigns a version as if the key were absent. A replica that
+        has a strong write therefore ignores the hinted one. The request is rejected if the client's version token
+        refers to a strong write, because only a read could confirm that write.
         """
         request, placement = write.request, write.placement
         if version_base_ballot(write.token) > NO_BASE_BALLOT:

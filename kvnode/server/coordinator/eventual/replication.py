@@ -124,7 +124,7 @@ class Replication:
     # -- forming batches
 
     def submit(self, write: PendingWrite) -> None:
-        """Add a write to the next batch. It leaves with `flush`, at the latest in the next event-loop iteration."""
+        """Add a write to the next batch. `flush` sends the batch, at the latest in the next event-loop iteration."""
         group = write.placement.voters, write.w, body_is_absent(write.entry, ENTRY_BODY_AT)
         size_bytes = len(write.key) + len(write.entry)
         batch = self.forming.get(group)
@@ -298,7 +298,10 @@ class Replication:
             write.request.fail_no_quorum(self._peers, batch.placement, batch.w, is_write=True)
 
     def tick(self, is_sync_overdue: bool) -> None:
-        """If a local disk sync is taking too long, let waiting batches count another replica's reply in its place."""
+        """Record whether a local disk sync is taking too long.
+
+        While it is, a waiting batch may count another replica's acknowledgement in place of the local one.
+        """
         self._is_sync_overdue = is_sync_overdue
         if is_sync_overdue:
             for rpc in list(self._waiting):

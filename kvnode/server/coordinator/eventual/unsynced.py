@@ -37,7 +37,7 @@ It then tries the next replica, or the local copy if the local disk has caught u
 """
 _POLL_S: Final = 0.02
 _HINTS_S: Final = 60.0
-"""How long this node expects hints for the writes that it rejected during a disk stall, once the stall has ended."""
+"""How long after a disk stall this node expects to receive hints for the writes that it rejected during the stall."""
 
 
 class _Unsynced(NamedTuple):
@@ -45,9 +45,10 @@ class _Unsynced(NamedTuple):
     holders: int
     """Bitmask of the replicas that have acknowledged the write."""
     barrier: int
-    """The sequence number of the first wait for all pending disk writes that began after this write.
+    """The number of the first disk barrier that began after this write.
 
-    When that wait ends, this write is on disk too, unless the replica rejected it.
+    A barrier is a wait for all pending disk writes. When this barrier ends, the write is on the local disk, unless the
+    local replica rejected it.
     """
 
 
@@ -61,14 +62,14 @@ class UnsyncedWrites:
         self._clock = clock
         self.keys: OrderedDict[bytes, _Unsynced] = OrderedDict()
         self._barriers = 0
-        """How many times this object has begun to wait for all pending disk writes.
+        """Number of disk barriers that were started so far. A barrier is a wait for all pending disk writes.
 
-        One wait runs while `keys` is not empty.
+        One barrier is in progress whenever `keys` is not empty.
         """
         self._passed: OrderedDict[bytes, _Unsynced] = OrderedDict()
-        """The keys whose writes no longer wait for the local disk.
+        """The keys of acknowledged writes for which the wait for the local disk has ended.
 
-        Each write is either on disk, or was rejected by this replica and is expected to arrive later as a hint.
+        Such a write may still be missing locally. If the local replica rejected it, it arrives later as a hint.
         """
         self._passed_until_s = 0.0
 
@@ -120,7 +121,11 @@ class UnsyncedWrites:
         return False
 
     def read(self, request: Request, key: bytes, get: m.Get, read_locally: Callable[[], None]) -> None:
-        """Answer `get` from a replica that has the key's write, or call `read_locally` once this one has it."""
+        """Serve a read of a key whose latest write may not be on the local disk yet.
+
+        `get` is forwarded to a replica that has the write. If the local disk catches up instead, the callback
+        `read_locally` serves the read.
+        """
         rpc = self._rpcs.begin(request)
         rpc.run(self._read(rpc, request, key, get, read_locally))
 
@@ -157,7 +162,10 @@ class UnsyncedWrites:
         read_locally()
 
     def merge_elsewhere(self, request: Request, key: bytes, placement: Placement, merge: m.Merge) -> bool:
-        """Forward a CRDT operation that the local replica would reject. Return False if no other one is healthy."""
+        """Forward a CRDT operation to another replica, because the local replica would reject it.
+
+        Return False if no other replica is healthy, or if the request was already forwarded once.
+        """
         healthy = (
             placement.voters.members & self._peers.up & ~self._peers.health_table.avoided & ~self._peers.view.local_bit
         )

@@ -1,12 +1,13 @@
 """Watches: long-polling reads that wait for a key to change (R80).
 
-A watch fires once the local replica exposes a newer version, which for an eventual write means that it is on disk (R6).
-While any watch waits, a change to an unwatched key costs one dictionary lookup. If many watches wait for one key, they
-are completed over several event-loop iterations. A watch that is cancelled, or whose client disconnects, frees its
-place at once.
+A watch fires once reads of the local replica can see a newer version. For an eventual write, that is when the write is
+on disk (R6). While any watch waits, a change to an unwatched key costs one dictionary lookup. If many watches wait for
+one key, they are completed over several event-loop iterations. A watch is removed at once if it is cancelled or its
+client disconnects.
 
-A replica that exposes an older version than the client has seen either lags, or has purged the key, whose next version
-may be smaller. It cannot tell which, so it soon ends the wait, and the client reads strongly.
+The replica may have an older version than the client has seen. Either the replica lags, or it has purged the key, in
+which case the key's next version may be smaller. The replica cannot tell which, so it ends the wait early, and the
+client makes a strong read.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import TimerHandle, Timers
 
 WATCHES_PER_ITERATION: Final = 256
-"""Watches completed in one event-loop iteration; a few milliseconds of work."""
+"""Maximum number of watches completed in one event-loop iteration. This many take a few milliseconds."""
 _BATCH_PAUSE_S: Final = 0.01
 _BEHIND_S: Final = 0.25
 """How long a watch waits if its client has already seen a newer version than this replica has.
@@ -50,7 +51,7 @@ class Watches:
         self._timers = timers
         self._waits: dict[bytes, dict[int, _Wait]] = {}
         self._by_link: dict[Link, dict[int, tuple[bytes, int]]] = {}
-        """Finds each watch in `_waits` by its client's link and request number. The values are (key, watch number)."""
+        """An index into `_waits`: maps a client's link, and then a request number, to a (key, watch number) tuple."""
         self._last = 0
         self._soon: set[bytes] = set()
         """Keys to check in the next event-loop iteration."""

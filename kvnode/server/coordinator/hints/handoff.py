@@ -47,26 +47,32 @@ from kvnode.server.runtime import Runtime
 from kvnode.server.storage.engine import Engine
 
 BATCH_HINTS: Final = 32
-"""Hints per batch; about half a millisecond of work on each side."""
+"""Maximum number of hints in a normal batch.
+
+A batch costs the sender and the receiver about half a millisecond each.
+"""
 _BATCH_BYTES: Final = 32 * 1024
 IDLE_FACTOR: Final = 8
-"""The factor by which batches of hints are larger if the node is idle and no repair rate limit is configured."""
+"""Multiplier for the size of a batch of hints, used if the node is idle and has no configured repair rate limit."""
 _REPLY_S: Final = 30.0
 """Timeout for the reply to a batch. The target may have dropped the reply because its outbox was full."""
 _EXAMINED_MAX: Final = 64
 """Maximum number of hints examined for one batch. Some may have to wait or may be obsolete."""
 _BACKFILLS_MAX: Final = 256
-"""Maximum number of batches of unacknowledged keys that wait to be converted to hints.
+"""Maximum number of queued groups of unacknowledged keys, which wait to be converted to hints.
 
-A batch holds the keys sent in about one second.
+A group holds the keys that were sent in about one second.
 """
 _KEYS_PER_TICK: Final = 256
-"""Maximum number of hints that one tick creates for unacknowledged keys, or expires; about a millisecond of work."""
-_REFUSED_S: Final = 0.25
-"""Minimum interval between two rounds of creating hints for nodes that rejected a write from another epoch (ring).
+"""Maximum number of hints that one tick creates for unacknowledged keys. This many take about a millisecond.
 
-It must be short enough that the hints are created before the node's next heartbeat reply, which would make the rejected
-keys count as delivered.
+The same limit applies to the number of hints that one tick expires.
+"""
+_REFUSED_S: Final = 0.25
+"""Minimum interval at which hints are created for nodes that rejected a write because they use another ring.
+
+The hints must exist before such a node replies to the next heartbeat, so the interval must be short. That reply would
+make the rejected keys count as delivered.
 """
 _LATER_S: Final = 1.0
 """Pause before the next batch of hints, after the target has replied that it cannot apply some hint yet."""
@@ -111,10 +117,10 @@ class Hints:
         self._delivering: set[int] = set()
         """Nodes to which hints are being delivered."""
         self._marks: dict[int, int] = {}
-        """For each target node, the count of purged tombstones that it last reported in this epoch.
+        """Maps each target node to its count of purged tombstones, as it last reported in this epoch.
 
-        The count is sent back with the hints. The target can then tell that it has not purged a key since the hint was
-        read, and may accept a record with an old ballot (R145).
+        The count is sent back to the target with the hints. If it is still current, the target has purged no key since
+        the hints were read, so it may accept a record with an old ballot (R145).
         """
         self._available = 0
         if self.is_on:
@@ -168,9 +174,10 @@ class Hints:
     # -- events
 
     def on_heartbeat(self, index: int, sent_s: float) -> None:
-        """Treat the keys sent to node `index` before the heartbeat at `sent_s` as delivered, now that it has replied.
+        """Handle node `index`'s reply to the heartbeat sent at `sent_s`: keys sent before then count as delivered.
 
-        The reply is ignored if a link was lost since the last tick: the keys sent on that link must become hints first.
+        The reply is ignored if the link to the node was lost since the last tick, because the keys sent on the lost
+        link must become hints first.
         """
         if self._peers.nodes[index].losses == self._losses[index]:
             self.unacked.acknowledge(index, sent_s)

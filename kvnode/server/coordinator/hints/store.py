@@ -18,7 +18,7 @@ from kvnode.server.storage.engine import Engine, RowReader
 
 PREFIX: Final = "hint/"
 _LOAD_BATCH: Final = 256
-"""Rows loaded per tick after a restart; about a millisecond of work."""
+"""Number of stored hints that each tick loads after a restart. This many take about a millisecond."""
 _TIME_BYTES: Final = 8
 
 Rows = Generator[tuple[str, bytes], None, None]
@@ -45,7 +45,10 @@ class HintStore:
         self._engine = engine
         self._left: Rows | None = None
         self._removed: set[tuple[int, bytes]] = set()
-        """Hints that were removed during loading. The scan may still return their rows."""
+        """The (target, key) pairs of the hints that were removed while stored hints were still being loaded.
+
+        Loading skips them, because its scan of the disk may still return their rows.
+        """
 
     def put(
         self,

@@ -32,7 +32,7 @@ class UnackedKeys:
         self._keys_max = keys_max
         self._since_s = 0.0
         self._closed: deque[tuple[float, dict[bytes, int]]] = deque()
-        """The keys of earlier periods, each with the time that it ended."""
+        """A tuple of (end time, sent keys) for each finished period of about a second, oldest first."""
         self._acked_s: defaultdict[int, float] = defaultdict(float)
         """By node index, the time up to which everything sent to the node counts as stored."""
 
@@ -70,16 +70,17 @@ class UnackedKeys:
 
     @property
     def held(self) -> int:
-        """Number of sent keys that are tracked.
+        """Number of sent keys that are currently tracked.
 
-        A key counts once for each period (about a second) in which it was sent.
+        Keys are grouped by periods of about a second, so a key that was sent in several periods counts several times.
         """
         return len(self.keys) + sum(len(keys) for _, keys in self._closed)
 
     def unacknowledged(self, index: int) -> list[dict[bytes, int]]:
-        """Return the sent keys that node `index` has not acknowledged, each with the bitmask of its recipients.
+        """Return the sent keys that node `index` has not acknowledged, grouped by periods of about a second.
 
-        There is one dictionary for each finished period of about a second. The dictionaries are no longer modified.
+        Each dictionary maps the keys of one finished period to the bitmask of their recipients. The dictionaries no
+        longer change.
         """
         since_s = self._acked_s[index]
         return [keys for closed_s, keys in self._closed if closed_s >= since_s]

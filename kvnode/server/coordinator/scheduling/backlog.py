@@ -42,10 +42,10 @@ from kvnode.server.messages import Message
 from kvnode.server.runtime import Runtime
 
 SHARE_S: Final = 0.004
-"""Length of the time slice during which arriving requests start at once, before further ones are queued.
+"""Length of the time slice in which arriving requests start at once. Requests that arrive after it are queued.
 
-It is long enough to start `SHARE_MAX` writes in pure Python. A shorter slice could split writes that arrive together
-into two Paxos rounds (R14), with two disk syncs.
+The slice is long enough to start `SHARE_MAX` writes in pure Python. With a shorter one, writes that arrive together
+could need two Paxos rounds (R14) and two disk syncs instead of one.
 """
 SHARE_MIN: Final = 8.0
 SHARE_MAX: Final = 64.0
@@ -57,17 +57,21 @@ per iteration. At `SHARE_MIN`, an iteration is roughly half as long, and through
 """
 PERSISTENT_S: Final = 1.0
 WAIT_S_MAX: Final = 1.0
-"""Longest expected wait at which a request is still admitted, once the queue has been non-empty for a second.
+"""Under sustained load, a request is rejected if its expected wait in the queue is longer than this.
 
-A few hundred closed-loop clients form a persistent but harmless queue, which is half a second long on a slow machine.
+Load counts as sustained once the queue has been non-empty for a second. The limit is this high because a few hundred
+closed-loop clients form a harmless, permanent queue, with a wait of half a second on a slow machine.
 """
 WAIT_S: Final = 0.1
-"""If Paxos rounds take this much longer than usual, fewer queued requests are started per event-loop iteration."""
+"""Threshold for the extra duration of Paxos rounds under load.
+
+If rounds exceed their usual duration by this much, fewer queued requests start in each event-loop iteration.
+"""
 TEXT: Final = "this node is overloaded; retry later and reduce the request rate"
 _SMOOTHING: Final = 0.1
 _SLICE_S: Final = 0.001
 _SLICE_REQUESTS_MAX: Final = 32
-"""Maximum number of scans and similar requests that run back to back without a pause, if they are usually short."""
+"""Maximum number of short scans and similar requests that run back to back, without a pause."""
 
 Work = Callable[[], None]
 
@@ -76,7 +80,10 @@ class Rounds(Protocol):
     """The component that runs Paxos rounds for the started requests."""
 
     round_s: float
-    """Recent average duration of a round. A request with less time left than this is not started."""
+    """The recent average duration of a Paxos round.
+
+    A queued request is not started if less time than this remains until its deadline.
+    """
 
     def start_ready(self) -> None:
         """Start rounds for the requests submitted so far; no more will be submitted in this batch."""
@@ -91,10 +98,10 @@ class Backlog:
         """Create an empty backlog. `begin` is called to start a request for a single key when its turn comes."""
         self._rounds = rounds
         self.until_s = 0.0
-        """Until this monotonic time, a request for a single key may start at once instead of being queued.
+        """The monotonic time until which single-key requests start at once instead of being queued.
 
-        It is the end of the current time slice, which may span several event-loop iterations, or 0 if requests are
-        queued.
+        It marks the end of the current time slice, which may span several event-loop iterations. It is 0 while requests
+        are queued.
         """
         self.is_shedding = False
         """True while some tenant's new requests are rejected, regardless of their timeouts."""
@@ -108,7 +115,10 @@ class Backlog:
         self._is_slow_busy = False
         """True while a slow request, such as a scan, is running, and during the pause after it."""
         self._slice_s, self._slice_requests = 0.0, 0
-        """The total duration and the number of the slow requests, such as scans, that have run since the last pause."""
+        """The total duration and the count of the slow requests (such as scans) in the current run.
+
+        A run is a series of slow requests with no pause between them.
+        """
         self._is_armed = False
         self._share = SHARE_MAX
         self._usual_s = 0.0
@@ -119,10 +129,10 @@ class Backlog:
         self._each_s = 0.0
         """Average time between the starts of two queued requests."""
         self._began_s = self._begun = 0.0
-        """The start time of the current measurement of `_each_s`, the average interval between request starts.
+        """The monotonic time at which the current measurement of the rate of request starts began.
 
-        `_begun` counts the starts since then. Both the elapsed time and that count are halved periodically, so that old
-        samples lose weight.
+        `_begun` counts the requests started since then, and `_each_s` is computed from the two. The elapsed time and
+        the count are both halved periodically, so that old samples lose weight.
         """
         self._is_persistent = False
         """Whether the node is under sustained load.
@@ -130,9 +140,9 @@ class Backlog:
         It becomes true once requests have been queueing for a second, and false after a second without queueing.
         """
         self._since_s = 0.0
-        """The monotonic time since which the queueing delay has contradicted `_is_persistent`.
+        """The last monotonic time at which the queueing delay agreed with the sustained-load flag `_is_persistent`.
 
-        That flag flips once the contradiction has lasted for `PERSISTENT_S`.
+        The flag flips once the delay has disagreed with it for `PERSISTENT_S`.
         """
 
     def __len__(self) -> int:
@@ -236,9 +246,10 @@ class Backlog:
             self._begun /= 2
 
     def _update_persistence(self, now_s: float, waited_s: float) -> None:
-        """Update whether the node is under sustained load, given how long the oldest queued request has waited.
+        """Update the flag that says whether the node is under sustained load.
 
-        The state changes once that wait has stayed above, or below, `WAIT_S / 5` for `PERSISTENT_S` seconds.
+        `waited_s` is how long the oldest queued request has waited. The flag is set once that wait has stayed above
+        `WAIT_S / 5` for `PERSISTENT_S` seconds. It is cleared once the wait has stayed below that for as long.
         """
         if (waited_s > WAIT_S / 5) is self._is_persistent:
             self._since_s = now_s
@@ -248,7 +259,10 @@ class Backlog:
     # -- slow requests
 
     def take_slow(self, request: Request, work: Work, is_short: bool = False) -> None:
-        """Call `work`, which replies to `request`: now if no slow request is running, and otherwise in its turn."""
+        """Run a slow request now, or queue it if another slow request is running.
+
+        `work` is a callback that carries out `request` and replies to it. `is_short` says that it usually ends quickly.
+        """
         if self._is_slow_busy:
             self._slow.add(request, (work, is_short))
         else:

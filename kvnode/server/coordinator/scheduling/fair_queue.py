@@ -21,8 +21,8 @@ from kvnode.server.net.connection import SocketLink
 REQUESTS_PER_ITERATION: Final = 1024
 """Maximum number of client requests handled per event-loop iteration.
 
-That is about 10 ms of eventual reads or 80 ms of strong writes, far below the seconds after which peers time out a
-node.
+This many eventual reads take about 10 ms, and this many strong writes about 80 ms. Both are far shorter than the
+several seconds after which other nodes consider a silent node failed.
 """
 BYTES_PER_REQUEST: Final = 4096
 """Decoding this many bytes takes about as long as a small request, and is charged as one."""
@@ -36,7 +36,7 @@ has queued requests, so each client queues at most the data of one socket read.
 """
 _REQUEST_BYTES: Final = 300
 _PIECE_BYTES: Final = 16 * 1024
-"""Bytes of queued input that are decoded at a time. They can hold 2,000 single-request frames."""
+"""Number of queued input bytes that are decoded at a time. That is enough for 2,000 frames of one request each."""
 _HALF: Final = REQUESTS_PER_ITERATION // 2
 
 Batch = list[Any]

@@ -74,9 +74,10 @@ class TenantQueues(Generic[T]):
         return None
 
     def starts_ahead(self, link: Link) -> int:
-        """Return an upper bound on the number of queued requests that would start before a new request on `link`.
+        """Return an upper bound on how many queued requests would start before a new request on `link`.
 
-        The queues are served round-robin, so each starts at most one request per position in the new request's queue.
+        The queues are served round-robin. If the new request would be at position n of its queue, at most n requests
+        from each queue start before it.
         """
         queue = self._queues.get(tenant_of(link))
         turns = 1 if queue is None else len(queue.waiting) + 1
@@ -85,9 +86,9 @@ class TenantQueues(Generic[T]):
     def displace(self, link: Link) -> Request | None:
         """Remove and return the newest request of the longest queue, to make room for a new request on `link`.
 
-        Return None if that would be unfair: afterwards, the longest queue must still be at least as long as the new
-        request's queue, and as the number of requests in flight on `link`. Both numbers include the new request, and
-        the second also includes scans and requests that have started.
+        Return None if that would be unfair to the owner of the longest queue. After the removal, that queue must be at
+        least as long as the queue that the new request joins. Its length must also be at least the number of requests
+        in flight on `link`, including scans and started requests. Both comparisons count the new request.
         """
         own = self._queues.get(tenant_of(link))
         queued = 0 if own is None else len(own.waiting)

@@ -25,7 +25,7 @@ from kvnode.server.runtime import Timers
 
 PENDING_MAX: Final = 16_384
 _BATCH: Final = 512
-"""Notifications sent in one event-loop iteration; about a millisecond of work."""
+"""Maximum number of commit notifications in one batch. Sending a batch takes about a millisecond."""
 
 
 class Commits:
@@ -52,7 +52,10 @@ class Commits:
             self._send(_BATCH)
 
     def remind(self, key: bytes, ballot: Ballot, placement: Placement) -> None:
-        """Schedule a notification for a ballot that a read proved chosen but a replica has only accepted (R20)."""
+        """Schedule a commit notification for `ballot`, because a read found a replica that missed the commit (R20).
+
+        The read has proved that the ballot was chosen, but that replica has only accepted it.
+        """
         pending = self._pending.get(key)
         if pending is None or pending[0] < ballot:
             self.add(key, ballot, placement)

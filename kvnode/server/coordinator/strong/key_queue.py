@@ -40,8 +40,9 @@ from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.strong.reads import Reading
 
 BATCH_MAX: Final = 256
-"""Maximum number of operations in one round. Limits the growth of the deduplication table and the time for which one
-round blocks the event loop.
+"""Maximum number of operations in one Paxos round.
+
+The limit bounds how much one round adds to the deduplication table, and how long it blocks the event loop.
 """
 NO_DEADLINE_MS: Final = 1 << 62
 _UNKNOWN: Final = Result(UNKNOWN, code=codes.IN_DOUBT)
@@ -63,7 +64,7 @@ class State(Enum):
 
 
 class Setback(Enum):
-    """A cause of a failed round that changes how the following rounds run."""
+    """A reason why a Paxos round failed. Each reason changes how the round is retried."""
 
     TIMEOUT = "a round timed out without being preempted, so its retries get more time (R18)"
     FULL_DISK = "full disks rejected a round of reads and deletes, so its retries use the disks' reserve (R68)"
@@ -122,9 +123,10 @@ class KeyQueue(KeyRpc):
         """The running round. After it has failed, it is kept during the next pause, to collect late replies."""
         self.reading: Reading | None = None
         self.known: ReplicaState | None = None
-        """The state of the key that a replica is known to have if it answers the round's Prepare with an empty reply.
+        """The key's committed state at the coordinator when it sent the current Prepare, or None.
 
-        In a batched Prepare, a replica whose state matches the coordinator's does not send it.
+        A replica with the same state answers a batched Prepare with an empty reply. This value then stands in for that
+        replica's state.
         """
         self.since_s = 0.0
         self.until_s = inf
@@ -158,7 +160,7 @@ class KeyQueue(KeyRpc):
         self.state, self.round = State.VOTING, round_
 
     def end_batch(self) -> None:
-        """Forget the running or failed round or read, and drop further replies to it."""
+        """End the current Paxos round or read, and ignore further replies to it. It may be running or have failed."""
         assert self.state is State.VOTING or self.state is State.READING or self.state is State.SELECTING, self.state
         self.state = State.SELECTING
         self._drop_replies()
@@ -202,7 +204,7 @@ class KeyQueue(KeyRpc):
     # -- replies and failures
 
     def note(self, setback: Setback) -> None:
-        """Record why a round failed, until `forget_failures` is called."""
+        """Record why a Paxos round failed. The reason is kept until `forget_failures` is called."""
         if setback not in self.setbacks:
             self.setbacks += (setback,)
 
@@ -232,10 +234,11 @@ class KeyQueue(KeyRpc):
     def add_part(self, operation: Operation, prewrites_max: int) -> None:
         """Queue a step of a multi-key transaction.
 
-        A prewrite is a transaction's request to lock the key. Only the prewrite of a transaction's latest try is kept,
-        because an earlier one would eventually get the lock with no coordinator left to release it. At most
-        `prewrites_max` prewrites may wait. The transaction that already holds the lock is exempt, because the others
-        are waiting for it.
+        A prewrite is a transaction's request to lock the key. If a transaction has restarted, only its latest prewrite
+        is kept. An earlier one would eventually get the lock, and no coordinator would release it.
+
+        At most `prewrites_max` prewrites may wait. The limit does not apply to the transaction that holds the lock,
+        because the others are waiting for it to finish.
         """
         part, name = operation.part, operation.name
         self.prewrites, self.endings = self.prewrites or {}, self.endings or []
@@ -269,7 +272,10 @@ class KeyQueue(KeyRpc):
             waiting.complete(Result(FENCED, run=waiting.part.run))
 
     def requeue(self, operations: list[Operation]) -> None:
-        """Put `operations` back into the queue. Those that are not steps of a multi-key transaction go to the front."""
+        """Put `operations` back into the queue.
+
+        Single-key operations go to the front. Steps of multi-key transactions are queued again with `add_part`.
+        """
         plain = [operation for operation in operations if operation.part is None]
         if len(plain) < len(operations):
             for operation in operations:
@@ -280,9 +286,9 @@ class KeyQueue(KeyRpc):
     # -- batching
 
     def take_all(self) -> None:
-        """Move the next waiting operations into `batch`, for a key that no transaction has locked.
+        """Move the next waiting operations into `batch`. Call this only if no transaction has locked the key.
 
-        If transactions are waiting to lock the key, the request of the oldest is added last.
+        If transactions are waiting to lock the key, the oldest transaction's lock request is added to the batch last.
         """
         empty = [] if self.batch else self.batch  # a new queue's batch is empty, which saves an allocation
         self.batch, self.waiting = self.waiting, empty
@@ -315,9 +321,10 @@ class KeyQueue(KeyRpc):
     # -- timeouts
 
     def give_up(self, code: str, before_ms: int = NO_DEADLINE_MS) -> None:
-        """Fail, with `code`, the operations that a transaction's lock blocks, and those that want to lock the key.
+        """Fail the operations that are waiting because of a transaction's lock, with the error `code`.
 
-        Only those whose deadline is before `before_ms` fail, which by default is all of them.
+        This includes other transactions' requests to lock the key. An operation fails only if its deadline is before
+        `before_ms`. By default, all of them fail.
         """
         for operation in (*self.prewrites.values(), *(self.waiting if self.state is State.BLOCKED else ())):
             if operation.deadline_ms < before_ms:
@@ -351,9 +358,10 @@ def _priority(operation: Operation) -> tuple[int, bytes, int]:
 
 
 def fail(operation: Operation, code: str, *, is_final: bool = False, result: Result | None = None) -> None:
-    """Fail an operation: as unknown if its Accept may still be chosen, and otherwise as not applied (R21).
+    """Complete an operation with a failure (R21).
 
-    `result`, if given, replaces the plain "not applied" result with `code`.
+    If it is a write whose proposal may still be chosen, the outcome is "unknown". Otherwise the outcome is `result`,
+    which defaults to "not applied" with the error `code`.
     """
     if operation.may_be_chosen and not operation.is_read:
         # mark: operation-fails-in-doubt

@@ -10,7 +10,10 @@ from kvnode.core.paxos.proposer import CachedPromise
 _PROMISE_BYTES: Final = 300
 """Estimated memory overhead of one cached promise, excluding its record."""
 _EVICTED_SHARE: Final = 64
-"""One in this many promises is evicted at once, because a dictionary can take O(n) to find its first key."""
+"""A full cache evicts `1 / _EVICTED_SHARE` of its promises at once.
+
+Promises are evicted in bulk because finding the first key of a dictionary can take O(n) time.
+"""
 
 
 class PromiseCache:

@@ -36,8 +36,9 @@ from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Runtime
 
 _SILENT_HEDGES: Final = 8
-"""A node is queried last after it has caused this many hedged reads without replying. A few are normal, because a
-read is hedged at the 95th percentile of the response time.
+"""Number of hedged reads that a silent node may cause before it is queried last.
+
+A few hedges are normal, because every read that is slower than the 95th percentile is hedged.
 """
 _HEDGES_PER_TICK: Final = 256
 _SAMPLES: Final = 128
@@ -57,7 +58,7 @@ ROUND: Final = Step.ROUND
 _SLOW: Final = NoReply.SLOW
 _STALLED: Final = NoReply.STALLED
 Found = Result | str | Step
-"""The result of a read, its error code, or its next step."""
+"""The outcome of one stage of a strong read: a final `Result`, an error code, or the `Step` to take next."""
 
 DIGESTS: Final = RequestKind(None, m.ReadBatch)
 _STATES: Final = RequestKind(lambda number, epoch, item: m.Read(number, epoch, item[0], m.READ_STATE), None)
@@ -142,7 +143,7 @@ class StrongReads:
         """The reads that have not been hedged yet, oldest first."""
         self._hedged: dict[KeyRpc, Reading] = {}
         self._hedges_caused: dict[int, int] = {}
-        """By node index, the number of hedges that the node has caused since its last reply."""
+        """Maps a node's index to the number of reads that were hedged because of that node since it last replied."""
         self._is_armed = False
         self._turn = 0
         """A counter that rotates the order in which replicas are queried.
@@ -151,12 +152,18 @@ class StrongReads:
         """
         self._turn_at = -1
         self._order: tuple[int, ...] = ()
-        """The order in which the current batch of reads queries the replicas in the bitmask `_ordered_members`."""
+        """The cached order in which the current batch of reads queries the replicas.
+
+        It is valid for the replica set in the bitmask `_ordered_members`.
+        """
         self._ordered_members = 0
         self._completed = 0
 
     def begin(self, reading: Reading) -> Found:
-        """Send digest requests to a quorum, or to all replicas on the second try (R20)."""
+        """Start a strong read by requesting the key's digest from a quorum of replicas (R20).
+
+        If this is the read's second try, request it from all replicas.
+        """
         if not reading.placement.is_local:  # the local digest counts towards the quorum (R40)
             # mark: quorum-read-at-former-replica
             return codes.QUORUM_UNREACHABLE
@@ -196,7 +203,10 @@ class StrongReads:
             self._hedged.pop(rpc, None)
 
     def on_event(self, reading: Reading, index: int, reply: m.Message | NoReply) -> Found:
-        """Handle a full state, a hedge timer, a rejection or a missing reply."""
+        """Advance a strong read after any event other than a digest from node `index`.
+
+        The event is a replica's full state, a rejection, a missing reply, or the expiry of the hedge timer.
+        """
         if isinstance(reply, m.Promise):
             return self._on_state(reading, parse_promise(reply))
         if reply is _SLOW:
@@ -282,7 +292,7 @@ class StrongReads:
         return WAIT
 
     def _without(self, reading: Reading, index: int) -> Found:
-        """Query another replica in place of node `index`, which was lost or rejected the request."""
+        """Query another replica in place of node `index`, because that node is unreachable or rejected the request."""
         # mark: quorum-read-loses-replica
         reading.queried &= ~(1 << index)
         return WAIT if self._query(reading, 1) else self._on_no_candidates(reading)
@@ -298,7 +308,10 @@ class StrongReads:
     # -- fetching the record
 
     def _record(self, reading: Reading, ballot: Ballot) -> Found:
-        """Return the result for the chosen `ballot` if its record is local; otherwise start fetching the record."""
+        """Return the read's result, which is the value that was chosen at `ballot`.
+
+        If the local replica lacks that value, start fetching it from the other replicas and return WAIT.
+        """
         key = reading.key
         if not ballot:
             return self._result(reading, b"")

@@ -39,7 +39,10 @@ from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Runtime
 
 STARTUP_GRACE_S: Final = 10.0
-"""How long after startup a node waits for the other nodes. All may have been killed, and may start one by one."""
+"""How long after startup a node waits for the other nodes to come up.
+
+The wait is needed because all nodes may have been killed, and may then restart one by one.
+"""
 KEYS_MAX: Final = 4096
 _WAIT_FRACTION: Final = 0.9
 """Maximum fraction of a request's remaining timeout spent waiting for its key to be recovered."""
@@ -191,11 +194,13 @@ class Recovery:
         voters: Voters,
         may_have_hints: int,
     ) -> None:
-        """Finish the recovery of each key in `left` if the replies prove its chosen value and this node holds it.
+        """Finish the recovery of the keys in `left` for which the replicas' digests are now sufficient.
 
-        Finished keys are removed from `left`. A key for which another replica has a newer chosen record or eventual
-        write is added to `lacking`. `may_have_hints` is the bitmask of the replicas that have not replied and may hold
-        the only copy of an eventual write.
+        A key is finished, and removed from `left`, if `replies` prove which value is chosen and this node holds that
+        value. A key is added to `lacking` if another replica has a newer chosen record or eventual write.
+
+        `may_have_hints` is a bitmask of replicas that have not replied yet. Each may hold the only copy of an eventual
+        write.
         """
         for key, at in list(left.items()):
             if may_have_hints and self._registers.get(key).needs_recovery == MISSED:
@@ -222,9 +227,9 @@ class Recovery:
         )
 
     def _commit_chosen(self, key: bytes, ballot: Ballot) -> bool:
-        """Commit `ballot` locally as the latest chosen one and mark the key recovered.
+        """Commit the key's chosen `ballot` in the local replica, and mark the key as recovered.
 
-        Return False if its record is missing.
+        Return False, and change nothing, if the replica lacks the record of that ballot.
         """
         register = self._registers.get(key)
         if ballot > register.latest.committed_ballot:
@@ -237,10 +242,11 @@ class Recovery:
     def _decide(self, key: bytes, copies: int) -> None:
         """Recover a key with a Paxos round or a strong read, if a request is still waiting for it.
 
-        With `copies` 0, no other replica has newer data, and a round at a new ballot decides the local proposal. If the
-        proposal stayed undecided, it could be chosen later and undo a write made now. With `copies` above 0, a strong
-        read of that many replicas (as many as replied) fetches the newer data; an eventual write may exist on only one
-        of them.
+        If `copies` is 0, no other replica has newer data. A round at a new ballot then decides the local proposal. This
+        is necessary because an undecided proposal could be chosen later and undo a write made now.
+
+        Otherwise, `copies` is the number of replicas that replied, and a strong read of that many fetches the newer
+        data. A quorum would not be enough, because an eventual write may exist on only one replica.
         """
         remaining_ms = int(1000 * (self._until_s(key) - self._clock.monotonic_s()))
         if remaining_ms <= 0:
