@@ -1,8 +1,8 @@
-"""Decides when a ring records its nodes' hosts, so that replicas spread over the hosts of a zone (R124).
+"""Decides when a ring labels each node with its host. The labels spread replicas over the hosts of a zone (R124).
 
-`core.ring` treats a node without a host label as a host of its own, which is the placement of releases up to 0.3. Those
-releases cannot read a ring with labels. A ring therefore has labels only if they change the replicas of some key, and
-all other rings keep their former encoding.
+Releases up to 0.3 cannot read a ring with labels. A ring therefore has labels only if they change the replicas of some
+key, and all other rings keep their former encoding. Without labels, `core.ring` treats every node as a separate host,
+as those releases did.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def without_hosts(ring: RingRecord) -> RingRecord:
 
 
 def spread_over_hosts(ring: RingRecord, addresses: Addresses) -> RingRecord:
-    """Return `ring` with host labels that spread replicas over hosts. `addresses` are the nodes', by name."""
+    """Return `ring` with host labels that spread replicas over hosts. `addresses` maps node names to addresses."""
     return _labelled(ring, {node.id: host_name(addresses[node.id][0]) for node in ring.nodes})
 
 
@@ -31,14 +31,14 @@ def is_spread(ring: RingRecord, addresses: Addresses) -> bool:
 
 
 def carry_hosts(old: RingRecord, new: RingRecord, before: Addresses, after: Addresses) -> RingRecord:
-    """Return the ring `new` with the host labels of `old`, the ring before a join, leave or replacement.
+    """Return the ring `new` with the host labels of the ring `old`, after a node joins, leaves or is replaced.
 
     Nodes with the same label count as one machine when replicas are placed. `before` and `after` are the nodes'
-    addresses in the two rings. Members keep their labels, even if their addresses have changed. A new node takes the
-    label of a member on its host, or else that of the node which it replaces.
+    addresses in the two rings. Existing nodes keep their labels, even if their addresses have changed. A new node takes
+    the label of an existing node on the same host. Failing that, it takes the label of the node that it replaces.
 
-    If `old` has no labels, and adding them would move replicas, the result has none either: only `kvnode apply` moves
-    data for that reason.
+    If `old` has no labels and adding them would move replicas, `new` is returned unchanged. Only `kvnode apply` may
+    move data in order to spread it over hosts.
     """
     if not old.has_hosts and not is_spread(old, before):
         return new
@@ -54,9 +54,9 @@ def carry_hosts(old: RingRecord, new: RingRecord, before: Addresses, after: Addr
 
 
 def _labelled(ring: RingRecord, hosts: Mapping[str, str]) -> RingRecord:
-    """Return `ring` with each node labelled with its host, from `hosts`, which maps node names to hosts.
+    """Return `ring` with a host label on each node. `hosts` maps node names to labels.
 
-    If the labels would change no key's replicas, return `ring` without labels.
+    If the labels would not change the replicas of any key, the result has no labels.
     """
     plain = without_hosts(ring)
     machines = len({(node.zone, hosts[node.id]) for node in ring.nodes})

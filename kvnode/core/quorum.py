@@ -35,9 +35,9 @@ class Quorums(NamedTuple):
 
     @property
     def evidence(self) -> int:
-        """Number of promises with which a Paxos round that changes nothing may skip its accept phase (R17).
+        """Number of promises that a Paxos round needs in order to skip its accept phase (R17).
 
-        One of the promises must also report the latest value as committed.
+        The round must also change nothing, and one of the promises must report the latest value as committed.
         """
         return max(self.q1, self.read)
 
@@ -57,7 +57,10 @@ NO_QUORUMS: Final = Quorums(0, 0, 0)
 
 
 def _count(nodes: int) -> int:
-    """Return the number of nodes in a bitmask. Compiled, the loop is several times as fast as `int.bit_count`."""
+    """Return the number of nodes in a bitmask.
+
+    In compiled code, this loop is several times as fast as `int.bit_count`.
+    """
     count = 0
     while nodes:
         nodes &= nodes - 1
@@ -177,7 +180,7 @@ class Voters:
     def lacks_only_joining(self, nodes: int, min_replies: int = 0) -> bool:
         """Return whether a membership change is in progress and `nodes` could complete a round in the old replica set.
 
-        Waiting for the new replicas is then worthwhile: a change aborts itself if they stay unavailable (R43).
+        If so, it is worth waiting for the new replicas, because the change is aborted if they stay unavailable (R43).
         """
         return bool(self.joining) and self.old.can_complete_round(nodes, min_replies)
 
@@ -206,18 +209,18 @@ class Voters:
     def has_enough_sources(self, sources: int) -> bool:
         """Return whether a new replica has copied data from enough old replicas to have every chosen value.
 
-        `sources` is a bitmask of the nodes whose data it has, including itself.
-
-        The sources suffice if the other old replicas cannot form any quorum, not even a read quorum (R42).
+        `sources` is a bitmask of the nodes that the new replica has copied from, plus the new replica itself. They are
+        enough if the remaining old replicas cannot form any quorum, not even a read quorum (R42).
         """
         quorums = self.quorums
         needed = min(quorums.n + 1 - min(quorums.q1, quorums.q2, quorums.read), self.members.bit_count())
         return (sources & self.members).bit_count() >= needed
 
     def can_finish_change(self, complete: int) -> bool:
-        """Return whether the new replica set can take over, given the bitmask of the replicas that have all data.
+        """Return whether a membership change can finish, so that the new replica set takes over.
 
-        Every joining node must have all data, and so must an accept quorum, which every read intersects (R42).
+        `complete` is a bitmask of the replicas that have all data. It must include every joining node. It must also
+        include an accept quorum of the new set, so that every read reaches a complete replica (R42).
         """
         return not self.joining_only & ~complete and (self.joining & complete).bit_count() >= self.joining_quorums.q2
 

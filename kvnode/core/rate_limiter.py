@@ -25,7 +25,10 @@ _INCREASE: Final = 0.1
 _SLOWDOWN_FACTOR: Final = 1.5
 """The repair rate is halved when the clients' p99 latency exceeds its baseline by this factor."""
 _BASELINE_MS_MIN: Final = 7.0
-"""Lower bound for the baseline client latency. A p99 below it is noise from garbage collection or scheduling."""
+"""Lower bound for the baseline p99 latency of client requests, in milliseconds.
+
+Smaller latencies are dominated by garbage collection and scheduling, so they must not throttle repair.
+"""
 SAMPLES_MIN: Final = 20
 """Minimum number of requests in a latency observation.
 
@@ -34,18 +37,21 @@ With fewer, the node counts as idle and the allowed repair rate rises.
 _SMOOTHING: Final = 0.3
 _DRIFT: Final = 1.01
 _DRIFT_AT_MIN: Final = 1.15
-"""Growth of the baseline p99 latency per observation while repair is throttled to its minimum rate.
+"""The factor by which the baseline p99 latency grows per observation while repair runs at its minimum rate.
 
-With almost no repair running, a high p99 has another cause and soon becomes the new baseline.
+At that rate, repair cannot be the cause of a high p99, so the baseline should catch up with the p99 quickly.
 """
 DEFICIT_MAX_S: Final = 10.0
-"""Maximum debt of the token bucket, in seconds at the full rate.
+"""Maximum debt of the token bucket, measured in seconds of repair at the full rate.
 
-Repairs received from other nodes can make the bucket negative. Their senders wait at most this long before they send
-more.
+Repairs that arrive from other nodes are charged to the bucket and can make it negative. A sender waits at most this
+long before it sends more.
 """
 _BUCKET_S: Final = 0.1
-"""Bucket capacity, in seconds of the full rate. A larger burst would affect client latency."""
+"""The capacity of the token bucket, measured in seconds of repair at the full rate.
+
+It is small, because a larger burst of repairs would increase client latency.
+"""
 
 
 class RateLimiter:

@@ -1,8 +1,8 @@
 """Data placement by weighted rendezvous hashing: the preference list of each partition.
 
-A fixed number of partitions is spread over the nodes. A node's score for a partition is `weight / -ln(hash)`, and the
-highest score comes first. The list takes one node of each zone in rotation, and a zone's nodes from its hosts in
-rotation, so that N replicas span as many zones as possible, and then as many hosts (R124). The first N nodes are the
+A fixed number of partitions is spread over the nodes. For each partition, the nodes are sorted by the score `weight /
+-ln(hash)`, highest first. The preference list then takes nodes from the zones in turn, and within each zone from its
+hosts in turn. N replicas thus span as many zones as possible, and then as many hosts (R124). The first N nodes are the
 partition's replicas, the first of them is its primary, and the rest are fallbacks.
 
 Every node computes the same table from the same `RingRecord`, so the table is never stored. A join or leave moves only
@@ -33,11 +33,15 @@ class RingNode(NamedTuple):
     node_id: int = 0
     """The random id of the node's data directory (R1), or 0 if the ring identifies the node by its name alone."""
     place: str = ""
-    """Placement key, hashed instead of the name if set. A replacement node inherits it from the node
-    that it replaces.
+    """The string that is hashed to place this node in the ring. If it is empty, the node's name is hashed.
+
+    A replacement node inherits this string from the node that it replaces.
     """
     host: str = ""
-    """A label that the nodes of one host share. Either all nodes of a ring have one or none; see `core.placement`."""
+    """A label for the node's machine. Nodes on the same machine have the same label.
+
+    In one ring, either every node has a label or no node has one; see `core.placement`.
+    """
 
     def to_list(self) -> list[str | float]:
         """Return the fields as a list for serialization.
@@ -58,7 +62,7 @@ class RingRecord(NamedTuple):
 
     @property
     def has_hosts(self) -> bool:
-        """Whether the placement depends on host labels."""
+        """Whether the nodes have host labels, which tell the placement which nodes share a machine."""
         return any(node.host for node in self.nodes)
 
     def quorums(self, store: str) -> Quorums:
@@ -66,9 +70,10 @@ class RingRecord(NamedTuple):
         return self.stores.get(store) or self.stores["default"]
 
     def difference(self, other: RingRecord) -> Difference | None:
-        """Return the first setting in which `other` differs in placement or quorum sizes, or None.
+        """Return the first difference from the ring `other` that affects placement or quorum sizes, or None.
 
-        Host labels and the order of nodes are ignored, and so is a store entry that equals the default.
+        Host labels and the order of nodes are ignored. A store without an entry is compared by the default quorum
+        sizes.
         """
         if self.partitions != other.partitions:
             return Difference("[cluster] partitions", str(self.partitions), str(other.partitions))
@@ -88,7 +93,7 @@ class RingRecord(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """A setting in which two rings differ, named as in the cluster file, with both values."""
+    """A setting that differs between two rings: its name in the cluster file, and its value in each ring."""
 
     field: str
     was: str
@@ -121,7 +126,10 @@ class Ring:
         return found
 
     def invariants(self) -> None:
-        """Raise AssertionError unless each preference list has every node once, and begins with one of each zone."""
+        """Raise AssertionError if a preference list is malformed.
+
+        Each list must contain every node exactly once, and must begin with one node from each zone.
+        """
         indexes, zones = list(range(len(self.names))), set(self._zones)
         for order in self.preference:
             assert sorted(order) == indexes
@@ -130,8 +138,10 @@ class Ring:
 
 @lru_cache(maxsize=6)  # 64 nodes and 4096 partitions take 0.3 s to compute and 4 MB.
 def get_ring(nodes: tuple[RingNode, ...], partitions: int) -> Ring:
-    """Return the placement table for `nodes`. It is cached, because a membership change uses its two
-    rings repeatedly, with and without host labels.
+    """Return the placement table for `nodes`.
+
+    Results are cached, because a membership change repeatedly needs the old and the new table, both with and without
+    host labels.
     """
     return Ring(nodes, partitions)
 

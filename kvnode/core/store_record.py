@@ -17,26 +17,33 @@ from typing import Any, Final, NamedTuple
 
 Value = int | float | str
 Tables = Mapping[str, Mapping[str, Value]]
-"""The settings of each declared store, including "default". Every table has all keys."""
+"""Maps each declared store, including "default", to its settings by name. No setting is omitted for any store."""
 ChangedIn = Mapping[str, Mapping[str, int]]
-"""By store and setting name, the epoch in which a setting last changed. Settings that never changed are omitted."""
+"""Maps a store name and then a setting name to the epoch in which that setting last changed.
+
+Settings that never changed are omitted.
+"""
 
 DECLARED: Final = "declared"
 """Name of a pseudo-setting that is true if a store has its own `[stores.NAME]` table in the configuration."""
 NO_BUDGET: Final[Mapping[str, Value]] = {"bytes_max": 0, "when_full": "refuse"}
 NOT_INHERITED: Final[Mapping[str, Value]] = {**NO_BUDGET, "hash_tags": False}
-"""Fixed settings of a store that is not in the configuration. It takes all others from "default" (R130, R162)."""
+"""The settings that an undeclared store does not inherit from the store "default", with their fixed values.
+
+A store is undeclared if the configuration does not list it (R130, R162).
+"""
 LAYOUT_KEYS: Final = ("type", "hash_tags")
 """The store settings that determine how keys are encoded and placed. They can change only while the store is empty.
 
 See R121 and R163.
 """
 _REMOVED_MAX: Final = 256
-"""Number of removed stores whose removal the record remembers. The oldest are forgotten first."""
+"""Maximum number of removed stores for which a `StoreRecord` keeps a change history. The oldest are dropped first."""
 _AGREED_MAX: Final = 4096
-"""Maximum number of setting values that a node remembers its file having shared with the cluster.
+"""Maximum number of entries in `FileMemory.agreed`, which lists settings that a node's file shares with the cluster.
 
-Beyond it, `FileMemory` is not updated, so the node may take some edits of its file for conflicts and ignore them.
+At the limit, `FileMemory` is no longer updated. The node may then mistake some edits of its file for conflicts, and
+ignore them.
 """
 
 
@@ -114,7 +121,7 @@ def differences(before: Tables, after: Tables) -> list[Change]:
 def retyped(before: Tables, after: Tables) -> list[str]:
     """Return the stores whose `type` or `hash_tags` setting differs between `before` and `after`.
 
-    A store that is added or removed counts if it holds CRDTs or uses hash tags.
+    An added or removed store is included if it holds CRDTs or uses hash tags.
     """
     return sorted({change.store for change in differences(before, after) if change.key in LAYOUT_KEYS})
 
@@ -133,7 +140,10 @@ def except_stores(wanted: Tables, current: Tables, stores: Iterable[str]) -> Tab
 
 
 def next_record(record: StoreRecord, tables: Tables, changes: Iterable[Change], epoch: int) -> StoreRecord:
-    """Return the successor of `record`, with the new settings `tables` and with `changes` noted as made in `epoch`."""
+    """Return the record that follows `record` and has the settings `tables`.
+
+    The new record notes that `changes` happened in `epoch`.
+    """
     changed_in = {store: dict(keys) for store, keys in record.changed_in.items()}
     for change in changes:
         changed_in.setdefault(change.store, {})[change.key] = epoch
@@ -154,7 +164,7 @@ def record_from_list(plain: Any) -> StoreRecord:
 
 
 def tables_from_plain(plain: Any) -> Tables:
-    """Return decoded input as settings tables by store name. Raises ValueError if it has another shape."""
+    """Check that `plain` maps store names to tables of settings, and return it. Raises ValueError otherwise."""
     if not isinstance(plain, dict) or not all(
         isinstance(store, str)
         and isinstance(table, dict)
@@ -169,24 +179,28 @@ def tables_from_plain(plain: Any) -> Tables:
 
 
 class FileMemory(NamedTuple):
-    """What a node remembers of its cluster file: the base of the three-way merge with the cluster's store settings."""
+    """A node's earlier view of its cluster file.
+
+    It is the base of the three-way merge between the file's current store settings and those of the cluster.
+    """
 
     tables: Tables
-    """The file's settings at the node's last start or reload."""
+    """The store settings that the cluster file had when the node last started or reloaded it."""
     changed_in: ChangedIn
-    """For each store setting, the epoch of the latest cluster-wide change that this node's file is known to postdate.
+    """For each store setting, the epoch of the latest cluster-wide change that this node's file is up to date with.
 
-    The file postdates a change if the node has started or reloaded since, or if the file has since had the same value.
+    The file counts as up to date if the node started or reloaded after the change. It also counts as up to date once it
+    has contained the changed value.
     """
     agreed: tuple[tuple[str, str, Value], ...] = ()
-    """The (store, setting, value) triples on which the node's file and the cluster have agreed since the last reload.
+    """The cluster-wide changes that have appeared in the node's file since the last reload, as (store, setting, value).
 
-    They were copied from a cluster-wide change, so finding one in the file is not a new edit. A restart clears them.
+    The merge does not treat these values as new edits of the file. A restart clears them.
     """
 
 
 def merge(memory: FileMemory, file: Tables, current: Tables, changed_in: ChangedIn) -> Tables:
-    """Return the cluster's store settings `current`, with the edits that were made to this node's `file` (R122).
+    """Merge the edits of this node's `file` into the cluster's store settings `current`, and return the result (R122).
 
     `memory` describes the file before those edits. An edit is ignored if the cluster has changed the same setting
     meanwhile.
@@ -214,10 +228,10 @@ def merge(memory: FileMemory, file: Tables, current: Tables, changed_in: Changed
 
 
 def observe(memory: FileMemory, file: Tables, current: Tables, changed_in: ChangedIn) -> FileMemory:
-    """Return `memory`, updated to note each cluster-wide settings change whose value is now also in the node's file.
+    """Return a copy of `memory` that also records which cluster-wide changes have appeared in the node's `file`.
 
-    `kvnode apply` changes the cluster's settings without restarting a node. Without this update, the file's next edit
-    of the same setting would be taken for a conflict with that change.
+    This is needed because `kvnode apply` changes the cluster's settings without restarting a node. Otherwise the next
+    edit of such a setting in the file would be mistaken for a conflict.
     """
     known = {store: dict(keys) for store, keys in memory.changed_in.items() if store in changed_in}
     agreed = dict.fromkeys(memory.agreed)

@@ -3,9 +3,9 @@
 One count serves a single write, or a batch of writes to the same replicas. Sets of nodes are bitmasks.
 
 A write needs W durable copies. The coordinator's own copy must be among them, so that its next read shows the write.
-There are two exceptions: the coordinator's replica has rejected the write, or its disk is slow and a *stand-in* has
-acknowledged. A stand-in is a replica that has also stored a hint for every other replica, so that the write reaches
-them even if the coordinator crashes before its sync.
+That copy is not required if the coordinator's replica has rejected the write. Nor is it required if the coordinator's
+disk is slow and a *stand-in* has acknowledged. A stand-in is a replica that has stored both the write and a hint for
+every other replica. The hints deliver the write even if the coordinator crashes before its own copy is durable.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ class WriteAcks:
     def __init__(self, voters: Voters, w: int, local: int, may_be_kept: bool) -> None:
         """Start counting towards `w` acknowledgements.
 
-        `local` is the bitmask of the coordinator alone. `may_be_kept` is true if a replica may have stored an earlier
-        attempt of the write.
+        `local` is a bitmask in which only the coordinator's bit is set. `may_be_kept` is true if a replica may have
+        stored an earlier attempt of the write.
         """
         self._voters = voters
         self._w = w
@@ -33,12 +33,13 @@ class WriteAcks:
         """The replicas that have the write, or a greater version, on disk."""
         self.stand_ins = 0
         self.may_be_kept = may_be_kept
-        """Whether some replica may have stored the write. Replicas whose replies are outstanding do not count."""
+        """Whether a replica may have stored the write. Replicas that have not replied yet are ignored."""
 
     def on_stored(self, replica: int, is_stand_in: bool) -> None:
         """Count the acknowledgement of the node with index `replica`.
 
-        `is_stand_in` means that it has also stored hints for the others, so the coordinator's disk need not be awaited.
+        `is_stand_in` means that this node has also stored hints for all other replicas. The write then need not wait
+        for the coordinator's own disk.
         """
         bit = 1 << replica
         self.awaited &= ~bit
@@ -63,7 +64,7 @@ class WriteAcks:
 
     @property
     def awaits_local(self) -> bool:
-        """True while the coordinator's own copy is on its way to the disk."""
+        """True while the coordinator's own replica has neither acknowledged the write nor failed."""
         return self.awaited & self._local != 0
 
     @property

@@ -20,8 +20,9 @@ anyway.
 
 @dataclass(slots=True)
 class Admission:
-    """The limits and the current totals of in-flight requests and buffered bytes, shared by all servers
-    of the process.
+    """Tracks the in-flight requests and buffered bytes of the process, together with the limits on both.
+
+    All servers of the process share one instance.
     """
 
     bounds: Bounds
@@ -53,7 +54,11 @@ class Reservation:
         self._calls = 1
 
     def add(self, size: int, call: Call | None) -> None:
-        """Reserve `size` more bytes. Raises StateError for `call` if that would exceed the byte limit."""
+        """Reserve `size` more bytes for the request.
+
+        Raises StateError if the process's limit on buffered bytes would be exceeded. The error is reported as a failure
+        of the API operation `call`.
+        """
         held = self._admission.bytes_held
         if held + size > self._admission.bounds.bodies_bytes_max:
             text = (

@@ -31,7 +31,10 @@ FILE_BYTES_MAX = 1 << 20
 FILES_MAX = 1000
 NESTING_MAX = 64
 VALUES_MAX = 100_000
-"""Maximum number of values in a file after expanding aliases. A long string counts once per 64 characters."""
+"""Maximum number of values in a YAML file once its aliases are expanded.
+
+Every 64 characters of a long string count as one value.
+"""
 _SUFFIXES = (".yaml", ".yml")
 TTL_S_MAX = 2**31 - 1
 _log = logging.getLogger("kvnode.dapr")
@@ -176,7 +179,7 @@ def _store(document: object, app_id: str, namespace: str) -> DaprStore | None:
 
 
 def _properties(raw: object) -> dict[str, str]:
-    """Return the entries of spec.metadata by name."""
+    """Convert the `spec.metadata` list of a Dapr component file to a dictionary that maps names to values."""
     found: dict[str, str] = {}
     if not isinstance(raw or [], list):
         raise ConfigError(f"spec.metadata must be a list of names and values, not {raw!r:.80}")

@@ -1,8 +1,8 @@
 """Dapr's configuration API: read a store's values as text, and subscribe to their changes.
 
-A subscription is built on the client's key and prefix watches (R80, R108). As in Dapr, it reports only changes. The
-caller receives the subscription's id only after the watches have read the current state, and a get is strong by
-default, so a caller that subscribes and then gets misses no change.
+A subscription is built on the client's key and prefix watches (R80, R108). As in Dapr, it reports only changes. A
+caller misses no change if it subscribes first and then reads the values. That holds because the subscription's id is
+sent only after the watches have read the current state, and because a get is strong by default.
 
 Dapr's SDKs do not subscribe again when a stream ends, so an established subscription waits through an outage of the
 cluster. Nothing is queued for a slow subscriber: its watches pause, and then skip to the latest state.
@@ -44,9 +44,9 @@ class Setting(NamedTuple):
 Send = Callable[[str, Mapping[str, Setting]], Awaitable[None]]
 """A callback that sends one message to a subscriber, given the subscription's id and the changed items by key."""
 Feed = AsyncGenerator[dict[str, Setting], None]
-"""A generator that yields the changed items of one watched key or store, by key.
+"""An async generator of the changes to one watched key or store. Each result maps the changed keys to their items.
 
-Its first result is an empty dictionary, which signals that it has read the current state.
+The first result is an empty dictionary, which signals that the generator has read the current state.
 """
 
 
@@ -107,7 +107,11 @@ class Subscriptions:
         self._is_closed = False
 
     async def serve(self, store: StateStore, keys: Sequence[str], send: Send) -> None:
-        """Send a new id, and then the changes of `keys` or of all keys, until `end` is called. Raises StateError."""
+        """Run one subscription until `end` is called for it. Raises StateError if the subscription fails.
+
+        The callback `send` first receives the id of the new subscription, and then each change of `keys`. If `keys` is
+        empty, the subscription covers the whole store.
+        """
         names = {key: check_key(store.name, store.settings.key_prefix, key) for key in keys}
         self._check_room(len(names) or 1)
         feeds = [_follow_key(store, key, name) for key, name in names.items()] or [_follow_store(store)]
@@ -160,7 +164,10 @@ class Subscriptions:
 
 
 class _Stream:
-    """Sends a subscriber the changes of all its keys as one stream. The first message has only the subscription id."""
+    """Merges the changes of all keys of one subscription into a single stream of messages to the subscriber.
+
+    The first message holds only the subscription's id.
+    """
 
     def __init__(self, identifier: str, send: Send, feeds: int) -> None:
         self._identifier, self._send, self._starting = identifier, send, feeds

@@ -131,8 +131,9 @@ class StateError(Exception):
 
     @property
     def row(self) -> Row:
-        """The status codes for this error. As in Dapr, an ETag mismatch in a transaction is reported as a generic
-        failure.
+        """The row of `TABLE` that holds the status codes for this error.
+
+        As in Dapr, an ETag mismatch in a transaction is reported as a generic failure.
         """
         if self.call is Call.TRANSACTION and self.kind is Kind.ETAG_MISMATCH:
             return TABLE[Kind.FAILED]

@@ -26,7 +26,10 @@ SIBLINGS_NAME = "siblings"
 
 @dataclass(frozen=True, eq=False, slots=True)
 class Location:
-    """A part of a request, such as the query string, with its title for error messages and its valid field names."""
+    """A part of a request that holds named fields, such as the query string.
+
+    `title` names the part in error messages, and `names` lists its valid field names.
+    """
 
     title: str
     names: frozenset[str]
@@ -55,7 +58,7 @@ _CORRECT_LOCATIONS = {
     "consistency": "options.consistency of an item, or ?consistency=",
     TTL_NAME: f"metadata.{TTL_NAME} of an item, or ?metadata.{TTL_NAME}=",
 }
-"""Maps each option that changes what a write does to a text that tells the user where in a request it belongs."""
+"""Maps the name of each write option to a description of its correct place in a request, for error messages."""
 _NAME_CHARS_MAX = 40
 """Maximum length of a field name that is checked for misspellings. A longer one cannot resemble a known name."""
 _PREFIXES = ("metadata", "options")

@@ -36,7 +36,10 @@ from kvnode.dapr.tls import ServerCertificate
 from kvnode.util import logs
 
 DRAIN_TIMEOUT_S = 10
-"""Seconds that in-flight requests have to finish at shutdown. A request to the cluster takes at most 5 seconds."""
+"""Seconds that in-flight requests have to finish at shutdown.
+
+This is enough because a request to the cluster takes at most 5 seconds.
+"""
 
 _log = logging.getLogger("kvnode.dapr")
 
@@ -128,9 +131,10 @@ class _Server(uvicorn.Server):
 async def _http(
     api: Api, settings: GatewaySettings, limiter: ConnectionLimiter, stopped: asyncio.Event
 ) -> AsyncIterator[tuple[uvicorn.Server, str]]:
-    """Run the HTTP server for the duration of the block, and yield it with its address.
+    """A context manager that runs the HTTP server, and yields a tuple of the server and its address.
 
-    On exit, wait for in-flight requests. If the server fails, it sets `stopped`, and its exception is raised on exit.
+    On exit, it waits for in-flight requests. If the server fails, `stopped` is set, and the server's exception is
+    raised on exit.
     """
     sockets = listen(settings.host, settings.http_port, "http_port")
     server = _Server(

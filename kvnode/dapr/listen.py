@@ -1,4 +1,4 @@
-"""Opening the gateway's listening sockets, with the same one-line error for HTTP and gRPC if that fails."""
+"""Opens the gateway's listening sockets. A failure gives the same one-line error for HTTP and for gRPC."""
 
 from __future__ import annotations
 
@@ -38,8 +38,9 @@ def listen(host: str, port: int, setting: str) -> list[socket.socket]:
 
 
 def check(host: str, port: int, setting: str) -> None:
-    """Bind and close the address, to raise a clear AddressError before a library with poorer errors
-    tries to bind it.
+    """Raise AddressError if the address cannot be bound. The check binds the address and releases it again.
+
+    Call this before passing the address to a library whose own bind errors are unclear.
     """
     for opened in listen(host, port, setting):
         opened.close()

@@ -4,8 +4,9 @@ A lock is a key with a TTL, in the same format as the locks of the Python client
 key consists of `lock||`, the store's key prefix and the resource id. The gateway keeps no state and never renews a
 lock, so any gateway can release it, and it outlives the gateway that acquired it.
 
-The holder is recorded as `{"lockOwner": owner}` and not as the bare string. Otherwise an unlock could release the lock
-of a Python program that recorded the same string as its holder, and that program would not learn of the loss in time.
+The holder is recorded as `{"lockOwner": owner}` and not as the bare string, because a Python program might record the
+same string as the holder of its own lock. A Dapr unlock could then release that program's lock, and the program would
+not notice in time.
 """
 
 from __future__ import annotations
@@ -25,9 +26,10 @@ from kvnode.dapr.state import StateStore
 PREFIX = "lock" + SEPARATOR
 TOKEN_HEADER = "fencing-token"
 CLAIM_S_MAX = 15
-"""Maximum TTL in seconds of a lock's key during acquisition, before its fencing token is written.
+"""Maximum TTL in seconds of a lock's key while the lock is being acquired, excluding a margin for clock skew.
 
-It is short, so that a gateway that crashes between the two steps blocks the lock only briefly.
+Acquisition has two steps: the gateway creates the key, and then writes a fencing token to it. The TTL is short so that
+a crash between the steps blocks the lock only briefly.
 """
 WITHDRAW_S = 1.0
 """Timeout for deleting a lock's key after a failed acquisition. If the delete fails too, the key expires by its TTL."""
@@ -91,7 +93,7 @@ async def unlock(store: StateStore, resource: str, owner: str) -> Unlocked:
 
 
 def _lock_key(store: StateStore, resource: str, owner: str) -> str:
-    """Validate a request and return the key of its lock. Raises StateError."""
+    """Return the key that stores the lock on `resource`. Raises StateError if the lock request is invalid."""
     if not resource or not owner:
         raise errors.malformed(f"{'LockOwner' if resource else 'ResourceId'} is empty in lock store {store.name}")
     if store.cluster_store.type != "value":

@@ -15,7 +15,7 @@ DAPR_VERSION = "1.18.0"
 CAPABILITIES = ("ETAG", "TRANSACTIONAL", "TTL")
 """The features that Dapr's metadata API lists for every store.
 
-A sidecar also lists ACTOR for a store that has ETAG and TRANSACTIONAL.
+A Dapr sidecar adds ACTOR to this list by itself, because the list contains ETAG and TRANSACTIONAL.
 """
 ATTRIBUTES_MAX = 64
 ATTRIBUTE_BYTES_MAX = 4096

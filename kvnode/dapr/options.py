@@ -22,8 +22,10 @@ from kvnode.dapr.field_names import SESSION_NAME, SIBLINGS_NAME, TTL_NAME
 from kvnode.dapr.settings import SEPARATOR
 
 ITEMS_MAX = 16_384
-"""Maximum items in one bulk call. Parsing very many small items would delay other requests, and each failed item takes
-far more space in the response than in the request.
+"""Maximum number of items in one bulk call.
+
+The limit is needed because parsing very many small items would delay other requests. Also, a failed item takes far more
+space in the response than in the request.
 """
 TTL_S_MAX = 2**31 - 1
 JSON_TYPE = "application/json"
@@ -48,15 +50,18 @@ class Save(NamedTuple):
     etag: str = ""
     """Write only if this is the key's current ETag, regardless of `concurrency`. "" means no condition."""
     concurrency: Concurrency | None = None
-    """"first-write" without an ETag writes only if the key does not exist."""
+    """The concurrency mode. With "first-write" and no ETag, the value is written only if the key does not exist."""
     consistency: Consistency | None = None
     ttl: Ttl | None = None
     """The value's time to live. None means the store's default."""
     amount: int | list[str] | None = None
-    """If set, add this number or these elements to the current integer or set instead of replacing it (R72, R84)."""
+    """A number to add to the stored integer, or a list of elements to add to the stored set (R72, R84).
+
+    None means that the request replaces the value.
+    """
     least: int | None = None
     removes: bool = False
-    """Whether to remove the elements in `amount` from the set instead of adding them."""
+    """Whether the elements in `amount` are to be removed from the stored set, rather than added to it."""
     most: int | None = None
 
 
@@ -134,10 +139,12 @@ def wants_siblings(metadata: Mapping[str, str]) -> bool:
 
 
 def with_operation(save: Save, metadata: Mapping[str, str]) -> Save:
-    """Turn the write `save` into an add (to an integer or a set) or a remove, if `metadata["operation"]` asks for one.
+    """Return `save` converted to an add or a remove, if `metadata["operation"]` is "add" or "remove".
 
-    Programs also use the name `operation` for their own purposes. It is therefore ignored unless it is "add" or
-    "remove", and also if the value is a JSON object. Raises StateError if the add or remove is invalid.
+    An add applies to an integer or a set, and a remove to a set. Raises StateError if the add or remove is invalid.
+
+    Programs also use the name `operation` for their own purposes. Any other operation therefore leaves `save`
+    unchanged, and so does a saved value that is a JSON object.
     """
     value, least = metadata.get("operation", ""), metadata.get("least", "")
     if value and value != "add" and _INTEGER.fullmatch(least):
@@ -252,15 +259,15 @@ class RequestOptions(NamedTuple):
     def get_consistency(self, metadata: Mapping[str, str], option: str = "") -> Consistency | None:
         """Return the consistency level for one item of the request, or None if none is specified.
 
-        The first that is set wins: the query string, the item's own `option`, the header, the item's `metadata`. Raises
-        StateError if any of them is invalid.
+        The sources, in order of precedence, are the query string, the item's own `option`, the header and the item's
+        `metadata`. Raises StateError if any of them is invalid.
         """
         return parse_consistency(self.consistency, option, self.header_consistency, metadata_consistency(metadata))
 
     def get_concurrency(self, metadata: Mapping[str, str], option: str = "") -> Concurrency | None:
         """Return the concurrency mode ("first-write" or "last-write") for one item, or None if none is specified.
 
-        The first that is set wins: the query string, the item's own `option`, the header, the item's `metadata`. Raises
-        StateError if any of them is invalid.
+        The sources, in order of precedence, are the query string, the item's own `option`, the header and the item's
+        `metadata`. Raises StateError if any of them is invalid.
         """
         return parse_concurrency(self.concurrency, option, self.header_concurrency, metadata.get("concurrency"))

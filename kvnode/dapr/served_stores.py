@@ -18,8 +18,9 @@ def current_type(kv: kvclient.Kv, store: str) -> str:
 class ServedStores(Mapping[str, DaprStore]):
     """The stores that a gateway serves, by Dapr name. Stores that are added to the running cluster appear here too.
 
-    Operators can hide a store by omitting it from the gateway's configuration file. If that file omits any store that
-    the cluster started with, the gateway is taken to be restricted on purpose, and serves no added stores either.
+    Operators can hide a store by omitting it from the gateway's configuration file. If that file omits any of the
+    cluster's initial stores, the gateway assumes that the restriction is deliberate. It then does not serve stores that
+    are added later either.
     """
 
     def __init__(self, own: Mapping[str, DaprStore], app_id: str) -> None:

@@ -40,8 +40,9 @@ from kvnode.dapr.settings import SEPARATOR, DaprStore, GatewaySettings
 PAGE_LIMIT = 50
 PAGE_LIMIT_MAX = 1000
 BULK_BYTES_MAX = 64 * 1024 * 1024
-"""Maximum bytes of values in one bulk response. A request of a few kilobytes can name the largest value thousands of
-times.
+"""Maximum total bytes of the values in one bulk response.
+
+The limit is needed because a small request can ask for the largest value thousands of times.
 """
 BULK_S_MAX = 30.0
 """Seconds after which a bulk call without a deadline stops starting new items."""
@@ -51,7 +52,10 @@ _LAST = "\U0010ffff"
 Request = TypeVar("Request", Save, Delete)
 Result = TypeVar("Result")
 Reserve = Callable[[int, Call], None]
-"""A callback that reserves a number of bytes for a call, and raises StateError at the admission byte limit."""
+"""A callback that reserves a number of bytes of memory for an API call.
+
+It raises StateError if the process's limit on buffered bytes would be exceeded.
+"""
 
 
 class Entry(NamedTuple):
@@ -69,7 +73,10 @@ class States:
     """The stores that one gateway serves, by Dapr store name."""
 
     def __init__(self, kv: kvclient.Kv, settings: GatewaySettings) -> None:
-        """Create the stores. Raises kvclient.InvalidRequest if a store's settings are out of range."""
+        """Create a `StateStore` for each store in `settings`.
+
+        Raises kvclient.InvalidRequest if a store's settings are out of range.
+        """
         self._kv = kv
         self._app_id = settings.app_id
         self._served = settings.stores
@@ -78,7 +85,8 @@ class States:
     def store(self, name: str, call: Call | None = None) -> StateStore:
         """Return the store with the Dapr name `name`.
 
-        Raises StateError if there is none. Its error code depends on the API (state, lock, configuration) of `call`.
+        Raises StateError if there is no such store. The error code depends on whether `call` belongs to the state, lock
+        or configuration API.
         """
         settings = self._served.get(name)
         if settings is None:
@@ -115,7 +123,7 @@ class StateStore:
         return session.store(settings.store, consistency=settings.consistency, ttl=ttl)
 
     def with_current_type(self) -> StateStore:
-        """Return `self`, with a new client handle if the store's type (such as counter or set) has changed (R121)."""
+        """Reopen the underlying `kvclient.Store` if the store's type has changed, and return `self` (R121)."""
         if current_type(self._kv, self.settings.store) != self._store.type:
             self._store = self._open_store(self._kv)
         return self
@@ -310,8 +318,9 @@ class StateStore:
             raise errors.failed(Call.SAVE, self.name, save.key, error) from error
 
     async def save_all(self, saves: Sequence[Save]) -> str:
-        """Write the items independently, and raise one error if any fails. Return the ETag of a single item, otherwise
-        "".
+        """Write the items independently, and raise one combined error if any write fails.
+
+        Return the new ETag if there is exactly one item, and otherwise "".
         """
         if len(saves) == 1:
             return await self.save(saves[0])
@@ -538,8 +547,8 @@ def _element(item: Item) -> bytes:
 def _end_of_prefix(key: str, prefix: str) -> str | None:
     """Return a scan position that sorts after practically all keys with `prefix`, so that a scan can skip them.
 
-    `key` is the current position, which has that prefix. Return None if the new position would not be after `key`, or
-    would be too long to be a key.
+    `key` is the scan's current position, and starts with `prefix`. Return None if the new position would not be after
+    `key`, or would be too long to be a key.
     """
     end = prefix + _LAST
     return end if key < end and len(end.encode()) <= KEY_BYTES_MAX else None

@@ -20,9 +20,12 @@ from kvnode.local.statefile import LocalError
 from kvnode.util import files
 
 START_TIMEOUT_S = 90.0
-"""How long `start` waits for the supervisor; longer than its own limit (`supervisor.START_TIMEOUT_S`)."""
+"""Seconds that `start` waits for the supervisor. This exceeds the supervisor's own `START_TIMEOUT_S`."""
 STOP_MARGIN_S = 15.0
-"""How long `stop` waits beyond the nodes' drain timeout. By then the supervisor has killed any remaining node."""
+"""Seconds that `stop` waits in addition to the nodes' drain timeout.
+
+Within this time, the supervisor kills any node that is still running.
+"""
 LOG_NAME = "supervisor.log"
 NO_GATEWAY = "--no-gateway"
 
@@ -83,10 +86,10 @@ def _startup_error(supervisor: subprocess.Popen[bytes], log: Path, log_from: int
 
 
 def stop(directory: Path) -> list[str]:
-    """Stop the cluster in `directory` and wait for it to exit.
+    """Stop the cluster in `directory`, wait for it to exit, and return a list of messages for the user.
 
-    If the supervisor has died, its remaining processes are stopped directly, and the result has a message for each one
-    that had to be killed. Raises LocalError if nothing is running there.
+    If the supervisor has died, its remaining processes are stopped directly. The list then has one message for each
+    process that had to be killed, and is otherwise empty. Raises LocalError if nothing is running there.
     """
     state = statefile.load_trusted(directory)
     grace_s = _drain_timeout_s(directory) + STOP_MARGIN_S

@@ -1,4 +1,4 @@
-"""Another name for `daemon.cluster`, which fault-injection scripts import (docs/reference/fault-injection.md)."""
+"""Re-exports `daemon.cluster`, because users' scripts import it from here (docs/reference/fault-injection.md)."""
 
 from kvnode.local.daemon import cluster
 

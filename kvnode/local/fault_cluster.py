@@ -51,7 +51,10 @@ class FaultCluster:
         return await asyncio.to_thread(statefile.send_request, self.directory, REQUEST_TIMEOUT_S, **request)
 
     async def control(self, what: str, *names: str) -> None:
-        """Kill, pause or resume nodes concurrently. A node that is already down stays down."""
+        """Apply the action `what` ("kill", "pause" or "resume") to the named nodes concurrently.
+
+        A node that is already down stays down.
+        """
         await asyncio.gather(*(self._request(do=what, node=name) for name in names), return_exceptions=True)
 
     async def restart(self, *names: str) -> None:

@@ -1,9 +1,15 @@
 """Build the effective configuration for `kvnode up` from a cluster file, a data directory and `--nodes`.
 
-The first of these that exists is used: `--config`, the configuration that `--data-dir` was last started with,
-`./cluster.toml`, the configuration that `./.kvnode` was last started with, or three nodes on ports 7401 to 7403. Once
-nodes have served, their stored ring defines the membership (`kvnode.server.process.bootstrap`). Planning writes no data
-to the data directory.
+The configuration comes from the first of these sources that exists:
+
+1. The file that `--config` names.
+2. The configuration that was last started in `--data-dir`.
+3. `./cluster.toml`.
+4. The configuration that was last started in `./.kvnode`.
+5. A default of three nodes on ports 7401 to 7403.
+
+Once nodes have served, their stored ring defines the membership (`kvnode.server.process.bootstrap`). Planning writes no
+data to the data directory.
 """
 
 from __future__ import annotations
@@ -34,7 +40,7 @@ NODES_DEFAULT = 3
 AUTO = 0
 """The value of `nodes` that requests one node per CPU core. A node is one process and can use only one core."""
 CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
-"""The cgroup CPU limit: the quota and the period, both in microseconds."""
+"""The path of the file that holds the cgroup's CPU limit, as a quota and a period in microseconds."""
 METRICS_PORT = 9401
 FREE_PORTS = range(12_000, 32_000)
 """The range from which free ports are picked.
@@ -94,10 +100,11 @@ def _from_saved_ring(config: Config, before: Config | None, requested: int) -> C
 
 
 def _with_stored_types(config: Config, before: Config | None) -> Config:
-    """Return `config` with type "value" for each predefined CRDT store in which any node holds plain values.
+    """Return `config`, with the type "value" for each predefined CRDT store that holds plain values on any node.
 
-    Release 0.1 kept plain values in stores with these names. Each node detects such values only in its own rows, so the
-    nodes could choose different types, and would then refuse to connect to each other (R89).
+    Release 0.1 kept plain values in stores with these names. A node can detect such values only in its own data.
+    Without this function, the nodes could therefore choose different types, and would then refuse to connect to each
+    other (R89).
     """
     from kvnode.server.process import bootstrap
 
@@ -112,8 +119,8 @@ def _with_stored_types(config: Config, before: Config | None) -> Config:
 def with_ring(config: Config, note: Mapping[str, Any], before: tuple[NodeConfig, ...] = ()) -> Config:
     """Return `config` with the nodes, partitions and replica counts of a ring that a node has saved.
 
-    `note` is the saved ring snapshot. `before` lists the nodes of the previous configuration, which supply the settings
-    of nodes that are in the ring but not in `config`.
+    `note` is the saved snapshot of the ring. `before` lists the nodes of the previous configuration. A node that is in
+    the ring but not in `config` takes its settings from `before`.
     """
     known = {node.id: node for node in (*before, *config.nodes)}
     nodes = []
@@ -208,8 +215,8 @@ def resized(nodes: tuple[NodeConfig, ...], count: int) -> tuple[NodeConfig, ...]
 def with_node(config: Config, name: str, like: str = "") -> Config:
     """Return `config` with one more local node. Raises ConfigError if the name is invalid or taken.
 
-    The node goes in the zone of node `like` if that is given, in a new zone if every node has its own, and otherwise in
-    the smallest zone.
+    If `like` names a node, the new node gets the same zone. Otherwise it gets a new zone if every existing node has a
+    zone of its own, and the smallest zone if not.
     """
     zones = Counter(node.zone for node in config.nodes)
     zone = min(zones, key=lambda zone: (zones[zone], zone))
@@ -256,10 +263,10 @@ def free_ports(count: int) -> list[int]:
 
 
 def claim_metrics_port(config: Config, host: str) -> socket.socket:
-    """Reserve the first free metrics port, and return the socket that holds the reservation until it is closed.
+    """Reserve the first free metrics port, and return a socket that holds the reservation until it is closed.
 
-    The socket is bound to the UDP port with the same number, which stops other supervisors on this machine from
-    choosing that number, even while the node is down. The TCP port stays free for the node. Raises LocalError.
+    The socket binds the UDP port with the same number, so the TCP port stays free for the node. Other supervisors on
+    this machine then skip that number, even while the node is down. Raises LocalError if no port can be used.
     """
     first = config.metrics.port if config.metrics.port > 0 else METRICS_PORT
     planned = {config.gateway.http_port, config.gateway.grpc_port, *(node.port for node in config.nodes)}

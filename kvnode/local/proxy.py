@@ -1,7 +1,7 @@
 """A TCP proxy between two nodes that can cut, delay, throttle or reset each direction.
 
-A link is directed from one node to another. It carries the requests of connections that its source opened and the
-replies of those that its source accepted. A cut link behaves like TCP over a network that drops packets: nothing
+A link is directed from a source node to a target node. It carries everything that the source sends to the target,
+regardless of which node opened the connection. A cut link behaves like TCP over a network that drops packets: nothing
 arrives, nothing is lost, and neither side gets an error. Sent data is buffered in order and delivered when the link is
 restored, even if the sender has died. New connections are not completed during a cut. A reset, by contrast, fails both
 ends immediately.
@@ -26,7 +26,7 @@ from typing import Final, cast
 BUFFER_BYTES_MAX: Final = 4 << 20
 CONNECT_TIMEOUT_S: Final = 5.0
 THROTTLE_INTERVAL_S: Final = 0.02
-"""A throttled link delivers one chunk per interval of this length, sized to match its rate."""
+"""Seconds between two chunks of data on a link with a bandwidth limit. The limit determines the size of each chunk."""
 _LINGER_ZERO: Final = struct.pack("ii", 1, 0)
 """SO_LINGER value that makes `close` send a TCP reset instead of a FIN."""
 _END: Final = b""
@@ -39,7 +39,7 @@ class Condition:
     is_cut: bool = False
     delay_s: float = 0.0
     jitter_s: float = 0.0
-    """Maximum extra delay, drawn at random for each read. Byte order is preserved."""
+    """Maximum random delay in seconds that is added to each chunk of data. Chunks are never reordered."""
     bytes_per_s: int = 0
     """Bandwidth limit; 0 means unlimited."""
 
@@ -191,7 +191,10 @@ class End(asyncio.Protocol):
         self.into.throttle()
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Discard the data waiting for this closed socket. Data received from it is still forwarded, then EOF."""
+        """Handle the loss of this socket by discarding the data that was waiting to be written to it.
+
+        Data that was already received from this socket is still forwarded to the other one, followed by EOF.
+        """
         self.is_connected = False
         self.into.close()
         if self.out.is_open:

@@ -23,16 +23,17 @@ WRITER_LOCAL_BITS: Final = 24
 """The number of low bits in which the writer ids of one node differ; see `writer_id`."""
 _ROLLBACK_MASK: Final = 0x7F
 _FAR: Final = 0x80
-"""Bit of the writer id (the id stored with each timestamp) that is set for timestamps far ahead of physical time.
+"""A flag bit in the clock's writer id. It marks a timestamp that is far ahead of physical time.
 
-The clock issues one when a write must exceed a far-future version that a client has seen. Without the bit, it could
-issue the same timestamp under the same writer id again once physical time gets there.
+The clock issues such a timestamp when a write must supersede a far-future version that a client has seen. Physical time
+may reach that timestamp later. The flag keeps the clock from then repeating the same pair of timestamp and writer id.
 """
 TIMESTAMP_MAX: Final = (1 << 63) - 1
 """Largest valid timestamp. No clock produces a greater one, so a peer that sends one is faulty."""
 _PLAUSIBLE_MS: Final = 100 * 365 * 86_400_000
-"""How far ahead a client-supplied timestamp may be. The limit is generous because this node's clock may
-start in 1970.
+"""Maximum milliseconds by which a client's timestamp may be ahead of this node's clock.
+
+The limit is generous, because this node's clock may start in 1970.
 """
 
 
@@ -47,10 +48,10 @@ def timestamp_to_ms(timestamp: int) -> int:
 
 
 def writer_id(node_id: int, incarnation: int) -> int:
-    """Return the id under which one incarnation of a node issues timestamps.
+    """Return the writer id for one incarnation of a node. Versions store this id next to their timestamp.
 
-    It is the node id with the low 24 bits replaced: 16 bits hold the incarnation, and 8 bits are left for the clock to
-    count backward jumps and flag far-future timestamps.
+    The writer id is the node id with its low 24 bits replaced. 16 of those bits hold the incarnation. The clock uses
+    the other 8 to count backward jumps of time and to flag far-future timestamps.
     """
     return node_id >> WRITER_LOCAL_BITS << WRITER_LOCAL_BITS | (incarnation & 0xFFFF) << 8
 
@@ -58,8 +59,8 @@ def writer_id(node_id: int, incarnation: int) -> int:
 def is_plausible(timestamp: int, physical_ms: int) -> bool:
     """Return whether a client-supplied timestamp could have been issued by a node.
 
-    The bound advances with time, so there are always valid timestamps above an accepted one, and a client cannot block
-    later writes of the key.
+    The limit is a fixed distance ahead of `physical_ms`, so it rises with time. A client therefore cannot block later
+    writes of a key by sending the greatest possible timestamp.
     """
     return timestamp <= timestamp_from_ms(physical_ms + _PLAUSIBLE_MS)
 

@@ -4,8 +4,9 @@ An *intent* is stored in a secondary's record, like a Percolator lock. It holds 
 transaction commits. A *commit record* is stored in the primary's record. It lists the secondaries of a committed
 transaction whose intents may be unresolved. `kvnode.core.txn.participant` changes both.
 
-This state is appended to the record's encoded deduplication table. A table without it is a whole number of fixed-size
-entries, and a table with it never is, so one modulo operation detects it.
+This state is appended to the record's encoded deduplication table, whose entries have a fixed size. The state is padded
+so that the total length is never a multiple of that size. One modulo operation therefore shows whether a table has
+transaction state.
 
 Source: protocol R53-R56.
 """
@@ -26,12 +27,15 @@ _UNCOMPRESSED_HEADER: Final = b"\x78\x01\x01"
 _UNCOMPRESSED_AT: Final = 7
 """The offset of the data in a zlib stream that consists of one uncompressed block."""
 _UNCOMPRESSED_BYTES_MAX: Final = 256
-"""A key list up to this size is not worth compressing."""
+"""A commit record's key list is stored uncompressed up to this many bytes, because compression would save little."""
 _ADLER_BYTES: Final = 4
 _NIL: Final = 0xC0
 """The msgpack encoding of None."""
 _KEYS_BYTES_MAX: Final = 8 << 20
-"""Limit on the decompressed key list of one commit record. 4,096 keys of maximum length take 4 MiB."""
+"""Maximum bytes of a commit record's key list after decompression.
+
+For comparison, 4,096 of the longest keys take 4 MiB.
+"""
 
 TxnId = tuple[bytes, int]
 """A transaction's id, which is its operation id: the client's series id and a sequence number."""
@@ -100,7 +104,7 @@ class Intent(ValueObject):
 
     @property
     def priority(self) -> tuple[int, bytes, int]:
-        """Sort key for competing transactions, oldest first. It stays the same across retries."""
+        """A sort key that orders competing transactions from oldest to newest. A retry does not change it."""
         return self.since_ms, self.series, self.sequence
 
 
@@ -114,7 +118,7 @@ class CommitRecord(ValueObject):
         self.series = series
         self.sequence = sequence
         self.packed = packed
-        """The list of keys, as msgpack in a zlib stream."""
+        """The transaction's secondary keys, encoded as a msgpack list inside a zlib stream."""
 
     @property
     def keys(self) -> list[bytes]:
@@ -129,7 +133,10 @@ class CommitRecord(ValueObject):
 
 
 def make_commit_record(series: bytes, sequence: int, keys: list[bytes]) -> CommitRecord:
-    """Build a commit record. A long list of keys is compressed, which shrinks related keys about twentyfold."""
+    """Return the commit record that lists a transaction's secondary `keys`.
+
+    A long list is compressed. Similar keys shrink about twentyfold.
+    """
     listed = _encode(keys)
     packed = _uncompressed(listed) if len(listed) <= _UNCOMPRESSED_BYTES_MAX else zlib.compress(listed, 1)
     return CommitRecord(series, sequence, packed)
@@ -182,9 +189,10 @@ def split_txn_state(encoded: bytes) -> tuple[bytes, TxnState]:
 
 
 def intent_in(encoded: bytes) -> Intent | None:
-    """Return the intent of an encoded deduplication table that has valid transaction state, or None.
+    """Return the transaction intent that is stored in an encoded deduplication table, or None if there is no intent.
 
-    If there is no intent, one byte shows that, and the commit records are not decoded.
+    The table must end in valid transaction state. The case without an intent is fast, because it reads a marker byte
+    and decodes nothing.
     """
     start = len(encoded) - _LENGTH_BYTES - int.from_bytes(encoded[-_LENGTH_BYTES:], "big")
     return None if encoded[start + 1] == _NIL else split_txn_state(encoded)[1].intent

@@ -1,7 +1,8 @@
 """A strong operation on one key, and the result that a Paxos round produces for it.
 
 An operation's inputs (version checks, content and absolute expiry time) are fixed before the first attempt and stay the
-same in every retry (R16, R63). The change function can therefore run in several rounds and still take effect once.
+same in every retry (R16, R63). An operation can therefore be proposed in several Paxos rounds and still take effect
+only once.
 """
 
 from __future__ import annotations
@@ -144,8 +145,9 @@ class Operation:
         self.spares_disk = False
         self.identity = 0
         self.min_replies = 0
-        """Number of replies to wait for if more than a quorum is requested (R27), else 0. If set, the operation is not
-        batched with others.
+        """Number of replies to wait for if the caller wants more than a quorum, and otherwise 0 (R27).
+
+        An operation with a nonzero value is not batched with others.
         """
 
     @property
@@ -167,14 +169,14 @@ class Operation:
 
 # Kinds of identity rounds, which leave the value unchanged.
 RESOLVE: Final = 1
-"""Kind of identity round (a Paxos round that changes no value) that establishes that the latest record is chosen.
+"""A kind of internal Paxos round that ensures that a key's latest record is chosen. It changes no value.
 
-The promises prove this if possible; otherwise the round sends an Accept (R32).
+The round sends an Accept only if the promises do not already prove that the record is chosen (R32).
 """
 ACCEPT_AGAIN: Final = 2
-"""Kind of internal Paxos round in which a quorum accepts the key's latest value again at a new ballot (R12)."""
+"""A kind of internal Paxos round that has a quorum accept the key's latest value again, at a new ballot (R12)."""
 ANCHOR: Final = 3
-"""Kind of internal Paxos round that starts the purge of a tombstone: all N replicas accept it at one ballot (R35).
+"""A kind of internal Paxos round that starts the purge of a tombstone. All N replicas accept it at one ballot (R35).
 
 If the key is not deleted, the round leaves it as it is.
 """
@@ -246,16 +248,23 @@ class Result(ValueObject):
         self.is_final = is_final
         self.explanation = explanation
         self.anchor = anchor
-        """For a round that starts a tombstone's purge, the ballot at which all N replicas accepted it, or NO_BALLOT."""
+        """The ballot at which all N replicas accepted a tombstone, if the round started its purge; else NO_BALLOT."""
         self.run = run
         self.text = text
         """For NOT_APPLIED, an error message that replaces the default one for `code`, or ""."""
         self.expires_at_ms = expires_at_ms
-        """The key's expiry time after a write that kept the existing one, which the client does not know (R106)."""
+        """The key's expiry time in Unix milliseconds, if the write left that time unchanged (R106).
+
+        The result reports it because the client cannot compute it.
+        """
 
     @property
     def version(self) -> Version:
-        """The new version in an APPLIED result. Do not use it if `payload` holds a sum or a whole value."""
+        """The key's new version, for an APPLIED result.
+
+        It is invalid after an integer add, a CRDT operation or a transactional read, because `payload` may then hold
+        more than a version.
+        """
         return Version(self.payload)
 
 

@@ -72,7 +72,8 @@ class Record(ValueObject):
 def expiry_ms(body: bytes, at: int = 0) -> int:
     """Return the expiry time in Unix milliseconds of the encoded value at offset `at`, or 0 if it has none.
 
-    It equals the client's `body_expires_ms`, but is faster, because it uses `librt`, which the client does not have.
+    This is a faster equivalent of the client's `body_expires_ms`. It uses the library `librt`, which the client does
+    not depend on.
     """
     return read_u64(body, at + VERSION_BYTES) if body else 0
 
@@ -118,11 +119,12 @@ def entry_is_absent_based(entry: Entry) -> bool:
 
 
 class KeyState(ValueObject):
-    """A replica's stored state of one key: its Paxos acceptor state and its eventual write (overlay entry) (R6).
+    """A replica's stored state of one key: its Paxos acceptor state and its latest eventual write (R6).
 
-    `accepted` and `committed` are `NO_RECORD` when their ballot is `NO_BALLOT`. `promised` is the promise stored in the
-    row. The in-memory promise may be greater, in which case the node's promise ceiling, a durable upper bound on such
-    promises, covers it (R11).
+    `accepted` and `committed` are `NO_RECORD` when their ballot is `NO_BALLOT`.
+
+    `promised` is the promise that is stored on disk for this key. The promise in memory may be greater. That is safe
+    because the node also stores a promise ceiling, which is an upper bound on all promises in memory (R11).
     """
 
     __slots__ = (
@@ -151,8 +153,10 @@ class KeyState(ValueObject):
         self.overlay = overlay
         self.settled = settled
         self.anchored_ms = anchored_ms
-        """When this replica learned that all N replicas accepted its committed tombstone at one ballot (R35, step 1),
-        in Unix milliseconds; 0 if it has not. Any other change of the state resets it.
+        """The start of the grace period of the key's tombstone, in Unix milliseconds, or 0 if it has not begun.
+
+        The period begins when this replica learns that all N replicas accepted the tombstone at one ballot (R35, step
+        1). Any other change of the state resets this field.
         """
 
 

@@ -1,7 +1,7 @@
 """Read and write unsigned big-endian integers.
 
-mypyc turns the functions of `librt` into a few machine instructions, where `struct` and `int.from_bytes` take about a
-thousand. They handle only signed numbers.
+This module wraps the functions of the library `librt`, which handle only signed numbers. They are used because mypyc
+compiles them to a few machine instructions, whereas `struct` and `int.from_bytes` take about a thousand.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """A base class for small value objects: like a named tuple, but faster when compiled with mypyc.
 
-Every request creates dozens of these objects. Compiled, one with seven fields is constructed in an eighth of a named
-tuple's time, and a field is read in a fortieth. Treat instances as immutable; `_replace` returns a modified copy.
+Speed matters because every request creates dozens of these objects. With seven fields, compiled code constructs one 8
+times as fast as a named tuple, and reads a field 40 times as fast. Treat instances as immutable; `_replace` returns a
+modified copy.
 """
 
 from __future__ import annotations
@@ -11,8 +12,9 @@ from typing import Any, ClassVar, Self
 
 
 class ValueObject:
-    """Base class that provides equality, hashing, iteration and `repr`. `__match_args__` lists the fields in
-    constructor order.
+    """A base class that provides equality, hashing, iteration and `repr`.
+
+    A subclass must list its fields in `__match_args__`, in the order of its constructor's arguments.
     """
 
     __slots__ = ()

@@ -45,12 +45,18 @@ def ballot_make(timestamp: int, node_id: int, incarnation: int, number: int) -> 
 
 
 def is_ballot(ballot: bytes) -> bool:
-    """Return whether `ballot` has the right size and a timestamp in the valid range, so that a higher ballot exists."""
+    """Return whether `ballot` has the right size and a timestamp in the valid range.
+
+    The range is limited so that every valid ballot can be exceeded by a higher one.
+    """
     return len(ballot) == BALLOT_BYTES and ballot[0] <= _FIRST_BYTE_MAX
 
 
 def is_body(body: bytes, at: int = 0) -> bool:
-    """Return whether the encoded value at offset `at` is long enough for its header, and has valid timestamps."""
+    """Return whether `body` holds a well-formed encoded value at offset `at`.
+
+    The value must have a complete header, and the timestamps in its version must be in the valid range.
+    """
     return len(body) >= at + BODY_HEADER_BYTES and body[at] | body[at + BALLOT_BYTES] <= _FIRST_BYTE_MAX
 
 
@@ -72,7 +78,7 @@ def ballot_ms(ballot: Ballot) -> int:
 def ballot_text(ballot: Ballot) -> str:
     """Format a ballot as "milliseconds.counter@node/incarnation#number", or "-" for NO_BALLOT.
 
-    A result of `ballot_greatest_at`, which is only ever a promise, is formatted as "up to milliseconds.counter".
+    A ballot from `ballot_greatest_at` belongs to no node, so it is formatted as "up to milliseconds.counter".
     """
     if not ballot:
         return "-"
@@ -100,7 +106,10 @@ class BallotIssuer:
         self._number = 0
 
     def issue(self, timestamp: int, seen: Ballot) -> Ballot:
-        """Return a new ballot with the given HLC timestamp, or one step above the ballot `seen` if that is later."""
+        """Return a new ballot that is greater than the ballot `seen`.
+
+        The new ballot has the HLC timestamp `timestamp`, or the timestamp of `seen` plus one if that is greater.
+        """
         ballot = self._next(max(timestamp, ballot_timestamp(seen) + 1))
         assert ballot > seen
         return ballot
@@ -130,7 +139,7 @@ def _version(base_ballot: Ballot, timestamp: int, origin: int) -> Version:
 
 
 def version_strong(ballot: Ballot, index: int) -> Version:
-    """Return the version of the change number `index` in the round with `ballot` (R7)."""
+    """Return the version of a strong write that has the position `index` in the Paxos round with `ballot` (R7)."""
     return _version(ballot, 0, index)
 
 
@@ -140,11 +149,13 @@ def version_eventual(base_ballot: Ballot, timestamp: int, writer: int) -> Versio
 
 
 def version_successor(version: Version) -> Version:
-    """Return the version just above `version`, which a value gets when it expires or its TTL is changed (R109).
+    """Return the version just above `version`. A value gets this version when it expires or its TTL changes (R109).
 
-    The result has the same ballot and timestamp, so it loses to every later write, even one that the round has not
-    seen. Only the last field, a writer id or an index within a round, grows, by `_SUCCESSOR_STEP`. A smaller step could
-    collide with the writer id that the same node has after a restart. No index is that large.
+    The result keeps the ballot and the timestamp. Every later write therefore supersedes it, even a write that the
+    Paxos round has not seen.
+
+    Only the version's last field grows, by `_SUCCESSOR_STEP`. That field holds a writer id or an index within a round.
+    The step is large so that the result equals neither a real index nor the node's writer id after a restart.
     """
     return Version((int.from_bytes(version, "big") + _SUCCESSOR_STEP).to_bytes(VERSION_BYTES, "big"))
 
@@ -155,16 +166,18 @@ def version_fold(base: Version, entry: Version) -> Version:
     `base` is the Paxos value's version, and `entry` is the eventual write's. The result is `entry` with the greater of
     the two versions' ballots.
 
-    The ballot in `entry` is the greater one only if the write was made on top of a tombstone that has since been
-    purged. It must be kept, or other replicas' copies of the write would permanently outrank the merged value.
+    The ballot in `entry` is greater only if the write was made on top of a tombstone that has since been purged. The
+    result keeps that ballot, because copies of the write at other replicas would otherwise outrank the merged value
+    forever.
     """
     return Version(max(base[:BALLOT_BYTES] or NO_BASE_BALLOT, entry[:BALLOT_BYTES]) + entry[BALLOT_BYTES:])
 
 
 ABSENT_VERSION: Final = Version(bytes(VERSION_BYTES))
-"""The all-zero version, for a tombstone that exists only to store the deduplication table of an absent key.
+"""The all-zero version, which marks a placeholder tombstone.
 
-That tombstone supersedes nothing, so an eventual write that was made while the key was absent still applies.
+A key that does not exist gets a placeholder when it needs a record to hold its deduplication table. The placeholder
+supersedes nothing, so an eventual write to the absent key still applies.
 """
 
 
@@ -176,7 +189,8 @@ def version_is_absent(version: Version) -> bool:
 def version_base_ballot(version: Version) -> Ballot:
     """Return the ballot field of `version`.
 
-    A strong write's version holds its own ballot. An eventual write's holds that of the strong write it builds on.
+    For a strong write, this is the write's own ballot. For an eventual write, it is the ballot of the strong write that
+    the eventual write builds on.
     """
     return Ballot(version[:BALLOT_BYTES])
 
@@ -224,10 +238,10 @@ def entry_counts(entry: Entry, base: Version, base_is_absent: bool) -> bool:
 
 
 def entry_is_above(entry: Entry, base: Version) -> bool:
-    """Return whether the eventual write `entry` builds on a later strong write than the version `base` does (R15).
+    """Return whether the eventual write `entry` builds on a strong write that is newer than the version `base` (R15).
 
-    If so, the caller has missed that strong write, or it has been purged. Use this only for an entry that does not
-    apply to `base`, that is, for which `entry_counts` is false.
+    If so, either the caller has missed that strong write, or that write has been purged. Call this only if
+    `entry_counts` is false, which means that the entry does not apply to `base`.
     """
     return entry[1 : 1 + BALLOT_BYTES] > (base[:BALLOT_BYTES] or NO_BASE_BALLOT)
 

@@ -1,9 +1,9 @@
 """The CASPaxos change function: compute a key's next record from its base record and a batch of operations.
 
-The base record is the key's current value. The function merges any eventual write (overlay entry) into it, applies
-expiry (R63), and then runs the operations in order, each with its own version and result (R14-R16). It checks each
-mutation against the deduplication table and its deadline (R23-R24). It also determines whether the results can be
-returned after the prepare phase or need an accept first (R17). `proposer` selects the base.
+The base record is the key's current value, which `proposer` selects. The function merges any eventual write (overlay
+entry) into that record and applies expiry (R63). It then runs the operations in order, and gives each its own version
+and result (R14-R16). It checks each mutation for a duplicate and for a missed deadline (R23-R24). It also determines
+whether the round needs an accept phase before it returns the results (R17).
 
 The function is pure, so a retry at a higher ballot can safely run it again on that ballot's base.
 """
@@ -48,8 +48,8 @@ from kvnode.core.paxos.key_state import WorkingState, merged_version
 class Change(ValueObject):
     """The output of the change function: the record to propose, and one result per operation, in order.
 
-    `needs_accept` is False if nothing changed and the results may be returned as soon as the promises prove that the
-    base is chosen (R17).
+    `needs_accept` is False if the operations changed nothing. The proposer may then skip the accept phase, provided
+    that the promises prove that the current record is chosen (R17).
     """
 
     __slots__ = ("needs_accept", "record", "results")
@@ -67,15 +67,15 @@ def apply(
     """Merge the eventual write `entry` into the current record `base`, then apply `operations` in order.
 
     Args:
-        ballot: The round's ballot, which supplies the new versions and the time for expiry.
+        ballot: The round's ballot. New versions are built from it, and its time decides whether a value has expired.
         base: The current record, or NO_RECORD if the key is absent.
         entry: The eventual write to merge, or NO_ENTRY.
         operations: The batch of reads, mutations and transaction steps.
-        now_ms: The coordinator's clock after the promises arrived. It can reject a late operation, but cannot admit one
-            that is late by the ballot's time (R24).
-        is_settled: Whether `base` is a tombstone that is ready to be purged. That tombstone is never accepted again
-            unchanged: it would act as a new delete and supersede eventual writes at replicas that have already purged
-            it (R38). For the same reason, an eventual write that is merged over it does not inherit its ballot.
+        now_ms: The coordinator's time after the promises arrived. An operation is late if its deadline has passed
+            by either this time or the ballot's time (R24).
+        is_settled: Whether `base` is a tombstone that is ready to be purged. Such a tombstone is never proposed again
+            unchanged, because it would act as a new delete. It would supersede eventual writes at replicas that have
+            already purged it (R38). For the same reason, `entry` does not inherit the tombstone's ballot.
     """
     key = WorkingState(ballot, base, now_ms)
     if key.is_locked:  # A locked key keeps its value: no fold and no expiry (R54).
@@ -109,10 +109,13 @@ def apply(
 
 
 def bare_tombstone(ballot: Ballot, base: Record) -> Record:
-    """Return the tombstone `base` without its deduplication table, if all entries have expired by `ballot`'s time.
+    """Return the tombstone `base` with an empty deduplication table, if all of the table's entries have expired.
 
-    Otherwise return NO_RECORD. A purge calls this as a cheaper equivalent of `apply`, because it has no operations to
-    run (R149). A property test keeps the two equal.
+    Expiry is measured at the time of `ballot`. Return NO_RECORD if an entry remains, if the table holds transaction
+    state, or if `base` is not a tombstone.
+
+    A purge has no operations to run, so it calls this function as a cheaper equivalent of `apply` (R149). A property
+    test checks that the two agree.
     """
     table = base.dedup_table
     if not base.is_tombstone or dedup.has_txn_state(table):
@@ -136,8 +139,9 @@ def _hide_settled(results: list[Result], tombstone: Record) -> None:
 def _unrecorded(operation: Operation, result: Result) -> Result:
     """Return the result to report for an operation whose outcome cannot be stored, because its key is being purged.
 
-    A read or a first attempt keeps `result`. A retry gets UNKNOWN, because its rejection would be final only once it is
-    in the deduplication table (R23). A further retry after the purge gets a definite answer.
+    A read or a first attempt gets `result`. A retry gets UNKNOWN, because the rejection of a retry is final only once
+    it is stored in the deduplication table (R23). The client gets a definite answer if it retries again after the
+    purge.
     """
     return result if operation.is_read or operation.is_first_try else Result(UNKNOWN, code=codes.IN_DOUBT)
 
@@ -221,8 +225,8 @@ def _repeat(key: WorkingState, known: Completed) -> Result:
 def _reject_late(key: WorkingState, operation: Operation) -> Result:
     """Return the result for an operation that is past its deadline, without running it (R24).
 
-    The result is NOT_APPLIED if no attempt has taken effect, and none can once this Paxos round succeeds. Otherwise it
-    is UNKNOWN.
+    The result is NOT_APPLIED if no attempt has taken effect and this Paxos round prevents any from taking effect later.
+    Otherwise the result is UNKNOWN.
     """
     if operation.is_first_try:
         # mark: first-attempt-late
@@ -256,9 +260,11 @@ def _reject_evicted(operation: Operation) -> Result:
 def _is_current(key: WorkingState, known: Version) -> bool:
     """Return whether a CRDT value is unchanged since the operation that produced the version `known`.
 
-    `known` comes from the deduplication table, which has no space for a version's timestamp (R23). Only the last field
-    of the two versions, an operation count and a hash, is therefore compared. If they differ, the client gets `known`
-    without its timestamp, which is harmless, because an outdated version matches no ETag anyway.
+    Only the last field of each version is compared. That field holds an operation count and a hash. The timestamps
+    cannot be compared, because `known` comes from the deduplication table, which does not store them (R23).
+
+    If the value has changed, the client gets `known` without a timestamp. That is harmless, because an outdated version
+    matches no ETag anyway.
     """
     return version_origin(key.version) == version_origin(known)
 
@@ -288,7 +294,7 @@ def _keeps_expiry(operation: Operation) -> bool:
 def _with_expiry(key: WorkingState, payload: bytes) -> Result:
     """Return an APPLIED result with `payload` and the key's current expiry time (R106).
 
-    A retry gets the current time too, because the deduplication table does not store the original expiry time.
+    A retry also gets the current expiry time, because the deduplication table does not store the original one.
     """
     return Result(APPLIED, payload, expires_at_ms=expiry_ms(key.body) if key.content else 0)
 
@@ -296,8 +302,9 @@ def _with_expiry(key: WorkingState, payload: bytes) -> Result:
 def _remember(key: WorkingState, operation: Operation, result: int, version: Version) -> None:
     """Record an operation's outcome in the deduplication table.
 
-    An outcome that changed nothing is recorded in only two cases: for a retry, because an earlier attempt in flight
-    could otherwise run after the client got its reply (R17, R23), and for a transaction's primary (R55).
+    An operation that changed nothing is recorded only if it is a retry or the write to a transaction's primary key
+    (R55). A retry must be recorded, because a delayed earlier attempt could otherwise run after the client has its
+    reply (R17, R23).
     """
     if result in (dedup.UNCHANGED, dedup.REFUSED) and operation.is_first_try and operation.part is None:
         return

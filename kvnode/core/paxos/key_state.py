@@ -60,7 +60,7 @@ class WorkingState:
     def do(self, op: crdt.CrdtOp) -> bool:
         """Apply a CRDT operation to the key's value, and return whether the value changed.
 
-        All Paxos rounds of the key count as one CRDT actor (replica).
+        In the CRDT, all Paxos rounds of the key share one actor id, as if they were a single replica.
         """
         timestamp = max(ballot_timestamp(self.ballot), version_timestamp(self.version) + 1)
         body = crdt.apply_op(self.body, op, crdt.Origin(0, 0, timestamp))
@@ -71,7 +71,7 @@ class WorkingState:
         return True
 
     def set(self, content: bytes, expires_at_ms: int, created_at_ms: int) -> None:
-        """Replace the key's content, and give it the round's next version."""
+        """Replace the key's content, and give the key a new version that is built from this Paxos round's ballot."""
         self.version = version_strong(self.ballot, self.changes)
         self.changes += 1
         self.content = content
@@ -92,10 +92,10 @@ class WorkingState:
         self.body = body_pack(self.version, expires_at_ms, created_at_ms, content)
 
     def edit(self, steps: tuple[Edit, ...], created_at_ms: int) -> tuple[int, Version]:
-        """Apply the steps of one operation, all or nothing. Return its outcome code and the new version.
+        """Apply all steps of one operation, or none of them. Return a tuple of an outcome code and the new version.
 
-        The outcome is `dedup.APPLIED`, UNCHANGED, REFUSED (a precondition failed, and nothing was changed) or ADDED (an
-        integer add, whose version also carries the sum).
+        The outcome code is `dedup.APPLIED`, UNCHANGED, REFUSED or ADDED. REFUSED means that a precondition failed.
+        ADDED is the outcome of an integer add, and the returned version then also carries the sum.
         """
         if (op := steps[0].crdt_op) is not None:
             return self._merge(steps[0], op)
@@ -163,7 +163,10 @@ def _sum(content: bytes, amount: int, least: int, most: int) -> int | None:
 
 
 def _lowers(content: bytes, new_content: bytes) -> bool:
-    """Return whether `content` is an integer, and `new_content` is a smaller integer, another value or empty."""
+    """Return whether replacing `content` with `new_content` would lower an integer counter.
+
+    Deleting the integer, or replacing it with a value that is not an integer, also counts as lowering it.
+    """
     before, after = parse_integer(content), parse_integer(new_content)
     return bool(content) and before is not None and (not new_content or after is None or after < before)
 
@@ -174,8 +177,8 @@ def precondition_fails(steps: tuple[Edit, ...], body: bytes) -> bool:
 
 
 def merged_version(key: WorkingState, op: crdt.CrdtOp) -> Version:
-    """Return what a client receives after a CRDT operation: the new version after a put, else the whole encoded value.
+    """Return the bytes for the version field of the reply to a CRDT operation.
 
-    Both travel in the reply's version field.
+    After a put, they are the key's new version. After any other operation, they are the whole encoded value.
     """
     return key.version if op.action == PUT else Version(key.body)

@@ -81,10 +81,11 @@ class Next(IntEnum):
 
 
 class CachedPromise(ValueObject):
-    """A quorum of promises that lets a key's next round skip the prepare. It is valid once, at exactly `ballot` (R19).
+    """A quorum of promises for `ballot`, which lets a key's next Paxos round skip its prepare phase (R19).
 
-    `record` was chosen at `record_ballot`, and `overlay` is the latest eventual write (overlay entry) reported in that
-    round's acknowledgements.
+    Only one round may use it, and that round must use exactly `ballot`. The other fields describe the previous round,
+    which chose `record` at `record_ballot`. `overlay` is the latest eventual write that the acceptors reported in that
+    round.
     """
 
     __slots__ = ("ballot", "overlay", "record", "record_ballot", "size_bytes")
@@ -151,7 +152,7 @@ class Round:
         self.local = NO_ENTRY
         """The key's latest eventual write at the coordinator's own replica.
 
-        The round considers it even if a quorum promises before that replica does (R111).
+        The round takes this write into account even if that replica's promise arrives too late for the quorum (R111).
         """
         self.overlay = NO_ENTRY
         self.seen = ballot
@@ -259,7 +260,8 @@ class Round:
     def on_accepted(self, replica: int, overlay: Entry) -> Next:
         """Count a replica's acknowledgement of the Accept. `overlay` is the eventual write that it holds, if any.
 
-        Return CHOSEN once an accept quorum has acknowledged (R16), or as many replicas as an operation requested (R27).
+        Return CHOSEN once an accept quorum has acknowledged (R16), and WAIT until then. An operation can require more
+        acknowledgements than a quorum (R27).
         """
         if not self.sent:
             return Next.WAIT
@@ -275,18 +277,18 @@ class Round:
         return self.sent and self.tally.won
 
     def cached_promise(self) -> CachedPromise:
-        """Return the promises for `next_ballot` that this chosen round has collected with its acknowledgements.
+        """Return the promises that let the key's next round skip its prepare phase. This round must be chosen.
 
-        They let the key's next round skip its prepare.
+        Each acceptor promised `next_ballot` when it acknowledged this round's Accept.
         """
         assert self.is_chosen
         return CachedPromise(self.next_ballot, self.record, self.ballot, self.overlay)
 
     def anchor(self) -> Ballot:
-        """Return the ballot at which the key's tombstone can be purged, or NO_BALLOT.
+        """Return this round's ballot if the round can start the purge of the key's tombstone, and otherwise NO_BALLOT.
 
-        That is this round's ballot, if the round proposed the existing tombstone again with an empty deduplication
-        table (R24). The purge may begin once all N replicas have accepted the proposal (R35).
+        The round must have proposed the existing tombstone again, with an empty deduplication table (R24). The purge
+        may begin once all N replicas have accepted that proposal (R35).
         """
         record = self.record
         is_bare = record.is_tombstone and not record.dedup_table
@@ -316,10 +318,9 @@ class Round:
         return Next.RETRY if self.tally.lost else Next.WAIT
 
     def clear_if_refused(self, reached: int) -> None:
-        """After RETRY, mark the operations as not in doubt if every acceptor that received the record rejected it
-        (R21).
+        """Clear the operations' `may_be_chosen` flag if this round's Accept was rejected by all its recipients (R21).
 
-        `reached` is a bitmask of the acceptors that the record was sent to.
+        Call this after RETRY. `reached` is a bitmask of the acceptors that the Accept was sent to.
         """
         if not reached & ~self.refused:
             for operation in self._newly_proposed:
@@ -335,7 +336,11 @@ class Round:
 
 
 def select_base(promises: dict[int, ReplicaState]) -> tuple[Ballot, Record, bool]:
-    """Return the greatest ballot in `promises`, its record, and whether that is a ready-to-purge tombstone (R15)."""
+    """Select the record with the greatest ballot in `promises` (R15).
+
+    Return a tuple of the ballot, the record and a flag. The flag is true if the record is a tombstone that is ready to
+    be purged.
+    """
     ballot, base, has_settled = NO_BALLOT, NO_RECORD, False
     for promise in promises.values():
         greatest, record = promise.greatest
@@ -350,12 +355,13 @@ def entry_to_fold(
 ) -> tuple[Entry, Ballot]:
     """Select the eventual write that a Paxos round must merge into the current value `base` (R15).
 
-    Returns (entry, stale), either of which may be empty. `entry` is the latest eventual write in `promises` that
-    applies to `base`; for CRDTs, it is the merge of all of them. `stale` is a ballot above which the round must retry.
+    Return a tuple of an entry and a ballot, either of which may be empty. The entry is the latest eventual write in
+    `promises` that applies to `base`. For a CRDT, it is the merge of all such writes. A non-empty ballot means that the
+    round is outdated and must retry above that ballot.
 
-    An eventual write may build on a strong write that is newer than `base`. If that strong write's ballot is at or
-    above this round's `ballot`, the round is outdated, and `stale` is the greatest such ballot. If it is below, the
-    strong write has been purged (P1) or this round cannot win anyway, so the eventual write applies.
+    An eventual write may build on a strong write that is newer than `base`. The round is outdated if the ballot of that
+    strong write is at least `ballot`, and the greatest such ballot is returned. Otherwise the eventual write applies,
+    because either the strong write has been purged (P1) or this round cannot win anyway.
     """
     entry, stale, version = NO_ENTRY, NO_BALLOT, base.version
     for promise in promises.values():

@@ -49,10 +49,11 @@ def is_chosen(ballot: Ballot, digests: Collection[Digest], q2: int) -> bool:
 
 
 def latest_chosen(digests: Mapping[int, Digest], voters: Voters) -> Ballot | None:
-    """Return the greatest ballot in `digests` if they form a read quorum and prove it chosen, and otherwise None.
+    """Return the key's latest chosen ballot, or None if the replicas' `digests` do not prove which one it is.
 
-    NO_BALLOT means that the key has no record. Unlike a strong read, this ignores eventual writes, because recovery
-    after a restart needs only the Paxos register (R65).
+    The proof needs digests from a read quorum. NO_BALLOT means that the key has no record. Unlike a strong read, this
+    function ignores eventual writes, because it serves recovery after a restart, which needs only the Paxos state
+    (R65).
     """
     responders = sum(1 << replica for replica in digests)
     if not voters.can_read(responders):
@@ -65,11 +66,12 @@ def latest_chosen(digests: Mapping[int, Digest], voters: Voters) -> Ballot | Non
 
 
 def local_read_obstacle(state: KeyState, seen: Version, now_ms: int) -> str:
-    """Return why a replica cannot answer a session-consistent read from its own `state`, or "" if it can (R49).
+    """Return the reason why a replica cannot answer a session read from its own `state`, or "" if it can (R49).
 
-    The replica needs an unexpired committed record whose version is at least `seen`, the latest version that the
-    client's session has seen. The key must have no newer eventual write and no transaction that may have changed it. A
-    tombstone that is ready to be purged does not count as a record, because the key may have been recreated with
+    `seen` is the latest version that the client's session has seen. The replica needs an unexpired committed record of
+    at least that version. The key must have no newer eventual write, and no write intent of a transaction.
+
+    A tombstone that is ready to be purged does not count as a record, because the key may have been recreated with
     smaller versions (R38).
     """
     committed = state.committed
@@ -90,9 +92,9 @@ def local_read_obstacle(state: KeyState, seen: Version, now_ms: int) -> str:
 class FastRead:
     """Collects the replicas' replies to one quorum read, and determines whether they prove a value to be chosen.
 
-    Each reply is a digest: the key's ballots and versions without the value. `needed` asks for more replies than a read
-    quorum (R27). `is_second` marks a retry that began after the first read had ended, and so need not suspect that a
-    tombstone was purged between two replies (R20, R37).
+    Each reply is a digest, which holds the key's ballots and versions without the value. Set `needed` to wait for more
+    replies than a read quorum (R27). Set `is_second` for a retry that began after the first read had ended. Such a
+    retry skips the check for a tombstone that was purged between two replies (R20, R37).
     """
 
     __slots__ = ("_digests", "ballot", "is_second", "needed", "quorums")
@@ -105,7 +107,9 @@ class FastRead:
         self.ballot = NO_BALLOT
 
     def on_digest(self, replica: int, encoded: bytes) -> Evidence:
-        """Add a replica's digest, ignoring duplicates, and return what is proved so far. Raises ValueError if
+        """Add a replica's digest, and return what the digests prove so far.
+
+        A second digest from the same replica is ignored and returns PENDING. Raises ValueError if the digest is
         malformed.
         """
         if replica in self._digests:
@@ -125,10 +129,11 @@ class FastRead:
         return Evidence.PENDING if len(digests) < self.quorums.n else Evidence.UNPROVED
 
     def _needs_round(self, ballot: Ballot) -> bool:
-        """Return whether the read needs a Paxos round.
+        """Return whether the read needs a Paxos round. It needs one in each of these cases:
 
-        It does if an eventual write (overlay entry) applies to the record at `ballot` or proves that the replies missed
-        a change, or if a transaction may already have changed the key (R56).
+        - An eventual write must be merged into the record at `ballot`.
+        - An eventual write builds on a newer strong write, which the replies have missed.
+        - A transaction holds an intent on the key, and so may already have changed it (R56).
         """
         if any(digest.is_locked and digest.greatest == ballot for digest in self._digests.values()):
             # mark: quorum-read-finds-intent
@@ -156,10 +161,11 @@ class FastRead:
         return version, is_settled or version_is_absent(version)
 
     def _has_crossed_a_purge(self) -> bool:
-        """Return whether the key may have been deleted and purged between two replies, making one obsolete (R37).
+        """Return whether a reply may be obsolete because the key was deleted and purged during this read (R37).
 
-        A replica without the key reports the ballot up to which it has purged keys (its purge floor). Another replica's
-        value at or below that ballot may be obsolete, unless it is itself a tombstone that is ready to be purged.
+        A replica without the key reports its purge floor, which is the ballot up to which it has purged keys. A record
+        in another reply may be obsolete if its ballot is at or below that floor. The exception is a tombstone that is
+        ready to be purged.
         """
         floor = max(digest.floor for digest in self._digests.values())
         return bool(floor) and any(
@@ -179,13 +185,17 @@ class FastRead:
 
     @property
     def is_inconclusive(self) -> bool:
-        """True if a quorum has replied, but a proof needs further replies. Valid after `on_digest` returns PENDING."""
+        """True if a quorum has replied, but the replies do not yet prove a value to be chosen.
+
+        Use this only after `on_digest` has returned PENDING.
+        """
         return len(self._digests) >= self.needed
 
     @property
     def needs_commit_notification(self) -> bool:
-        """True if a replica holds the chosen record only as accepted. Its commit notification may have been lost, and
-        should be sent again (R20).
+        """True if a replica has accepted the chosen record but has not committed it.
+
+        That replica may have missed the commit notification, so the caller should send it again (R20).
         """
         return any(digest.accepted_ballot == self.ballot for digest in self._digests.values()) and bool(self.ballot)
 

@@ -1,9 +1,9 @@
 """The CASPaxos acceptor for one key, with an overlay for eventual writes (R6-R13, R30).
 
 The *register* (promised, accepted, committed) rejects any ballot that a greater promise forbids. The *overlay* holds
-the latest eventual write and never interacts with promises. It is visible while it is newer than the committed record,
-and the next strong operation folds it into the register. `kvnode.server.replica.acceptor` writes the state to disk and
-sends the replies.
+the latest eventual write and never interacts with promises. Eventual reads return that write while it is newer than the
+committed record. The next strong operation merges it into the register. `kvnode.server.replica.acceptor` writes the
+state to disk and sends the replies.
 
 `latest` is the state with every change applied, and `durable` is the last state that reached the disk.
 
@@ -51,9 +51,10 @@ from kvnode.core.model.version import (
 
 NO_HORIZON: Final = b"\xff" * 8
 ROUND_MS_MAX: Final = 60_000
-"""Assumed maximum time between a Paxos round's Prepare and its Accept.
+"""The assumed maximum time between a Paxos round's Prepare and its Accept, in milliseconds.
 
-After a promise, a tombstone's purge waits up to this long for the round to finish (R35).
+After a replica makes a promise, it delays the purge of the key's tombstone by up to this time, so that the round can
+finish (R35).
 """
 
 
@@ -140,8 +141,9 @@ class Register:
     # -- Paxos register
 
     def prepare(self, ballot: Ballot, physical_ms: int, max_offset_ms: int) -> Verdict:
-        """Promise to accept no ballot below `ballot` (R9). An equal ballot is rejected: two rounds must not share a
-        promise.
+        """Promise to accept no ballot below `ballot` (R9).
+
+        A ballot that equals the current promise is rejected, because two rounds must not share a promise.
         """
         current = self.promise
         if ballot <= current:
@@ -157,7 +159,7 @@ class Register:
         return Verdict.DONE
 
     def store_promise(self) -> None:
-        """Copy the in-memory promise into the state `latest`, so that the key's next disk write includes it (R11)."""
+        """Copy the in-memory promise into `self.latest`, the state that the key's next disk write stores (R11)."""
         state = self.latest
         assert self.promised >= state.promised, "the promise decreased"
         self.latest = KeyState(
@@ -172,11 +174,13 @@ class Register:
 
         After DONE or REPEAT, the caller must wait until the state is durable before it acknowledges.
 
-        `base` is the version that the record was computed from if the prepare was skipped (R19), and otherwise empty.
+        If the proposer skipped the prepare phase, `base` is the version from which it computed `record` (R19).
+        Otherwise `base` is empty.
 
         `horizon` is an encoded timestamp that limits how far `next_ballot` may jump into the future. Without the limit,
-        a coordinator whose clock is an hour ahead could block the key for all others (R5). An Accept that exceeds it
-        gets SKEW and changes nothing: accepting it with a smaller promise would make skipping the prepare unsafe (R19).
+        a coordinator whose clock is an hour ahead could block the key for all others (R5). An Accept beyond the limit
+        gets SKEW and changes nothing. The replica cannot promise a smaller ballot instead, because the next round
+        relies on `next_ballot` to skip its prepare (R19).
         """
         state = self.latest
         if ballot in (state.accepted_ballot, state.committed_ballot):
@@ -253,8 +257,8 @@ class Register:
     def _may_be_purged(self) -> bool:
         """Return whether this replica may have removed the key's tombstone in a purge.
 
-        It may have unless it holds a committed value, or a proposal at or below the ballot up to which it has purged
-        keys (`floor`).
+        A purge is ruled out only if the replica still holds a committed record, or an accepted proposal at or below
+        `floor`. `floor` is the ballot up to which the replica has purged keys.
         """
         state = self.latest
         return not state.committed_ballot and not NO_BALLOT < state.accepted_ballot <= self.floor
@@ -262,8 +266,9 @@ class Register:
     # -- Overlay
 
     def store(self, entry: Entry) -> Verdict:
-        """Store an eventual write in the overlay if it is newer than the current state, regardless of promises (R29,
-        R30).
+        """Store the eventual write `entry` if it is newer than the key's current state.
+
+        Paxos promises do not restrict eventual writes (R29, R30).
         """
         state = self.latest
         if entry_is_crdt(entry):
@@ -300,9 +305,9 @@ class Register:
     def settle(self, ballot: Ballot, now_ms: int, grace_ms: int) -> Verdict:
         """Mark the key's tombstone as ready to remove, if its grace period of `grace_ms` is over.
 
-        This is the second of the three purge steps; `anchor` started the grace period. A recent promise delays the
-        step, because that Paxos round could write the tombstone again after another replica has removed it. The caller
-        must wait until the state is durable before it acknowledges.
+        This is the second of the three purge steps. The first step, `anchor`, starts the grace period. A recent promise
+        delays this step, because the promised round could write the tombstone again after another replica has removed
+        it. The caller must wait until the state is durable before it acknowledges.
         """
         verdict = self._purgeable(ballot)
         if verdict is not Verdict.DONE:
@@ -320,14 +325,14 @@ class Register:
         return Verdict.DONE
 
     def remove(self, ballot: Ballot, horizon: Ballot) -> Verdict:
-        """Remove the key's tombstone, after all N replicas have marked it ready (`settle`). This ends its purge.
+        """Remove the key's tombstone. This is the last purge step, after all N replicas have completed `settle`.
 
-        The key's promise must outlive its row (R36, C11). It is therefore merged into the *purge floor*, a ballot that
-        all absent keys of the partition count as having promised. The caller must make the floor durable before the
-        removal.
+        The key's promise must survive the removal (R36, C11), so it is merged into the *purge floor*. The floor is a
+        ballot that serves as the promise of every absent key in the partition. The caller must make the floor durable
+        before the removal.
 
-        Return TOO_EARLY if the floor would exceed `horizon`, because a floor from a clock that was ahead would block
-        every new key in the partition.
+        Return TOO_EARLY if the floor would exceed `horizon`, because a floor in the future would block every new key in
+        the partition.
         """
         verdict = self._purgeable(ballot)
         if verdict is not Verdict.DONE:
@@ -361,11 +366,13 @@ class Register:
         return Verdict.DONE
 
     def _purgeable(self, ballot: Ballot) -> Verdict:
-        """Return DONE if the tombstone committed at `ballot` can be purged.
+        """Return DONE if the tombstone committed at `ballot` can be purged, or GONE if it is already purged.
 
-        Return GONE if it is already purged. Return MISMATCH if the key's committed record is not that tombstone, or if
-        the key also has a later proposal, an eventual write made on top of the tombstone or of a later change, or a
-        non-empty deduplication table, whose results a client's retry may still need (R23).
+        Return MISMATCH in each of these cases:
+        - The key's committed record is not that tombstone.
+        - The key has a later proposal.
+        - The key has an eventual write that builds on the tombstone or on a later change.
+        - The deduplication table is not empty, so a client's retry may still need a result from it (R23).
         """
         state = self.latest
         if self.is_absent and self.floor >= ballot:
@@ -391,8 +398,8 @@ class Register:
     def on_removed(self) -> None:
         """Record that the removal of the key's purged tombstone has reached the disk.
 
-        If the key has been written again and that write is not yet durable, readers still see the tombstone, and treat
-        it as an absent key (R38).
+        If the key has been written again meanwhile, readers keep seeing the tombstone until the new write is durable.
+        They treat that tombstone as an absent key (R38).
         """
         assert self.pins > 0, "no row write was pending"
         self.pins -= 1
@@ -438,10 +445,11 @@ class Register:
 
 
 def _is_unseen(overlay: Entry, record: Record, base: Version) -> bool:
-    """Return whether an Accept that skipped the prepare would overwrite an eventual write that it has not seen (R10).
+    """Return whether an Accept would overwrite the eventual write `overlay` without having seen it (R10).
 
-    The write `overlay` is unseen if it is later than `base`, the version that `record` was computed from, or, for a
-    CRDT, if it has an operation that `record` lacks.
+    This can happen if the proposer skipped the prepare phase. The Accept proposes `record`, which was computed from the
+    version `base`. A plain write is unseen if it is later than `base`. A CRDT write is unseen if it has an operation
+    that `record` lacks.
     """
     if entry_is_crdt(overlay):
         return bool(crdt.merge_overlay(record.body, overlay))
@@ -471,9 +479,9 @@ def _committed(state: KeyState, ballot: Ballot, record: Record) -> KeyState:
 
 
 def remaining_overlay(record: bytes, overlay: Entry) -> Entry:
-    """Return the eventual write (overlay entry) that remains after a record with the body `record` is committed (R30).
+    """Return what remains of the eventual write `overlay` once the encoded value `record` is committed (R30).
 
-    The result is NO_ENTRY if the record supersedes the entry or contains all its CRDT operations.
+    The result is NO_ENTRY if `record` supersedes the write, or contains all of the write's CRDT operations.
     """
     if entry_is_crdt(overlay):
         return crdt.merge_overlay(record, overlay)
@@ -481,9 +489,9 @@ def remaining_overlay(record: bytes, overlay: Entry) -> Entry:
 
 
 def visible_body(state: KeyState) -> bytes:
-    """Return the body (version, times and content) that an eventual read sees (R8).
+    """Return the encoded value that an eventual read sees, or empty bytes if there is none (R8).
 
-    It is that of the eventual write (overlay entry) or of the committed record, or empty if neither is visible.
+    The value comes from the key's eventual write if that write is visible, and otherwise from the committed record.
     """
     overlay = state.overlay
     if overlay and entry_visible(overlay, state.committed.version, state.settled):
@@ -494,8 +502,8 @@ def visible_body(state: KeyState) -> bytes:
 def exposed_body(state: KeyState) -> bytes:
     """Return the encoded value to show a client, or empty bytes for a tombstone that is ready to be purged (R38).
 
-    That tombstone is hidden because other replicas may have removed it, and its version would outrank the writes that
-    they have accepted since.
+    That tombstone is hidden because other replicas may have removed it and accepted new writes. Its version would
+    outrank those writes.
     """
     body = visible_body(state)
     return b"" if state.settled and body == state.committed.body else body
@@ -534,7 +542,10 @@ class Digest(NamedTuple):
 
 
 def make_digest(state: KeyState, floor: Ballot) -> bytes:
-    """Encode the digest of a key's state. A flag byte selects the fields, so an idle key takes 73 bytes."""
+    """Return the encoded `Digest` of a key's state, which is a replica's reply to a quorum read.
+
+    The first byte says which fields follow. Unused fields are omitted, so an idle key takes 73 bytes.
+    """
     flags, digest = 0, BytesWriter()
     digest.append(0)
     if state.accepted_ballot:
@@ -558,11 +569,13 @@ def make_digest(state: KeyState, floor: Ballot) -> bytes:
 
 
 def digests_agree(local: bytes, other: bytes) -> bool:
-    """Return whether two replicas' encoded digests prove the local value current, for a read quorum of two (R20).
+    """Return whether two replicas' encoded digests prove that the local value is current (R20).
 
-    They do if `local` shows only a committed value, and `other` shows the same greatest ballot and nothing but accepted
-    or committed values. This shortcut compares the bytes without parsing them. It is 4 times as fast as the general
-    check in `FastRead`, and a property test checks that the two agree.
+    Use this only if two replicas form a read quorum. The proof has three conditions. `local` shows only a committed
+    value. `other` shows only accepted or committed values. Both have the same greatest ballot.
+
+    This shortcut compares the bytes without parsing them, and is 4 times as fast as the general check in `FastRead`. A
+    property test checks that the two agree.
     """
     is_plain = 0 < other[0] <= _ACCEPTED | _COMMITTED
     return local[0] == _COMMITTED and is_plain and (other == local or other[1:29] == local[1:29])
@@ -574,7 +587,10 @@ def digest_greatest(encoded: bytes) -> Ballot:
 
 
 def digest_is_committed(encoded: bytes) -> bool:
-    """Return whether an encoded `Digest` shows a committed value, and no proposal, eventual write, lock or purge."""
+    """Return whether an encoded `Digest` shows a committed value and nothing else.
+
+    A pending proposal, an eventual write, a lock or a tombstone that is ready to be purged makes the result False.
+    """
     return encoded[0] == _COMMITTED
 
 

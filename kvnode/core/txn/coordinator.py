@@ -10,9 +10,11 @@ implements the steps at each key. The caller passes in every result and acts on 
     REFUSED         aborted: report `failure`, and discard the intents of runs up to `refused_up_to`
     UNKNOWN         outcome unknown: report `failure`; a request that encounters an intent will resolve it
 
-A *run* is one try at committing the transaction. Invariant: "not applied" is reported only for runs that can never
-commit. Either they are fenced (barred from committing) at the primary, or they belong to a first attempt, whose only
-coordinator knows the outcome of every CommitPrimary that it sent.
+A *run* is one try at committing the transaction. A run that is *fenced* at the primary can never commit.
+
+Invariant: "not applied" is reported only for runs that can never commit. Such a run is either fenced or part of the
+client's first attempt. A first attempt has only one coordinator, which knows the outcome of every CommitPrimary that it
+sent.
 """
 
 from __future__ import annotations
@@ -61,15 +63,16 @@ class TxnStateMachine:
         self.versions: list[Version] = [NO_VERSION] * keys
         """The new version of each key in the transaction, in order; empty if it is unknown or the key is unchanged."""
         self.failure: tuple[int, Result] | None = None
-        """The position of the key at which the transaction failed, and the result there; None if it has not failed."""
+        """A tuple of the failed key's position and its result, or None if the transaction has not failed."""
         self.refused_up_to = 0
         self.run_to_fence = self.run
         self._ready: set[int] = set()
         self._is_prewriting = True
         self._is_sure = attempt == 1
-        """True while this coordinator knows that the transaction has not committed, without asking its primary key.
+        """True while this coordinator can be sure that the transaction has not committed, without a status check.
 
-        That holds on the client's first attempt, until a commit request ends with an unknown outcome.
+        Only the coordinator of the client's first attempt can be sure. It stops being sure when a commit request ends
+        with an unknown outcome.
         """
         self._is_in_doubt = False
         """True if a CommitPrimary that this coordinator sent may still be chosen."""
@@ -85,7 +88,7 @@ class TxnStateMachine:
     def on_prewrite_result(self, position: int, run: int, result: Result) -> Next:
         """Handle the Prewrite result of the secondary key at `position`.
 
-        The result is ignored unless `run` is the transaction's current run (try).
+        `run` numbers the coordinator's tries at committing. The result of any try but the current one is ignored.
         """
         assert 0 < position < len(self.versions)
         if run != self.run or not self._is_prewriting:
@@ -159,10 +162,10 @@ class TxnStateMachine:
         return Next.CHECK_STATUS
 
     def _restart(self, fence: int) -> Next:
-        """Start a new run (try) of the transaction, after a blocked request has fenced (aborted) the current one.
+        """Start the transaction again with a new run number, because a blocked request has aborted the current run.
 
-        The new run's number is above `fence`, the highest fenced run. If `fence` belongs to a later attempt by the
-        client, another coordinator has taken over, and the outcome here is UNKNOWN.
+        A run is one try at committing. `fence` is the highest aborted run number, and the new number is greater. If
+        `fence` belongs to a later attempt by the client, another coordinator has taken over, so the result is UNKNOWN.
         """
         run = 1 + (self.run if fence == RUN_MAX else max(self.run, fence))
         if run > last_run(self._attempt):

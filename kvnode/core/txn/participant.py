@@ -1,8 +1,8 @@
 """The participant side of two-phase commit, as in Percolator: five steps, each run in a Paxos round of one key
 (R53-R55).
 
-One key of a transaction is the *primary*. Its own write and the commit decision are one atomic change. The other keys
-are *secondaries*. Each holds an intent from the check of its precondition until the decision is known.
+One key of a transaction is the *primary*. The write to that key and the commit decision are one atomic change. The
+other keys are *secondaries*. Each secondary stores its new value as an intent until the decision is known.
 
     Prewrite           secondary  check the precondition; store the new value as an intent
     CommitPrimary      primary    check the precondition, write, record the outcome (the commit point)
@@ -35,29 +35,38 @@ _RESTART_BITS: Final = 32
 RUN_MAX: Final = (1 << 63) - 1
 """The greatest run number. A run is one try at committing a transaction; a client retry or a restart starts a new run.
 
-A fence keeps all runs up to its number from committing, so a fence at `RUN_MAX` blocks every run.
+A status check can abort all runs up to a given number. With `RUN_MAX`, it aborts the transaction permanently.
 """
 ATTEMPT_MAX: Final = (RUN_MAX >> _RESTART_BITS) - 1
 COMMIT_RECORDS_BYTES_MAX: Final = 256 * 1024
-"""Size limit for the lists of secondary keys that committed transactions leave at their primary key.
+"""Maximum total bytes of the commit records at one key. Each lists the secondary keys of a committed transaction.
 
-The lists are copied into every Paxos value of that key. Above the limit, no further transaction can commit with this
-key as its primary.
+The limit is needed because every Paxos value of the key includes these records. Above the limit, no further transaction
+can commit with this key as its primary.
 """
 
 
 def first_run(attempt: int) -> int:
-    """Return the first run number of the client's attempt `attempt`. A run is one try at committing a transaction."""
+    """Return the lowest run number that belongs to the client's attempt number `attempt`.
+
+    A run is one try by a coordinator to commit a transaction. One attempt by the client can take several runs.
+    """
     return attempt << _RESTART_BITS
 
 
 def last_run(attempt: int) -> int:
-    """Return the last run number of the client's attempt `attempt`. A run is one try at committing a transaction."""
+    """Return the highest run number that belongs to the client's attempt number `attempt`.
+
+    A run is one try by a coordinator to commit a transaction. One attempt by the client can take several runs.
+    """
     return first_run(attempt + 1) - 1
 
 
 def restarts(run: int) -> int:
-    """Return how many times the coordinator had restarted the transaction before its try with the number `run`."""
+    """Return the restart count that is encoded in the run number `run`.
+
+    A run is one try at committing a transaction. The coordinator begins a new run whenever it restarts the transaction.
+    """
     return run & ((1 << _RESTART_BITS) - 1)
 
 
@@ -109,9 +118,10 @@ class Prewrite(ValueObject):
         return _ready(key, operation, new_body)
 
     def _renew(self, key: WorkingState, operation: Operation, intent: Intent) -> Result:
-        """Update this transaction's existing intent to the current run (try) number.
+        """Raise the run number in this transaction's existing intent to `self.run`.
 
-        The abort of an earlier run then does not discard the intent.
+        A run is one try at committing. After the update, a delayed abort of an earlier run no longer discards the
+        intent.
         """
         if intent.digest != self.digest:
             return Result(NOT_APPLIED, code=codes.OPERATION_ID_REUSED)
@@ -125,7 +135,7 @@ class Prewrite(ValueObject):
 def _ready(key: WorkingState, operation: Operation, new_body: bytes) -> Result:
     """Return the result of locking a key for a transaction (a prewrite).
 
-    It holds the key's value if the transaction only reads the key, and otherwise the key's new version.
+    If the transaction only reads the key, the result holds the key's value. Otherwise it holds the key's new version.
     """
     return _locked_read(key) if _only_reads(operation) else Result(APPLIED, body_version(new_body))
 
@@ -137,10 +147,10 @@ def _only_reads(operation: Operation) -> bool:
 
 
 def _locked_read(key: WorkingState) -> Result:
-    """Return an APPLIED result with the current value of a key that a transaction has locked in order to read it.
+    """Return an APPLIED result with the key's current value, for a transaction that locked the key only to read it.
 
-    An absent key is reported as a tombstone, because empty bytes would tell the client that the value is no longer
-    known.
+    An absent key is reported as a tombstone, because the client interprets empty bytes as "the value is no longer
+    known".
     """
     return Result(APPLIED, key.body or body_pack(ABSENT_VERSION, 0, 0, TOMBSTONE))
 
@@ -164,7 +174,10 @@ def _rejection_code(key: WorkingState, operation: Operation) -> str:
 
 
 class CommitPrimary(ValueObject):
-    """The commit point of two-phase commit: commit the transaction if the primary's preconditions hold (R55)."""
+    """The step that commits a transaction, if the preconditions on its primary key hold (R55).
+
+    This is the commit point of two-phase commit.
+    """
 
     __slots__ = ("run", "secondaries", "since_ms")
     __match_args__: ClassVar[tuple[str, ...]] = ("run", "since_ms", "secondaries")
@@ -173,7 +186,7 @@ class CommitPrimary(ValueObject):
         self.run = run
         self.since_ms = since_ms
         self.secondaries = secondaries
-        """The storage keys of the transaction's other keys, all of which this try (`run`) has locked."""
+        """The transaction's other keys, as storage keys. The coordinator has locked all of them in this `run`."""
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
         """Commit the transaction: write its primary key, and store the list of its other keys there.
@@ -215,9 +228,9 @@ def has_committed(table: dedup.DedupTable, name: TxnId) -> bool:
 
 
 class CheckTxnStatus(ValueObject):
-    """Query a transaction's status at its primary key.
+    """The step that asks a transaction's primary key whether the transaction has committed (R55).
 
-    If it has not committed, fence it: none of its runs (tries) up to number `run` can commit afterwards (R55).
+    If it has not, the step aborts all of its runs up to the number `run`. A run is one try at committing.
     """
 
     __slots__ = ("deadline_ms", "run")
@@ -226,17 +239,18 @@ class CheckTxnStatus(ValueObject):
     def __init__(self, run: int, deadline_ms: int) -> None:
         self.run = run
         self.deadline_ms = deadline_ms
-        """The transaction's deadline. The fence that keeps it from committing must be stored until then (R24).
+        """The deadline of the transaction that is being checked, in Unix milliseconds.
 
-        The status check itself may come much later.
+        If the check aborts the transaction, the primary key must remember the abort until this deadline (R24). The
+        check itself may run long after the deadline.
         """
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
         """Return APPLIED if the transaction committed. Otherwise abort its tries up to `run`, and return FENCED.
 
-        FENCED with `is_final` means that the transaction never committed. Without `is_final`, its outcome has expired
-        from the deduplication table. Its locks can be discarded in both cases, because the primary key keeps a commit
-        record for as long as a committed transaction holds any lock.
+        FENCED with `is_final` means that the transaction never committed. FENCED without `is_final` means that the
+        outcome has expired from the deduplication table. The caller may discard the transaction's locks in both cases.
+        That is safe because a committed transaction keeps its commit record until all its locks are released.
         """
         table, name = key.dedup_table, operation.name
         known = table.find(*name)
@@ -289,7 +303,10 @@ class ResolveIntent(ValueObject):
     def __init__(self, is_applied: bool, run: int) -> None:
         self.is_applied = is_applied
         self.run = run
-        """If the transaction did not commit, the number of its last aborted run (try). A later run's intent is kept."""
+        """The number of the transaction's last aborted run, if it did not commit. A run is one try at committing.
+
+        An intent from a later run is not discarded.
+        """
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
         """Release the transaction's lock on the key, if it is there, and apply its write if the transaction committed.
@@ -316,7 +333,10 @@ class ResolveIntent(ValueObject):
 
 
 class DropCommitRecords(ValueObject):
-    """The last step of a transaction: drop its list of secondary keys at the primary, once all are unlocked (R55)."""
+    """The last step of a transaction, which removes its list of secondary keys from its primary key (R55).
+
+    It runs once all secondary keys are unlocked.
+    """
 
     __slots__ = ("names",)
     __match_args__: ClassVar[tuple[str, ...]] = ("names",)

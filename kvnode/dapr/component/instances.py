@@ -96,7 +96,10 @@ class Instances:
     """
 
     def __init__(self, directory: Path) -> None:
-        """Create the directory if necessary, lock it and load the saved instances. Raises ConfigError."""
+        """Load the saved state store settings from `directory`, after creating and locking that directory.
+
+        Raises ConfigError if the directory cannot be used.
+        """
         self._directory = directory
         try:
             files.make_private(directory)

@@ -48,13 +48,16 @@ MULTI_MAX_SIZE = "dapr.proto.components.v1.TransactionalStoreMultiMaxSize"
 INSTANCE_NAME = "x-component-instance"
 JSON_TYPE = "application/json"
 RESPONSE_BYTES_MAX = 4 * 1024 * 1024
-"""The largest message that a sidecar accepts, which is gRPC's default limit."""
+"""Maximum bytes of a response to a Dapr sidecar. A sidecar accepts no more, because it uses gRPC's default limit."""
 TOO_LARGE = "the bulk get response would exceed the sidecar's limit of 4 MiB: get this key separately"
 INIT_TIMEOUT_S = 5.0
 """Seconds that an Init call without a deadline waits for the cluster connection. This is Dapr's default."""
 
 _LENGTH_BYTES = 3
-"""Bytes to allow for the longer protobuf length prefix when an item of a bulk response holds a value, not an error."""
+"""Extra bytes to reserve for each item of a bulk response, because the item's protobuf length prefix may grow.
+
+It grows when the item's short placeholder error is replaced with the value.
+"""
 _ENCRYPTED = re.compile(rb"[A-Za-z0-9+/]{38,}+={0,2}\|\|")
 """Matches the start of a value that a Dapr sidecar has encrypted. No JSON text starts in this way.
 
@@ -256,7 +259,7 @@ def _constant_route(response: Message) -> Route:
 
 
 def _fit_to_limit(items: list[components_pb2.BulkStateItem]) -> list[components_pb2.BulkStateItem]:
-    """Return the items of a bulk get, with an error in place of each that does not fit into `RESPONSE_BYTES_MAX`.
+    """Limit a bulk get's response to `RESPONSE_BYTES_MAX` by replacing each item that does not fit with an error.
 
     Raises StateError if even the errors do not fit.
     """
@@ -281,9 +284,9 @@ def _default_consistency(
 ) -> str:
     """Return the consistency for a request that specifies none, or "" for the store's default.
 
-    Dapr's actors and workflows, recognized by their `partitionKey`, get "strong" because they must read their own
-    writes. So does the marker key that Dapr's transactional outbox reads to learn whether a transaction committed:
-    after a stale read, the sidecar could discard the message of a committed transaction.
+    Two kinds of request get "strong". Requests with a `partitionKey` come from Dapr's actors and workflows, which must
+    read their own writes. Requests for an outbox marker key tell the sidecar whether a transaction committed. A stale
+    read of that key could make the sidecar discard the message of a committed transaction.
     """
     is_marker = _OUTBOX_MARKER.fullmatch(request.key.rpartition(SEPARATOR)[2])
     return "strong" if is_marker or request.metadata.get("partitionKey") else ""
@@ -341,7 +344,7 @@ async def serve(settings: ComponentSettings, stopped: asyncio.Event, announce: C
 
 @asynccontextmanager
 async def _serving(component: Component, path: Path, settings: ComponentSettings) -> AsyncIterator[None]:
-    """Run the gRPC server for the duration of the block. On exit, wait for in-flight calls."""
+    """A context manager that runs the gRPC server on the Unix socket `path`. On exit, it waits for in-flight calls."""
     unix_socket.prepare_path(path)
     server = make_server(component.services(Admission(settings.bounds)), settings.bounds)
     offered = STATE_STORE, TRANSACTIONS, MULTI_MAX_SIZE, reflection.SERVICE_NAME
@@ -355,7 +358,10 @@ async def _serving(component: Component, path: Path, settings: ComponentSettings
 
 
 async def _listen(server: grpc.aio.Server, path: Path, mode: int) -> unix_socket.Identity:
-    """Start `server` on a temporary socket path, and then link that socket to `path`. Raises ConfigError."""
+    """Start `server` on a temporary socket path, and then link that socket to `path`.
+
+    Return the socket's device and inode numbers. Raises ConfigError if the server cannot listen there.
+    """
     private = unix_socket.make_private_path(path)
     try:
         server.add_insecure_port(f"unix:{private}")

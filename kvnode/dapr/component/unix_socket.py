@@ -25,7 +25,8 @@ FILE_NAME = "kvnode.sock"
 PATH_BYTES_MAX = 104
 """Maximum length of the socket's path.
 
-Linux allows 107 bytes, and the temporary path at which the socket is first bound can be 3 bytes longer.
+Linux allows 107 bytes. The limit is lower because the socket is first bound at a temporary path, which can be 3 bytes
+longer.
 """
 PROBE_S = 5.0
 

@@ -30,13 +30,14 @@ log = logging.getLogger("kvnode.dapr.grpc.server")
 TEXT_BYTES_MAX = 1024
 """Maximum bytes of a gRPC error's message. The error's list of failed items has the same limit.
 
-The trailers carry the message twice (percent-encoded and in base64) and the list once, and clients accept only 8 KiB of
-trailers.
+The limit is low because clients accept only 8 KiB of trailers. The trailers must hold the list and two copies of the
+message, one percent-encoded and one in base64.
 """
 TOKEN_NAME = "dapr-api-token"
 MARGIN_S_MAX = 0.05
-"""Seconds of the caller's deadline that are reserved for sending the response, or a tenth of the deadline if that is
-less. A detailed error is more useful than a bare timeout.
+"""Maximum seconds of the caller's timeout that are reserved for sending the response.
+
+The reserve lets the caller receive a detailed error instead of a bare timeout. It never exceeds a tenth of the timeout.
 """
 RPCS_PER_REQUEST = 2
 """gRPC's own limit on concurrent calls, as a multiple of the setting `requests_in_flight_max`.
@@ -82,7 +83,7 @@ Handler = Callable[[Any, Caller], Awaitable[Message]]
 
 
 class Route(NamedTuple):
-    """The handler of one gRPC method, and the API operation (`call`) that supplies its default error code.
+    """The handler of one gRPC method, with the Dapr API operation (`call`) that determines the default error code.
 
     The handler of a streaming method writes its messages to `Caller.context`, and its result is ignored.
     """
@@ -107,9 +108,9 @@ class Service(grpc.GenericRpcHandler):
         token: str = "",
         unimplemented_message: str = "",
     ) -> None:
-        """Create the gRPC service `name`, given the handler of each method by name in `routes`.
+        """Create the gRPC service `name`. `routes` maps method names to their handlers.
 
-        Calls of other methods fail with `unimplemented_message`, if that is set.
+        If `unimplemented_message` is set, a call of any other method fails with that message.
         """
         self._prefix = f"/{name}/"
         methods = pool.get_methods(name)
@@ -158,9 +159,10 @@ class Service(grpc.GenericRpcHandler):
         return grpc.unary_unary_rpc_method_handler(run)
 
     def _reserve_response(self, size: int, route: Route, context: grpc.aio.ServicerContext[bytes, bytes]) -> None:
-        """Reserve the size of a large response until the call ends. Raises StateError at the admission byte limit.
+        """Count a large response against the process's limit on buffered bytes until the call ends.
 
-        Only reads have large responses, so this never fails an applied write.
+        Raises StateError if the limit would be exceeded. This cannot fail a write that was already applied, because
+        only reads have large responses.
         """
         if size <= RESPONSE_BYTES_UNCOUNTED:
             return
@@ -220,8 +222,9 @@ def error_metadata(error: StateError) -> dict[str, str]:
 
 
 def _encode_failures(failures: Iterable[tuple[int, str]]) -> str:
-    """Encode failed items as a JSON object (outcome -> indexes in the request), omitting those beyond
-    `TEXT_BYTES_MAX`.
+    """Encode the failed items of a bulk call as a JSON object that maps each outcome to a list of item indexes.
+
+    Items that do not fit into `TEXT_BYTES_MAX` are omitted.
     """
     indexes: dict[str, list[int]] = {}
     remaining = TEXT_BYTES_MAX - len('{"not-applied":[],"unknown":[]}')

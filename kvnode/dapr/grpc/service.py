@@ -1,9 +1,9 @@
 """The state, lock, configuration and metadata calls of Dapr's gRPC service `dapr.proto.runtime.v1.Dapr`.
 
-A failed call has the status from `errors.TABLE` and one ErrorInfo detail. Its metadata field `outcome` is
-"not-applied", "unknown" or, for a bulk call, "partial"; `failed` then lists the failed items. UNAVAILABLE means that
-the call was not applied and can be retried. DEADLINE_EXCEEDED means that the outcome is unknown, and the caller should
-read the key.
+A failed call has the status from `errors.TABLE` and one ErrorInfo detail. The detail's metadata field `outcome` is
+"not-applied", "unknown" or "partial". Only a bulk call can be "partial", and the field `failed` then lists the failed
+items. UNAVAILABLE means that the call was not applied and can be retried. DEADLINE_EXCEEDED means that the outcome is
+unknown, and the caller should read the key.
 """
 
 from __future__ import annotations
@@ -45,8 +45,9 @@ class Runtime:
     """
 
     def __init__(self, gateway_metadata: GatewayMetadata, stop: Callable[[], None]) -> None:
-        """Create the handlers. `stop` starts the gateway's shutdown, or raises StateError if requests
-        may not do that.
+        """Create the gRPC handlers.
+
+        `stop` is a callback that starts the gateway's shutdown. It raises StateError if remote shutdown is not allowed.
         """
         self._metadata = gateway_metadata
         self._stop = stop
@@ -212,7 +213,7 @@ class Runtime:
         return Empty()
 
     async def shutdown(self, request: runtime_pb2.ShutdownRequest, caller: Caller) -> Empty:
-        """Start the gateway's shutdown, if requests are allowed to do that."""
+        """Start the gateway's shutdown. The call fails if the gateway does not allow remote shutdown."""
         self._stop()
         return Empty()
 
@@ -238,7 +239,7 @@ def _operation(operation: runtime_pb2.TransactionalStateOperation, store: StateS
 async def serving(
     runtime: Runtime, settings: GatewaySettings, admission: Admission, certificate: ServerCertificate | None = None
 ) -> AsyncIterator[str]:
-    """Run the gRPC server for the duration of the block, and yield its address. On exit, wait for in-flight calls.
+    """A context manager that runs the gRPC server and yields its address. On exit, it waits for in-flight calls.
 
     `admission` is shared with the other servers of the process. Raises AddressError if the address is unavailable.
     """

@@ -55,7 +55,7 @@ _log = logging.getLogger("kvnode.dapr")
 
 
 class _Route(NamedTuple):
-    """The handler of one HTTP endpoint, and the API operation (`call`) that supplies its default error code."""
+    """The handler of one HTTP endpoint, with the Dapr API operation (`call`) that determines the default error code."""
 
     handler: Callable[[Request, StateStore, str], Awaitable[HttpResponse]]
     call: Call | None

@@ -145,7 +145,10 @@ def _read(body: bytes, read: Reader, expected: str) -> Any:
 
 
 def _unwrap_string(text: str, at: int) -> tuple[str, int]:
-    """Decode the JSON string at offset `at`. Return its text, and the offset of that text's first non-space."""
+    """Decode the JSON string at offset `at` of `text`.
+
+    Return a tuple of the decoded string and the offset of its first character that is not whitespace.
+    """
     inner, _ = _string(text, at)
     try:
         inner.encode()

@@ -32,9 +32,15 @@ PIPELINE_MAX = 64
 """Maximum number of pipelined requests that may be queued on one connection."""
 TICK_S = 1.0
 IDLE_S_MIN = 5.0
-"""Seconds that a connection must be idle before it may be closed to admit a new one. HTTP allows that at any time."""
+"""Seconds that a connection must be idle before the gateway may close it to admit a new one.
+
+HTTP allows a server to close an idle connection at any time.
+"""
 IS_STREAM = "kvnode.is_stream"
-"""ASGI scope key that marks a streaming response, which shutdown aborts if the client is not reading it."""
+"""The key in an ASGI scope that marks the response as a stream.
+
+At shutdown, the gateway aborts a marked response if the client has stopped reading it.
+"""
 _HEADER_EXTRA = 4
 """Bytes that ": " and CRLF add to each header line. They count toward the header limit."""
 
@@ -46,8 +52,10 @@ class ConnectionLimiter:
     """
 
     def __init__(self, admission: Admission, certificate: ServerCertificate | None = None) -> None:
-        """Create the limiter. Unread response bytes count against `admission`. With a `certificate`, all connections
-        use TLS.
+        """Create the connection limiter of one HTTP server.
+
+        Response bytes that clients have not read yet count against the byte limit of `admission`. If `certificate` is
+        given, all connections use TLS.
         """
         self._certificate = certificate
         self.bounds = admission.bounds

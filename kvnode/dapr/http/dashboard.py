@@ -34,10 +34,10 @@ STATUS_TIMEOUT_S = 1.0
 PAUSE_PER_NODE_S = 0.25
 """Seconds to pause after each poll, per node, because polling a larger cluster costs more."""
 WATCHED_S, UNWATCHED_S = 1.25, 5.0
-"""Extra seconds between polls of the nodes while a dashboard page is open (`WATCHED_S`) or none is (`UNWATCHED_S`).
+"""Extra seconds to wait between polls of the nodes: `WATCHED_S` while a dashboard page is open, else `UNWATCHED_S`.
 
-Opening a page or injecting a fault ends the wait early. Polling continues without a page so that a new page can show
-the last few minutes.
+Opening a page or injecting a fault ends the wait early. Polling continues while no page is open, so that a new page can
+show the last few minutes.
 """
 POINTS_MAX = 300
 """Number of chart points kept, which covers more than the five minutes that the page draws."""
@@ -158,7 +158,10 @@ class Dashboard:
                 stream.publish(_event("state", state | visible))
 
     async def _usage(self, kv: kvclient.Kv) -> Stats | None:
-        """Return the result of `Kv.usage`, or None if no page is open. A failure yields only an `error` field."""
+        """Return the result of `Kv.usage`, or None if no dashboard page is open.
+
+        If the query fails, return a dictionary whose only field is `error`.
+        """
         try:
             return await kv.usage(timeout=STATUS_TIMEOUT_S) if self._streams else None
         except kvclient.KvError as error:
@@ -195,7 +198,10 @@ class Dashboard:
             yield stream.latest
 
     async def explain(self, request: Request) -> Response:
-        """Return each replica's copy of the query's `key` in `store`. Raises StateError or kvclient.KvError."""
+        """Respond with each replica's copy of the key that the query parameters `store` and `key` name.
+
+        Raises StateError or kvclient.KvError.
+        """
         store, key, name = self.browser.locate(request)
         with self.browser.admitted():
             explanation = await store.explain(name)
@@ -226,7 +232,10 @@ def latency_delta(before: Stats, now: Stats) -> Buckets:
 
 
 def error_rate(before: Stats, now: Stats) -> float:
-    """Return the requests per second that a node failed between two status reports; 0 if it restarted or was silent."""
+    """Return a node's failed requests per second between two status reports.
+
+    The result is 0 if the node restarted or did not report.
+    """
     elapsed_s: float = now.get("uptime_s", 0) - before.get("uptime_s", 0)
     if elapsed_s <= 0 or now.get("incarnation") != before.get("incarnation"):
         return 0.0
@@ -234,7 +243,10 @@ def error_rate(before: Stats, now: Stats) -> float:
 
 
 def _errors(node: Stats) -> int:
-    """Return a node's count of failed requests. Release 0.2 reports only those that were not applied."""
+    """Return the number of failed requests in a node's status report.
+
+    A node of release 0.2 reports only the failed requests that were certainly not applied.
+    """
     return int(node.get("errors", sum(node.get("refusals", {}).values())))
 
 
@@ -261,7 +273,10 @@ def visible_hot_keys(nodes: Sequence[Stats], visibility: Visibility) -> list[Sta
 
 
 def visible_usage(usage: Stats, visibility: Visibility) -> Stats:
-    """Return the dashboard's usage table: the largest stores that the viewer may access, and a note on omissions."""
+    """Return the dashboard's usage table, which lists the largest stores that the viewer may access.
+
+    The field `stores` holds the rows. The field `note` tells the viewer what is missing from them.
+    """
     if "error" in usage:
         return {"stores": [], "note": usage["error"]}
     stores, names = usage["stores"], visibility.store_names(usage["stores"])

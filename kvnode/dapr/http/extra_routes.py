@@ -54,7 +54,10 @@ async def unlock(request: Request, store: StateStore, key: str) -> HttpResponse:
 
 
 async def get_configuration(request: Request, store: StateStore, key: str) -> HttpResponse:
-    """Return each `key` of the query, or all keys. As in Dapr, the response is 204 if none exists."""
+    """Respond with the configuration items that the `key` query parameters name, or with all items if there are none.
+
+    As in Dapr, the response is 204 if no item is found.
+    """
     options = request.options()
     keys = [text for name, text in query_pairs(request.scope["query_string"]) if name == "key"]
     consistency = options.get_consistency(options.metadata)
@@ -65,7 +68,10 @@ async def get_configuration(request: Request, store: StateStore, key: str) -> Ht
 
 
 def _parse(body: bytes, message: Body) -> Body:
-    """Parse protobuf's JSON form, as Dapr does: `resource_id` equals `resourceId`, and a number may be in quotes."""
+    """Parse the JSON text `body` into the protobuf `message`, and return that message.
+
+    As in Dapr, protobuf's JSON rules apply: `resource_id` means the same as `resourceId`, and a number may be quoted.
+    """
     try:
         return json_format.Parse(body.decode(), message, ignore_unknown_fields=True)
     except (json_format.ParseError, ValueError, TypeError) as error:

@@ -8,8 +8,10 @@ from collections.abc import Callable, Iterable
 import kvclient
 
 CACHE_S = 1.0
-"""Seconds for which a result is cached. Every load balancer and monitor polls every few seconds, and the nodes' own
-view is no fresher than this.
+"""Seconds for which the result of a health check is cached.
+
+The cache is needed because many load balancers and monitors may poll the gateway. The nodes' own view of the cluster is
+no fresher than this anyway.
 """
 
 

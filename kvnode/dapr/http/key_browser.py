@@ -40,16 +40,18 @@ _READS_MAX: Final = 4
 _FOLDER_END: Final = re.compile(r"[/:]|\|\|")
 """Matches a separator that ends a folder name in a key: "/" (Consul, etcd), ":" (Redis) or "||" (Dapr)."""
 _PROXY_HEADERS: Final = (b"forwarded", b"via", b"x-forwarded-", b"x-real-ip")
-"""The names of the headers that proxies add, or their prefixes."""
+"""The names and name prefixes of the HTTP headers that proxies add to a request."""
 
 
 class Visibility:
     """Decides which stores and keys the gateway's dashboard shows, and under which names.
 
-    Normally it shows only what callers of the gateway's API can access. It shows the whole cluster if the viewer could
-    connect to the nodes directly anyway, which requires all of the following. `kvnode up` has started the gateway for a
-    cluster without authentication (`is_open`). The gateway is reachable only from this machine, and has no token, key
-    prefixes or renamed stores. The request has not passed through a proxy.
+    Normally the dashboard shows only what callers of the gateway's API can access. It shows the whole cluster if the
+    viewer could connect to the nodes directly anyway. That requires all of the following:
+
+    - `kvnode up` has started the gateway for a cluster without authentication (`is_open`).
+    - The gateway is reachable only from this machine, and has no token, key prefixes or renamed stores.
+    - The request has not passed through a proxy.
     """
 
     def __init__(self, settings: GatewaySettings, *, is_open: bool) -> None:
@@ -71,9 +73,9 @@ class Visibility:
         return list(self._settings.stores)
 
     def store_names(self, existing: Iterable[str]) -> dict[str, str]:
-        """Return the visible stores, as name on the dashboard -> name in the cluster.
+        """Return a dictionary that maps each visible store's name on the dashboard to its name in the cluster.
 
-        `existing` lists the cluster's stores, which are included if the viewer may see the whole cluster.
+        `existing` lists all stores of the cluster. They are included if the viewer may see the whole cluster.
         """
         served = {name: store.store for name, store in self._settings.stores.items()}
         return served | {name: name for name in existing if self.is_whole_cluster}
@@ -114,7 +116,10 @@ class KeyBrowser:
         """The (store, key prefix) pairs that the gateway's user may write, or None if no restriction is known."""
 
     def on_statuses(self, nodes: Iterable[Mapping[str, Any]]) -> None:
-        """Record which keys the gateway's user may write, from the nodes' status reports. Release 0.3 omits this."""
+        """Record which keys the gateway's user may write, according to the nodes' status reports.
+
+        Nodes of release 0.3 do not report these permissions.
+        """
         if replied := [node for node in nodes if "epoch" in node]:
             reports = [node["writable"] for node in replied if "writable" in node]
             self._writable = [(store, prefix) for pairs in reports for store, prefix in pairs] if reports else None
@@ -160,7 +165,10 @@ class KeyBrowser:
         return JSONResponse(page, headers=PRIVATE)
 
     async def read(self, request: Request) -> Response:
-        """Return the query's `key` in `store`, or null. The read is strong, so that its ETag is the current one."""
+        """Respond with the key that the query parameters `store` and `key` name, or with null if it does not exist.
+
+        The read is strongly consistent, so that the ETag in the response is current.
+        """
         store, key, name = self.locate(request)
         with self.admitted():
             item = await store.get(name, consistency="strong")
@@ -169,9 +177,10 @@ class KeyBrowser:
     async def write(self, request: Request) -> Response:
         """Write the request body as the value of the key that the query parameters name.
 
-        The key must still have the ETag in the parameter `etag`, or with `create=true` must not exist. `kind` is "json"
-        or "text". `ttl` is a number of seconds, "never", or "keep"; with "keep", a new key gets the store's default
-        TTL.
+        Other query parameters control the write:
+        - `etag` is the ETag that the key must still have. With `create=true`, the key must not exist instead.
+        - `kind` is "json" or "text".
+        - `ttl` is a number of seconds, "never" or "keep". With "keep", a new key gets the store's default TTL.
         """
         store, key, name = self.locate(request)
         create, ttl = request.query_params.get("create") == "true", _parse_ttl(request.query_params.get("ttl", "keep"))
@@ -213,17 +222,21 @@ class KeyBrowser:
         return self._connected().store(served.store), key, visibility.cluster_key(served, key)
 
     def _may_write(self, store: kvclient.Store, name: str, *, is_prefix: bool = False) -> bool:
-        """Return whether the gateway's user may write the key `name`, or with `is_prefix` some key under it."""
+        """Return whether the gateway's user may write the key `name`.
+
+        With `is_prefix`, return whether the user may write at least one key that starts with `name`.
+        """
         return self._writable is None or any(
             allowed == store.name and (name.startswith(prefix) or (is_prefix and prefix.startswith(name)))
             for allowed, prefix in self._writable
         )
 
     def _describe_in_full(self, store: kvclient.Store, key: str, name: str, item: kvclient.Item) -> dict[str, Any]:
-        """Return what the key browser shows for one opened key.
+        """Return the fields that the key browser shows when the viewer opens a key.
 
-        That is the key's entry in the list, plus `value` (as text), `kind` ("json", "text" or "bytes"), `may_delete`,
-        and `read_only` (why the value cannot be edited, or "").
+        They are the fields from `_describe`, plus `value`, `kind`, `may_delete` and `read_only`. `value` is the value
+        as text, and `kind` is "json", "text" or "bytes". `read_only` is the reason why the value cannot be edited, or
+        "".
         """
         raw, read_only, may_delete = item.raw, "", True
         kind = "json" if item.is_json else "text" if _is_text(raw) else "bytes"
@@ -317,7 +330,10 @@ def _describe(key: str, item: kvclient.Item) -> dict[str, Any]:
 
 
 def _is_text(raw: bytes) -> bool:
-    """Return whether bytes are UTF-8 that a browser's text area preserves. It would change carriage returns."""
+    """Return whether `raw` is UTF-8 text that can be edited safely in a browser.
+
+    Text with a carriage return or a NUL character is not safe, because a text area would alter it.
+    """
     try:
         raw.decode()
     except UnicodeDecodeError:

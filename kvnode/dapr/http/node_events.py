@@ -1,4 +1,4 @@
-"""Derive the events that the dashboard marks in its charts, such as a node going down, from two status reports."""
+"""Derives the dashboard's chart events, such as a node going down, by comparing two consecutive status reports."""
 
 from __future__ import annotations
 

@@ -43,7 +43,10 @@ class Request:
         self._body_bytes_max = admission.bounds.body_bytes_max
         self.reservation = Reservation(admission)
         self.read_reservation = Reservation(admission)
-        """Counts the values that this request has read from the cluster against the limit on buffered bytes."""
+        """A memory reservation for the values that this request has read from the cluster.
+
+        It counts against the process's limit on buffered bytes.
+        """
 
     def header(self, name: bytes) -> str:
         """Return a header's value as text, or "" if it is missing."""
@@ -59,9 +62,9 @@ class Request:
         return etag[1:-1] if len(etag) > 2 and etag[0] == etag[-1] == '"' else etag
 
     def check_conditions(self, *, may_match: bool = False) -> None:
-        """Raise StateError if a write has a header that would be silently ignored, such as `If-None-Match`.
+        """Raise StateError if a write request has an unsupported header, such as `If-None-Match`.
 
-        `If-Match` is allowed only with `may_match`.
+        The header would otherwise be ignored silently. `If-Match` is supported only if `may_match` is true.
         """
         if b"if-none-match" in self.headers:
             raise errors.malformed("If-None-Match is not supported: use concurrency=first-write to create a key")
@@ -92,7 +95,11 @@ class Request:
         return None if found is None else min(float(found[1]), MAX_AGE_S_MAX)
 
     async def body(self) -> bytes:
-        """Read and return the whole body. Raises TooLarge, ClientGone, or StateError at the admission byte limit."""
+        """Read and return the whole request body.
+
+        Raises TooLarge if the body exceeds its size limit, and ClientGone if the client disconnects. Raises StateError
+        if the process's limit on buffered bytes is reached.
+        """
         if int(self.headers.get(b"content-length", b"0")) > self._body_bytes_max:
             raise TooLarge
         chunks: list[bytes] = []
