@@ -88,7 +88,7 @@ class Options:
 
 
 class StoreOptions(TypedDict, total=False):
-    """The keyword arguments of `Session.store`, as its typed overloads declare them."""
+    """The types of the keyword arguments of `Session.store`, for use in its overloads."""
 
     consistency: Consistency | None
     concurrency: Concurrency | None
@@ -102,7 +102,7 @@ class StoreOptions(TypedDict, total=False):
 
 
 class ConnectOptions(TypedDict, total=False):
-    """The keyword arguments of `connect`, as its typed overloads declare them."""
+    """The types of the keyword arguments of `connect`, for use in its overloads."""
 
     cluster: str
     ca: str | os.PathLike[str]
@@ -136,14 +136,18 @@ class ReadPlan(NamedTuple):
 
 
 SESSION_READ = ReadPlan(1, -1)
-"""A session read: strong, unless a single replica has everything that the session has observed (R49)."""
+"""The parameters of a read with session consistency (R49).
+
+One replica serves the read if it has everything that the session has observed. Otherwise the read is strong.
+"""
 
 
 class WritePlan(NamedTuple):
     """The parameters of a write.
 
-    A `strong` write is sent as `Mutate` with `strong_w` acknowledgements (0: the quorum). Any other is sent as `Write`
-    with `w` (0: any one copy); with `exactly_once` it first obtains a timestamp, so that it can be retried (R25).
+    A strong write is sent as a `Mutate` message and waits for `strong_w` acknowledgements, where 0 means a quorum. An
+    eventual write is sent as a `Write` message and waits for `w`, where 0 means one copy on any node. With
+    `exactly_once`, an eventual write first obtains a timestamp, so that it can be retried (R25).
     """
 
     strong: bool
@@ -234,7 +238,10 @@ def parse_ttl_ms(ttl: PutTtl) -> int:
 
 
 def parse_put_ttl(ttl: PutTtl | None, default_ms: int) -> tuple[int, bool]:
-    """Return the TTL of a put in milliseconds, and whether it applies only if the put creates the key (R106)."""
+    """Return a tuple of a put's TTL in milliseconds and a flag that is true for `ttl="keep"` (R106).
+
+    With "keep", the TTL applies only if the put creates the key.
+    """
     is_kept = isinstance(ttl, str) and ttl == KEEP_TTL
     return (default_ms if ttl is None or is_kept else parse_ttl_ms(ttl)), is_kept
 
@@ -250,7 +257,10 @@ def parse_max_age_s(max_age: Seconds | None) -> float:
 
 
 def invalid_argument(argument: str, detail: str) -> InvalidRequest:
-    """Build the error "`argument` `detail`", with both parts also available as attributes."""
+    """Build an InvalidRequest whose message is the name `argument` followed by `detail`.
+
+    The error also has both parts as attributes.
+    """
     error = InvalidRequest(f"{argument} {detail}")
     error.argument, error.detail = argument, detail
     return error

@@ -16,14 +16,14 @@ monotonic_s = time.monotonic
 The simulator never runs a sync client, so it need not replace this clock.
 """
 _JITTER = random.SystemRandom()
-"""The random generator for jitter.
+"""The random number generator for jitter.
 
-It leaves the program's global generator alone, and forked workers never share its sequence.
+Using it does not affect the program's global generator, and forked processes never get the same numbers.
 """
 
 
 def now_s() -> float:
-    """Return seconds since an arbitrary origin, including time in suspend where the system counts it.
+    """Return a monotonic time in seconds, which keeps advancing during system suspend if the platform allows.
 
     Leases need this clock (R81), because the event loop's clock stops while the machine is suspended.
     """

@@ -326,20 +326,21 @@ class Store(StoreHandle[V]):
     ) -> Iterator[Item[V]]:
         """Iterate over the store's items in key order.
 
-        Unless it is complete, the scan is eventually consistent: each partition is read from one replica. A key that
+        Without `complete`, the scan is eventually consistent: each partition is read from one replica. A key that
         exists throughout the scan is returned if that replica has it. A key that changes during the scan may be
         returned with its old value, with its new value, or not at all. A replica that was down lacks recent writes
         until it is repaired, and one that crashed may not know the outcome of its last writes. If a node fails, its
-        partitions continue on the next replica after the last key received. A key for which that replica lags behind
-        this client, as it does just after a transaction, is read again as by `get`.
+        partitions continue on the next replica after the last key received. A replica may lag behind what this client
+        has seen, for example just after a transaction. The affected keys are then read again with `get`.
 
-        A complete scan reads each partition from a read quorum, and reads the keys on which the replicas disagree
-        strongly. This takes about twice the work.
+        A complete scan reads each partition from a read quorum. If the replicas disagree about a key, it makes a strong
+        read of that key. A complete scan takes about twice the work.
 
         A scan reads every partition, however few keys match. In a store with `hash_tags`, a prefix that contains a
         whole tag, such as `"user:{42}:"`, reads only one. The same holds for `count` and `delete_prefix`.
 
-        A store with a `model` omits held locks, which it recognizes by their values, so not with `values=False`.
+        A store with a `model` omits held locks. It recognizes them by their values, so a scan with `values=False`
+        includes them.
 
         Args:
             prefix: Return only keys that start with this prefix.
@@ -350,8 +351,9 @@ class Store(StoreHandle[V]):
             reverse: Start with the greatest key. `after` and `before` still mean "greater than" and "less than".
             values: If False, only `Item.key` is filled in.
             limit: Maximum number of items. None means no limit.
-            complete: Include every write that a quorum acknowledged before the scan started. None does so if the
-                store's consistency is "strong", but logs a warning and continues eventually if there is no quorum.
+            complete: Include every write that a quorum acknowledged before the scan started. None means True if the
+                store's consistency is "strong", except that a missing quorum is not an error: the scan logs a warning
+                and continues with eventual consistency.
             internal: Include "lock-tokens", the store's fencing token counter. Set this when you copy a store, so that
                 tokens keep increasing in the copy.
             timeout: Seconds allowed for each page. None uses the store's default.
@@ -415,8 +417,8 @@ class Store(StoreHandle[V]):
     ) -> Iterator[KeyChange[V]]:
         """Iterate over the keys that start with `prefix`: first every existing key, and then each change.
 
-        The iterator yields pairs of a key and its item, or None for a key that was deleted or has expired. The pair
-        `("", None)` follows the existing keys once, and marks the initial state as complete.
+        The iterator yields pairs of a key and its item. The item is None if the key was deleted or has expired. After
+        the existing keys, it yields `("", None)` once, to mark the end of the initial state.
 
         For each key, the promise is that of `watch`: intermediate states may be skipped, the latest is always
         delivered, and states never go back in time. There is no order between keys, and the keys of one transaction may
@@ -527,22 +529,23 @@ class Store(StoreHandle[V]):
 
             kv.transact({"ada": Put(70, etag=ada.etag), "bob": Put(130), "old": Delete()})
 
-        The operations are `Put`, `Delete`, `Check` and, in single-key transactions only, `Add`. Those of one key run in
-        order, each on the result of the previous one. A transaction has at most 4,096 operations. If it has several
-        keys, its size is limited to half the maximum value size.
+        The operations are `Put`, `Delete`, `Check` and, in single-key transactions only, `Add`. The operations on one
+        key run in order, each on the result of the previous one. A transaction has at most 4,096 operations. If it has
+        several keys, its size is limited to half the maximum value size.
 
         Args:
             key: One key, or a mapping from keys to their operations. In a mapping, a `(store, key)` tuple names a key
-                in another store. `store` is a name, or a handle, whose model and defaults then apply.
+                in another store. `store` is a name or a store object. A store object supplies its own model and
+                defaults.
             operations: One operation or a list of them, if `key` is a single key.
             timeout: Seconds until the call gives up. None uses the store's default.
             operation_id: Idempotency key, as for `put`. If a retry comes so late that the nodes no longer know the
                 versions, the returned items have no ETag.
 
         Returns:
-            For a single key, the resulting item, or None after a `Delete`. For a mapping, a dictionary with the item,
-            or None, for each key that was changed. With several keys, an item written with `ttl="keep"` has no
-            `expires_at`, even if the key expires.
+            For a single key, the resulting item, or None after a `Delete`. For a mapping, a dictionary that maps
+            each changed key to its item, or to None if it was deleted. With several keys, an item written with
+            `ttl="keep"` has no `expires_at`, even if the key expires.
 
         Raises:
             EtagMismatch: A condition failed or an `Add` was rejected, and nothing was changed. `error.key` is the key.
@@ -615,8 +618,8 @@ class Store(StoreHandle[V]):
         If the keys keep changing, they are briefly locked, provided that they would fit into a transaction.
 
         Args:
-            keys: The keys to read. A `(store, key)` tuple names a key in another store. `store` is a name, or a handle,
-                whose model then applies.
+            keys: The keys to read. A `(store, key)` tuple names a key in another store. `store` is a name or a store
+                object. A store object supplies its own model.
             timeout: Seconds until the call gives up. None uses the store's default.
 
         Returns:

@@ -3,10 +3,10 @@
 - The coroutine of a single-key call starts on the calling thread, which does its own socket I/O. It moves to the loop
   only if it has to wait for something other than a prompt reply (decision 0012).
 - Timeouts are enforced on the loop, so the caller keeps waiting as long as the loop is responsive. It gives up only if
-  the loop is blocked or gone for `HELD_S` after the call's timeout.
-- After `os.fork`, the child has the parent's client but not its thread, so it starts its own thread and connections on
-  its first call, to any node that the parent knew. It leaves the inherited sockets, operation ids and epoll or kqueue
-  descriptor untouched, because the parent still uses them.
+  the loop stays blocked or stopped for `HELD_S` seconds after the call's timeout.
+- After `os.fork`, the child has the parent's client but not its thread. On its first call, the child therefore starts
+  its own thread and connects to any node that the parent knew. It leaves the inherited sockets, operation ids and epoll
+  or kqueue descriptor untouched, because the parent still uses them.
 - Closing a client fails the calls in flight. An unreferenced client closes itself, and no client keeps the process
   alive.
 """
@@ -315,7 +315,7 @@ class Shared:
         return None if thread is None or thread.connection.client is None else thread
 
     def _begin(self, process: int) -> Thread:
-        """Start and return the background thread for the process id `process`, unless it already has one.
+        """Return the background thread of the process with the id `process`, and start it first if necessary.
 
         This does not wait for the connection, so concurrent callers do not block each other.
         """
@@ -330,7 +330,10 @@ class Shared:
         return self._threads[process]
 
     def _connecting_here(self) -> Connecting:
-        """Return how to connect in this process: a forked child also tries the nodes that its parent knew."""
+        """Return the connection settings for this process.
+
+        In a forked child, the seed addresses also include the nodes that the parent knew.
+        """
         connected = [thread for thread in self._threads.values() if thread.connection.client is not None]
         if not connected:
             return self._connecting
@@ -360,7 +363,7 @@ def _check_threads() -> None:
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
-    """Return a new event loop whose clock, like that of asyncio's own loop, any thread can read."""
+    """Return a new event loop whose clock can be read from any thread. It uses uvloop if that is installed."""
     try:
         import uvloop  # faster, but optional
     except ImportError:

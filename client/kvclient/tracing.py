@@ -70,7 +70,7 @@ def setting(given: Tracing | None) -> Tracing:
 
 @contextmanager
 def expecting(*refusals: type[Exception]) -> Iterator[None]:
-    """Within the `with` block, do not mark a span as failed if its call raises one of `refusals`."""
+    """A context manager in which the exception types `refusals` do not mark a tracing span as failed."""
     token = _expected.set(refusals)
     try:
         yield

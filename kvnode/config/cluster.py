@@ -81,9 +81,9 @@ def is_loopback(host: str) -> bool:
 
 
 SPARE_CONNECTIONS = 16
-"""Number of extra connections beyond `connections_max` that are reserved for operators' commands.
+"""Number of connections that a node accepts beyond `connections_max`, for operators' commands only.
 
-The same number is allowed again for connections that are closing.
+A node also allows this many additional connections that are closing.
 """
 _OTHER_USERS_CONNECTIONS = 1024
 
@@ -180,8 +180,9 @@ class Limits:
     def user_connections_max(self) -> int:
         """Maximum number of connections of one user: half of the configured `connections_max` (S11).
 
-        If the limit on open files has lowered `connections_max`, one user keeps this number where possible. The other
-        users always keep half of the lowered total or 1,024 connections, whichever is less.
+        The limit on open files may have lowered `connections_max`. This number then shrinks only as far as needed to
+        leave room for the other users. They always keep half of the lowered total or 1,024 connections, whichever is
+        less.
         """
         total = self.connections_max
         configured = self.file_limit.connections_max if self.file_limit else total
@@ -250,7 +251,7 @@ class StoreConfig:
                 object.__setattr__(self, quorum, self.replicas // 2 + 1)
 
     def inherited_by(self, name: str) -> StoreConfig:
-        """Return the settings of the undeclared store `name`, given that these are the default store's."""
+        """Return the settings that the undeclared store `name` inherits from `self`, the default store."""
         return replace(self, name=name, bytes_max=0, when_full=StoreConfig.when_full, hash_tags=False)
 
     def with_quorums(self, replicas: int, q1: int, q2: int) -> StoreConfig:

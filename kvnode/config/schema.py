@@ -58,7 +58,11 @@ class Spec:
         return f"{'0, or ' if self.allows_zero else ''}{what} from {bounds} {self.unit}".rstrip()
 
     def convert(self, value: object) -> object:
-        """Return the number that a string with a unit or a whole float stands for, and any other value unchanged."""
+        """Convert a value from the file to a number where possible, and otherwise return it unchanged.
+
+        A string with a unit becomes a number in the field's unit. In an integer field, a float such as 3.0 becomes an
+        integer.
+        """
         if isinstance(value, str) and self.unit in _UNITS and (number := _UNITS[self.unit][0](value)) is not None:
             value = number
         return int(value) if self.kind is int and isinstance(value, float) and value.is_integer() else value

@@ -31,7 +31,10 @@ TABLES_BYTES_MAX: Final = 2 << 20
 It leaves room for the other fields in the handshake reply (WELCOME), of which a client accepts up to 4 MiB.
 """
 _STORES_THAT_FIT: Final = 1024
-"""Up to this many stores are exempt from the size limit on store settings, because release 0.4 accepts them."""
+"""The size limit on store settings applies only to clusters with more stores than this.
+
+Smaller clusters are exempt because release 0.4 accepts their settings.
+"""
 RING_KEYS: Final = ("replicas", "q1", "q2")
 """The store settings that determine replication, and therefore change only through a membership change (R27)."""
 FIELDS: Final = {key: item.name for key, (item, _) in table_fields(StoreConfig).items() if key not in RING_KEYS}
@@ -117,7 +120,10 @@ def to_toml(tables: Mapping[str, Table]) -> str:
 
 
 def _needed_keys(table: Table, inherited: Table) -> Table:
-    """Return the settings of `table` that differ from the defaults and from `inherited`, those of [stores.default]."""
+    """Return the settings of `table` that a cluster file must state, because the store would not get them otherwise.
+
+    `inherited` holds the settings of [stores.default], which override the built-in defaults.
+    """
     majority = table["replicas"] // 2 + 1
     implied = {**DEFAULTS, "replicas": StoreConfig.replicas, "q1": majority, "q2": majority, **inherited}
     if table.get("when_full") == "evict":

@@ -31,21 +31,21 @@ def is_unconfirmed(seen: Version, key_state: KeyState) -> bool:
 def is_past(seen: Version, register: Register) -> bool:
     """Return whether this replica's ballot for the key has reached the ballot in the version `seen` (R7).
 
-    A version contains the ballot of the strong write that it builds on. If the result is True, every later strong write
-    gets a version above `seen`.
+    Every version contains the ballot of a strong write, called its base. If the result is True, every later strong
+    write gets a version above `seen`.
 
-    The caller must first make a strong read of the key. If this replica then still lacks the write that `seen` builds
-    on, that write has been purged, and a new eventual write may build on its ballot too.
+    The caller must first make a strong read of the key. If this replica still lacks the base of `seen` after that read,
+    the base has been purged. A new eventual write may then use the same base.
     """
     return version_base_ballot(seen) <= (register.latest.committed_ballot or register.promise)
 
 
 def new_version(key_state: KeyState, token: Version, hlc: HybridClock, now_ms: int) -> tuple[Version, bool]:
-    """Return the version for a new eventual write, and whether the key counts as absent before that write (R7).
+    """Return a tuple of a new eventual write's version and a flag that is true if the key was absent before it (R7).
 
     The version contains the ballot of the key's latest chosen Paxos write, never that of a proposal. It is greater than
-    `token`, the greatest version that the client has seen. The caller must have checked that the ballot in `token` was
-    chosen, or that this replica has reached that ballot (`is_past`).
+    `token`, which is the greatest version that the client has seen. The caller must have checked that the ballot in
+    `token` was chosen, or that this replica has reached that ballot (`is_past`).
     """
     committed, overlay = key_state.committed.version, key_state.overlay
     base, is_absent = committed, version_is_absent(committed) or key_state.settled
@@ -65,7 +65,8 @@ def new_version(key_state: KeyState, token: Version, hlc: HybridClock, now_ms: i
 def is_stale(key_state: KeyState, version: Version, age_ms: int, grace_ms: int) -> bool:
     """Return whether an eventual write must be rejected because it may predate a purged delete (R37).
 
-    A write older than gc_grace is safe only if a committed change is known to supersede it. These do not count:
+    A write older than `grace_ms` is accepted only if a committed change is known to supersede it. None of the following
+    counts as such a change:
 
     - A proposal, because it may never be chosen.
     - A record that holds only the deduplication table of an absent key.

@@ -73,7 +73,10 @@ class FailureDetector:
         self._arrivals[index].last_s = None
 
     def discount_pause(self, pause_s: float) -> None:
-        """Exclude a local pause of `pause_s` seconds, in which no reply could be received, from every node's delay."""
+        """Record that this node was paused for `pause_s` seconds, so that the pause does not count against its peers.
+
+        No heartbeat reply could be received during the pause.
+        """
         for node in self._arrivals.values():
             if node.last_s is not None:
                 node.last_s += pause_s

@@ -37,11 +37,13 @@ def zone_spellings(zones: Iterable[str]) -> list[list[str]]:
 def critical_domains(
     nodes: Sequence[Location], preference: Iterable[Sequence[int]], stores: Collection[Quorums], down: Collection[str]
 ) -> dict[str, list[str]]:
-    """Return the zones, hosts and nodes whose loss would leave some key without a quorum, as lists by kind of domain.
+    """Return the zones, hosts and nodes whose loss would leave some key without a quorum.
 
-    `preference` has each partition's preference list, as indexes into `nodes`. `down` names the nodes that are already
-    lost. Stores with one replica are ignored if there are others. "zone" is left out if the zones describe nothing but
-    the hosts: no node has one, or each is named after its host. Spellings of one zone count as one.
+    The result maps "zone", "host" and "node" to lists of names. "zone" is omitted if no node has a zone, or if each
+    zone is named after its host. Different spellings of a zone count as one zone.
+
+    `preference` holds each partition's preference list, as indexes into `nodes`. `down` names the nodes that are
+    already lost. Stores with one replica are ignored, unless all stores have only one.
     """
     first = {zone: group[0] for group in zone_spellings([node.zone for node in nodes]) for zone in group}
     nodes = [Location(first[node.zone], node.host, node.node) for node in nodes]

@@ -25,8 +25,9 @@ from kvnode.core.paxos.register import visible_body
 def is_read_or_delete(operation: Operation) -> bool:
     """Return whether an operation only reads or deletes its key, so that it may run on a nearly full disk.
 
-    Clients' reads, deletes outside of a multi-key transaction, and evictions qualify. Other background Paxos rounds do
-    not, because they could complete a pending write that the full disks have rejected.
+    Three kinds qualify: a client's read, an eviction, and a delete that is not part of a multi-key transaction. Other
+    background Paxos rounds do not qualify, because they could complete a pending write that the full disks have
+    rejected.
     """
     if operation.is_read:
         return operation.identity in (0, EVICT)
@@ -67,7 +68,8 @@ def deletes_stored_key(key_state: KeyState, body: bytes) -> bool:
 def _ends_transaction(key_state: KeyState, record: Record) -> bool:
     """Return whether the proposal `record` may be finishing a transaction, and needs no additional disk space.
 
-    That is assumed if it is no larger than a stored value that holds a transaction's lock or commit record (R54).
+    This is assumed if the key's stored record holds a transaction's lock or commit record, and `record` is no larger
+    than the stored one (R54).
     """
     size = len(record.body) + len(record.dedup_table)
     return any(

@@ -27,7 +27,10 @@ class GarbageEstimate:
     def __init__(self) -> None:
         self._ratio = 1.0
         self._data_bytes = 0
-        """The latest size of the live rows, or 0 if it is unknown. It includes an extra MiB to keep ratios stable."""
+        """The latest size of the live rows in bytes, or 0 if it is unknown.
+
+        One MiB is added, so that the ratio of file size to data size stays stable when there is little data.
+        """
         self._peak_bytes = 0
         """The greatest size of the live rows since the last compaction started."""
         self._earlier_peak_bytes = 0
@@ -43,7 +46,10 @@ class GarbageEstimate:
         self._peak_bytes = max(self._peak_bytes, self._data_bytes)
 
     def is_worth_compacting(self, files_bytes: int, *, is_full: bool) -> bool:
-        """Return whether files of `files_bytes` hold enough garbage to justify a compaction. Call `observe` first."""
+        """Return whether the database files hold enough garbage to justify a compaction.
+
+        `files_bytes` is their total size. If the disk is full (`is_full`), less garbage suffices. Call `observe` first.
+        """
         garbage_bytes = self._garbage_bytes(files_bytes)
         if is_full:
             return garbage_bytes >= max(_MIB, _FULL_GARBAGE_PART * files_bytes)

@@ -1,8 +1,9 @@
-"""Outlier detection with hysteresis, by which a node decides that it, or one of its peers, is degraded (R101).
+"""Decides whether a node or one of its peers is degraded, by outlier detection with hysteresis (R101).
 
-Delays are sampled once per *slot* of `SLOT_S` seconds, and each sample is the longest delay in its slot. A node is
-slow if its delay is *sustained*, above an absolute limit, and several times that of most other nodes. A single pause
-yields at most two samples, so it never makes a node slow. Neither does overload of the whole cluster.
+Delays are sampled once per *slot* of `SLOT_S` seconds, and each sample is the longest delay in its slot. A node is slow
+if three conditions hold: its delay lasts for several slots (it is *sustained*), exceeds an absolute limit, and is
+several times the delay of most other nodes. A single pause yields at most two samples, so it never makes a node slow.
+Neither does overload of the whole cluster.
 
 A node's sustained delay is compared with the other nodes' median delay, which rises a slot earlier. Nodes that become
 slow together therefore learn about each other before any of them counts as an outlier.
@@ -25,7 +26,10 @@ LIMITS_S: Final = {SLOW_LOOP: 0.1, SLOW_DISK: 0.1, SLOW_NETWORK: 0.06}
 The event loop is listed first, and so takes precedence, because its lag inflates the other measurements.
 """
 RECOVERY_SLOTS: Final = 8
-"""Consecutive sampling periods with a median delay below half the limit, after which a slow node is healthy again."""
+"""Number of consecutive good sampling periods after which a slow node counts as healthy again.
+
+A period is good if the node's median delay is below half the limit.
+"""
 NO_QUORUM_SLOTS: Final = 3
 """Consecutive sampling periods without a majority after which a node is degraded. A reconnection takes less time."""
 DISTANCE_S: Final = 0.02
@@ -52,7 +56,10 @@ class Delays:
 
 
 class Baseline:
-    """The shortest round trip of a link in the last five to ten minutes. Distance alone does not make a node slow."""
+    """Tracks the shortest round-trip time of a link over the last five to ten minutes.
+
+    Delays are measured against this baseline, so that a distant node does not count as slow.
+    """
 
     def __init__(self) -> None:
         self._earlier_s = self._current_s = float("inf")
@@ -94,7 +101,10 @@ class Slowness:
         self._good_slots = 0
 
     def add(self, delay_s: float, others_s: Sequence[float]) -> None:
-        """Add the delay of one sampling period, and update `is_slow`. `others_s` are the other nodes' median delays."""
+        """Add this node's delay for one sampling period, and update `is_slow`.
+
+        `others_s` holds the median delay of each other node.
+        """
         delays = self.delays
         delays.add(delay_s)
         if delays.sustained_s >= self._limit_s and is_outlier(delays.sustained_s, others_s):
@@ -114,16 +124,19 @@ class NodeHealth:
         """The cause for which the node is degraded, or ""."""
         self.causes = {cause: Slowness(limit_s) for cause, limit_s in LIMITS_S.items()}
         self.sync_overdue = False
-        """Whether the disk write in progress is taking too long, or the disk has been found slow.
+        """True if the current disk write is taking too long, or if the disk has been found slow.
 
-        It reacts to a single slow write, whereas `degraded` needs several samples.
+        A single slow write sets this flag, whereas `degraded` is set only after several slow samples.
         """
         self._is_catching_up = False
         self._slots_without_quorum = 0
 
     @property
     def delay_s(self) -> float:
-        """The greatest of this node's median loop, disk and network delays. Other nodes compare theirs with it."""
+        """The greatest of this node's three median delays: event loop, disk and network.
+
+        Other nodes compare their own delays with this value.
+        """
         return max([slowness.delays.median_s for slowness in self.causes.values()])
 
     def on_sync_age(self, age_s: float) -> None:
@@ -131,7 +144,10 @@ class NodeHealth:
         self.sync_overdue = age_s >= LIMITS_S[SLOW_DISK] or self.causes[SLOW_DISK].is_slow
 
     def on_catching_up(self, is_catching_up: bool) -> None:
-        """Record whether the node is receiving the backlog of an outage (R113). Any other cause takes precedence."""
+        """Record whether the node is still receiving the writes that it missed during an outage (R113).
+
+        Catching up makes the node degraded, unless it is already degraded for another cause.
+        """
         self._is_catching_up = is_catching_up
         if self.degraded in ("", CATCHING_UP):
             self.degraded = CATCHING_UP if is_catching_up else ""

@@ -1,7 +1,7 @@
 """The table of all nodes' health as one node sees it, and the order in which that node contacts replicas (R102).
 
 Each detector writes its finding into the node's row, and `HealthTable.rank` turns the rows into one verdict for each
-node. From best to worst:
+node. These are the verdicts, from best to worst:
 
 | The node | Detector | Is contacted last for |
 |---|---|---|
@@ -11,8 +11,8 @@ node. From best to worst:
 | is degraded, or answers probes slowly | `core.health` | every request |
 | is suspected | `core.failure_detector` | every request |
 
-Nodes of the last two kinds are *avoided*. The first three do not move a write, because a key's rounds conflict if
-different nodes coordinate them. The order affects latency, never safety.
+Nodes of the last two kinds are *avoided*. The first three verdicts do not change the order for writes, because the
+Paxos rounds of a key conflict if different nodes coordinate them. The order affects latency, never safety.
 """
 
 from __future__ import annotations
@@ -23,10 +23,13 @@ MISSED_READS_S: Final = 0.5
 """How long a node is queried last after it has missed several reads."""
 
 Rank = tuple[bool, bool, bool, float, int]
-"""The sort key that orders nodes from best to worst for a request.
+"""The sort key that orders nodes from best to worst for a request. The tuple has these fields:
 
-The fields say whether the failure detector suspects the node, whether it is unhealthy (suspected, degraded or slow),
-whether it is overloaded, until when it is queried last for not answering reads, and its network distance.
+- Whether the failure detector suspects the node.
+- Whether the node is suspected, degraded or slow.
+- Whether the node is overloaded.
+- The time until which the node is queried last because it did not answer reads.
+- The node's network distance.
 """
 _HEALTHY: Final[Rank] = (False, False, False, 0.0, 0)
 

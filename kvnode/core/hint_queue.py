@@ -67,7 +67,10 @@ class HintQueue:
 
     @property
     def missing(self) -> int:
-        """Number of keys that the target may lack: pending hints, plus lost hints not yet covered by anti-entropy."""
+        """Number of keys that the target node may lack.
+
+        This counts the pending hints. It also counts dropped and expired hints until anti-entropy repairs their keys.
+        """
         return len(self) + self.dropped + self.expired - self.compared
 
     def mark_repaired(self) -> None:
@@ -79,10 +82,10 @@ class HintQueue:
         return key in self.waiting or key in self.sent
 
     def take(self) -> tuple[bytes, Hint] | None:
-        """Mark the oldest waiting hint as sent and return it with its key.
+        """Mark the oldest waiting hint as sent, and return a tuple of its key and the hint.
 
-        If another hint for the same key is in flight, move the hint to the back and return None instead, because the
-        two acknowledgements could not be distinguished.
+        If another hint for the same key is in flight, move the waiting hint to the back and return None. Sending both
+        would make their acknowledgements indistinguishable.
         """
         key = next(iter(self.waiting))
         if key in self.sent:
@@ -149,10 +152,10 @@ class HintQueues:
     def enqueue(
         self, target: int, key: bytes, now_ms: int, version: Version = NO_VERSION, entry_bytes: int = 0
     ) -> EnqueueResult:
-        """Queue a hint that node `target` may have missed a write of `key`.
+        """Queue a hint, which records that node `target` may have missed a write of `key`.
 
-        With `version`, the hint delivers the stored eventual write of that version. Without it, the hint delivers this
-        node's current state of the key.
+        If `version` is given, the target later receives the stored eventual write with that version. Otherwise it
+        receives this node's current state of the key.
         """
         queue = self.by_node[target]
         waiting, sent = queue.waiting.get(key), queue.sent.get(key)

@@ -1,10 +1,10 @@
 """Detection of overloaded nodes from the load that they report in heartbeats.
 
 Busy nodes are queried last for reads that other replicas can serve. Load never affects what counts as a quorum.
-`kvnode.server.cluster.peers` measures and reports it.
+`kvnode.server.cluster.peers` measures and reports the load.
 
-Only event-loop lag makes a node busy, because that is all that a read waits for at a node. Each node is compared with
-the median of all nodes, including this one: if all are equally busy, reordering does not help.
+Only event-loop lag makes a node busy, because a read waits for nothing else at a node. Each node's lag is compared with
+the median of all nodes, including the local one, because reordering does not help if all are equally busy.
 """
 
 from __future__ import annotations
@@ -14,7 +14,10 @@ from statistics import median
 from typing import Final, NamedTuple
 
 BUSY_US_MIN: Final = 5_000
-"""Minimum event-loop lag for a node to count as busy. Less is only a few timer ticks or one large frame."""
+"""Minimum event-loop lag, in microseconds, at which a node can count as busy.
+
+A smaller lag is normal, because a few timer ticks or one large frame can cause it.
+"""
 _TIMES_THE_MEDIAN: Final = 3
 
 

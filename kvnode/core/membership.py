@@ -265,7 +265,10 @@ def check_idle(epoch: Epoch) -> None:
 
 
 def check_planned_for(epoch: Epoch, number: int) -> None:
-    """Raise OutdatedPlan unless `number` is that of `epoch`, or 0 for an unconditional change."""
+    """Raise OutdatedPlan if a change was planned for an epoch other than `epoch`.
+
+    `number` is the epoch number in the plan. 0 accepts any epoch.
+    """
     if number not in (0, epoch.number):
         raise OutdatedPlan(f"the change was planned for ring {number}, but this is ring {epoch.number}; try again")
 
@@ -285,10 +288,11 @@ def begin_join(epoch: Epoch, candidate: Candidate) -> Epoch:
 
 
 def _with_unique_place(epoch: Epoch, node: RingNode) -> RingNode:
-    """Return the joining `node` with a placement key (its input to rendezvous hashing) that no member uses.
+    """Return the joining `node` with a placement key that no member uses.
 
-    The key is normally the node's name. If a member inherited that key by replacing an earlier node of the same name,
-    the node id is used instead.
+    The placement key is the node's input to rendezvous hashing, and is normally its name. A member may already use that
+    key, because a replacement inherits the key of the node that it replaces. The joining node then uses its node id
+    instead.
     """
     taken = {other.place or other.id for other in epoch.ring.nodes}
     return node._replace(place=f"{node.node_id:016x}" if node.id in taken else "")
@@ -435,7 +439,7 @@ def roles(epoch: Epoch) -> list[Role]:
 
 
 def partition_counts(ring: RingRecord) -> dict[str, list[int]]:
-    """Return [partitions replicated, partitions as primary] for each node name."""
+    """Map each node's name to two counts: the partitions that it replicates, and those for which it is the primary."""
     copies = max(sizes.n for sizes in ring.stores.values())
     found = {node.id: [0, 0] for node in ring.nodes}
     for order in get_ring(ring.nodes, ring.partitions).preference:

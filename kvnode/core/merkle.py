@@ -149,9 +149,9 @@ class MerkleTree:
         return found
 
     def differing(self, level: int, numbers: list[int], shortened: list[int], salt: int) -> list[int]:
-        """Return the tree nodes among `numbers` whose hashes differ from those of another replica's tree.
+        """Compare the tree nodes `numbers` at depth `level` with another replica's, and return those that differ.
 
-        `shortened` holds the other tree's hashes in the same order, each reduced to 32 bits with `salt`.
+        `shortened` holds the other replica's hashes in the same order, each reduced to 32 bits with `salt`.
         """
         here = self.nodes(level, numbers)
         pairs = zip(numbers, here, shortened, strict=True)

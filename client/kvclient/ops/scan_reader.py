@@ -47,11 +47,14 @@ from kvclient.wire.status import NO_QUORUM
 from kvclient.wire.values import BODY_HEADER_BYTES, TAG_JSON, VERSION_BYTES, Version
 
 Read = Callable[[list[str]], Awaitable[Mapping[str, Item | KvError | None]]]
-"""A strong read of several keys."""
+"""A callback that reads several keys strongly, and maps each to its item, its error, or None if it is missing."""
 
 
 def read_quorum(pool: ConnectionPool, store: str) -> int:
-    """Return how many replicas a read needs in order to intersect every strong write quorum and every majority."""
+    """Return the number of replicas that a quorum scan must read for each partition.
+
+    Any set of that size overlaps every strong write quorum and every majority.
+    """
     settings = pool.table.settings(store)
     return settings.replicas - min(settings.q2, settings.majority) + 1
 
@@ -102,7 +105,10 @@ class ScanReader:
         self, pool: ConnectionPool, store: str, prefix: str, options: int, limit: int | None, timeout_s: float,
         with_tokens: bool = True, after: str = "", stop: str = "",
     ) -> None:  # fmt: skip
-        """Prepare a scan from the key `after` to the key `stop`, without either. An empty bound is no bound."""
+        """Create the reader for one scan of the keys that start with `prefix`.
+
+        The scan starts after the key `after` and ends before the key `stop`. An empty string means no bound.
+        """
         self.pool = pool
         self.store = store
         self.prefix = prefix
@@ -115,9 +121,9 @@ class ScanReader:
         """The key up to which all rows have been returned."""
         self.stop = stop
         self.partitions: Sequence[int] = ()
-        """The partitions to read, or nothing for all that may have keys with the prefix."""
+        """The partitions to read. If empty, the scan reads all partitions that may have keys with the prefix."""
         self.wait_s = math.inf
-        """How long to wait for a connection to a replica, if that is less than `timeout_s`."""
+        """Maximum seconds to wait for a connection to a replica. The wait never exceeds `timeout_s`."""
         self.node = ""
         """The only node to read, or "" for any."""
         self.is_finished = False
@@ -144,9 +150,10 @@ class ScanReader:
         return [row for row in rows if row[0] != hidden and not is_queue_key(row[0])]
 
     async def next_rows(self) -> list[Row]:
-        """Return the scan's next batch of rows in key order, up to the last key that all per-node streams have reached.
+        """Return the scan's next batch of rows in key order.
 
-        After a membership change, all streams restart from the last key returned.
+        Each node sends its own stream of rows. The batch ends at the last key that every stream has reached. After a
+        membership change, all streams restart from the last key returned.
         """
         while True:
             todo = self._end_spent_streams() if self._streams else self._take_ring()
@@ -164,10 +171,10 @@ class ScanReader:
         return self._merged([stream.give(self.after, reverse=reverse) for stream in self._streams])
 
     async def next_items(self, read: Read, own: OwnWrites | None) -> list[Item]:
-        """Return the next batch of items of a scan that reads a quorum of replicas.
+        """Return the next batch of items of a quorum scan.
 
-        A key is read again with the strong read `read` if its replicas disagree, or if `own` shows that the caller has
-        seen a newer version.
+        If the replicas disagree about a key, the callback `read` fetches it with a strong read. The same happens if
+        `own` shows that the caller has seen a newer version.
         """
         batch = await self.next_rows()
         rows = self.listed(batch if own is None else own.doubted(batch))
@@ -198,7 +205,10 @@ class ScanReader:
             raise _RingChanged
 
     def _end_spent_streams(self) -> list[int]:
-        """Remove the per-node streams that need their next page, and return the groups of partitions that they read."""
+        """Remove the streams that need their next page, and return the partition groups to fetch again.
+
+        A stream is the sequence of pages that one node sends.
+        """
         spent = [stream for stream in self._streams if stream.after == self.after and not stream.is_last]
         for stream in spent:
             self._leave(stream)
@@ -208,7 +218,7 @@ class ScanReader:
     def _merged(self, parts: list[list[Row]]) -> list[Row]:
         """Merge the rows from several nodes into one list in key order, with one row per key.
 
-        If a key's replicas disagree, or one of them lacks the key, its value is empty.
+        A row gets an empty value if the key's replicas disagree, or if one of them lacks the key.
         """
         if parts == parts[:1] * self._copies:
             return parts[0]
@@ -230,9 +240,10 @@ class ScanReader:
             self._read_at[group].remove(stream.link.name)
 
     async def _read(self, after: str, todo: list[int]) -> list[_Stream]:
-        """Fetch the page after the key `after` for each group of partitions in `todo`, and return the new streams.
+        """Fetch the next page for each group of partitions in `todo`, starting after the key `after`.
 
-        The nodes are asked concurrently, and a group whose node fails moves to another replica.
+        Return one stream of rows for each page. The nodes are asked concurrently. If a node fails, its groups move to
+        other replicas.
         """
         deadline_s = self.pool.loop.time() + self.timeout_s
         read = []

@@ -1,9 +1,10 @@
 """The subscriptions of one prefix watch: a long poll at every node, whose replies name the keys that changed (R108).
 
-If the prefix contains a `{hash tag}`, all its keys are in one partition, and only its replicas are polled (R164).
+If the prefix contains a `{hash tag}`, all its keys are in one partition, so only that partition's replicas are polled
+(R164).
 
-A subscription *counts* if it was confirmed before the latest scan began and has lost no notification since. While the
-subscriptions that count include a quorum of every partition, no change can go unnoticed, and no scan is needed. One
+A subscription *counts* as gap-free if it was confirmed before the latest scan began and has lost no notification since.
+No change can go unnoticed while a quorum of every partition has gap-free subscriptions, so no scan is needed then. One
 failed or slow node therefore neither delays the watch nor causes a scan.
 
 Polls run on callbacks, so they continue while the program handles a change. At most `HINTS_MAX` keys are kept.
@@ -33,7 +34,7 @@ RETRY_S: Final = 0.5
 HINTS_MAX: Final = 65_536
 """Maximum number of changed keys that wait to be read. Beyond that they are dropped, and a scan finds the changes."""
 UNKNOWN: Final = b"?"
-"""Stands for the version of a changed key if the nodes have reported different ones.
+"""A placeholder for the version of a changed key, used when the nodes have reported different versions.
 
 It equals no real version, so the key is always read again.
 """
@@ -89,9 +90,9 @@ class Subscriptions:
         return all(len(replicas & nodes) >= min(self.quorum, len(replicas)) for replicas in self._replica_sets)
 
     def on_scan(self) -> None:
-        """Note that a scan begins, which finds all earlier changes.
+        """Record that a scan begins, and mark every confirmed subscription as having missed no change.
 
-        The subscriptions that the nodes have confirmed therefore count as having no gap from now on.
+        This is safe because the scan finds all earlier changes.
         """
         for subscription in self._by_node.values():
             subscription.counts = subscription.number != 0

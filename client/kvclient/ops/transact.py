@@ -145,7 +145,7 @@ async def run(
 async def _fold_own_writes(context: ClientContext, parts: Sequence[KeySteps], timeout_s: float) -> float:
     """Before a transaction, make sure that a quorum has this client's eventual writes of its keys (R111).
 
-    This takes a strong read of each key that has such a write and whose operations depend on its value. Return what is
+    A key is read strongly if it has such a write and the transaction depends on its value. Return the seconds that are
     left of `timeout_s`.
     """
     deadline_s = context.loop.time() + timeout_s

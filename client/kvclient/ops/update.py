@@ -3,9 +3,9 @@
 Calls without an operation id (idempotency key) are batched into shared writes by `update_queue`. A caller can pass two
 kinds of id:
 
-- An id from `new_operation_id()` identifies the call itself. The conditional write runs under that id, and after a
-  conflict under the next id of a deterministic chain (`OperationId.next`). A retry from any process follows the same
-  chain and either finds the attempt that was applied or makes it, so the function takes effect once.
+- An id from `new_operation_id()` identifies the call itself. The first conditional write uses that id. After each
+  conflict, the write uses the next id of a deterministic chain (`OperationId.next`). A retry from any process follows
+  the same chain. It either finds the write that was applied or performs that write, so the function takes effect once.
 - An id from OutcomeUnknown identifies an earlier shared write, and the call's position in it (`OperationId.part`). If
   that write was applied, the update is done. Otherwise the client ensures that it never will be, and applies the
   function again.
@@ -43,7 +43,7 @@ from kvclient.wire.values import Version
 RACE_PAUSE_S: Final = 0.008
 
 Read = Callable[[int | None, float], Awaitable[Item | None]]
-"""A strong read of the key; takes `r` and a timeout in seconds."""
+"""A callback that reads the key strongly. Its arguments are the number of replicas `r` and a timeout in seconds."""
 
 
 @dataclass(eq=False)
@@ -67,15 +67,15 @@ class Update:
         self.deadline_s = loop.time() + self.timeout_s
         self.outcome: asyncio.Future[Item | BaseException] = loop.create_future()
         self.since = 0
-        """How many requests the key's queue had sent when this call joined it.
+        """The number of requests that the key's queue had sent when this call joined the queue.
 
-        It tells whether the value that the function got was fetched during the call.
+        If the queue has sent more since then, the input of the update function was fetched after this call started.
         """
         self.made = b""
         self.raised: BaseException | None = None
         """The exception that the update function last raised, until it is delivered; None if the function returned."""
         self.operation_id: OperationId | None = None
-        """The operation id of the batched write that carries this call's result, while that write is in flight."""
+        """The operation id of the write that stores this call's result. It is set while that write is in flight."""
         self.lost: EtagMismatch | None = None
         self.races = 0
         self._context = contextvars.copy_context()
@@ -100,10 +100,10 @@ class Update:
         return self.made
 
     def change(self, base: Item | None, earlier: Sequence[Update] = ()) -> Mutation:
-        """Return the write that stores the update function's result, provided that the key is still the item `base`.
+        """Return a conditional write that stores the update function's result if the key's item is still `base`.
 
-        `earlier` are the previous calls that are batched into the same write. If this call has `ttl="keep"`, the last
-        TTL that one of them set applies.
+        `earlier` lists the preceding calls of the same batch. If this call has `ttl="keep"`, the write uses the last
+        TTL that those calls set.
         """
         check, etag = (CHECK_ABSENT, "") if base is None else (CHECK_ETAG, base.etag)
         timer = next((call for call in (self, *reversed(earlier)) if not call.keeps_ttl), None)
@@ -172,7 +172,10 @@ async def run(
     call: Update,
     operation_id: str | OperationId | None,
 ) -> Item:
-    """Run an update and return its item. If `operation_id` was already applied, return the key's current item."""
+    """Run an update and return the resulting item.
+
+    If the update with `operation_id` was already applied, return the key's current item instead.
+    """
     if operation_id is not None:
         operation = parse_operation_id(operation_id)
         if operation.part:
@@ -186,10 +189,10 @@ async def run(
 
 
 async def _settle(context: ClientContext, call: Update, operation: OperationId) -> Version | None:
-    """Resolve the earlier write `operation`, whose outcome was unknown.
+    """Find out whether the earlier write `operation` was applied, and cancel it if it was not.
 
-    If it was applied, return the version that it produced. Otherwise ensure that it never will be, and return None.
-    Raises OutcomeUnknown if neither is possible.
+    Return the version that the write produced, or None if it is certain never to be applied. Raises OutcomeUnknown if
+    the outcome cannot be determined.
     """
     shared = operation._replace(part=0)
     # This ETag never matches, so the write only uses up the operation id.
@@ -204,11 +207,11 @@ async def _settle(context: ClientContext, call: Update, operation: OperationId) 
 
 
 async def _run_named(context: ClientContext, call: Update, operation: OperationId, *, is_new: bool) -> Version:
-    """Apply the update under a caller-supplied id, unless it was already applied, and return its version.
+    """Apply an update at most once under a caller-supplied operation id, and return the version that it produced.
 
-    `is_new` means that the id is certainly unused. Otherwise an exception from the function may be caused by this
-    update's own earlier effect, as when a withdrawal finds the account that it has emptied, so it is reported as
-    OutcomeUnknown.
+    `is_new` means that the id is certainly unused. If the id may have been used, an exception from the update function
+    is reported as OutcomeUnknown, because the function may have seen the update's own result. For example, a repeated
+    withdrawal may find the account already empty.
     """
     try:
         base = await call.read(call.r, call.left_s())

@@ -6,12 +6,13 @@
   only the last item has the current ETag (see `version_before`).
 - A function's exception reaches the caller only if the function's input was not stale: either the batch's write
   succeeded, or the key was read after the call started. Otherwise the function runs again.
-- A conflict returns the current item, and the result of a write is reused briefly, so neither needs another read.
-- The winner of a conflict can send its next write before the losers learn that they lost, and would starve them. A
-  client that has met a conflict therefore pauses after each successful write for about as long as the write took. Other
-  clients pause occasionally, to detect contention.
-- A write lasts until the latest deadline of its calls. A call with an earlier deadline raises OutcomeUnknown with its
-  own operation id (see `update`).
+- The next batch usually needs no read, because a conflict returns the current item and the result of a write is cached
+  briefly.
+- The winner of a conflict can send its next write before the losers learn that they lost, and would starve them. After
+  a conflict, a client therefore pauses after each successful write, for about as long as the write took. A client that
+  has seen no conflict pauses only occasionally, to detect contention.
+- A shared write is tried until the latest deadline of its calls. A call with an earlier deadline raises OutcomeUnknown
+  with its own operation id (see `update`).
 
 At most `WAITING_MAX` calls wait per key; further calls fail with Overloaded. The last item is cached for up to
 `IDLE_MAX` idle keys.
@@ -41,8 +42,9 @@ IDLE_BYTES_MAX: Final = 16 * 1024
 KNOWN_S: Final = 1.0
 """How long a key's cached item is reused. An older one is read again, because a conflict costs more than a read."""
 APPLYING_S: Final = 0.01
-"""Time budget for running functions in one batch. Remaining calls wait for the next write, so the event
-loop can run.
+"""Maximum seconds spent running the update functions of one batch.
+
+The remaining calls wait for the next write, so that the event loop is not blocked.
 """
 LATE_S: Final = 0.05
 """Grace period after a call's deadline, so that the more specific error of its pending request can arrive first."""
@@ -206,9 +208,9 @@ class _Key:
             self._lose(calls, results.mismatch(self._context.seen, made[-1].key, change, reply))
 
     def _raise(self, calls: list[Update]) -> None:
-        """Finish a batch in which every update function raised, by delivering each call's exception.
+        """Finish a batch in which every update function raised an exception, by passing each exception to its caller.
 
-        A call that started after the key was read may have seen a stale value, so it is retried instead.
+        A call that started after the key was read is retried instead, because its function may have seen a stale value.
         """
         for call in calls:
             if call.since < self._sent and call.raised is not None:
@@ -246,7 +248,7 @@ class _Key:
         self._wins, self._wins_max = 0, 1
 
     def _yield_to_others(self, took_s: float) -> None:
-        """Count a successful write, and schedule a pause for other clients if one is due."""
+        """Count a successful write. After enough writes, schedule a pause so that other clients get a turn."""
         self._wins += 1
         if self._wins >= self._wins_max:
             self._not_before_s = self._loop.time() + took_s * (0.5 + runtime.fraction())

@@ -1,11 +1,11 @@
 """Watches a key by long-polling one of its replicas (R80).
 
-A strong read is made at the start, after every poll that times out, and whenever no replica can be polled.
+The watch makes a strong read at the start, after every poll that times out, and whenever no replica can be polled.
 
 Nodes keep no state between polls, so a lost connection loses nothing: the next poll, to any replica, carries the last
-version received. A replica returns only newer versions, so a lagging one does no harm. A poll moves to another
-replica as soon as its node is avoided (R102). Otherwise a partitioned replica could hide a change until the next strong
-read, which is authoritative.
+version received. A replica returns only newer versions, so a lagging one does no harm. A poll moves to another replica
+as soon as its node is considered unhealthy (R102). Without that move, a partitioned replica could hide a change until
+the next strong read.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ VERSION: Final = 2
 WAIT_S: Final = 30.0
 """Duration of one long poll. It bounds how long a lagging replica can hide a change from a watch."""
 WAIT_S_MIN: Final = 0.1
-"""Minimum duration of one poll.
+"""Minimum duration of one long poll, in seconds.
 
-Nodes send no notification when a value expires, so a poll is timed to end at the expiry. With clock skew it may end too
-early, and this minimum then limits the polling rate.
+A poll is timed to end when the watched value expires, because nodes do not report expiry. Clock skew can make such
+polls end too early, so this minimum limits their rate.
 """
 PAUSE_S: Final = 1.0
 """Interval between strong reads while no replica can be polled."""
@@ -58,7 +58,10 @@ def report_outage(error: KvError) -> None:
 async def watch(
     context: ClientContext, note: Note, key: str, name: bytes, timeout_s: float, wait_for_cluster: bool = False
 ) -> AsyncIterator[Item | None]:
-    """Yield the key's item (None if missing) now and after each change. Every version is passed to `note`."""
+    """Yield the key's item now and after each change, or None while the key is missing.
+
+    The callback `note` receives every version that the watch observes.
+    """
     last: Item | None = None
     is_first = True
     body: bytes | None = None
@@ -98,7 +101,11 @@ async def _read_patiently(context: ClientContext, name: bytes, timeout_s: float)
 
 
 async def _wait_for_change(context: ClientContext, name: bytes, body: bytes) -> bytes | None:
-    """Long-poll a replica for an encoded value newer than `body`. Return None if a strong read is due."""
+    """Long-poll a replica for a change of the key, and return the key's encoded value.
+
+    `body` is the last known value, and is returned again if the poll must be repeated. Return None if the caller must
+    make a strong read instead.
+    """
     seen = body_version(body)
     if (link := _best_replica(context, name)) is not None:
         wait_s = min(WAIT_S, context.router.table.timeout_s_max)
@@ -114,7 +121,7 @@ async def _wait_for_change(context: ClientContext, name: bytes, body: bytes) -> 
 
 
 async def _poll(context: ClientContext, link: NodeConnection, request: Watch) -> Reply:
-    """Send one poll and return its reply, which is LOST if a healthier replica should be polled instead."""
+    """Send one long poll and return its reply. The reply is LOST if the poll should move to a healthier replica."""
 
     def move_if_avoided() -> None:
         if link.is_avoided and (best := _best_replica(context, request.name)) is not None and not best.is_avoided:

@@ -35,13 +35,16 @@ from kvclient.wire.values import NO_VERSION, Version, version_stamp_ms
 BATCH_KEYS: Final = 256
 """Number of keys that a prefix watch scans or reads at a time, which bounds the changes that it buffers."""
 SUBSCRIBE_S: Final = 1.0
-"""How long a prefix watch delays its scan until a quorum of the replicas has confirmed its subscriptions."""
+"""Maximum seconds for which a prefix watch delays its scan while the nodes confirm its subscriptions."""
 STRAGGLERS_S: Final = 0.05
-"""Once a quorum has accepted a prefix watch's subscriptions, how long its scan waits for the other nodes to do so."""
+"""Seconds for which a prefix watch waits for the remaining nodes after a quorum has confirmed its subscriptions."""
 POLL_S: Final = 1.0
-"""Additional pause between scans while too few nodes accept a subscription."""
+"""Extra seconds between the scans of a prefix watch while fewer than a quorum of the replicas are subscribed."""
 SCAN_PAUSE_S_MAX: Final = 10.0
-"""A scan is followed by a pause as long as it took, up to this limit, so that scans leave time for other work."""
+"""Maximum pause between two scans, in seconds.
+
+After each scan, the watch pauses for as long as the scan took, to leave time for other work.
+"""
 RETRY_S: Final = 0.2
 """Pause before a failed scan or read is repeated, and before a key that should have expired is read again."""
 _CONFIRM_BYTES_MAX: Final = 32 * 1024
@@ -61,7 +64,7 @@ class KeyChange(NamedTuple, Generic[V]):
 
 @dataclass
 class _Scan:
-    """A scan in progress. After an error it continues behind the last key received."""
+    """A scan in progress. After an error, it resumes with the key that follows the last one received."""
 
     unseen: set[str]
     """The keys that the watch knew before the scan, and that the scan has not returned yet."""
@@ -87,9 +90,10 @@ class PrefixWatch(Generic[V]):
         timeout_s: float,
         wait_for_cluster: bool = False,
     ) -> None:
-        """Create the watch.
+        """Create a watch of the keys in `store` that start with `prefix`.
 
-        `scan(after)` starts a quorum scan of the prefix after the given key, and `read` is the store's `get_many`.
+        The callback `scan(after)` starts a quorum scan of the prefix after the given key. `read` is the store's
+        `get_many`.
         """
         self._pool, self._loop = pool, pool.loop
         self._subscriptions = Subscriptions(pool, store, prefix)
@@ -102,7 +106,7 @@ class PrefixWatch(Generic[V]):
         self._expiries = _Expiries()
         self._ready: deque[KeyChange] = deque()
         self._unread: dict[str, bool] = {}
-        """The keys to read, oldest first, each with whether its change notification was for an eventual write."""
+        """The keys to read, oldest first. A key maps to True if a node reported an eventual write of it."""
         self._postponed: dict[str, bool] = {}
         """The keys that should have expired but still existed when read. They are read again at the time `_retry_s`."""
         self._scan: _Scan | None = None
@@ -170,9 +174,10 @@ class PrefixWatch(Generic[V]):
         return partial(self._read_keys, keys) if (keys := self._keys_to_read()) else None
 
     async def _run(self, step: Callable[[], Awaitable[None]]) -> None:
-        """Run `step`, one batch of scanning or reading.
+        """Run the callback `step`, which scans or reads one batch of keys.
 
-        If it fails, save the error for the caller to raise, unless it is temporary and the watch may still retry.
+        An error is saved so that the iterator can raise it later. A temporary error is dropped while the watch may
+        still retry.
         """
         started_s = self._loop.time()
         try:
@@ -214,7 +219,7 @@ class PrefixWatch(Generic[V]):
                 timer.cancel()
 
     def _now_ms(self) -> float:
-        """Return the latest of the connected nodes' times."""
+        """Estimate the cluster's time in Unix milliseconds, as the highest clock reading among the connected nodes."""
         now_s = self._loop.time()
         return max((link.clock.time_ms(now_s) for link in self._pool.links.values()), default=0)
 

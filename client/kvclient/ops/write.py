@@ -1,7 +1,7 @@
-"""Runs a `Call` until it has a definite outcome, and runs the writes that a `Call` cannot express.
+"""Runs a single-key read or write (a `Call`) until it has a definite outcome.
 
-The latter are writes with a caller-supplied operation id, and eventual CRDT operations. Failures are handled in
-`retry`.
+This module also runs writes with a caller-supplied operation id, and eventual CRDT operations. The module `retry`
+handles failures.
 """
 
 from __future__ import annotations
@@ -40,7 +40,10 @@ async def run(call: Call[T], reply: Reply | None = None) -> T:
 
 
 async def _retry(call: Call[Any], reply: Reply) -> Reply:
-    """Retry a call whose first attempt was not sent or ended with the non-final `reply`, and return the final reply."""
+    """Retry a read or write until it has a final reply, and return that reply.
+
+    `reply` is the result of the first attempt, which either was not sent or gave no final answer.
+    """
     context, link, deadline_s = call.context, call.link, call.deadline_s
     await context.pool.enter_loop()
     if isinstance(call, Read):
@@ -109,9 +112,9 @@ async def _mutate_named(
 ) -> Kind:
     """Run a strong write under a caller-supplied operation id, or fetch its outcome if it has already run.
 
-    Any client may have sent the id before, unless this client issued it and knows that it is unused (`IssuedIds`). If
-    it may have been sent, the call starts at attempt 2, so that the nodes record a rejection (R23). A rejection that
-    covers only this call's attempts is then never reported as "not applied".
+    An id is certainly unused only if this client issued it and knows so (`IssuedIds`). Any other id starts at attempt
+    2, so that the nodes record a rejection (R23). For such an id, the call reports "not applied" only if the rejection
+    also covers the attempts of other calls.
 
     The request's `first_incomplete` is always 0, so the nodes discard no earlier outcomes.
     """
@@ -152,9 +155,10 @@ async def _mutate_named(
 
 
 async def _wait_for_first_call(context: ClientContext, operation: OperationId, deadline_s: float) -> None:
-    """Wait until no earlier call of this client is still sending `operation`.
+    """Wait until no earlier call of this client is still sending the operation id `operation`.
 
-    Concurrent attempts would make that call's rejections inconclusive. Raises OutcomeUnknown at the deadline.
+    The wait is needed because a rejection of the earlier call would prove nothing while a second call sends the same
+    id. Raises OutcomeUnknown at the deadline.
     """
     while (ending := context.issued.in_flight(operation)) is not None:
         await asyncio.wait((ending,), timeout=max(0.0, deadline_s - context.loop.time()))

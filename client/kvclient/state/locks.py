@@ -13,17 +13,23 @@ class Locks:
 
     def __init__(self) -> None:
         self.leases: dict[asyncio.Task[None], Callable[[], None]] = {}
-        """Tasks that hold a lock, each with its release callback. They must finish before the connections close."""
+        """Maps each background task that maintains a lease to a callback that releases the lease.
+
+        These tasks must finish before the connections close.
+        """
         self.queues: dict[tuple[str, str], Any] = {}
         """The `LockQueue` of each lock that this client waits for or holds, by store and key."""
         self.held: dict[tuple[str, str, object], object] = {}
         """Maps (store, key, holding task or thread) to the `Lease.lost` signal of each lock that this client holds."""
         self.keys: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
-        """An in-process lock for each key on which this client's transactions conflicted, so that they take turns."""
+        """Maps each key that caused a transaction conflict to an in-process lock.
+
+        This client's transactions on that key take the lock, so that they run one at a time.
+        """
         self.computations: dict[bytes, asyncio.Event] = {}
         """The keys for which a `get_or_compute` call is in progress, each with an event that is set when it ends."""
         self.has_warned = False
-        """True once the client has warned of a caller that waits for its own lock."""
+        """True once the client has warned that a caller is waiting for a lock that it already holds."""
 
     async def release_all(self) -> None:
         """Release all leases, and wait until their tasks have finished."""

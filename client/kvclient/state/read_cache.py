@@ -4,11 +4,12 @@ Reads in flight are cached too, so concurrent calls for one key share a request.
 
 - An entry's age counts from the start of its request, because the value may have changed while the reply was in
   transit.
-- When one of this client's writes completes, it replaces the key's entry, including a read in flight, which may have
-  overtaken the write. There is no other invalidation, so a lost message cannot leave a stale value here.
+- When one of this client's writes completes, it replaces the key's entry. It replaces a read in flight too, because
+  that read may have overtaken the write. There is no other invalidation, so a lost message cannot leave a stale value
+  here.
 
-The cache holds at most `bytes_max` bytes and evicts the least recently used entry. Reads in flight are limited by the
-connections.
+The cache holds at most `bytes_max` bytes and evicts the least recently used entry. The request limits of the
+connections bound the number of reads in flight.
 
 The threads of a sync client may call `hit` and `on_written`. Only the event loop calls `read`.
 """
@@ -44,7 +45,8 @@ class _Entry:
         self.reply = reply
         """A future for the read's reply or error.
 
-        It resolves to None if the call that sent the read gave up, and the calls that shared the read then retry.
+        Several calls may share one read. If the sending call gives up, the future resolves to None, and the other calls
+        retry.
         """
         self.size_bytes = 0
 
@@ -84,7 +86,10 @@ class ReadCache:
         deadline_s: float,
         fetch: Callable[[], Awaitable[ItemReply]],
     ) -> ItemReply:
-        """Return a cached reply at most `max_age_s` old with at least version `seen`, or call `fetch` for a new one."""
+        """Return a cached reply for the key `name`, or call `fetch` for a new one.
+
+        A cached reply must be at most `max_age_s` seconds old, and its version must be at least `seen`.
+        """
         while (known := self._find(name, plan, seen, max_age_s)) is not None:
             if not known.reply.done():
                 await asyncio.wait((known.reply,), timeout=max(0.0, deadline_s - self._loop.time()))
@@ -152,7 +157,10 @@ class ReadCache:
             self._bytes = 0
 
     def _keep(self, name: bytes, known: _Entry) -> None:
-        """Account for a completed entry and evict others to make room, or drop it if its read failed."""
+        """Add the size of a completed read to the cache's total, and evict entries until the total is within the limit.
+
+        If the read failed, remove its entry instead.
+        """
         found = known.reply.result()
         if not isinstance(found, ItemReply):
             self._forget(name)

@@ -1,11 +1,11 @@
 """Tracks the key versions that a client or a session has observed, and encodes them as a token (R49-R52).
 
 For each key, the client-wide table also records the node that acknowledged the client's latest eventual write (the
-*holder*). It is kept until a strong read or write shows that a quorum has that write (R111).
+*holder*). The holder is kept until a strong read or write shows that a quorum has that write (R111).
 
-A token has at most 2,236 characters. It is the base64 encoding of a checksum, one byte that says whether keys were left
-out, and a hash of the key and a version for each of the most recently used keys. A forged or outdated token affects
-only the session that uses it: its reads become strong, or it loses its own guarantees.
+A token has at most 2,236 characters. It is the base64 encoding of a checksum, a flag byte and a list of entries. The
+flag says whether keys were left out. Each entry holds the hash and the version of a recently used key. A forged or
+outdated token affects only the session that uses it: its reads become strong, or it loses its own guarantees.
 """
 
 from __future__ import annotations
@@ -47,27 +47,32 @@ class _Key:
 
 
 class SessionVersions:
-    """The highest version observed for each of the `keys_max` most recently used keys.
+    """A table of the highest version that a client or session has observed for each recently used key.
 
-    An eventual write carries its key's version, so that it is ordered after every value that its client has observed,
-    regardless of clock skew (R50). For monotonic reads, a session read sends the version as a minimum (R49), and the
-    reply to any other read is checked against it (R112). The table is thread-safe once `allow_threads` has been called.
+    An eventual write carries its key's version, so that clock skew cannot order it before an observed value (R50). The
+    version also keeps reads monotonic. A session read sends it as a minimum (R49), and the reply to any other read is
+    checked against it (R112).
+
+    The table holds at most `keys_max` keys. It is thread-safe once `allow_threads` has been called.
     """
 
     def __init__(
         self, token: object = None, client: SessionVersions | None = None, keys_max: int = SEEN_KEYS_MAX
     ) -> None:
-        """Create a table of observed key versions, starting with those in the session token `token`, if given.
+        """Create a table of observed key versions, and fill it from the session token `token` if one is given.
 
-        `client` is the client-wide table. Versions that nodes report later are also recorded there, but the token's are
-        not.
+        `client` is the table of the whole client. Every version that this table records later is also recorded there.
+        The versions from the token are not.
         """
         self._client = client
         self._keys_max = keys_max
         self._lock: RLock | None = None if client is None or client._lock is None else RLock()
         known, self._is_partial = _parse(token) if token else ({}, False)
         self._keys = OrderedDict({key: _Key(version, "") for key, version in known.items()})
-        """The observed versions by name hash, least recently used first. A plain dict finds its first key in O(n)."""
+        """Maps the hash of each key to its observed version, least recently used first.
+
+        This is an `OrderedDict` because a plain dict can take O(n) time to find its first key.
+        """
         self._move_to_end: Callable[[int], None] = self._keys.move_to_end
 
     def allow_threads(self) -> None:
@@ -81,8 +86,9 @@ class SessionVersions:
     def record(self, key: int, version: Version, is_strong: bool, holder: str) -> None:
         """Record that `version` was observed for the key whose hash is `key`. A full table evicts its oldest key.
 
-        `is_strong` means that a strong operation returned the version, so a quorum has it. `holder`, if not empty, is
-        the node that acknowledged `version` as an eventual write, which a quorum may still lack (R111).
+        `is_strong` means that a strong operation returned the version, so a quorum has it. If the version comes from an
+        eventual write, a quorum may still lack it, and `holder` names the node that acknowledged it (R111). Otherwise
+        `holder` is empty.
         """
         if self._client is not None:
             self._client.record(key, version, is_strong, holder)
@@ -140,7 +146,10 @@ class SessionVersions:
         return known.holder if known is not None and known.holder and version_stamp_ms(known.version) else ""
 
     def on_strong_result(self, name: bytes, version: Version) -> None:
-        """Record that a strong operation has returned `version`, so every quorum has the writes up to it."""
+        """Record that a strong operation returned `version` for the key `name`.
+
+        This proves that a quorum has this client's writes of the key up to that version.
+        """
         if self._client is not None:
             self._client.on_strong_result(name, version)
             return
@@ -164,9 +173,10 @@ class SessionVersions:
 
 
 def _parse(token: object) -> tuple[dict[int, Version], bool]:
-    """Decode a session token into its versions by key hash, and whether it omits keys that its session observed.
+    """Decode a session token, and return a tuple of a dictionary and a flag.
 
-    An invalid token is treated as one that omits all keys.
+    The dictionary maps key hashes to versions. The flag is true if the token omits some keys that its session observed.
+    An invalid token gives an empty dictionary and True.
     """
     if not isinstance(token, str):
         raise InvalidRequest(f"a session token must be str, not {token!r:.80}")

@@ -1,7 +1,7 @@
-"""`Store`: the public calls on keys.
+"""Defines `Store`, the public API for reading and writing keys.
 
-Each module of this package defines one kind of call, in a class that derives from the kinds that it uses. A method
-validates its arguments and leaves the protocol to a module of `ops`.
+Each module of this package defines a base class of `Store` with one group of methods. A group that uses another group
+derives from it. Each method validates its arguments and leaves the protocol to a module of `ops`.
 """
 
 from __future__ import annotations

@@ -84,7 +84,7 @@ class StoreBase(StoreHandle[V]):
         return self._defaults.table.value_bytes_max
 
     def _own_handle(self, handle: StoreHandle) -> Any:
-        """Return the async store behind `handle`. Raises InvalidRequest if it belongs to another client."""
+        """Return the async `Store` that `handle` refers to. Raises InvalidRequest if the handle is another client's."""
         store = handle._connected()
         if not isinstance(store, StoreBase) or store._context is not self._context:
             raise InvalidRequest(
@@ -100,7 +100,10 @@ class StoreBase(StoreHandle[V]):
         return getattr(getattr(self, method.__name__), "__func__", None) is method
 
     def _span(self, operation: str, key: str | None = None) -> AbstractContextManager[None]:
-        """Return the span for an operation that `Tracer.instrument` cannot wrap; nothing if tracing is off."""
+        """Return a context manager that traces `operation` in a span, or does nothing if tracing is off.
+
+        It is for the operations that `Tracer.instrument` cannot wrap.
+        """
         return nullcontext() if self._tracer is None else self._tracer.span(operation, key)
 
     def _is_internal(self, key: object) -> bool:
@@ -139,10 +142,11 @@ def name_class_after(public: str, *internal: type) -> None:
 
 
 def name_methods_after(public: type, *internal: type) -> None:
-    """Name the public methods that the `internal` classes define as methods of `public`.
+    """Rename the public methods of the `internal` classes, so that they appear to belong to the class `public`.
 
-    Python takes the name in a TypeError, or in the warning about a coroutine that was never awaited, from the function.
-    Renaming it costs a call nothing, unlike a wrapper. The module changes too, so that `pickle` still finds it.
+    Python shows a method's qualified name in a TypeError, and in the warning about a coroutine that was never awaited.
+    Unlike a wrapper, renaming adds no overhead to a call. Each method's `__module__` changes too, so that `pickle`
+    still finds the method.
     """
     for cls in internal:
         for name, method in vars(cls).items():

@@ -1,4 +1,4 @@
-"""The calls that read or write many keys concurrently, each on its own."""
+"""The `Store` methods that read or write many keys concurrently, with a separate operation for each key."""
 
 from __future__ import annotations
 

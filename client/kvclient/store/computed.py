@@ -88,7 +88,10 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
             return await self._put_computed(call, await value if isawaitable(value) else value)
 
     async def _look_up(self, call: Computation) -> Item[V] | None:
-        """Validate all arguments, so that a wrong one fails on a hit too, and make the first read."""
+        """Validate the arguments of a `get_or_compute` call, and then read its key.
+
+        Validation comes first, so that a wrong argument fails even when the key exists.
+        """
         self._defaults.row_name(call.key)
         self._require_values("get_or_compute", call.key)
         self._lock_request(call.key, call.lock_ttl, call.wait, None)
@@ -101,10 +104,10 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
 
     @asynccontextmanager
     async def _item_or_turn(self, call: Computation) -> AsyncIterator[Item[V] | None]:
-        """Wait for a missing key's value or for the right to compute it.
+        """A context manager that waits until a missing key has a value, or until this caller may compute the value.
 
-        The context provides the item if another caller has computed it. Otherwise it provides None, and holds the lock
-        for the computation.
+        It yields the item if another caller has computed it. Otherwise it yields None, and holds the lock for the
+        computation until the block ends.
         """
         request = self._lock_request(computation_key(call.key), call.lock_ttl, call.wait, None)
         until_s = None if request.wait_s is None else self._loop.time() + request.wait_s

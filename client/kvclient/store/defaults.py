@@ -1,7 +1,9 @@
-"""Applies a store's defaults to the arguments of a call, validates them, and builds the `Call` of a single key.
+"""Validates the arguments of `Store` methods, and fills in the store's defaults.
 
-This module is compiled, unlike `Store`. Arguments that come from the user have the type `Any`, because a narrower one
-would make compiled code raise TypeError where InvalidRequest is promised.
+For a get, put or delete, the result is a `Call` object, which sends the request.
+
+This module is compiled, unlike `Store`. Arguments that come from the user have the type `Any`, because with a narrower
+type compiled code would raise TypeError instead of the documented InvalidRequest.
 """
 
 from __future__ import annotations
@@ -55,11 +57,14 @@ class Plans:
     """Computes and caches the read and write parameters of one store for the options of each call."""
 
     def __init__(self, settings: StoreSettings, options: Options) -> None:
-        """Validate the store's default `options`. Raises InvalidRequest."""
+        """Compute a store's read and write parameters from its `settings` and its default `options`.
+
+        Raises InvalidRequest if the options are invalid.
+        """
         self._settings = settings
         self._options = options
         self.read, self.write = plan_read(settings, options), plan_write(settings, options)
-        """The plans for calls that specify no options."""
+        """The read and write parameters for calls that specify no options."""
         self._reads: dict[str, ReadPlan] = {}  # at most one entry per consistency level
         self._writes: dict[str, WritePlan] = {}
 
@@ -69,7 +74,7 @@ class Plans:
             plan_read(self._settings, Options(r=r))
 
     def for_read(self, consistency: Any, r: Any) -> ReadPlan:
-        """Return the plan for a read with these call options. Raises InvalidRequest."""
+        """Return the parameters of a read, given the options of one call. Raises InvalidRequest."""
         if consistency is None and r is None:
             return self.read
         is_cached = r is None and type(consistency) is str
@@ -81,7 +86,7 @@ class Plans:
         return plan
 
     def for_write(self, consistency: Any, concurrency: Any, w: Any) -> WritePlan:
-        """Return the plan for a write with these call options. Raises InvalidRequest."""
+        """Return the parameters of a write, given the options of one call. Raises InvalidRequest."""
         if consistency is None and concurrency is None and w is None:
             return self.write
         is_cached = concurrency is None and w is None and type(consistency) is str
@@ -100,7 +105,7 @@ class StoreDefaults:
     def __init__(self, context: ClientContext, seen: SessionVersions, name: Any, options: Options) -> None:
         self.prefix: bytes = store_prefix(name)
         self.to_json: Callable[[Any], Any] | None = None
-        """For a store with a model, converts a value before it is encoded."""
+        """A function that converts a model instance to a JSON-compatible value, or None if the store has no model."""
         self._context, self._seen, self._options = context, seen, options
         self._name: str = name
         table = context.router.table
@@ -151,7 +156,10 @@ class StoreDefaults:
         return self.timeout_s if timeout is None else seconds("timeout", timeout, self.table.timeout_s_max)
 
     def put_ttl(self, ttl: Any) -> tuple[int, bool]:
-        """Return the TTL of a put in milliseconds, and whether an existing key keeps its expiry instead."""
+        """Return a tuple of a put's TTL in milliseconds and a flag that is true for `ttl="keep"`.
+
+        With "keep", an existing key keeps its expiry, and the TTL applies only to a new key.
+        """
         ttl_ms, is_kept = parse_put_ttl(ttl, self.ttl_ms)
         if is_kept:
             self.require_values('ttl="keep"')
@@ -165,7 +173,7 @@ class StoreDefaults:
             )
 
     def encode(self, value: Any) -> bytes:
-        """Return the content that stores `value`."""
+        """Encode `value` as a type tag and a payload. Raises InvalidRequest if it is invalid or too large."""
         if self.to_json is not None:
             value = self.to_json(value)
         content = _BYTES_PREFIX + value if type(value) is bytes else contents.encode(value)
@@ -175,7 +183,7 @@ class StoreDefaults:
         return content
 
     def get(self, key: Any, consistency: Any, r: Any, timeout: Any, max_age: Any, explain: Any) -> Read:
-        """Build the call for `Store.get`."""
+        """Validate the arguments of `Store.get`, apply the defaults, and return an object that performs the read."""
         name = self.row_name(key)
         plan = self.plans.read if consistency is None and r is None else self.plans.for_read(consistency, r)
         timeout_s = self.timeout_s if timeout is None else self.timeout(timeout)
@@ -199,7 +207,7 @@ class StoreDefaults:
         exactly_once: Any,
         operation_id: Any,
     ) -> Call[Item]:
-        """Build the call for `Store.put`."""
+        """Validate the arguments of `Store.put`, apply the defaults, and return an object that performs the write."""
         name = self.row_name(key)
         content = self.encode(value)
         ttl_ms, keeps_ttl = (self.ttl_ms, False) if ttl is None else self.put_ttl(ttl)
@@ -232,7 +240,7 @@ class StoreDefaults:
         exactly_once: Any,
         operation_id: Any,
     ) -> Call[Item]:
-        """Build the call for `Store.delete`."""
+        """Validate the arguments of `Store.delete`, apply the defaults, and return an object that performs it."""
         name = self.row_name(key)
         timeout_s = self.timeout(timeout)
         self.plans.check_r(r)

@@ -28,7 +28,7 @@ from kvclient.wire.client_messages import (
 
 
 class IncrementCalls(StoreBase[V]):
-    """The part of `Store` that adds and removes."""
+    """The part of `Store` that changes a number or a set in place: `add`, `incr` and `remove`."""
 
     async def incr(
         self,

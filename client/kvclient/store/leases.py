@@ -88,7 +88,10 @@ class LeaseCalls(StoreBase[V]):
     async def _lock(
         self, key: str, ttl: Seconds, wait: Seconds | None, value: Any, thread: object = None
     ) -> AsyncIterator[Lease]:
-        """Hold a lock. The sync client passes the calling thread, which then owns the lock instead of a task."""
+        """A context manager that holds the distributed lock `key` and yields its lease.
+
+        The current task owns the lock by default. The sync client passes `thread`, so that the calling thread owns it.
+        """
         hold = lock.hold(self._context, self._plain(), self._lock_request(key, ttl, wait, value, thread))
         async with AsyncExitStack() as held:
             with self._span("lock", key):

@@ -61,10 +61,10 @@ class TransactionCalls(KeyCalls[V]):
             ttl: Seconds until the new value expires, "never", or "keep" as for `put`. None uses the store's default,
                 not the old value's expiry.
             timeout: Seconds until the call gives up. None uses the store's default.
-            operation_id: Idempotency key, to be used with the same function. With the id from an `OutcomeUnknown`, the
-                call returns the key's current item if that update was applied; otherwise it cancels that update and
-                runs it again. With an id from `kv.new_operation_id()`, the update is applied at most once, however
-                often and by whichever process it is retried, and fails with `DeadlineExceeded` once the id has expired.
+            operation_id: Idempotency key; a retry must pass the same function. With the id from an `OutcomeUnknown`,
+                the call returns the key's current item if that update was applied. Otherwise it cancels that update and
+                runs it again. With an id from `kv.new_operation_id()`, the update is applied at most once, even if
+                several processes retry it. The call fails with `DeadlineExceeded` once that id has expired.
 
         Returns:
             The item that this update produced.
@@ -129,22 +129,23 @@ class TransactionCalls(KeyCalls[V]):
 
             await kv.transact({"ada": Put(70, etag=ada.etag), "bob": Put(130), "old": Delete()})
 
-        The operations are `Put`, `Delete`, `Check` and, in single-key transactions only, `Add`. Those of one key run in
-        order, each on the result of the previous one. A transaction has at most 4,096 operations. If it has several
-        keys, its size is limited to half the maximum value size.
+        The operations are `Put`, `Delete`, `Check` and, in single-key transactions only, `Add`. The operations on one
+        key run in order, each on the result of the previous one. A transaction has at most 4,096 operations. If it has
+        several keys, its size is limited to half the maximum value size.
 
         Args:
             key: One key, or a mapping from keys to their operations. In a mapping, a `(store, key)` tuple names a key
-                in another store. `store` is a name, or a handle, whose model and defaults then apply.
+                in another store. `store` is a name or a store object. A store object supplies its own model and
+                defaults.
             operations: One operation or a list of them, if `key` is a single key.
             timeout: Seconds until the call gives up. None uses the store's default.
             operation_id: Idempotency key, as for `put`. If a retry comes so late that the nodes no longer know the
                 versions, the returned items have no ETag.
 
         Returns:
-            For a single key, the resulting item, or None after a `Delete`. For a mapping, a dictionary with the item,
-            or None, for each key that was changed. With several keys, an item written with `ttl="keep"` has no
-            `expires_at`, even if the key expires.
+            For a single key, the resulting item, or None after a `Delete`. For a mapping, a dictionary that maps
+            each changed key to its item, or to None if it was deleted. With several keys, an item written with
+            `ttl="keep"` has no `expires_at`, even if the key expires.
 
         Raises:
             EtagMismatch: A condition failed or an `Add` was rejected, and nothing was changed. `error.key` is the key.
@@ -218,8 +219,8 @@ class TransactionCalls(KeyCalls[V]):
         If the keys keep changing, they are briefly locked, provided that they would fit into a transaction.
 
         Args:
-            keys: The keys to read. A `(store, key)` tuple names a key in another store. `store` is a name, or a handle,
-                whose model then applies.
+            keys: The keys to read. A `(store, key)` tuple names a key in another store. `store` is a name or a store
+                object. A store object supplies its own model.
             timeout: Seconds until the call gives up. None uses the store's default.
 
         Returns:

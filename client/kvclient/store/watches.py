@@ -50,8 +50,8 @@ class WatchCalls(PrefixCalls[V]):
     ) -> PrefixWatch[V]:
         """Iterate over the keys that start with `prefix`: first every existing key, and then each change.
 
-        The iterator yields pairs of a key and its item, or None for a key that was deleted or has expired. The pair
-        `("", None)` follows the existing keys once, and marks the initial state as complete.
+        The iterator yields pairs of a key and its item. The item is None if the key was deleted or has expired. After
+        the existing keys, it yields `("", None)` once, to mark the end of the initial state.
 
         For each key, the promise is that of `watch`: intermediate states may be skipped, the latest is always
         delivered, and states never go back in time. There is no order between keys, and the keys of one transaction may

@@ -28,9 +28,13 @@ PROTOCOL_VERSION: Final = 1
 VERSION: Final = 8
 """The feature version: a number that says which optional parts of the protocol a node or a client supports.
 
-Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Version 2 adds ADD, `Watch`, `Merge` and `SessionGet`;
-3 adds membership changes, which clients learn from a further `Welcome`; 4 adds ATOMIC; 5 adds SCAN_UNDECIDED; 6
-(release 0.3), 7 (0.4) and 8 (0.5) add the features that the `MIN_VERSION_*` constants name.
+Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Each version adds features:
+
+- 2: ADD, `Watch`, `Merge` and `SessionGet`.
+- 3: membership changes, which a node announces to clients by sending another `Welcome`.
+- 4: ATOMIC.
+- 5: SCAN_UNDECIDED.
+- 6 (release 0.3), 7 (0.4) and 8 (0.5): see the `MIN_VERSION_*` constants.
 """
 
 MIN_VERSION_MEMBERSHIP: Final = 3
@@ -142,10 +146,10 @@ class HealthUpdate(Message, tag=120):
 
 
 class Contended(Message, tag=165):
-    """Reports that several coordinators compete for a key, whose requests should go to its first replica (R127).
+    """Reports that several coordinators compete for a key, so its requests should go to its first replica (R127).
 
-    A node sends it before a reply, to a client whose `Hello` has a `zone` or to the coordinator of a transaction. It
-    gets no reply.
+    A node sends this message just before a reply. The receiver is either a client that gave a `zone` in its `Hello`, or
+    the coordinator of a transaction. The receiver does not answer.
     """
 
     name: bytes
@@ -161,10 +165,21 @@ IDENTITY_FIELDS: Final = {"name": str, "node_id": int, "incarnation": int, "proc
 WELCOME_FIELDS: Final = {"protocol": int, "cluster": str, "time_ms": int, **IDENTITY_FIELDS}
 """Required fields of `Welcome`.
 
-A client also gets `nodes` ([[name, host, port]]), `preference` (for each partition the node indices of its replicas,
-best first, and some fallbacks), `stores` ({name: {field: value}}), `limits` ({field: value}), `serving` (bool) and
-optionally `version` (see VERSION), `added_stores` (the names of those that a change of settings has added, R120),
-`degraded` (see `HealthUpdate`), `zones` ({node name: zone}) and `node_ids` (those of present and former members, R154).
+A client also gets these fields:
+
+- `nodes`: `[[name, host, port]]`.
+- `preference`: for each partition, the node indices of its replicas, best first, followed by some fallbacks.
+- `stores`: `{name: {field: value}}`.
+- `limits`: `{field: value}`.
+- `serving`: a boolean.
+
+These fields are optional:
+
+- `version`: see VERSION.
+- `added_stores`: the names of the stores that a change of settings has added (R120).
+- `degraded`: see `HealthUpdate`.
+- `zones`: `{node name: zone}`.
+- `node_ids`: the ids of present and former members (R154).
 """
 
 # -- client requests, which a node may also forward
@@ -205,9 +220,10 @@ keys.
 SCAN_HEADERS: Final = 64
 """Scan option, with SCAN_VALUES: return only each value's version, times and type, without its data (R107)."""
 SCAN_TIMESTAMPS: Final = 256
-"""Scan option, instead of SCAN_VALUES: return with each key a timestamp for an eventual write of it (R107).
+"""Scan option: return a fresh write timestamp for each key instead of its value (R107).
 
-This saves a later write its `GetTimestamp` request. The node may return empty bytes instead.
+A later eventual write of the key can use that timestamp, and so needs no `GetTimestamp` request. The node may return
+empty bytes in place of a timestamp. This option is an alternative to SCAN_VALUES.
 """
 SCAN_SIZES: Final = 512
 """Scan option, with SCAN_VALUES: return each key's size in place of its value, as 4 big-endian bytes.
@@ -221,7 +237,7 @@ Such a key is returned with UNDECIDED_MARK before its current encoded value, whi
 overrides SCAN_UNDECIDED. Nodes before release 0.5 ignore it.
 """
 SCAN_REVERSE: Final = 2048
-"""Scan option: list the keys in descending order, so that the next page has the last key as `before` (R161)."""
+"""Scan option: list the keys in descending order (R161). To get the next page, pass the last key as `before`."""
 UNDECIDED_MARK: Final = b"\xff" * 16
 """The bytes that precede a value in a scan's result if the key has a write still in progress.
 
@@ -241,7 +257,7 @@ class Get(Message, tag=10):
     name: bytes
     strong: int
     r: int
-    """Number of replicas to read. A strong read raises it to the quorum."""
+    """Number of replicas to read. A strong read uses at least a quorum, even if this is lower."""
     timeout_ms: int
     explain: int
 
@@ -257,9 +273,9 @@ class Mutate(Message, tag=11):
     attempt: int
     """Attempt number, starting at 1."""
     first_incomplete: int
-    """The lowest sequence number in `series` whose outcome on this key the client does not have yet.
+    """The sequence number of the client's oldest operation on this key, in `series`, that still has no outcome.
 
-    The nodes may discard the outcomes of the operations below it.
+    The nodes may discard the outcomes of the operations with lower numbers.
     """
     issued_at_ms: int
     deadline_ms: int
@@ -340,8 +356,8 @@ class Scan(ShortScan, tag=14):
     epoch: int = 0
     """The client's membership epoch if it scans a single partition, or 0.
 
-    In a quorum scan, a node that is in the same epoch can then skip confirming with its peers that the epoch is current
-    (R164).
+    In a quorum scan, a node normally asks its peers whether its epoch is current. It can skip that check if its epoch
+    equals this one (R164).
     """
 
     def for_version(self, version: int) -> ShortScan:
@@ -485,7 +501,10 @@ class ChangeMembership(Message, tag=9):
     by: str
     """For "replace", the node that replaces `node`."""
     options: int
-    """Bitwise OR of CHANGE_* flags. The bits from CHANGE_IF_EPOCH_SHIFT up can name an epoch that must be current."""
+    """Bitwise OR of CHANGE_* flags, and optionally an epoch number shifted left by CHANGE_IF_EPOCH_SHIFT.
+
+    If an epoch is given, the change is refused unless that epoch is current.
+    """
     ring: bytes
     """For "apply", the target nodes and replication factors.
 
@@ -494,7 +513,10 @@ class ChangeMembership(Message, tag=9):
 
 
 SET_STORES, DECLARE_STORES = "stores", "declare"
-"""The actions that change store settings (R120). SET_STORES replaces all. DECLARE_STORES only adds missing stores."""
+"""The `ChangeMembership` actions that change store settings (R120).
+
+SET_STORES replaces the settings of all stores. DECLARE_STORES only adds the stores that are missing.
+"""
 CHANGE_DRY_RUN, CHANGE_DEAD, CHANGE_ACCEPT_LOSS = 1, 2, 4
 """Flags of a membership change.
 
@@ -571,7 +593,10 @@ class ItemReply(Message, tag=20):
 
 
 class Applied(Message, tag=21):
-    """The write was applied. The request determines what `payload` and `detail` hold, so each use has an accessor."""
+    """The reply to a write that was applied.
+
+    The meaning of `payload` and `detail` depends on the request, so read them through the accessors of this class.
+    """
 
     number: int
     payload: bytes
@@ -600,7 +625,10 @@ class Applied(Message, tag=21):
         return bool(self.detail)
 
     def kept_expiry_ms(self) -> int:
-        """Return the key's expiry from the reply to an ADD or a PUT_KEEP_TTL; 0 if never, or if the node is too old."""
+        """Return the key's expiry time in Unix milliseconds, from the reply to an ADD or a PUT_KEEP_TTL.
+
+        The result is 0 if the key never expires, or if the node is too old to report the time.
+        """
         return self.detail
 
     def version_and_sum(self) -> tuple[Version, int]:
@@ -684,17 +712,20 @@ class SnapshotReply(Message, tag=148):
 
     number: int
     time_ms: int
-    """When the node took the snapshot."""
+    """When the node took the snapshot, in Unix milliseconds."""
     is_paused: int
     """1 if the node's writes were still paused for the snapshot when this request arrived."""
 
 
 SnapshotRow = tuple[bytes, Ballot, bytes, bytes, bytes, int]
-"""One key's state on one replica, as a backup reads it.
+"""One key's state on one replica, as a backup reads it. The tuple has these fields:
 
-The fields are the storage key; the highest accepted or committed Paxos ballot; the encoded value at that ballot; its
-table of operation outcomes, which is empty unless it has transaction state; the key's latest eventual write; and 1 if
-the value is a tombstone that all replicas know to be final.
+- The key as it is stored.
+- The highest accepted or committed Paxos ballot.
+- The encoded value at that ballot.
+- The key's table of operation outcomes. It is sent only if it contains transaction state, and is otherwise empty.
+- The key's latest eventual write.
+- 1 if the value is a tombstone that all replicas know to be final, and otherwise 0.
 """
 
 
@@ -713,19 +744,22 @@ class Counted(Message, tag=130):
     number: int
     keys: int
     finished: int
-    """How many of the requested partitions, from the first on, have been counted to their end."""
+    """The number of requested partitions that were counted completely. They are the first ones of the request."""
     after: str
     """The last key examined in the first unfinished partition, after which the count continues; "" if there is none."""
 
 
 class CountedInPart(Counted, tag=131):
-    """A count that leaves out the keys with a write in progress, and lists them for the client to check (R140).
+    """The reply to a counting scan that skipped some keys because they have a write in progress (R140).
 
-    Only a `Scan` with SCAN_MARKS gets this reply.
+    The reply lists those keys, so that the client can check them. Only a `Scan` with SCAN_MARKS gets this reply.
     """
 
     undecided: list[tuple[str, bytes]]
-    """The keys left out of the count because a write is in progress, each with UNDECIDED_MARK and its last version."""
+    """The keys that were not counted because a write is in progress, as pairs of a key and a header.
+
+    The header is UNDECIDED_MARK followed by the key's last known version, times and content tag, if it has any.
+    """
 
 
 class ChangedKeys(Message, tag=136):
@@ -739,7 +773,7 @@ class ChangedKeys(Message, tag=136):
     overflowed: int
     """1 if the node has dropped changes because the subscription was full."""
     changes: list[tuple[str, bytes]]
-    """Pairs of a key and the version that the node exposes, which is empty if the key does not exist."""
+    """Pairs of a changed key and its visible version on this node. The version is empty if the key does not exist."""
 
 
 Kinds = tuple[type[Message], ...]
@@ -761,7 +795,8 @@ Reader = Callable[[bytes], list[Any]]
 def reader(*groups: Kinds) -> Reader:
     """Return a function that decodes a frame's payload and accepts only the given message types.
 
-    The function validates as it allocates, and raises `msgspec.DecodeError` or RecursionError.
+    The function validates the payload while decoding it. It raises `msgspec.DecodeError` or RecursionError for invalid
+    input.
     """
     kinds = tuple(kind for group in groups for kind in group)
     batch = Annotated[list[Union[kinds]], Meta(min_length=1, max_length=BATCH_MESSAGES_MAX)]  # type: ignore[valid-type]  # noqa: UP007

@@ -29,7 +29,7 @@ LIMITS_DIFFER: Final = "other limits"
 IN_DOUBT: Final = "in doubt"
 """A write's outcome is unknown because too few replicas acknowledged it.
 
-A retry can still determine the outcome, which is not true of the other reasons for an unknown outcome.
+A retry can still determine the outcome. With any other code for an unknown outcome, a retry cannot.
 """
 NOT_RETRYABLE: Final = "sent once"
 ALREADY_COMPLETED: Final = "answered"

@@ -64,7 +64,11 @@ class State(NamedTuple):
 
     @property
     def value(self) -> Any:
-        """The visible value: an integer, sorted strings, or the contents of the siblings with the latest last."""
+        """The value that a reader sees.
+
+        It is an integer for a counter, and a sorted list of strings for a set. For a multi-value register, it is a list
+        of the concurrent encoded values, oldest first.
+        """
         live = self.dots.values()
         if self.tag == TAG_COUNTER:
             return sum([subtotal for _, subtotal in live])

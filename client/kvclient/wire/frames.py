@@ -26,7 +26,10 @@ HANDSHAKE_BYTES_MAX: Final = 64 * 1024
 """Frame size limit for a peer that has not completed the handshake."""
 
 BATCH_BYTES: Final = 256 * 1024
-"""Messages share a frame up to this size, which is uvloop's read size. A larger frame carries a single message."""
+"""Size limit for a frame that holds several messages. A larger message gets a frame of its own.
+
+The limit equals uvloop's read size.
+"""
 
 
 class FrameError(Exception):
@@ -70,9 +73,9 @@ def check_fits(packed_bytes: int, frame_bytes_max: int) -> None:
 
 
 def join(packed: list[bytes], packed_bytes: int) -> bytes:
-    """Frame already packed messages in order, in one frame unless they exceed the batch limits.
+    """Combine encoded messages into one frame, or into several if they exceed a frame's size or message limit.
 
-    `packed_bytes` is the sum of their lengths.
+    The order is kept. `packed_bytes` is the total length of the messages.
     """
     count = len(packed)
     if count == 1:

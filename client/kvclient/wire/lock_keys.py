@@ -12,9 +12,9 @@ TOKENS: Final = "lock-tokens"
 _QUEUE_MARK: Final = "\x1flock-queue"
 _QUEUE_SUFFIX: Final = re.compile(_QUEUE_MARK + r"(/[0-9a-f]{16})?\Z")
 _STEM_BYTES_MAX: Final = 960
-"""Maximum bytes of a lock's key that are copied into the names of the internal keys for its waiters.
+"""Maximum number of bytes that are copied from a lock's key into the internal keys that track its waiters.
 
-Within the key limit of 1,024 bytes, this leaves room for a hash (16), `_QUEUE_MARK` (11) and a client's id (17).
+A key may have 1,024 bytes, so this leaves room for a hash (16 bytes), `_QUEUE_MARK` (11) and a client's id (17).
 """
 
 

@@ -21,7 +21,7 @@ DEGRADED_CAUSES: Final = {
 
 
 class ChangeStatus(TypedDict, total=False):
-    """The progress of a membership change, in partitions that this node has received and must receive."""
+    """The progress of a membership change. This node has received `have` of the `wanted` partitions that it gains."""
 
     is_joint: bool
     have: int
@@ -35,7 +35,7 @@ class SlotStatus(TypedDict, total=False):
     """The number of connected clients. A client's optional extra connections are not counted."""
     extra: int
     user_clients: int
-    """The largest number of clients that any one user has connected, without their optional extra connections."""
+    """The highest number of connected clients of any single user. Optional extra connections are not counted."""
     user_clients_max: int
     files_needed: int
     """The limit on open files that `connections_max` needs, if the process's actual limit is too low; otherwise 0."""
@@ -50,17 +50,18 @@ class DiskStatus(TypedDict, total=False):
 
 
 class BudgetStatus(TypedDict, total=False):
-    """A store with a budget, as one node sees it."""
+    """One node's report on a store that has a size limit (a budget)."""
 
     bytes: int
     bytes_max: int
     when_full: str
     is_measured: bool
-    """Whether the node has compared the whole store with this budget yet."""
+    """Whether the node has checked the size of the whole store against the current size limit yet."""
     is_refusing: bool
-    """Whether the store is rejecting writes for lack of room in its budget.
+    """Whether the store is rejecting writes because of its size limit.
 
-    That is the case if it is completely full, or still has no room for a write that it rejected in the last minute.
+    This is true if the store is completely full. It is also true if a write was rejected in the last minute and would
+    still not fit.
     """
     lowered_from_bytes: int
     """The size that the store had when its budget was set well below that size.
@@ -125,7 +126,10 @@ class LinkStatus(TypedDict, total=False):
 
 
 class RepairBudgetStatus(TypedDict, total=False):
-    """The use of the rate limit for background repair. `used` and `allowed` are fractions of the limit."""
+    """How much of its rate limit background repair is using.
+
+    `used` is the fraction of the limit that is in use, and `allowed` is the fraction that repair may use at present.
+    """
 
     bytes_per_s: int
     operations_per_s: int
@@ -134,7 +138,7 @@ class RepairBudgetStatus(TypedDict, total=False):
 
 
 class AntiEntropyStatus(TypedDict, total=False):
-    """The anti-entropy sessions and the Merkle trees. `trees` is the fraction of the trees that is built."""
+    """Anti-entropy statistics. `trees` is the progress of building the Merkle trees, from 0 to 1."""
 
     comparisons: int
     differing: int
@@ -187,9 +191,10 @@ class SettingsStatus(TypedDict, total=False):
     stores_differ: list[str]
     """Descriptions of the first few store settings in which the node's cluster file differs from the cluster."""
     has_edits: bool
-    """Whether the store settings in the node's cluster file have edits that a reload would propose to the cluster.
+    """Whether the node's cluster file has edited store settings that a reload would propose to the cluster.
 
-    A file can also differ from the cluster without edits, if the cluster's settings were changed elsewhere.
+    This can be false even if the file differs from the cluster, because the cluster's settings may have been changed
+    elsewhere.
     """
     is_proposing: bool
     """Whether the node is trying to apply edits of its file to the cluster."""
@@ -203,7 +208,7 @@ class SettingsStatus(TypedDict, total=False):
     users: str
     """A digest of the users in effect."""
     limits: dict[str, float]
-    """The limits that the node was started with, without defaults."""
+    """The [limits] settings that the node was started with. Settings that have their default values are omitted."""
     needs_reload: bool
     """Whether the users in the node's cluster file differ from those in effect."""
     needs_restart: bool
@@ -241,12 +246,12 @@ class NodeStatus(TypedDict, total=False):
     address: str
     is_ready: bool
     why_not_ready: str
-    """The text with which `/readyz` fails (R152), or ""."""
+    """The reason why the node's `/readyz` check fails (R152), or "" if the node is ready."""
     degraded: str
     """Why the node is degraded, as a key of `DEGRADED_CAUSES`, or "" if it is healthy."""
     times_degraded: int
     delays_ms: dict[str, float]
-    """The recent median delay in ms of each thing that can make the node slow: its disk, event loop and network."""
+    """Maps each source of delay (the disk, the event loop and the network) to its recent median in milliseconds."""
     without_quorum: int
     epoch: int
     change: ChangeStatus
@@ -272,7 +277,7 @@ class NodeStatus(TypedDict, total=False):
     compaction: CompactionStatus
     syncs: int
     last_backup_ms: int
-    """When a backup command last told this node that it had completed, in Unix time, or 0 (R153)."""
+    """When this node was last told that a backup had completed, in Unix milliseconds, or 0 if never (R153)."""
 
     # Clients and their requests
     connections: int
@@ -298,9 +303,12 @@ class NodeStatus(TypedDict, total=False):
     hot_tags: list[HotTag]
     """The most frequently requested hash tags. Present only if a store has hash tags."""
     clients_without_tags: list[str]
-    """Addresses of clients that are too old to find the replicas of keys with hash tags, if that matters (R165)."""
+    """Addresses of the connected clients that are too old to route keys by their hash tags (R165).
+
+    The field is omitted if every node replicates all keys of the stores that use hash tags.
+    """
     writable: list[list[str]]
-    """For a user who is no admin, the [store, key prefix] pairs that this user may write."""
+    """The [store, key prefix] pairs that the requesting user may write. An admin does not get this field."""
 
     # Peers
     peers: dict[str, str]
@@ -308,9 +316,9 @@ class NodeStatus(TypedDict, total=False):
     linked: list[str]
     """The names of the peers that have an active connection to this node."""
     rejected: dict[str, str]
-    """The members that this node has refused for a cloned or outdated data directory, each with the reason.
+    """Maps the name of each member that this node has refused to the reason: a cloned or outdated data directory.
 
-    A refused process stops.
+    A node stops when it is refused in this way.
     """
     load: LoadStatus
 

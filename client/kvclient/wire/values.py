@@ -51,7 +51,10 @@ EMPTY_CRDT: Final = 128
 ENTRY_ABSENT: Final = 1
 """Flag of an eventual write: the key did not exist when the write was made (R7)."""
 ENTRY_CRDT: Final = 2
-"""Flag of an eventual write: its value is a CRDT state, which is always merged, whatever version it was based on."""
+"""Flag of an eventual write: its value is a CRDT state.
+
+A replica always merges such a write with the stored value, regardless of their versions.
+"""
 
 KEY_BYTES_MAX: Final = 1024
 STORE_BYTES_MAX: Final = 128
@@ -78,9 +81,11 @@ _FROM_URL: Final = bytes.maketrans(b"-_", b"+/")
 
 
 def tag_name(name: bytes) -> bytes:
-    """Reduce a store-qualified key or prefix to its store, a zero byte and its hash tag, which places the key (R162).
+    """Return the bytes that are hashed to find the partition of a key or prefix with a hash tag (R162).
 
-    The tag is the text between the key's first "{" and the next "}". If that is missing or empty, return empty bytes.
+    `name` is a store's name, a zero byte, and the key or prefix. The result is the store's name, the zero byte and the
+    tag. The tag is the text between the key's first "{" and the next "}". If the tag is missing or empty, the result is
+    empty.
     """
     key_at = name.find(b"\0") + 1
     start = name.find(b"{", key_at) + 1
@@ -120,7 +125,7 @@ def body_header(body: bytes) -> bytes:
 
 
 def body_without_payload(body: bytes) -> bytes:
-    """Return `body` up to its content tag, which is enough to tell whether the key exists."""
+    """Return the header and the type tag of the encoded value `body`, which suffice to tell whether the key exists."""
     return body[: BODY_HEADER_BYTES + 1]
 
 
@@ -156,7 +161,10 @@ def content_payload(content: bytes) -> bytes:
 
 
 def stamp_pack(version: Version, is_absent: bool) -> bytes:
-    """Encode what a node assigns to an eventual write in advance: its version, and whether the key was absent (R25)."""
+    """Encode a *stamp*: the version that a node issues for an eventual write before the client sends it (R25).
+
+    The stamp also records `is_absent`, which says whether the key was absent at that time.
+    """
     return bytes([ENTRY_ABSENT if is_absent else 0]) + version
 
 
@@ -175,11 +183,11 @@ def version_stamp_ms(version: Version) -> int:
 
 
 def version_before(version: Version, place: int) -> Version:
-    """Return a made-up version for an intermediate value of a batch of updates, of which only the last was stored.
+    """Return a synthetic version for a value that a batch of updates computed but never stored.
 
-    `version` is the stored version, and `place` (1 to 2**32 - 1) is the number of changes between the intermediate
-    value and it. The result sorts below `version` and above every real version before it. It is longer than any real
-    version, so its ETag never matches.
+    A batch stores only its last value, which has the version `version`. `place` is the number of changes from the
+    unstored value to the last one (1 to 2**32 - 1). The result sorts below `version` and above every earlier real
+    version. It is longer than any real version, so its ETag never matches.
     """
     below = int.from_bytes(version, "big") - 1
     return Version(below.to_bytes(VERSION_BYTES, "big") + (_PLACES - place).to_bytes(4, "big"))

@@ -1,11 +1,11 @@
 """State-based CRDTs (counters, observed-remove sets and sibling registers): operations and joins.
 
-Any replica can apply an operation, and so can a Paxos round: the register acts as one more replica, and its records
-grow only by joins. `kvclient.wire.crdt` defines the state and its encoding.
+Any replica can apply an operation, and so can a Paxos round. The key's Paxos register acts as one more CRDT replica,
+and its value grows only by joins. `kvclient.wire.crdt` defines the state and its encoding.
 
 Invariants:
-- A state is a set of operations with no gaps: if it contains an actor's operation, it contains all earlier ones of that
-  actor. A join is therefore a union, and is commutative, associative and idempotent.
+- A state is a set of operations with no gaps: if it contains an operation of one writer (an *actor*), it contains all
+  earlier operations of that actor. A join is therefore a union, and is commutative, associative and idempotent.
 - No two operations have the same id (actor and number), because a join would drop one of them. A node that may have
   lost operations in a crash therefore continues as a new actor, and so does every node after a purge.
 
@@ -74,9 +74,9 @@ class Origin(NamedTuple):
 
     writer: int
     since: int
-    """The id under which this node first issued timestamps after its last unclean shutdown (`hlc.writer_id`).
+    """The first writer id (`hlc.writer_id`) that this node used after its last unclean shutdown.
 
-    The node has lost no operation that it applied under this id or a later one.
+    The node still has every operation that it applied under this id or a later one.
     """
     timestamp: int
     """HLC timestamp of the operation. It must be greater than that of the value being changed."""
@@ -94,13 +94,15 @@ class CrdtOp(NamedTuple):
     A put of 0 or of an empty argument deletes the key.
     """
     expires_at_ms: int = 0
-    """Expiry time that a put, or an operation that creates the value, sets; 0 means never. Other operations keep the
-    existing expiry.
+    """The expiry time in Unix milliseconds; 0 means never.
+
+    It applies only if the operation is a put or creates the value. Other operations keep the existing expiry.
     """
     bytes_max: int = 1 << 16
     read: dict[Actor, int] | None = None
-    """For a put of siblings, the version vector that the client read; only those siblings are replaced. None replaces
-    all.
+    """The version vector that the client read before a put to a multi-value register.
+
+    The put replaces only the values that this vector covers. If this is None, the put replaces all values.
     """
 
 
@@ -152,9 +154,9 @@ def apply_op(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
 def restored_body(tag: int, operands: list[Any], timestamp: int, times: tuple[int, int]) -> bytes:
     """Encode a CRDT value from a backup, as if a Paxos round had written it at `timestamp` (R146).
 
-    `operands` holds one item for a counter or a set, and one item per sibling, oldest first, for a multi-value
-    register. No size limit applies, because merging replicas may have grown the value beyond the limit. Raises
-    ValueError if a counter or set does not have exactly one item.
+    For a counter or a set, `operands` holds one item. For a multi-value register, it holds one item per sibling, oldest
+    first. No size limit applies, because a merge may have made the value larger than the limit. Raises ValueError if a
+    counter or set does not have exactly one item.
     """
     if len(operands) != 1 and tag != TAG_SIBLINGS:
         raise ValueError("a counter or set cannot have siblings")
@@ -178,10 +180,10 @@ def _actor(seen: dict[Actor, int], origin: Origin) -> Actor:
 
 
 def _apply_counter(state: State, op: CrdtOp, actor: Actor, timestamp: int) -> tuple[Dots, list[DotValue]]:
-    """Apply a counter operation, and return the existing entries to keep and the entries to add.
+    """Apply a counter operation, and return a tuple of the existing entries to keep and the entries to add.
 
-    Each entry is one actor's subtotal, under the id of the operation that wrote it (its *dot*). A put sets the total,
-    and is allowed only in a Paxos round. Concurrent adds are counted on top of it.
+    An entry is one writer's subtotal. It is stored under the id of the operation that wrote it (its *dot*). A put sets
+    the total, and is allowed only in a Paxos round. Adds that are concurrent with a put are added to its total.
     """
     kept = {dot: dot_value for dot, dot_value in state.dots.items() if dot[0] != actor}
     subtotal = op.operand - sum([part for _, part in kept.values()]) + (state.value if op.action == ADD else 0)
@@ -215,10 +217,10 @@ _KINDS: Final = {TAG_COUNTER: _apply_counter, TAG_SET: _apply_set, TAG_SIBLINGS:
 
 
 def _times(body: bytes, content: bytes, op: CrdtOp, timestamp: int) -> tuple[int, int]:
-    """Return the expiry and creation times of the value after an operation.
+    """Return a tuple of a CRDT value's expiry time and creation time after the operation `op`.
 
-    An operation that leaves the value empty changes neither time. A CRDT join takes the times from the later operation,
-    so without this rule, a value that received an add just as it expired would never expire.
+    An operation that leaves the value empty changes neither time. This matters because a merge takes the times from the
+    later operation. Without the rule, a value could lose its expiry if an add arrived just as it expired.
     """
     expires_ms, created_ms = body_times(body) if body else (0, 0)
     if content_tag(content) >= EMPTY_CRDT:
@@ -267,9 +269,10 @@ def _union(one: dict[Actor, int], other: dict[Actor, int]) -> dict[Actor, int]:
 
 
 def _surviving_dots(state: State, other: State) -> Dots:
-    """Return the entries of `state` that survive a merge with `other`, by dot (the id of the adding operation).
+    """Return the entries of `state` that survive a merge with `other`.
 
-    An entry that `other` has seen but no longer holds was removed, and does not survive.
+    The result is keyed by *dot*, which is the id of the operation that added the entry. If `other` has seen an entry
+    but no longer holds it, the entry was removed and does not survive.
     """
     return {
         dot: dot_value
@@ -279,9 +282,9 @@ def _surviving_dots(state: State, other: State) -> Dots:
 
 
 def merge_overlay(record: bytes, one: Entry, other: Entry = NO_ENTRY) -> Entry:
-    """Merge up to two eventual CRDT writes with the key's encoded Paxos value `record`, into one eventual write.
+    """Merge one or two eventual CRDT writes with the key's Paxos value, and return the result as an eventual write.
 
-    Return NO_ENTRY if `record` already contains all their operations.
+    `record` is the encoded Paxos value. Return NO_ENTRY if it already contains all operations of the writes.
     """
     body = join(record, join(one[1:], other[1:]))
     return NO_ENTRY if body == record else make_overlay_entry(body)

@@ -1,16 +1,17 @@
 """The per-key deduplication table, which gives retried operations exactly-once semantics as in RIFL (R23, R24).
 
 The table is stored in the key's record. An operation id consists of a client's *series* and a sequence number. For each
-series the table keeps the first incomplete sequence number, below which the client has received every result, and the
-outcome of each operation from that number on.
+series, the table keeps the first incomplete sequence number. The client has received every result below that number, so
+the table keeps only the outcomes from that number on.
 
 Outcomes are dropped in two ways (R24), and the table records how far each has advanced:
 
 - *Expiry*: a round's ballot time is past the operation's deadline. Ballots increase along the chain of records, so a
   retry that could miss the outcome is rejected as late, regardless of clocks. While the table is small, outcomes are
   kept a minute longer for late retries.
-- *Eviction*: the table is full, and the earliest-issued operations are dropped. From then on, an operation issued by
-  that time is never run. The issue time is the same in every attempt, so this does not depend on clocks either.
+- *Eviction*: the table is full, and the earliest-issued operations are dropped. From then on, an operation is never run
+  unless it was issued later than the dropped ones. The issue time is the same in every attempt, so this does not depend
+  on clocks either.
 
 Transaction state is appended to the encoded table; see `intents`.
 
@@ -42,7 +43,7 @@ ENTRIES_MAX: Final = 1024
 """Maximum entries per key (R24). 1,024 entries of 77 bytes keep the table under 80 KiB."""
 
 KEPT_LATE_MAX: Final = 64
-"""Maximum size at which a deduplication table keeps results past their deadline, to answer late retries.
+"""A deduplication table with at most this many entries keeps results past their deadline, to answer late retries.
 
 A larger table drops them at the deadline, because every write of the key carries the whole table.
 """
@@ -54,21 +55,20 @@ EVICT_AFTER_MS: Final = 500
 
 The age is measured from the operation's issue time to the time of the current ballot.
 
-After an eviction, queued operations that were issued before the evicted one are rejected. With the table's size, this
-age limits a key to writes from about 2,000 different clients per second, regardless of their timeouts.
+After an eviction, queued operations that were issued before the evicted one are rejected. This age and the table's
+capacity together limit a key to about 2,000 different writing clients per second, regardless of their timeouts.
 """
 
 AHEAD_MS: Final = 5000
-"""How far an operation's issue time may be ahead of the current ballot's time before it counts as wrong or forged.
+"""An operation's issue time counts as wrong or forged if it is more than this far ahead of the current ballot's time.
 
-A result cannot be evicted before its issue time, so operations that are further ahead may fill only half of the
-deduplication table.
+Such operations may fill only half of the deduplication table, because a result cannot be evicted before its issue time.
 """
 
 FORGOTTEN: Final = 0
-"""Result code of a special deduplication table entry, which describes the results that were dropped from the table.
+"""The result code of a special deduplication table entry that summarizes all dropped results.
 
-It holds their latest deadline and their latest issue time.
+The entry holds the latest deadline of any dropped result, and the latest issue time of any evicted one.
 """
 APPLIED: Final = 1
 UNCHANGED: Final = 2
@@ -76,9 +76,10 @@ REFUSED: Final = 3
 ADDED: Final = 4
 """Outcome of an integer add that was applied. The resulting sum is recorded with it (R72)."""
 FENCED: Final = 5
-"""Outcome of a transaction that a status check at its primary key found uncommitted.
+"""The outcome of a transaction that has been prevented from committing (R55).
 
-The outcome records a run (try) number. No run of the transaction up to that number can commit (R55).
+A status check records it at the transaction's primary key if it finds the transaction uncommitted. The outcome holds an
+attempt (run) number, and no attempt up to that number can commit.
 """
 
 ENTRY_BYTES: Final = 77
@@ -94,10 +95,11 @@ _ISSUED_AT: Final = BALLOT_BYTES
 _ISSUED_END: Final = BALLOT_BYTES + 8
 _SPARE_AT: Final = BALLOT_BYTES - 8
 _SPARE_END: Final = BALLOT_BYTES - 6
-"""End offset of two spare bytes in an encoded ballot, which the entry of an integer add uses for extra data.
+"""The offset just past two spare bytes in an encoded ballot.
 
-They are the high bytes of the ballot's 64-bit counter, and are otherwise zero: at a million ballots per second, the
-counter would reach them only after nine years.
+The deduplication entry of an integer add stores extra data in those bytes. They are the high bytes of the ballot's
+64-bit counter, and are otherwise zero. Even at a million ballots per second, the counter would need nine years to reach
+them.
 """
 _NO_TIMESTAMP: Final = bytes(8)
 _NO_SERIES: Final = bytes(8)
@@ -147,7 +149,8 @@ class Completed(ValueObject):
 def completed(result: int, issued_ms: int, deadline_ms: int, version: Version = NO_VERSION_PADDED) -> Completed:
     """Build the deduplication table entry for an operation that ended with `result`.
 
-    `version` is the version that the operation wrote. For an integer add (ADDED), it also carries the sum.
+    `version` is the version that the operation wrote. For an integer add (ADDED), `version` also contains the resulting
+    sum.
     """
     ballot, last = version[:_ISSUED_AT], version[_ISSUED_END:]
     if result == ADDED:
@@ -160,13 +163,16 @@ def completed(result: int, issued_ms: int, deadline_ms: int, version: Version = 
 
 
 def fenced(run: int, issued_ms: int, deadline_ms: int) -> Completed:
-    """Build an outcome that prevents a transaction's runs (tries) up to number `run` from committing."""
+    """Build a deduplication table entry that prevents a transaction from committing in any attempt up to `run`."""
     version = Version(bytes(VERSION_BYTES - 8) + run.to_bytes(8, "big"))
     return completed(FENCED, issued_ms, deadline_ms, version)
 
 
 class _Series:
-    """The recorded outcomes of one client's series of operations, in the order of recording. It is never empty."""
+    """The outcomes that a key's deduplication table holds for one client's series of operation ids.
+
+    There is always at least one outcome. They are kept in the order in which they were recorded.
+    """
 
     __slots__ = ("first_incomplete", "name", "outcomes")
 
@@ -187,7 +193,7 @@ class DedupTable:
     def __init__(self) -> None:
         self._series: dict[bytes, _Series] = {}
         self._soonest_ms = 0
-        """A lower bound on the deadlines of all outcomes, which spares most rounds the search for expired ones."""
+        """A lower bound on the deadlines of all outcomes, so that most rounds need not search for expired ones."""
         self._earliest_ms: dict[bytes, int] | None = None
         """The earliest issue time in each series of operation ids.
 
@@ -253,15 +259,18 @@ class DedupTable:
         return own.outcomes[at]
 
     def is_acknowledged(self, series: bytes, sequence: int) -> bool:
-        """Return whether the client has already received this operation's result, so that it must never run again."""
+        """Return whether the client has confirmed that it received this operation's result.
+
+        If it has, the operation must never run again.
+        """
         own = self._series.get(series)
         return own is not None and sequence < own.first_incomplete
 
     def may_have_forgotten(self, issued_ms: int, deadline_ms: int, ballot_ms: int) -> bool:
-        """Return whether an operation that is not in the table may have run and had its result dropped.
+        """Return whether an operation may have run even though the table has no result for it.
 
-        `ballot_ms` is the current round's time. Until the operation's deadline, its outcome can be evicted from a full
-        table but cannot expire.
+        That is possible if the result may have been evicted or may have expired. `ballot_ms` is the time of the current
+        Paxos round. A result can expire only after its operation's deadline, but a full table can evict it earlier.
         """
         is_evicted = issued_ms <= self.forgot_issued_ms
         return deadline_ms <= self.forgot_until_ms and (is_evicted or ballot_ms > deadline_ms)
@@ -269,12 +278,11 @@ class DedupTable:
     # -- Recording
 
     def make_room(self, series: bytes, first_incomplete: int, issued_ms: int, ballot_ms: int) -> bool:
-        """Ensure that one more outcome fits, evicting old ones if necessary. Return False if the operation must be
-        rejected.
+        """Make room for one more outcome, by evicting old ones if necessary. Return False if there is no room.
 
-        `series` identifies the client's sequence of operation ids. Only outcomes issued before the earliest outcome of
-        that series are evicted. More operations of the series may be in flight, and the series frees its own space as
-        `first_incomplete` advances.
+        Without room, the caller must reject the operation. `series` identifies the client's sequence of operation ids.
+        Only outcomes that are older than every outcome of `series` are evicted, because more of its operations may be
+        in flight. A series frees its own space as `first_incomplete` advances.
         """
         if issued_ms > ballot_ms + AHEAD_MS and self.size >= ENTRIES_MAX // 2 and self._is_ahead(ballot_ms + AHEAD_MS):
             return False
@@ -301,7 +309,10 @@ class DedupTable:
         return [outcome for series in self._series.values() for outcome in series.outcomes]
 
     def _evict(self, before_ms: int) -> None:
-        """Evict the results of the oldest operations issued before `before_ms`, up to an eighth of the capacity."""
+        """Evict the oldest results, up to an eighth of the table's capacity.
+
+        Only the results of operations issued before `before_ms` are evicted.
+        """
         known = [
             (outcome.issued_ms, series.name, outcome.sequence)
             for series in self._series.values()
@@ -316,10 +327,11 @@ class DedupTable:
     def record(self, series: bytes, first_incomplete: int, sequence: int, outcome: Completed) -> None:
         """Record an operation's outcome, and drop the outcomes that its client has already received.
 
-        Those are the outcomes in `series` with a sequence number below `first_incomplete`, which must not exceed
-        `sequence`. The table keeps `first_incomplete` only while the series has outcomes, so the new outcome inherits
-        the latest deadline and issue time of the dropped ones. Otherwise `first_incomplete` could expire too early to
-        reject a delayed attempt of a dropped operation.
+        The client has received each outcome in `series` with a sequence number below `first_incomplete`. That number
+        must not exceed `sequence`.
+
+        The new outcome inherits the latest deadline and issue time of the dropped ones. This keeps the series in the
+        table, and with it `first_incomplete`, for long enough to reject a delayed attempt of a dropped operation.
         """
         own, at = self._series.get(series), -1
         if own is not None:
@@ -342,7 +354,10 @@ class DedupTable:
     # -- Expiry
 
     def expire(self, ballot_ms: int) -> None:
-        """Drop the outcomes whose deadline, plus any retention for late retries, is before the ballot time (R24)."""
+        """Drop the outcomes that have expired by `ballot_ms`, the time of the current Paxos round (R24).
+
+        An outcome expires at its operation's deadline. A small table keeps it somewhat longer, to answer late retries.
+        """
         before_ms = ballot_ms if self.size > KEPT_LATE_MAX else ballot_ms - KEEP_AFTER_DEADLINE_MS + 1
         if self.size and self._soonest_ms < before_ms:
             expired = [
@@ -367,8 +382,8 @@ class DedupTable:
     def invariants(self) -> None:
         """Raise AssertionError if the size is wrong, or if an outcome that its client has acknowledged is still kept.
 
-        The size may exceed ENTRIES_MAX a little, because fences and resolved intents are recorded even when the table
-        is full.
+        The size may exceed ENTRIES_MAX a little, because some transaction outcomes (fences and resolved intents) are
+        recorded even in a full table.
         """
         assert self.size == len(self._outcomes()) <= 2 * ENTRIES_MAX
         for series in self._series.values():
@@ -398,7 +413,7 @@ def _position(outcomes: list[Completed], sequence: int) -> int:
 
 
 def _inheriting(outcome: Completed, replaced: Completed) -> Completed:
-    """Return `outcome` with the later of its own and `replaced`'s deadline, and the later of their issue times."""
+    """Return `outcome` with its deadline and its issue time each raised to that of `replaced`, if that is later."""
     if replaced.deadline_ms > outcome.deadline_ms:
         outcome = Completed(outcome.result, replaced.deadline_ms, outcome.stamped)
     if replaced.issued_ms > outcome.issued_ms:
@@ -407,9 +422,9 @@ def _inheriting(outcome: Completed, replaced: Completed) -> Completed:
 
 
 def ends_ms(encoded: bytes) -> int:
-    """Return the time in Unix milliseconds at which all of an encoded deduplication table has expired (R24).
+    """Return the time, in Unix milliseconds, by which every entry of an encoded deduplication table has expired (R24).
 
-    A Paxos round whose ballot has reached that time may drop the table. The result is 0 for an empty table.
+    A Paxos round may drop the table once its ballot has reached that time. The result is 0 for an empty table.
     """
     last_ms = forgot_until_ms = 0
     if has_txn_state(encoded):
@@ -431,7 +446,10 @@ def has_txn_state(encoded: bytes) -> bool:
 
 
 def check_txn_state(encoded: bytes) -> None:
-    """Raise ValueError if the transaction state in an encoded deduplication table is malformed. It must be present."""
+    """Raise ValueError if the transaction state in an encoded deduplication table is malformed.
+
+    Call this only for a table that has transaction state.
+    """
     validate_txn_state(encoded, ENTRY_BYTES)
 
 
