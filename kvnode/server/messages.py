@@ -36,7 +36,7 @@ from kvclient.wire.client_messages import (
 from kvclient.wire.values import Ballot, Version
 
 MIN_VERSION_PEER: Final = 7
-"""The oldest version with which a node links: that of release 0.4 (R137)."""
+"""The oldest protocol version that a node accepts from another node. It is the version of release 0.4 (R137)."""
 MIN_VERSION_START_QUERY: Final = 8
 """First version in which nodes send `BacklogQuery` after a start, and do not wait for `PendingHints` (R113)."""
 MIN_VERSION_BUDGETS: Final = 8
@@ -54,12 +54,12 @@ COMMITS_MAX: Final = 32_768
 QUERIED_STORES_MAX: Final = 4096
 RECORDS_MAX: Final = 1024
 EARLIER_RECORDS_MAX: Final = 64
-"""Maximum number of records in one message to a node of release 0.4, or while a repair rate is configured."""
+"""Maximum number of records per message if the receiver runs release 0.4, or if a repair rate limit is configured."""
 NO_MARK, EARLIER_MARK = 0, -1
 """Special values of a message's `mark` field, which otherwise holds a replica's count of purged tombstones (R145).
 
-NO_MARK means that the sender has no count to give. EARLIER_MARK is the default when an older release omits the field,
-and the reply must then omit it too.
+NO_MARK means that the sender does not know the count. EARLIER_MARK means that the sender runs an older release and
+omitted the field, so the reply must omit it too.
 """
 RECORD_FIELDS: Final = 5
 """Fields per record sent between replicas: key, committed ballot, body, deduplication table and overlay entry.
@@ -70,10 +70,10 @@ All but the key may be empty.
 # -- links between nodes
 
 NODE_FIELDS: Final = {**IDENTITY_FIELDS, "found": int, "age": int}
-"""The fields that a node adds to `Hello`.
+"""The fields that a node adds to `Hello`, with their types.
 
-Each data directory has a *generation*, a durable counter that grows as the directory changes, so that peers can detect
-a rollback (R1). `found` is its value at process start, and `age` is its current value.
+`found` and `age` give the *generation* of the node's data directory, at process start and now. The generation is a
+durable counter that grows as the directory changes, so that peers can detect a rollback (R1).
 """
 
 
@@ -87,7 +87,10 @@ class HealthReply(Message, tag=122):
     degraded: str
     """The cause for which the responder is degraded, or "" if it is healthy."""
     delay_us: int
-    """The responder's recent delay in microseconds, whatever its cause. Each node compares its own with its peers'."""
+    """How slow the responder has recently been, as a delay in microseconds, whatever the cause.
+
+    Each node compares its own delay with those of its peers.
+    """
 
 
 class Chunk(Message, tag=123):
@@ -98,7 +101,7 @@ class Chunk(Message, tag=123):
 
 
 class ChunkAck(Message, tag=124):
-    """The oldest unacknowledged `Chunk` of this link has arrived."""
+    """Acknowledges one `Chunk`: the oldest on this link that was not acknowledged yet."""
 
 
 # -- between replicas; every request carries the membership epoch (R40)
@@ -175,7 +178,10 @@ class UnseenOverlay(Message, tag=35):
 
     number: int
     overlay: bytes
-    """Always empty, because the conflicting eventual write may not be durable yet. The next prepare returns it."""
+    """Always empty. The rejected proposer learns the conflicting eventual write from its next prepare instead.
+
+    The write is not sent here because it may not be durable yet.
+    """
 
 
 class Commit(Message, tag=36):
@@ -189,7 +195,7 @@ class Commit(Message, tag=36):
 
 
 class UnknownBallot(Message, tag=37):
-    """The receiver of a commit notification lacks the record of that ballot, which the sender must send (R12)."""
+    """A replica's request for a chosen record: it was told to commit `ballot`, but lacks that ballot's record (R12)."""
 
     key: bytes
     ballot: Ballot
@@ -221,13 +227,17 @@ class Read(Message, tag=40):
     epoch: int
     key: bytes
     what: int
-    """READ_STATE, or READ_RECOVERED if a restarted replica must first check the key with the other replicas."""
+    """The kind of read: READ_STATE or READ_RECOVERED.
+
+    With READ_RECOVERED, a restarted replica first checks the key with the other replicas.
+    """
 
 
 class Digest(Message, tag=41):
-    """The reply to a `CheckCommits` that asks whether the receiver has a batch of rows (R143).
+    """The reply to a `CheckCommits` that asks whether a replica has a batch of rows (R143).
 
-    It repeats the batch's digest if so, and otherwise holds the concatenated hashes of the receiver's own keys.
+    If the replica has the rows, the reply repeats the batch's digest. Otherwise it holds the concatenated hashes of the
+    replica's own keys in that batch.
     """
 
     number: int
@@ -281,7 +291,7 @@ class Entries(Message, tag=114):
 
 
 class EntriesReply(Message, tag=115):
-    """The reply to `Entries`, once all of its writes are stored with the durability that their stores require."""
+    """The reply to `Entries`. It is sent once every write in the batch is as durable as its store requires."""
 
     number: int
     outcomes: bytes
@@ -298,7 +308,7 @@ class Forward(Message, tag=44):
 
 
 class Fenced(Message, tag=54):
-    """The transaction's runs (tries at committing) numbered up to `run` were not applied and never will be (R55)."""
+    """Reports that a transaction's tries numbered up to `run` were not applied and never will be (R55)."""
 
     number: int
     run: int
@@ -326,27 +336,30 @@ A node that has missed writes leaves the reporting of sizes and the eviction of 
 
 
 class BudgetReport(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The sender's part of the size and eviction state of one store that has a size limit (R157, R158).
+    """One node's report on a store that has a size limit: the sizes that it counts, and the keys that it could evict.
 
-    It travels inside `GenerationUpdate`.
+    It is sent inside `GenerationUpdate` (R157, R158).
     """
 
     store: str
     state: int
     sizes: Annotated[list[tuple[int, int]], Meta(max_length=4096)]
-    """Pairs of (partition, size of its keys and values), for the partitions whose size the sender must report."""
+    """Pairs of (partition, bytes of keys and values), for the partitions that the sender must report."""
     growing_bytes: int
-    """The bytes that the sender's writes in flight add to the store."""
+    """The number of bytes by which the sender's unfinished writes will grow the store."""
     shrinking_bytes: int
-    """The bytes that will be freed by the sender's pending writes, in a store that refuses writes when full."""
+    """The number of bytes that the sender's pending and just completed writes free.
+
+    It is counted only for a store that refuses writes when it is full.
+    """
     leaving_bytes: int
     """The total size of the keys that have expired or are being evicted, in the partitions that the sender reports."""
     unlisted_bytes: int
     """The total size of the keys whose last use is unknown, in the partitions that the sender reports."""
     oldest: Annotated[list[tuple[int, int]], Meta(max_length=257)]
-    """A summary of the sender's LRU list, oldest keys first.
+    """A summary of the sender's LRU list, as pairs of (idle milliseconds, cumulative bytes), oldest keys first.
 
-    Each pair is a time in milliseconds and the total size of the keys that have been unused for that long.
+    Each pair means that keys of that total size have been unused for at least that long.
     """
 
 
@@ -402,7 +415,7 @@ class BacklogReport(Message, tag=141):
     hints: int
     """The number of hints that are pending for the receiver; -1 if the sender has not begun to deliver them."""
     has_dropped: int
-    """1 if the sender has missed or dropped hints, so that only anti-entropy can repair the receiver."""
+    """1 if the receiver needs anti-entropy, because the sender has dropped or never stored some hints for it."""
 
 
 # -- batches of requests, one item per key (R97); see kvnode.server.cluster.batching
@@ -424,8 +437,8 @@ class PrepareBatch(Message, tag=104):
 class AcceptBatch(Message, tag=105):
     """`Accept` for several keys. Reply: `BatchReply`.
 
-    An item has the fields of `Accept`, starting with `key`. A replica that accepts an item acknowledges it with empty
-    bytes, unless it has a newer eventual write to report in a full `Accepted`.
+    An item has the fields of `Accept`, starting with `key`. A replica normally acknowledges an accepted item with empty
+    bytes. If it has a newer eventual write to report, it sends a full `Accepted` instead.
     """
 
     number: int
@@ -470,15 +483,15 @@ class TxnRequest(Message):
     run: int
     """The run number, which identifies one try at committing the transaction.
 
-    It combines the client's attempt number with the coordinator's restarts within that attempt. In a request that
-    covers several runs, it is the last of them.
+    It combines the client's attempt number with the number of times that the coordinator has restarted that attempt. A
+    request that applies to several runs carries the highest run number.
     """
     issued_at_ms: int
     deadline_ms: int
 
 
 class Prewrite(TxnRequest, tag=51):
-    """Phase 1 on a secondary key: check its conditions and store the new value as an intent.
+    """Phase 1 of two-phase commit on a secondary key: check its conditions and store the new value as an intent.
 
     Reply: `Applied`, `Conflict`, `Fenced` or `Failed`.
     """
@@ -497,8 +510,8 @@ class Prewrite(TxnRequest, tag=51):
 class CheckTxnStatus(TxnRequest, tag=52):
     """Query a transaction's outcome at its primary key. Reply: `Applied`, `Fenced`, or `Failed` if it is in progress.
 
-    If the transaction is undecided and not in progress, the query fences it: none of its runs (tries at committing)
-    numbered up to `run` can commit afterwards.
+    Each try at committing the transaction has a run number. If the transaction is undecided and not in progress, the
+    query *fences* it: no try with a number up to `run` can commit afterwards.
     """
 
     is_older: int
@@ -509,7 +522,7 @@ class ResolveIntent(TxnRequest, tag=53):
     """Phase 2 on a secondary key: commit or roll back the transaction's intent. Reply: `Applied`."""
 
     is_applied: int
-    """1 commits the intent. 0 rolls it back, unless a later run (retry) of the transaction has prewritten it."""
+    """1 to commit the intent, or 0 to roll it back. A rollback keeps an intent from a later try of the transaction."""
 
 
 # -- tombstone purge (R35); the ballot is that of the identity round that all N replicas accepted
@@ -523,8 +536,8 @@ early for the step. PURGE_GONE: the tombstone was already removed.
 PURGE_ANCHOR, PURGE_SETTLE, PURGE_REMOVE = 0, 1, 2
 """Values of `PurgeBatch.step`: the three steps that remove a tombstone from all replicas.
 
-PURGE_ANCHOR records the time since which all replicas have it. PURGE_SETTLE marks it as final after the grace period.
-PURGE_REMOVE deletes it.
+PURGE_ANCHOR starts the grace period, once all replicas have the tombstone. PURGE_SETTLE marks the tombstone as final
+after that period. PURGE_REMOVE deletes it.
 """
 
 
@@ -551,7 +564,7 @@ class PurgeStep(Message):
 
 
 class Anchor(PurgeStep, tag=60):
-    """Purge step 1: record the time since which the tombstone is committed on all replicas."""
+    """Step 1 of removing a tombstone: start its grace period, now that all replicas have committed it."""
 
 
 class Settle(PurgeStep, tag=61):
@@ -573,7 +586,7 @@ class PurgeReply(Message, tag=63):
     outcome: int
     """PURGE_DONE, PURGE_SOON (too early), PURGE_GONE (already removed) or PURGE_OTHER (the key has changed)."""
     age_ms: int
-    """Time since the responder performed purge step 1 (`Anchor`) for the tombstone."""
+    """Milliseconds since the responder started the tombstone's grace period, which is purge step 1 (`Anchor`)."""
 
 
 # -- hinted handoff
@@ -598,9 +611,9 @@ class Hints(Message, tag=70):
     epoch: int
     fields: Annotated[list[bytes], Meta(max_length=HINTS_MAX * RECORD_FIELDS)]
     mark: int = EARLIER_MARK
-    """The count of purged tombstones that the receiver reported before these records were read.
+    """The receiver's count of purged tombstones, as the sender knew it before reading these hints.
 
-    It lets the receiver detect a key that it has purged since, which the record must not bring back (R145).
+    The receiver uses it to detect keys that it has purged since then, because a hint must not bring them back (R145).
     """
 
 
@@ -674,20 +687,23 @@ class TreeKeys(Message, tag=83):
     `after` is the exclusive lower bound.
     """
     mark: int = EARLIER_MARK
-    """The sender's count of purged tombstones, which the responder echoes in the `Records` that it sends back.
+    """The sender's count of purged tombstones. The responder copies it into the `Records` that it sends back.
 
-    The sender can then detect a record for a key that it has purged in between (R145).
+    The sender uses the copy to detect records of keys that it has purged in the meantime (R145).
     """
 
 
 class TreeKeysReply(Message, tag=84):
-    """The reply to `TreeKeys`: how many records were sent and changed, and which keys the responder needs."""
+    """The reply to `TreeKeys`, which lists the keys that the responder needs.
+
+    It also says how many records the responder has sent, and how many of those changed the initiator's state.
+    """
 
     number: int
     sent: int
     changed: int
     lacking: bytes
-    """The encoded Merkle tree positions of the listed keys for which the responder needs the sender's state."""
+    """The keys whose records the responder needs from the initiator, encoded as their Merkle tree positions."""
     mark: int = EARLIER_MARK
     """The responder's count of purged tombstones, which the initiator echoes in the `Records` that it sends next.
 
@@ -711,9 +727,9 @@ class Records(Message, tag=85):
     They are sent only to new replicas during a membership change (R42).
     """
     mark: int = EARLIER_MARK
-    """The count of purged tombstones that the receiver reported before these records were read.
+    """The receiver's count of purged tombstones, as the sender knew it before reading these records.
 
-    It lets the receiver detect a key that it has purged since, which the record must not bring back (R145).
+    The receiver uses it to detect keys that it has purged since then, because a record must not bring them back (R145).
     """
 
 
@@ -727,9 +743,8 @@ class RecordsReply(Message, tag=86):
 class CheckCommits(Message, tag=87):
     """Commit notifications for several keys. The reply, `CheckCommitsReply`, lists the records that the receiver lacks.
 
-    During a membership change, the message instead carries the `digest` of a batch of rows that begins at `start`
-    (R143). The reply is then a `Digest`: the same digest if the receiver has those rows, and otherwise the concatenated
-    hashes of its own keys in that batch.
+    During a membership change, the message has a second use: it asks whether the receiver has a batch of rows (R143).
+    It then carries the batch's `start` key and `digest`, and the reply is a `Digest`.
     """
 
     number: int
@@ -819,7 +834,7 @@ EARLIER_SHAPES: Final[dict[type[Message], type[Any]]] = {
 def shaped_reply(reply: Message, mark: int) -> Message:
     """Return `reply`, without its optional fields if the request came from an older release.
 
-    `mark` is the request's field of that name, which is EARLIER_MARK in that case.
+    `mark` is the request's `mark` field. The value EARLIER_MARK identifies an older release.
     """
     return shaped(reply, MIN_VERSION_PEER) if mark == EARLIER_MARK else reply
 

@@ -26,8 +26,9 @@ The operation counts exclude these requests. Otherwise monitoring would count it
 its timestamp would count twice.
 """
 NO_STORE: Final = "none"
-"""The `store_class` label (normally the store's type) of a request that has no single key, or that ended before its
-store was looked up.
+"""The `store_class` label of a request whose store is unknown. The label is normally the store's type.
+
+The store is unknown if the request has no single key, or ended before the store was looked up.
 """
 TURNED_AWAY: Final = "turned away"
 """Outcome label of a request that admission control rejected."""
@@ -64,7 +65,7 @@ BOUNDS_S: Final = [
 _SAMPLES_PER_S: Final = 100
 _QUIET_S: Final = 1.0
 _STEP: Final = 0.02
-"""Maximum relative growth of the sampling interval from one sample to the next."""
+"""The largest fraction by which the gap between sampled requests can grow from one sample to the next."""
 _GAP_MAX: Final = 512
 _GOLDEN: Final = 0.6180339887498949
 """Fractional part of the golden ratio. Its multiples modulo 1 are evenly spread and never repeat."""
@@ -87,7 +88,7 @@ class Histogram:
 
 
 class StoreTraffic:
-    """The requests for the keys of one declared store that this node has coordinated (R134)."""
+    """Counts the requests that this node has coordinated for one declared store (R134)."""
 
     __slots__ = ("hits", "misses", "others")
 

@@ -10,14 +10,14 @@ from kvnode.server.cluster.view import View
 from kvnode.server.replica.usage import OTHERS, Counts, StoreUsage
 
 UNDECLARED_LISTED_MAX: Final = 1000
-"""Maximum number of stores without their own settings that one reply lists, so that it fits into a frame.
+"""Maximum number of undeclared stores in one usage reply, so that the reply fits into a frame.
 
-The largest are listed, and the rest are summed under `OTHERS`.
+A store is undeclared if it has no settings of its own. The largest are listed, and the rest are summed under `OTHERS`.
 """
 
 
 def report_usage(view: View, usage: StoreUsage, request: m.UsageRequest, user: User | None) -> dict[str, Any]:
-    """Return the fields of the reply, for the stores that `user` may read in full."""
+    """Return the fields of the reply to a `UsageRequest`. They cover only the stores that `user` may read in full."""
 
     def is_shown(store: str) -> bool:
         if request.store:  # authorized on arrival

@@ -20,7 +20,10 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.view import Placement
 
 STEPS_MAX: Final = 4096
-"""Maximum number of steps in one operation, over all its keys. Dapr workflows purge a whole history at once."""
+"""Maximum number of steps in one operation, over all its keys.
+
+It is high because Dapr deletes a workflow's whole history in one transaction.
+"""
 _CHECKS: Final = (CHECK_NONE, CHECK_ETAG, CHECK_ABSENT, CHECK_PRESENT)
 _FIELDS: Final = (int, int, str, bytes, int)
 
@@ -30,7 +33,7 @@ class BadField(ValueError):
 
 
 class Edits:
-    """Parses write requests into steps, and checks them against this node's limits."""
+    """Parses clients' write requests into `Edit` steps, and checks them against this node's limits."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
@@ -56,7 +59,7 @@ class Edits:
         return protect_tokens(name, (self._parse_step(placement, action, check, etag, content, ttl_ms, issued_at_ms),))
 
     def parse_packed(self, placement: Placement, name: bytes, packed: bytes, issued_at_ms: int) -> tuple[Edit, ...]:
-        """Return the steps for the key `name` in `packed`, the content of a TRANSACT request. Raises BadField."""
+        """Parse `packed`, the content of a TRANSACT request, into the edits for the key `name`. Raises BadField."""
         steps = parse_steps(packed)
         if len(steps) > 1 and placement.is_crdt:
             raise BadField(f"store {placement.store.name!r} holds CRDTs, which allow only one step per key")
@@ -143,11 +146,11 @@ def protect_tokens(name: bytes, steps: tuple[Edit, ...]) -> tuple[Edit, ...]:
 
 
 def parse_transaction(mutate: m.Mutate) -> tuple[int, list[tuple[bytes, int, bytes]]]:
-    """Parse a multi-key transaction (ATOMIC). Raises BadField.
+    """Parse a multi-key transaction (ATOMIC) into a tuple of its start time and a list of its keys. Raises BadField.
 
-    Returns the time of the client's first attempt in milliseconds, and one tuple of (name, first incomplete sequence
-    number, packed steps) per key, with the transaction's primary first. Authorization and execution both use this
-    function, so they cannot interpret the content differently.
+    The start time is that of the client's first attempt, in milliseconds. Each key is a tuple of (name, first
+    incomplete sequence number, packed steps), and the transaction's primary key comes first. Authorization and
+    execution both use this function, so they cannot interpret the content differently.
     """
     try:
         since_ms, parts = msgpack.unpackb(mutate.content, max_array_len=STEPS_MAX)
@@ -177,5 +180,5 @@ def parse_steps(packed: bytes) -> list[list[Any]]:
 
 
 def _checked_version(check: int, etag: str) -> Version:
-    """Return the version that an ETag check requires, or NO_VERSION for another check or an invalid ETag."""
+    """Return the version in `etag`, or NO_VERSION if `etag` is invalid or `check` is not an ETag check."""
     return (parse_etag(etag) or NO_VERSION) if check == CHECK_ETAG else NO_VERSION

@@ -1,7 +1,7 @@
 """Render a node's metrics in the Prometheus text format.
 
 Each component keeps its own counters as plain integers. STATUS and this module read the same counters, so they cannot
-disagree. No label contains a key or the name of an undeclared store, so clients cannot create time series (S14).
+disagree. Labels never contain keys or the names of undeclared stores, so clients cannot create new time series (S14).
 """
 
 from __future__ import annotations
@@ -127,8 +127,9 @@ _METRICS: Final = (
     ("process_cpu_seconds_total", "cpu_s", "User and system CPU time of the node process, in seconds."),
     ("process_resident_memory_bytes", "rss_bytes", "Resident memory of the node process, in bytes."),
 )
-"""For each metric: its name (followed by a label name if the value is a mapping), its path in STATUS, and its help
-text.
+"""The exported metrics, as tuples of (name, path in STATUS, help text).
+
+If a metric's value is a mapping, its name is followed by the name of a label.
 """
 
 

@@ -24,7 +24,10 @@ from kvclient.net.tls import FIRST_BYTE, Channel
 from kvnode.server.net.listener import AddressError
 
 CONNECTIONS_MAX: Final = 16
-"""Maximum open connections. Together with an equal accept backlog, they fit in the node's reserved descriptors."""
+"""Maximum number of open HTTP connections, and also the size of the accept backlog.
+
+It is small, so that both fit within the file descriptors that the node reserves.
+"""
 BYTES_MAX: Final = 32 * 1024
 """Maximum bytes received per connection: enough for a handshake with a certificate chain, and a browser's headers."""
 SHARE: Final = 0.1
@@ -38,7 +41,10 @@ _log = logging.getLogger("kvnode")
 
 
 class Request(NamedTuple):
-    """An HTTP request and its sender. Header names are lower case; `certificate` is verified, or empty."""
+    """An HTTP request and its sender.
+
+    Header names are in lower case. `certificate` is the client's verified certificate, or empty if it has none.
+    """
 
     path: str
     headers: Mapping[str, str]
@@ -81,7 +87,8 @@ class Server:
     def enter(self, connection: _Connection) -> None:
         """Register a new connection.
 
-        At the limit, the address with the most connections loses its oldest, so that probes can still connect.
+        If that exceeds the limit, close the oldest connection of the address that has the most. One busy address
+        therefore cannot lock out health probes.
         """
         self._open[connection] = self._loop.call_later(self._timeout_s, self.end, connection)
         if len(self._open) > CONNECTIONS_MAX:

@@ -6,7 +6,7 @@ are late. A small message therefore waits about `_QUEUEING_S`, or for the smalle
 
 Invariants:
 - Large messages arrive in the order in which they were sent.
-- A small message does not pass a waiting message for the same key, and those of `_IN_ORDER` pass none.
+- A small message never passes a waiting message for the same key. The types in `_IN_ORDER` never pass a waiting one.
 - The receiver holds at most one incomplete message, of at most the frame limit.
 """
 
@@ -34,8 +34,8 @@ _IN_ORDER: Final = frozenset[type[m.Message]](
 )  # fmt: skip
 """Message types that must not overtake a large message that is waiting to be sent.
 
-Each depends on earlier messages having arrived: it refers to them, reports that they were sent, or is a step in purging
-a tombstone. A read repair is exempt, although it is a `Records` message, because it concerns only one key.
+These messages assume that all earlier ones have arrived. They refer to earlier messages, report that those were sent,
+or purge tombstones. A `Records` message that is a read repair is exempt, because it concerns only one key.
 """
 _RECORDS: Final = (m.Records, m.EARLIER_SHAPES[m.Records])
 _ARRAY_OF_ONE: Final = b"\x91"
@@ -55,22 +55,25 @@ def _key_of(message: m.Message) -> bytes | None:
 
 
 def _repaired_key(message: Any) -> bytes | None:
-    """Return the key of a read repair, or None. A read that passed its key's repair would cause another one (R176)."""
+    """Return the key that `message` repairs if it is a read repair, and otherwise None.
+
+    Later reads of that key must not overtake the repair, because they would trigger another one (R176).
+    """
     return message.fields[0] if type(message) in _RECORDS and not message.number else None
 
 
 class ChunkSender:
-    """The large messages of one link, and the small ones that must stay behind them."""
+    """A link's queue for sending large messages in chunks. It also holds small messages that must not overtake them."""
 
     def __init__(self) -> None:
         self.waiting_bytes = 0
         self.pings_ns: deque[int] = deque()
-        """For each large message that is not fully acknowledged, the send time of the last PING before it was queued.
+        """One PING time per large message that is not fully acknowledged: that of the last PING before it was queued.
 
-        A reply to a later PING, which may have overtaken the message, does not prove that the message arrived.
+        Later PINGs may overtake the message, so their replies do not prove that it has arrived.
         """
         self.stalled_s = 0.0
-        """For how long chunks have been outstanding without any being acknowledged. The link advances this time."""
+        """Seconds spent waiting for the next acknowledgement of a chunk. The link's `tick` increases it."""
         self._waiting: deque[_Waiting] = deque()
         self._keys: Counter[bytes | None] = Counter()
         self._offset = 0
@@ -95,7 +98,10 @@ class ChunkSender:
             self.pings_ns.append(ping_ns)
 
     def take(self, now_s: float, *, everything: bool = False) -> list[bytes]:
-        """Return the encoded chunks and small messages that the window allows, or all of them, to be sent now."""
+        """Dequeue and return the encoded chunks and small messages that fit into the send window now.
+
+        With `everything`, the window is ignored.
+        """
         taken: list[bytes] = []
         while self._waiting:
             packed, key = self._waiting[0]
@@ -140,7 +146,10 @@ class ChunkReceiver:
         self._buffer = bytearray(_ARRAY_OF_ONE)
 
     def add(self, chunk: m.Chunk) -> list[Any]:
-        """Return a batch with the message that `chunk` completes, or an empty one. Raises MessageError."""
+        """Add a received chunk. Return a list with the decoded message if it is now complete, or else an empty list.
+
+        Raises MessageError if the message is too large or malformed.
+        """
         if len(self._buffer) + len(chunk.data) > self._bytes_max:
             raise m.MessageError(f"a message sent in chunks exceeds the limit of {self._bytes_max} bytes")
         self._buffer += chunk.data

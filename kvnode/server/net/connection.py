@@ -8,8 +8,8 @@ Invariants:
 - A link ends once: `is_open` becomes False immediately, and the owner is notified once, in a later iteration.
 - Untrusted input can at worst close its own link, with a reason. Any other exception from a handler is a bug or a
   broken invariant, and goes to the loop's exception handler, which stops the node.
-- A link buffers at most one incomplete frame, plus unsent messages up to `outbox_bytes_max` (a quarter of that for a
-  client) and one message more. `buffer_budget` limits the total for all clients.
+- A link buffers at most one incomplete frame. Its unsent messages exceed `outbox_bytes_max` by at most one message, and
+  a client's link gets a quarter of that limit. `buffer_budget` limits the total for all clients.
 
 Backpressure: an inbound link is not read while its replies are backed up, or while its requests wait in the fair queue.
 An outbound link is always read, because the connection would deadlock if both sides stopped reading.
@@ -47,7 +47,7 @@ WRITE_HIGH_WATER_BYTES: Final = 256 * 1024
 LINGER_S: Final = 1.0
 """How long a closed link waits for the peer to read the final GOODBYE message before it resets the connection."""
 SHORT_BYTES: Final = 4096
-"""Received data up to this size is decoded at once instead of being queued. It costs no more than a small request."""
+"""Received data up to this size is decoded at once instead of being queued, because it is cheap to handle."""
 PINGS_MAX: Final = 256
 """Maximum PINGs between two ticks. A healthy peer sends few, and each reply costs as much as a small request."""
 REASON_CHARACTERS_MAX: Final = 500
@@ -88,7 +88,7 @@ class Handler(Protocol):
         """Handle the end of an admitted link; `link.reason` gives the cause. Called once per admitted link."""
 
     def heartbeat_fields(self) -> tuple[int, int, int, int, int]:
-        """Return this node's epoch, load (three numbers) and cluster time, for a heartbeat reply."""
+        """Return the fields of a heartbeat reply: this node's epoch, three load figures, and the cluster time."""
 
 
 class PeerHandler(Protocol):
@@ -146,7 +146,10 @@ class Owner(Protocol):
         """Handle the reply to a PING on an outbound link."""
 
     def may_read(self, link: SocketLink, data: bytes) -> bool:
-        """Return whether a large read may be decoded now. If not, the owner passes `data` to `link.receive` later."""
+        """Return whether a large piece of received `data` may be decoded now.
+
+        If not, the owner must pass it to `link.receive` later.
+        """
 
     def on_buffered(self, link: SocketLink) -> None:
         """Handle a link that has buffered many bytes, as unsent replies or as an incomplete frame."""
@@ -283,9 +286,9 @@ class SocketLink(asyncio.Protocol):
         return held_bytes < BATCH_BYTES or self._outbox_grew()
 
     def send_short(self, message: Message) -> bool:
-        """Queue a message of a few hundred bytes even if the outbox is full, in place of one that `send` rejected.
+        """Queue a short message even if the outbox is full. Returns False if the link has ended.
 
-        Returns False if the link has ended.
+        Use it for a message of a few hundred bytes at most, such as a substitute for one that `send` has rejected.
         """
         is_held, self._is_blocked = self._is_blocked, False
         is_queued = self.is_open and self.send(message)
@@ -293,10 +296,10 @@ class SocketLink(asyncio.Protocol):
         return is_queued
 
     def _outbox_grew(self) -> bool:
-        """Flush an outbox that has reached `BATCH_BYTES`, and return whether its last message was kept.
+        """Flush an outbox that has reached `BATCH_BYTES`, unless its last message is too large for a frame.
 
-        That message is dropped if it alone exceeds the frame limit. Otherwise the outbox is flushed immediately, which
-        reveals whether the peer is reading.
+        In that case, drop the message and return False. The flush is immediate because it reveals whether the peer is
+        reading.
         """
         if not self._fits(self._outbox[-1]):
             self._outbox_bytes -= len(self._outbox.pop())
@@ -316,7 +319,10 @@ class SocketLink(asyncio.Protocol):
         return True
 
     def _send_later(self, chunks: ChunkSender, message: Message, packed: bytes) -> bool:
-        """Queue a large message for chunking, or a small one that must follow it. Return whether there was room."""
+        """Queue a message in the chunk sender, and return whether there was room for it.
+
+        The message is either large, or is small and must not overtake a large one.
+        """
         if self.unsent_bytes >= self._outbox_bytes_max or not self._fits(packed):
             return False
         chunks.add(message, packed, self.pinged_ns)
@@ -333,10 +339,10 @@ class SocketLink(asyncio.Protocol):
         self._outbox_bytes += sum(map(len, taken))
 
     def delivered_ns(self, replied_ns: int) -> int:
-        """Return a time such that the peer has received every message that was sent on this link before it.
+        """Return a time up to which all messages sent on this link are known to have arrived.
 
-        `replied_ns` is the send time of a PING that was just answered. The result is earlier than that if the PING may
-        have overtaken a large message.
+        `replied_ns` is the send time of a PING that the peer has just answered. The result is earlier than `replied_ns`
+        if that PING may have overtaken a large message.
         """
         chunks = self._chunks_out
         return min(replied_ns, chunks.pings_ns[0]) if chunks is not None and chunks.pings_ns else replied_ns
@@ -395,7 +401,7 @@ class SocketLink(asyncio.Protocol):
         return not self._has_received
 
     def wait(self, is_waiting: bool) -> None:
-        """Set whether this link has requests that wait their turn in the scheduler. Reading is paused while it has."""
+        """Set whether this link has requests queued in the scheduler. The socket is not read while any are queued."""
         self.is_waiting = is_waiting
         self._update_reading()
 
@@ -428,9 +434,10 @@ class SocketLink(asyncio.Protocol):
         on_batch: Callable[[SocketLink, list[Any]], None],
         silence_s_max: float,
     ) -> None:
-        """Complete the handshake, and pass messages that are valid for `kind` to `on_batch`. Called by the owner.
+        """Complete the handshake, and pass all further messages to the callback `on_batch`. Called by the link's owner.
 
-        The link is closed if nothing arrives for `silence_s_max` seconds; 0 disables that timeout.
+        `kind` is "client" or "node", and determines which messages are valid. The link is closed if nothing arrives for
+        `silence_s_max` seconds; 0 disables that timeout.
         """
         self.kind = kind
         self.is_admitted = True
@@ -500,7 +507,7 @@ class SocketLink(asyncio.Protocol):
     def begins_small(self, data: bytes) -> bool:
         """Guess whether the received `data` holds many small frames.
 
-        It is assumed to if it starts with a frame that takes less than an eighth of it.
+        The guess is yes if `data` starts with a frame, and that frame is shorter than an eighth of `data`.
         """
         length = int.from_bytes(data[:HEADER_BYTES], "big")
         return length < len(data) // 8 and not self._decoder.is_mid_frame

@@ -7,8 +7,8 @@ clients together, with the limit `connections_max`, and to the clients of each u
 - A main connection is rejected only if main connections alone fill the limit. Otherwise it replaces an extra one.
 - A main connection is never closed for another, unless it has been silent for `SILENT_S`. A running client pings more
   often than that, so clients cannot evict each other.
-- Beyond the limit, there are `SPARE_CONNECTIONS` for an operator's commands, and as many for extra connections that
-  still have a request in flight when they are replaced.
+- An operator's commands may exceed the limit by `SPARE_CONNECTIONS`. Replaced extra connections have an allowance of
+  the same size, so that they can finish their requests.
 
 Links between nodes are not counted, because a node that cannot reach its peers cannot serve. The cost of an admission
 does not grow with the number of clients, except for one search for silent connections per tick while a limit is full.
@@ -38,7 +38,10 @@ class _Group:
         self.main: dict[SocketLink, None] = {}
         self.extra: dict[SocketLink, None] = {}
         self.silent: list[SocketLink] | None = None
-        """The candidates for eviction, longest silent last; None if they have not been searched since the last tick."""
+        """The silent connections that may be closed to make room, with the longest silent one last.
+
+        It is None until the first search after each tick.
+        """
 
     @property
     def excess(self) -> int:
@@ -129,9 +132,10 @@ class ConnectionSlots:
         )
 
     def _make_room(self, group: _Group) -> bool:
-        """Return whether `group`, the connections that share a limit, has room for a client's main connection.
+        """Make room for a client's main connection in `group`, and return whether there is room now.
 
-        If it is full, make room by closing a main connection that has long been silent, if there is one.
+        A group is a set of connections that share a limit. If it is full, a main connection that has long been silent
+        is closed, if there is one.
         """
         if len(group.main) < group.limit:
             return True
@@ -142,7 +146,8 @@ class ConnectionSlots:
     def _close_extra(self, group: _Group) -> None:
         """Close clients' optional (extra) connections until `group` is within its connection limit.
 
-        One with a request in flight stays open unless the group exceeds the limit by more than `SPARE_CONNECTIONS`.
+        A connection with a request in flight stays open, unless the group exceeds the limit by more than
+        `SPARE_CONNECTIONS`.
         """
         while group.excess > 0:
             link = next((link for link in group.extra if link.is_idle), None)

@@ -6,8 +6,8 @@ Invariants:
 - `links[i]` is set exactly between `on_peer_up(i)` and `on_peer_lost(i)`, and only after the peer's clock was measured
   on that link (R4).
 - At most one connection per peer takes requests at any time.
-- A measured offset outlives its link. Samples are stored relative to the monotonic clock, so a step of the local wall
-  clock shows in all offsets at once.
+- A measured clock offset is kept after its link ends. Samples are stored relative to the monotonic clock, so a jump of
+  the local wall clock changes all offsets at once.
 
 A link is authenticated by the certificates with which it was opened. When either side gets a new certificate, a
 successor link is opened and replaces the old one once it is up (S7). The old link delivers outstanding replies until it
@@ -101,8 +101,8 @@ class _Peer:
         self.connection: SocketLink | None = None
         """The only active connection to the peer.
 
-        An abandoned attempt can still connect, typically after the process was paused, but must not replace this link.
-        The replaced link would go silent, be closed by the peer, and trigger another reconnection.
+        An abandoned connection attempt can still succeed, typically after the process was paused. It must not replace
+        this link, because the peer would then close the unused link and so trigger another reconnection.
         """
         self.timer: TimerHandle | None = None
         self.certificate: Mapping[str, Any] = {}
@@ -196,10 +196,10 @@ class Dialer:
         await self._stack.aclose()
 
     def offset_ms(self, index: int) -> tuple[int, int] | None:
-        """Return how far the clock of node `index` is ahead of the local time, and the error bound; None if unmeasured.
+        """Return a tuple of how far the clock of node `index` is ahead and an error bound, or None if it is unmeasured.
 
-        The result is the median of the recent fast samples, unless a later slow sample contradicts it. The error of a
-        slow sample is at most half its round trip.
+        The offset is the median of the recent samples with a short round trip, unless a later sample with a long round
+        trip contradicts it. The error of such a slow sample is at most half its round trip.
         """
         peer, clock = self._peers[index], self._runtime.clock
         ahead_ms, error_ms = (peer.median_ms, 0.0) if peer.samples_ms else (0.0, math.inf)
@@ -216,7 +216,7 @@ class Dialer:
         return self._peers[index].rtt_ms
 
     def delivered_ns(self, index: int, replied_ns: int) -> int:
-        """Return a time such that node `index` has received every message that was sent to it before that time.
+        """Return a time up to which all messages sent to node `index` are known to have arrived.
 
         `replied_ns` is the send time of a PING that the node has just answered.
         """
@@ -249,7 +249,7 @@ class Dialer:
             self._renew(peer)
 
     def on_certificate(self, index: int, certificate: Mapping[str, Any]) -> None:
-        """Record the certificate with which node `index` connected, and replace the outbound link if it is new."""
+        """Record the certificate that node `index` presented. If it has changed, replace the link to that node."""
         if (peer := self._peers.get(index)) is not None:
             before, peer.certificate = peer.certificate, certificate
             if before and before != certificate:
@@ -387,10 +387,10 @@ class Dialer:
             peer.successor = self._attempt(peer)
 
     def _drop_successor(self, peer: _Peer) -> None:
-        """Close the peer's successor link, which was opened to replace the current one after a certificate change.
+        """Close the link that was opened to replace the peer's current link after a certificate change.
 
-        A successor that is still connecting is kept if there is a link to replace, because it will use the new
-        certificates.
+        The replacement is kept if it is still connecting and the current link still exists, because it will use the
+        latest certificates anyway.
         """
         if peer.successor is not None and (peer.successor.is_open or peer.connection is None):
             peer.successor.close(codes.SHUTDOWN, "replaced by another connection")

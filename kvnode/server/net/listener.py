@@ -96,7 +96,7 @@ class Listener:
         self._buffers = BufferBudget(limits.clients_bytes_max)
         self.slots = ConnectionSlots(limits)
         self._unadmitted: dict[SocketLink, None] = {}
-        """The links that count against the limit on handshakes: those in their handshake or closing, oldest first."""
+        """The links that are in their handshake or closing, oldest first. They count against `handshakes_max`."""
         self.connections = 0
         """Number of admitted links, from both clients and nodes."""
         self._dropped = 0
@@ -291,7 +291,10 @@ def greeting_check(kind: str, fields: dict[str, Any], expected: dict[str, type])
 
 
 def node_fields_check(kind: str, fields: dict[str, Any]) -> None:
-    """Raise MessageError unless `fields` holds a node's identity, with unsigned 64-bit numbers and a valid address."""
+    """Check a node's identity in the `fields` of a handshake, and raise MessageError if it is malformed.
+
+    Its numbers must be unsigned 64-bit integers, and its address must be valid.
+    """
     check_fields(kind, fields, NODE_FIELDS)
     for name, expected_type in NODE_FIELDS.items():
         if expected_type is int and not 0 <= fields[name] <= _UINT64_MAX:

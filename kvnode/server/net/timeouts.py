@@ -31,8 +31,9 @@ class LinkTicker:
         self._on_tick()
 
     async def close(self, code: str, reason: str) -> None:
-        """Close every link, wait briefly for the peers to read the GOODBYE, reset the remaining links, and stop the
-        timer.
+        """Close all links and stop the timer.
+
+        Each peer has a short time to read the GOODBYE, after which its connection is reset.
         """
         for link in tuple(self.links):
             link.close(code, reason)

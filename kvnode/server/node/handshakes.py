@@ -37,7 +37,7 @@ class Handshakes:
         store_file: StoreFile,
         addresses: Callable[[], dict[int, tuple[str, int]]],
     ) -> None:
-        """Connect the collaborators. `addresses` returns the address to dial for each peer, by node index."""
+        """Create the checker of handshakes. The callback `addresses` returns each peer's address, by node index."""
         self._config = config
         self._peers = peers
         self._view = peers.view
@@ -49,7 +49,7 @@ class Handshakes:
         self._store_file = store_file
         self._addresses = addresses
         self.rejected: dict[str, str] = {}
-        """For each member whose latest process this node has permanently rejected, the reason.
+        """Maps a member's name to the reason why this node has permanently rejected that member's latest process.
 
         The entry is removed when another process of that member is accepted or asks to join (R123).
         """
@@ -67,7 +67,10 @@ class Handshakes:
             self._contention.clients[link] = zone
 
     def admit_node(self, link: SocketLink, hello: dict[str, Any], callback: Callable[[Refusal | None], None]) -> None:
-        """Call `callback` with the refusal of a node's HELLO, or with None once its identity is durable (R1)."""
+        """Check another node's HELLO, and pass the result to `callback`: a Refusal, or None if the node is accepted.
+
+        A node is accepted only after its identity has been recorded on disk (R1).
+        """
         self._store_file.on_handshake(hello)
         refusal = self._check(hello)
         if refusal is not None:
@@ -81,7 +84,7 @@ class Handshakes:
         self._identities.bind(hello, lambda: callback(None))
 
     def check_welcome(self, index: int, welcome: dict[str, Any]) -> Refusal | None:
-        """Validate the WELCOME of node `index`, which must be the expected node and not a clone of it (R1)."""
+        """Validate the WELCOME of node `index`, and return a Refusal if it comes from another node or a clone (R1)."""
         refusal = self._check(welcome, self._view.names[index])
         if refusal is not None:
             if refusal[0] != codes.CANDIDATE:
@@ -102,12 +105,13 @@ class Handshakes:
         return refusal
 
     def follow_older_placement(self, peer: dict[str, Any]) -> bool:
-        """Switch to placing replicas without regard to hosts, if the handshake `peer` shows that the cluster does so.
+        """Stop spreading replicas over hosts if a peer's handshake shows that the cluster ignores hosts (R124).
 
-        Clusters that an earlier release created ignore hosts, and a node with a new data directory cannot tell that
-        from the cluster file (R124). A node that has served, or was restored from a backup, never switches, because its
-        rows are already placed. Return whether the placement has changed. Only a node that is still joining may call
-        this.
+        Returns whether the placement has changed. Only a node that is still joining may call this.
+
+        Clusters created by an earlier release ignore hosts, and a node with a new data directory cannot tell that from
+        the cluster file. A node that has served or was restored from a backup never switches, because its rows are
+        already placed.
         """
         view, labelled = self._view, self._view.membership
         is_undecided = self._identities.is_new and labelled.ring.has_hosts and not self._identities.restored_from

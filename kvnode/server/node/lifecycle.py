@@ -2,9 +2,10 @@
 
     JOINING --> SERVING --> LEAVING --> LEFT        any state --> DRAINING --> STOPPED
 
-To start, the node listens and dials its peers. With a new data directory it waits until enough peers have recorded its
-identity; with a known one, until no reachable peer rejects it (R1). Once all connected peers have also reported their
-time (R4), it votes and serves. A node that is in no ring, and was in none before, returns to JOINING.
+To start, the node listens and dials its peers. With a new data directory, it waits until enough peers have recorded its
+identity. With a known directory, it waits until no reachable peer rejects it (R1). Once all connected peers have also
+reported their time (R4), it votes and serves. If the ring does not contain the node and it has never been a member, it
+returns to JOINING.
 
 To stop, the node rejects new requests, finishes those in flight, flushes pending commits and writes, closes its links,
 and syncs.
@@ -74,7 +75,7 @@ class ProcessHooks:
     on_ring: Callable[[], None]
     """Called when the node adopts a new ring or new store settings, before it uses them for any write."""
     on_waiting: Callable[[str], None]
-    """Called with the peer's explanation when the node is rejected until an operator admits it."""
+    """Called with a peer's message when that peer says that an operator must first admit this node."""
     on_refusal: Callable[[str], None]
     """Called with the peer's explanation when the node's identity is rejected. The process must stop (R1)."""
     on_left: Callable[[str], None]
@@ -82,7 +83,7 @@ class ProcessHooks:
     stats: Callable[[], NodeStatus]
     """Returns the process's fields of STATUS."""
     read_file: Callable[[], Config] | None = None
-    """Returns the current content of the cluster file; see `FileWatch`."""
+    """A callback that returns the current content of the cluster file. `FileWatch` calls it to detect edits."""
 
 
 class Lifecycle:
@@ -112,7 +113,7 @@ class Lifecycle:
         addresses: Callable[[], dict[int, tuple[str, int]]],
         start_ticking: Callable[[], None],
     ) -> None:
-        """Connect the collaborators.
+        """Create the lifecycle of a node from the components that it starts and stops.
 
         `handlers` is the node's dispatch table. `addresses` returns the address to dial for each peer, by node index,
         and `start_ticking` begins the node's periodic work.
@@ -143,7 +144,10 @@ class Lifecycle:
         self.waiting_reason = ""
         """The latest reason that a peer gave for not admitting this node."""
         self._votes: dict[type[Message], Callable[[Any, Any], None]] = {}
-        """The handlers for requests that count towards a quorum, withheld while peers may reject this node (R1)."""
+        """The handlers for requests that count towards a quorum, such as Prepare and Accept.
+
+        They are kept here, out of the dispatch table, as long as a peer may still reject this node's identity (R1).
+        """
 
     # -- starting
 

@@ -337,7 +337,7 @@ class Node:
         self.store_file.observe(store_tables.to_tables(self._file.config.stores))
 
     def reload(self, config: Config) -> None:
-        """Take the users of an edited cluster file, and propose its edits of the store settings (S7, R122)."""
+        """Apply an edited cluster file: load its users, and propose its changed store settings (S7, R122)."""
         self.authenticator.load_users(config)
         self._file.on_reload(config)
         self.store_file.load(store_tables.to_tables(config.stores))
@@ -379,8 +379,8 @@ class Node:
     def _persist_time(self) -> None:
         """Save the cluster time, which is the latest time that a majority of the nodes' clocks has reached.
 
-        This is called whenever the data directory's change counter (its generation) is incremented, so the saved time
-        is no older than the data written so far (R24).
+        The saved time must be no older than the data on disk (R24). This is therefore called on each increment of the
+        data directory's generation, a counter that grows as the directory changes.
         """
         self.engine.put_meta(_TIME, self.clock.majority_time_ms().to_bytes(8, "big"), sync=True, callback=None)
 
@@ -526,9 +526,8 @@ class Node:
     def on_peer_relinked(self, index: int) -> Callable[[], None]:
         """Handle the replacement of a peer's link after a certificate change (S7).
 
-        As after a lost link, the node stores hints for unacknowledged updates that it sent on the old link (R32). RPCs,
-        however, keep waiting for replies on the old link. The returned function ends their wait, and is called when
-        that link ends.
+        The node stores hints for the unacknowledged updates on the old link, as if that link were lost (R32). RPCs keep
+        waiting for their replies on it. Returns a callback that ends their wait, to be called when the old link ends.
         """
         _log.warning("replacing the link to node %s because certificates have changed", self.view.names[index])
         self.peers.on_lost(index)
@@ -545,7 +544,7 @@ class Node:
         self.lifecycle.serve_if_allowed()
 
     def heartbeat_fields(self) -> tuple[int, int, int, int, int]:
-        """Return the fields of a heartbeat reply: this node's epoch, its load, and the time of a majority of clocks."""
+        """Return the fields of a heartbeat reply: this node's epoch, three load figures, and the cluster time."""
         return (self.view.membership.number, *self.peers.load(), self.clock.majority_time_ms())
 
     def on_refused(self, index: int, code: str, text: str) -> None:

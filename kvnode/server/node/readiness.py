@@ -36,9 +36,12 @@ class _Survey(NamedTuple):
     absent: int = 0
     """Bitmask of the nodes that had no connection with this node when it asked its peers which nodes are running."""
     running: int = 0
-    """Bitmask of the nodes that some peer reports as reachable and as connected to a quorum."""
+    """Bitmask of the running nodes. A node is running if some peer reports that it is reachable and has a quorum."""
     are_most_full: bool = False
-    """Whether the disk is full on a majority of these nodes: the peers that replied, and this node, counted as full."""
+    """Whether most of the surveyed nodes have a full disk.
+
+    These are the peers that replied and this node, which always counts as full.
+    """
 
 
 class Readiness:
@@ -53,7 +56,7 @@ class Readiness:
         limits: Limits,
         progress: Callable[[], dict[str, Any]],
     ) -> None:
-        """Create the check. `progress` returns the progress in a membership change that this node reports."""
+        """Create the readiness check. The callback `progress` returns this node's progress in a membership change."""
         self._rpcs = rpcs
         self._peers = rpcs.peers
         self._view = rpcs.peers.view
@@ -70,7 +73,7 @@ class Readiness:
         """The latest monotonic time at which every running node could count on this node's vote."""
 
     def handlers(self) -> dict[type[m.Message], Callable[[Any, Any], None]]:
-        """Return the handler for requests of this node's report, by message type."""
+        """Return a dictionary that maps the message type `Progress` to its handler."""
         return {m.Progress: self._on_progress}
 
     def on_linked(self, link: Link) -> None:
@@ -85,8 +88,8 @@ class Readiness:
     def tick(self, now_s: float, *, is_serving: bool) -> None:
         """Record whether all running peers can count on this node's vote.
 
-        If a node is unconnected or the local disk is full, also ask the peers which nodes are running and which are
-        full.
+        If some node has no connection or the local disk is full, also survey the peers. Each reports which nodes are
+        running and whether its own disk is full.
         """
         if now_s < self._next_check_s:
             return
@@ -107,7 +110,7 @@ class Readiness:
     # -- the verdict
 
     def why_not(self) -> str:
-        """Return why this node, which must be serving, is not ready, or "" if it is."""
+        """Return why this node is not ready, or "" if it is ready. Call this only while the node is serving."""
         if short := self._peers.without_quorum():
             return f"{short} of this node's partitions have no quorum"
         if cause := self._peers.health.degraded:
@@ -121,11 +124,10 @@ class Readiness:
         return reason if now_s > self._usable_s + self._grace_s else ""
 
     def _awaits_data(self) -> bool:
-        """Return whether this node must report that it is not ready because a membership change is still copying data.
+        """Return whether this node must report itself as not ready while a membership change copies data to it.
 
-        That applies to a joining node. If existing members take over a dead node's data, it applies only to the first
-        of them: one unready member is enough to make an orchestrator wait, and the others stay ready for load
-        balancers.
+        A joining node must. If existing members take over a dead node's data, only the first of them must. That is
+        enough to make an orchestrator wait, and the other members stay available to load balancers.
         """
         view, epoch = self._view, self._view.membership
         if not epoch.is_joint:
@@ -174,16 +176,16 @@ class Readiness:
         return sum({1 << link.index for link in self._inbound if link.is_open})
 
     def _absent(self) -> int:
-        """Return the peers that have no working link with this node in either direction."""
+        """Return the bitmask of the peers that have no working link with this node in either direction."""
         return self._others() & ~self._peers.responsive & ~self._linked()
 
     def _running(self) -> int:
-        """Return the bitmask of the responsive peers, except for those that report that they cannot reach a quorum."""
+        """Return the bitmask of the peers that are responsive and do not report a lost quorum."""
         responsive, rows = self._peers.responsive, self._peers.health_table.rows
         return sum(1 << at for at in self._view.others if responsive >> at & 1 and rows[at].degraded != NO_QUORUM)
 
     def _untried(self) -> int:
-        """Return the peers for which this node's first attempt to connect has not ended."""
+        """Return the bitmask of the peers that this node is still dialling for the first time."""
         outages = {index: self._dialer.outage(index) for index in self._view.others}
         return sum(1 << index for index, outage in outages.items() if outage is not None and not outage.last_error)
 

@@ -59,7 +59,7 @@ class StatusReport:
         self._started_s = clock.monotonic_s()
 
     def _peer_stats(self) -> NodeStatus:
-        """Return the STATUS fields for the peers, with the reason for each link that a handshake has rejected."""
+        """Return the STATUS fields for the peers. If a peer's handshake was rejected, they include the reason."""
         stats = self._peers.stats(self._clock.monotonic_s())
         for index in self._view.others:
             outage = self._dialer.outage(index) if self._peers.nodes[index].link is None else None
@@ -69,11 +69,11 @@ class StatusReport:
         return stats
 
     def _clients_without_tags(self) -> NodeStatus:
-        """Return the STATUS field that lists the connected clients that are too old to support hash tags (R165).
+        """Return the STATUS field that lists the connected clients without support for hash tags (R165).
 
         A hash tag is the part of a key in braces, which determines its partition. Old clients hash the whole key, so
-        their requests may need forwarding. The field is omitted if every node replicates all keys of the stores with
-        hash tags.
+        their requests may need forwarding. The field is omitted if no forwarding is needed, because every store with
+        hash tags is replicated on all nodes.
         """
         view = self._view
         if not any(view.stores[store].replicas <= len(view.others) for store in view.tagged):
@@ -82,7 +82,7 @@ class StatusReport:
         return {"clients_without_tags": sorted(old)[:_LISTED_MAX]}
 
     def stats(self, state: str, why_not_ready: str) -> NodeStatus:
-        """Return the fields for a node that is in `state`. `why_not_ready` is empty if it is ready."""
+        """Return the STATUS fields of a node that is in `state`. `why_not_ready` is empty if the node is ready."""
         clock, statistics, config = self._clock, self._statistics, self._config
         node, own_ms = config.nodes[self._view.local], clock.machine_ms() - clock.wall_ms()
         rates, without_quorum = statistics.rates(), self._peers.without_quorum()

@@ -124,7 +124,8 @@ def latest_snapshot(data_dir: Path, cluster: str, started_with: Config | None = 
 def first_epoch(config: Config, name: str) -> Epoch:
     """Return the ring and node addresses (the epoch) that node `name` uses until it learns of a membership change.
 
-    They come from the node's saved ring snapshot, else from that of another node in `data_dir`, else from `config`.
+    The first available source is used: the node's saved ring snapshot, another node's snapshot in `data_dir`, or
+    `config`.
     """
     snapshot = _read_snapshot(config.data_dir / name, config.cluster_name) or latest_snapshot(
         config.data_dir, config.cluster_name
@@ -140,9 +141,9 @@ def first_epoch(config: Config, name: str) -> Epoch:
 
 
 def _unlabelled(config: Config) -> Epoch:
-    """Return the initial ring (epoch) of `config`, with replicas placed without regard to the nodes' hosts (R124).
+    """Return the initial epoch of `config`, with a ring that ignores hosts when it places replicas (R124).
 
-    Clusters that an earlier release created use this placement.
+    Clusters created by an earlier release use this placement.
     """
     epoch = initial_epoch(config)
     return epoch._replace(ring=without_hosts(epoch.ring))
@@ -187,7 +188,7 @@ def predefined_crdt_stores(config: Config) -> set[str]:
 
 
 def keep_value_stores(config: Config, engine: RowReader, partitions: int) -> Config:
-    """Return `config` with type "value" for each predefined CRDT store in which `engine` holds plain values.
+    """Return `config`, with predefined CRDT stores changed to type "value" if `engine` holds plain values in them.
 
     In release 0.1, stores with these names held plain values. The user never chose the CRDT type, so the mismatch must
     not stop the node.
@@ -208,9 +209,9 @@ def keep_value_stores(config: Config, engine: RowReader, partitions: int) -> Con
 
 
 def keep_value_stores_of(config: Config, node_id: str) -> Config:
-    """Return `config` with type "value" for each predefined CRDT store in which a stopped node holds plain values.
+    """Return `config`, with predefined CRDT stores changed to type "value" if a stopped node has plain values in them.
 
-    This reads the data directory of `node_id`, if it has served this cluster, and calls `keep_value_stores`.
+    This applies `keep_value_stores` to the data directory of `node_id`, if that directory has served this cluster.
     """
     path = config.data_dir / node_id
     with suppress(StorageError, OSError):  # the node reports the error when it starts
@@ -221,9 +222,10 @@ def keep_value_stores_of(config: Config, node_id: str) -> Config:
 
 
 def check_store_types(config: Config, engine: Engine) -> None:
-    """Record each store's type and hash tags in the storage engine, if the node is going to take them from `config`.
+    """Check that each store's type and `hash_tags` in `config` match its existing rows, and record them in `engine`.
 
-    Raises StorageError if they changed while the store has rows, which could not be read or found (R89, R163).
+    Raises StorageError on a mismatch, because the rows could then not be read or found (R89, R163). Does nothing if the
+    node is going to use saved store settings instead of those in `config`.
     """
     if _has_record(engine) or load_saved(engine) is not None:
         return

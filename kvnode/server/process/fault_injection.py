@@ -35,7 +35,11 @@ class Faults:
     clock_offset_ms: int = 0
     """Offset added to the node's wall clock."""
     sync_delay_s: float = 0.0
-    """Delay added to every sync. Lowering it also shortens a delay in progress, so a long one is a disk that hangs."""
+    """Delay added to every disk sync.
+
+    Lowering it also shortens a delay in progress. A test can therefore hang the disk with a long delay, and release it
+    later.
+    """
     sync_failure: SyncFailure = ""
     """Makes syncs of the write-ahead log fail with an I/O error, unless it is "".
 

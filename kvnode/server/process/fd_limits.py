@@ -29,7 +29,7 @@ _log = logging.getLogger("kvnode")
 
 
 def raise_limit(needed: int) -> int:
-    """Raise the soft limit on open files to `needed`, or as far as allowed. Return the limit, capped at `needed`.
+    """Raise the soft limit on open files towards `needed`, and return how many of the needed descriptors are available.
 
     The limit is never lowered. It is raised no higher than needed, because child processes may iterate over every
     possible descriptor.
@@ -54,7 +54,8 @@ def raise_limit(needed: int) -> int:
 def fit_limits(limits: Limits, nodes: int) -> Limits:
     """Return `limits` with the connection and storage file counts reduced to fit the descriptor limit.
 
-    Logs a warning if that lowers `connections_max`, unless it has its default and a thousand clients still fit.
+    Logs a warning if that lowers `connections_max`. The message is only informational if the setting had its default
+    value and a thousand clients still fit.
     """
     reserved = _RESERVED + _LINKS_PER_PEER * (nodes - 1)
     needed = reserved + limits.files_open_max + limits.sockets_max
@@ -80,7 +81,7 @@ def fit_limits(limits: Limits, nodes: int) -> Limits:
 def gateway_connections(connections_max: int, nodes: int) -> int:
     """Return how many HTTP connections a gateway can accept: `connections_max`, or fewer if descriptors are short.
 
-    As many descriptors as HTTP connections are set aside for gRPC, whose library does not limit its connections.
+    The same number of descriptors is reserved for gRPC, because its library does not limit its connections.
     """
     reserved = _RESERVED + 2 * nodes
     needed = reserved + 2 * connections_max + connections_max // 4

@@ -97,10 +97,10 @@ async def run(
 ) -> None:
     """Run one node until SIGTERM or SIGINT, then drain and stop it.
 
-    On SIGHUP the node reloads its certificates, and takes its users and edits of store settings from `reread()`,
-    which it also calls once a second; see `CachedFile`. With `reload_on_change`, a change of the file acts as SIGHUP.
-    With `accept_data_loss` the node starts even if acknowledged writes may have been lost (R48). The errors below are
-    raised before any request is served.
+    `reread` is a callback that returns the current cluster file. The node calls it once a second, so it should cache
+    its result like `CachedFile`. On SIGHUP, the node reloads its certificates, its users and the store settings. With
+    `reload_on_change`, a change of the file acts as SIGHUP. With `accept_data_loss` the node starts even if
+    acknowledged writes may have been lost (R48). The errors below are raised before any request is served.
 
     Raises:
         ConfigError: The node is not in the configuration.
@@ -191,9 +191,9 @@ def _metrics_address(config: Config, node_id: str) -> tuple[str, int]:
 
 @asynccontextmanager
 async def _monitored(node: Node, credentials: Credentials, host: str, port: int) -> AsyncIterator[None]:
-    """Serve /metrics, /livez and /readyz during the `async with` block, unless `port` is 0.
+    """A context manager that serves /metrics, /livez and /readyz, unless `port` is 0.
 
-    The block includes the node's startup and shutdown.
+    The caller starts and stops the node inside it, so that the endpoints also respond during startup and shutdown.
     """
     if not port:
         yield
@@ -299,7 +299,8 @@ async def _serve(
 ) -> None:
     """Start the node, and serve until `stopped` is set.
 
-    If `followed` is given, the node reloads whenever its cluster file changes; it is the file's content at the start.
+    `followed` is the initial content of the cluster file, or None. If it is given, the node reloads whenever the file
+    changes.
     """
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)

@@ -1,7 +1,7 @@
 """Report a node's state to systemd with the sd_notify(3) protocol.
 
-A node reports READY as soon as it listens, and reports in STATUS whether it serves. Serving requires its peers, so
-reporting READY later would make `systemctl start` on the first host wait for hosts that are not started yet.
+A node reports READY as soon as it listens, and reports in STATUS whether it serves. READY cannot wait until the node
+serves, because serving requires peers: `systemctl start` on the first host would wait for the other hosts.
 """
 
 from __future__ import annotations

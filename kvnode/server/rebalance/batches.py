@@ -6,8 +6,8 @@ send. It caches a summary of the batch, and reads the rows again only if the dig
 Invariants:
 - No tombstone is purged during a membership change, so a replica that has held a batch's state still holds it, or a
   later one.
-- A summary is cached only if its rows were read after all writes from before the change were on disk (J8), and included
-  no undecided proposal (J14).
+- A summary is cached only if its rows were read after all writes from before the change were on disk (J8). It is not
+  cached if the rows include an undecided proposal (J14).
 
 At most `_REMEMBERED_MAX` summaries and as many digests are kept, which covers about 25 million small keys. Beyond that
 they are forgotten, and the rows are read again.
@@ -30,20 +30,20 @@ from kvnode.server.replica.row_traits import held_bytes
 
 ROWS_MAX: Final = 1024
 BYTES_MAX: Final = 512 * 1024
-"""Size limit of a streamed batch. The batch ends with the row that reaches it."""
+"""Size limit of a streamed batch of rows. The row that reaches the limit is the last one in the batch."""
 _REMEMBERED_MAX: Final = 65_536
 
 Selection = frozenset[Voters] | None
-"""Selects which keys of a partition a transfer covers: those whose replica set is one of these. None selects all.
+"""A filter on the keys of a partition: the replica sets whose keys a transfer covers, or None for all keys.
 
 Keys of one partition have different replica sets if their stores have different replication settings.
 """
 
 
 class Summary:
-    """What a node remembers of a batch of rows: its digest, its end, and its highest promised ballot.
+    """A cached description of a batch of rows: its digest, where it ends, and its highest promised ballot.
 
-    If the receiver already has the rows, the sender needs nothing else, and does not read them again.
+    It saves the sender from reading the rows again if the receiver already has them.
     """
 
     __slots__ = ("digest", "following", "promised")
@@ -65,7 +65,10 @@ class Batch:
     def __init__(self) -> None:
         self.states: dict[bytes, KeyState] = {}
         self.undecided: dict[bytes, Ballot] = {}
-        """For each key of the batch with an accepted proposal not known to be chosen, that proposal's ballot."""
+        """Maps each key with an undecided Paxos proposal to that proposal's ballot.
+
+        A proposal is undecided if this node has accepted it but does not know that it was chosen.
+        """
         self.fingerprints: dict[bytes, bytes] = {}
         """A hash of the state of each key that has a committed record or an eventual write. `summarize` fills it in."""
         self.following = b""
@@ -82,9 +85,10 @@ class Batch:
         return Summary(digest, self.following, self.promised)
 
     def records(self, held: set[bytes], is_settled: bool) -> list[list[bytes]]:
-        """Return the batch's records that the receiver lacks. `held` contains the per-key hashes of those that it has.
+        """Return the batch's records that the receiver lacks. `held` has the hashes of the receiver's records.
 
-        With `is_settled`, return only the tombstones that are marked as final, and otherwise only the other records.
+        If `is_settled` is true, return only the tombstones that are marked as final. Otherwise return only the other
+        records.
         """
         records: list[list[bytes]] = []
         for key, found in self.fingerprints.items():
@@ -107,7 +111,7 @@ class Batches:
         self.is_flushed = False
         """Whether all writes from before the current membership change are on disk.
 
-        Only then may summaries be cached.
+        Summaries of batches may be cached only while this is true.
         """
 
     def on_epoch(self) -> None:
@@ -179,6 +183,6 @@ class Batches:
 
 
 def digest_of_records(fields: list[bytes]) -> bytes:
-    """Return the batch digest of the records in a `Records` message, which must have no tombstone marked as final."""
+    """Return the digest of the records in a `Records` message. None of them may be a tombstone marked as final."""
     starts = range(0, len(fields), m.RECORD_FIELDS)
     return batch_digest([fingerprint(fields[at], fields[at + 1], fields[at + 4], False) for at in starts])

@@ -47,7 +47,7 @@ Reports = dict[str, dict[str, Any]]
 class Reconfiguration:
     """Handles requests for membership changes, and completes or aborts the change in progress.
 
-    Only one node at a time does the latter: the first live node in name order.
+    Only the first live node in name order completes or aborts a change.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class Reconfiguration:
         self._next_s = 0.0
         self._is_driving = False
         self._served_s = 0.0
-        """The last monotonic time at which the membership change was not depriving any key of its quorum."""
+        """The last monotonic time at which no key lacked a quorum because of the membership change."""
 
     # -- progress reports
 
@@ -157,7 +157,7 @@ class Reconfiguration:
         return joint
 
     def check_majority(self, what: str) -> None:
-        """Raise ChangeRejected, for the change that `what` names, if too few nodes are up to choose the next epoch."""
+        """Raise ChangeRejected if too few nodes are up to choose the next epoch. The error mentions `what`."""
         voters, up = self._view.of_key(ring_key(self._view.membership.number)).voters, self._peers.up
         if not voters.can_complete_round(up):
             count, nodes = (up & voters.members).bit_count(), voters.members.bit_count()
@@ -176,7 +176,10 @@ class Reconfiguration:
     def _change_nodes(
         self, epoch: Epoch, change: m.ChangeMembership, waiting: dict[str, Candidate], *, is_up: bool
     ) -> Epoch:
-        """Return the joint epoch of a join, leave or replacement. `is_up` says whether `change.node` has reported."""
+        """Return the epoch that starts a join, leave or replacement. It contains both the old and the new ring.
+
+        `is_up` says whether the node `change.node` has answered the request for a progress report.
+        """
         loses = bool(change.options & m.CHANGE_ACCEPT_LOSS)
         if change.what == "join":
             membership.check_new(epoch, change.node)
@@ -207,7 +210,7 @@ class Reconfiguration:
         raise ChangeRejected(f"unknown membership change {change.what!r}")
 
     def _begin_apply(self, epoch: Epoch, target: RingRecord, waiting: dict[str, Candidate]) -> Epoch:
-        """Return the transitional epoch, with both rings, that starts the change to a cluster file's ring `target`.
+        """Return the epoch that starts the change to `target`, the ring in a cluster file. It contains both rings.
 
         The cluster begins to spread replicas over hosts only once every node's release supports that (R124).
         """
@@ -220,13 +223,16 @@ class Reconfiguration:
         return membership.begin_apply(epoch, target, waiting, may_spread=not unready)
 
     def _unready_for_hosts(self, epoch: Epoch) -> list[str]:
-        """Return the live members that are not connected, and so may be too old to spread replicas over hosts."""
+        """Return the names of the members that are neither connected nor declared dead.
+
+        Their release is unknown, so it may be too old to spread replicas over hosts.
+        """
         alive = {node.id for node in epoch.ring.nodes if node.node_id not in epoch.dead}
         peers = [self._peers.nodes[index] for index in self._view.others if self._view.names[index] in alive]
         return [peer.name for peer in peers if peer.link is None]
 
     def _addresses(self, epoch: Epoch) -> dict[str, tuple[str, int]]:
-        """Return the node addresses in `epoch`, with this node's replaced by the one that it announces now."""
+        """Return the node addresses in `epoch`, updated with the address that this node currently announces."""
         return {**epoch.addresses, self._identities.own.name: self._identities.address}
 
     def _ids(self, reports: Reports) -> dict[str, int]:
@@ -416,7 +422,10 @@ def _check_cleaned_up(epoch: Epoch, reports: Reports) -> None:
 
 
 def _check_candidates(joint: Epoch, waiting: dict[str, Candidate]) -> None:
-    """Raise ChangeRejected if the change `joint` admits a node too old for a ring that spreads replicas by host."""
+    """Raise ChangeRejected if the ring spreads replicas over hosts and a joining node's release cannot do that.
+
+    `joint` is the epoch that would start the change.
+    """
     assert joint.next is not None
     if joint.ring.has_hosts or joint.next.has_hosts:
         admitted = {node.node_id for node in joint.next.nodes}
@@ -428,7 +437,7 @@ def _check_candidates(joint: Epoch, waiting: dict[str, Candidate]) -> None:
 
 
 def _critical_domains(epoch: Epoch) -> dict[str, list[str]]:
-    """Return the zones, hosts and nodes whose loss alone would cost some key its quorum.
+    """Return the single points of failure: each zone, host and node whose loss would leave some key without a quorum.
 
     If `epoch` is a membership change, the result is for the ring after the change.
     """

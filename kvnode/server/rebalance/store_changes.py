@@ -60,14 +60,14 @@ class NoRecordYet(ChangeRejected):
 
 
 class Report(NamedTuple):
-    """A node's reply to `StoreQuery`: its store settings, and the queried stores of which it has data."""
+    """A node's reply to `StoreQuery`: its store settings, and which of the queried stores have data on it."""
 
     epoch: int
     ids: dict[str, int]
     is_drained: bool
-    """Whether all writes that the node admitted before the store was blocked had ended when it checked for data."""
+    """Whether the node had no write to a blocked store in progress when it checked for data."""
     holds: list[str]
-    """The queried stores of which the node has data."""
+    """The names of the queried stores that have data on the node."""
     tables: Tables
     """The node's own store settings; empty if it uses those that the cluster has decided."""
 
@@ -112,9 +112,9 @@ class StoreChanges:
         self._limits = limits
         self._audit = audit
         self._fence = (0, inf)
-        """The number of the latest epoch that blocks writes to a store, and the monotonic time at which to unblock it.
+        """A tuple of the latest epoch number that blocks writes to a store, and the monotonic time to lift that block.
 
-        By that time, the change of settings that blocked the store counts as abandoned.
+        A change of settings that has not finished by that time counts as abandoned.
         """
 
     def handlers(self) -> dict[type[m.Message], Any]:
@@ -124,7 +124,7 @@ class StoreChanges:
     # -- reports
 
     def on_query(self, link: Link, query: m.StoreQuery) -> None:
-        """Reply to a `StoreQuery` with this node's store settings and the queried stores of which it has data."""
+        """Reply to a `StoreQuery` with this node's store settings and the queried stores that have data here."""
         self._report(query.stores, lambda report: link.send(m.ProgressReply(query.number, report._asdict())))
 
     def _report(self, stores: list[str], callback: Callable[[Report], object]) -> None:
@@ -142,7 +142,10 @@ class StoreChanges:
             on_written()
 
     def _gather(self, rpc: Rpc, stores: list[str]) -> Waiting[Reports]:
-        """Return the reports on `stores` of this node and of the peers that reply, by node name."""
+        """Query this node and its peers about `stores`, and return their reports by node name.
+
+        A node that does not reply in time is left out.
+        """
         view = self._view
         until_s = self._clock.monotonic_s() + (
             HURRIED_REPORT_S if self._peers.health_table.avoided and not stores else REPORT_S
@@ -167,7 +170,7 @@ class StoreChanges:
     # -- operator requests
 
     def change(self, request: Request, change: m.ChangeMembership) -> None:
-        """Handle a request to replace the settings or to declare stores. Reply with the changes or the rejection."""
+        """Handle a request to replace all store settings or to declare stores. Reply with the changes or an error."""
         rpc = self._rpcs.begin(request)
         rpc.run(self._change(rpc, request, change))
 
@@ -206,9 +209,11 @@ class StoreChanges:
     def decide(self, rpc: Rpc, wanted: Tables, *, is_forced: bool, is_dry: bool = False) -> Waiting[list[Change]]:
         """Get the cluster to agree on the store settings `wanted`, and return the changes. Raises ChangeRejected.
 
-        `wanted` must be derived from the settings that this node uses at the time of the call. Until the cluster first
-        agrees on settings, the nodes' files may differ; `is_forced` then overrides the other nodes' differing settings
-        instead of failing. With `is_dry`, the change is only checked.
+        `wanted` must be derived from the settings that this node uses at the time of the call. With `is_dry`, the
+        change is only checked.
+
+        Until the cluster first agrees on settings, the nodes' files may differ. Such a difference is an error unless
+        `is_forced` is true, in which case `wanted` overrides it.
         """
         if DEFAULT_STORE not in wanted:
             raise ChangeRejected(f"the store settings lack [stores.{DEFAULT_STORE}]")
@@ -244,17 +249,18 @@ class StoreChanges:
         return changes
 
     def _others_use(self, tables: Tables, reports: Reports) -> bool:
-        """Return whether there are other nodes, and all of them already use `tables` as their own store settings.
+        """Return whether this node has peers, and all of them already use the store settings `tables`.
 
-        Recording the settings in the epoch is then unnecessary, and would prevent a rollback to an older release.
+        In that case the settings need not be recorded in the epoch. Recording them would prevent a rollback to an older
+        release.
         """
         names = [self._view.names[index] for index in self._view.others]
         return bool(names) and all(name in reports and reports[name].tables == tables for name in names)
 
     def _check_ready(self, epoch: Epoch, reports: Reports, retyped: list[str]) -> Epoch:
-        """Raise ChangeRejected if the store settings cannot change now, for example because too few nodes are up.
+        """Check that the store settings can change now, and return `epoch` updated with the nodes' current ids (R44).
 
-        Otherwise return `epoch` with the nodes' current ids, from which to build the next epoch (R44).
+        The caller builds the next epoch from the result. Raises ChangeRejected, for example if too few nodes are up.
         """
         if not epoch.stores.tables and (outdated := self._outdated(m.MIN_VERSION_STORES)):
             raise NoRecordYet(
@@ -305,7 +311,7 @@ class StoreChanges:
         return epoch
 
     def _await_empty(self, rpc: Rpc, epoch: Epoch, wanted: Tables, until_s: float) -> Steps:
-        """Wait until every node reports no writes in progress and no data in the stores that `epoch` blocks."""
+        """Wait until every node reports that the stores blocked in `epoch` are empty and have no writes in progress."""
         while self._view.membership.number <= epoch.number:
             reports = yield from self._gather(rpc, list(epoch.stores.fenced))
             _check_no_data(reports, self._view.store_tables, wanted)
@@ -322,7 +328,7 @@ class StoreChanges:
         raise _concurrent_change()
 
     def _await_adoption(self, rpc: Rpc, epoch: Epoch) -> Steps:
-        """Wait briefly until the responsive nodes use `epoch`, so that the caller's next request finds it in effect."""
+        """Wait briefly until the responsive nodes adopt `epoch`, so that the client's next request sees the change."""
         until_s = self._clock.monotonic_s() + REPORT_S
         while self._clock.monotonic_s() < until_s:
             reports = yield from self._gather(rpc, [])
@@ -366,10 +372,10 @@ class StoreChanges:
 
 
 def _overridden(changes: list[Change], wanted: Tables, reports: Reports, *, is_forced: bool) -> list[Change]:
-    """Return the further changes that `wanted` would cause on nodes whose own cluster files have other store settings.
+    """Return the additional changes that `wanted` makes on nodes whose cluster files have different store settings.
 
-    Settings that are already in `changes` are left out. Raises NoRecordYet if there are any further changes, unless
-    `is_forced` is true.
+    Settings that are already in `changes` are left out. Unless `is_forced` is true, any additional change raises
+    NoRecordYet.
     """
     known = {(change.store, change.key) for change in changes}
     found = []
@@ -388,7 +394,7 @@ def _overridden(changes: list[Change], wanted: Tables, reports: Reports, *, is_f
 
 
 def _check_no_data(reports: Reports, current: Tables, wanted: Tables) -> None:
-    """Raise StoreHasData if a node has data of a store whose type or hash tags `wanted` changes."""
+    """Raise StoreHasData if `wanted` changes the type or `hash_tags` of a store that has data on some node."""
     for store, key, was, now in store_record.differences(current, wanted):
         holders = sorted(name for name, report in reports.items() if store in report.holds)
         if key in store_record.LAYOUT_KEYS and holders:
@@ -414,7 +420,7 @@ def _query(number: int, epoch: int, stores: list[str]) -> m.StoreQuery:
 
 
 def _parse_report(stats: dict[str, Any]) -> Report:
-    """Return a peer's report. Raises ValueError if it is malformed."""
+    """Parse a peer's reply to `StoreQuery`. Raises ValueError if it is malformed."""
     kinds = {"epoch": int, "ids": dict, "is_drained": bool, "holds": list, "tables": dict}
     if any(type(stats.get(field)) is not kind for field, kind in kinds.items()):
         raise ValueError("report on the store settings has missing or invalid fields")

@@ -39,14 +39,17 @@ _META: Final = "store-file"
 _RETRY_S_MIN: Final = 0.1
 _RETRY_S_MAX: Final = 2.0
 _ANNOUNCE_S: Final = 5.0
-"""How long a starting node delays reporting that it serves, while the cluster decides on the edits in its file."""
+"""Maximum time for which a starting node delays announcing that it serves.
+
+During that time, it waits for the cluster to decide on the edits in its cluster file.
+"""
 _LISTED_MAX: Final = 8
 
 _log: Final = logging.getLogger("kvnode")
 
 
 class Saved(NamedTuple):
-    """What a node saves on disk about the store settings, besides the epoch."""
+    """A node's local state for store settings, saved on disk: its cluster file's merge base, and its own settings."""
 
     memory: FileMemory
     own: Tables
@@ -54,7 +57,7 @@ class Saved(NamedTuple):
 
 
 def load_saved(engine: Engine) -> Saved | None:
-    """Return the saved state of the store settings from an earlier process, or None if it is missing or obsolete."""
+    """Load the saved local state for store settings. Return None if it is missing or obsolete."""
     if not (packed := engine.load_meta(_META)):
         return None
     tables, changed_in, agreed, own = msgpack.unpackb(packed, use_list=False)
@@ -75,9 +78,9 @@ class StoreFile:
         saved: Saved | None,
         on_stores: Callable[[], None],
     ) -> None:
-        """Create the component, on which the caller must call `load` next.
+        """Create the tracker of edits to the cluster file's store settings. The caller must call `load` next.
 
-        `on_stores` is called when this node changes the store settings that it uses on its own, without the cluster.
+        `on_stores` is called when this node switches to other store settings without a decision by the cluster.
         """
         self._rpcs = rpcs
         self._peers = rpcs.peers
@@ -88,7 +91,10 @@ class StoreFile:
         self._saved = saved
         self._on_stores = on_stores
         self._loaded: Tables | None = None
-        """The file's store settings at the latest start or reload, kept until its edits are decided or refused."""
+        """The store settings that were read from the cluster file at the latest start or reload.
+
+        It becomes None once the cluster has accepted or refused the edits in them.
+        """
         self._on_disk: Tables = {}
         self._refused: dict[str, str] = {}
         """The reason for each store whose edit was refused."""
@@ -107,9 +113,10 @@ class StoreFile:
         self._fence(self._wanted())
 
     def observe(self, file: Tables) -> None:
-        """Record the store settings that the cluster file now contains, for the next merge, without proposing them.
+        """Record the cluster file's current store settings, without proposing them to the cluster.
 
-        Call this when the file or the cluster's settings have changed.
+        A later reload uses the record to recognize which settings were edited. Call this when the file or the cluster's
+        settings have changed.
         """
         self._on_disk = file
         if self._saved is not None:
@@ -205,11 +212,11 @@ class StoreFile:
             self._on_stores()
 
     def on_handshake(self, fields: dict[str, Any]) -> None:
-        """Switch to the store types in this node's cluster file, if a peer's handshake shows that it already uses them.
+        """Switch to the store types in this node's cluster file, if a peer's handshake shows that the peer uses them.
 
-        This happens before the cluster has agreed on settings, if the peer took the types from its own file at an
-        upgrade or runs release 0.3. The peer rejects nodes with other types, so this node could never propose the
-        change.
+        The switch is needed because the peer rejects nodes with other types, so this node could never propose the
+        change. The case arises only before the cluster has agreed on settings: the peer either runs release 0.3, or
+        took the types from its own file at an upgrade.
         """
         view = self._view
         if self._loaded is None or fields["epoch"] != view.membership.number or fields.get("placing") == view.digest:

@@ -1,7 +1,7 @@
 """The order in which an old replica streams its partitions to each node during a membership change (R42, R143).
 
-The order affects only the cost of the change. Each old replica starts with the partitions in whose preference list it
-is earliest, so that the senders share the work.
+The order affects only the cost of the change. Each old replica sorts the partitions by its own position in their
+preference lists, so that the senders share the work.
 
 A partition goes to its new replicas first, and then to the replicas that already had it. The rows that were read for
 the new replicas then also supply the digests for the others. This causes no delay, because the change cannot end
@@ -16,7 +16,10 @@ from typing import Final
 from kvnode.server.cluster.view import View
 
 STREAMS_PER_NODE: Final = 8
-"""Partitions streamed concurrently to each new replica, or cleaned up concurrently, to hide the round trips."""
+"""Number of partitions that are streamed concurrently to each new replica, to hide network latency.
+
+The cleanup after a membership change uses the same concurrency.
+"""
 
 
 class StreamOrder:
@@ -26,11 +29,11 @@ class StreamOrder:
         self.ready: defaultdict[int, deque[int]] = defaultdict(deque)
         """For each receiving node, the partitions that may be streamed to it next."""
         self.streams: defaultdict[int, int] = defaultdict(int)
-        """By node, the number of running streams."""
+        """Maps each receiving node's index to the number of streams that are running to it."""
         self._empty: dict[int, int] = {}
-        """For each partition, the bitmask of its new replicas that have not been sent it yet.
+        """Maps each partition to the bitmask of the new replicas to which it must still be streamed.
 
-        The other replicas wait for them.
+        The partition is streamed to its existing replicas only after those.
         """
         self._staying: dict[int, list[int]] = {}
         sent = [
@@ -50,7 +53,8 @@ class StreamOrder:
     def release(self, partition: int, index: int) -> list[int]:
         """Record that streaming `partition` to its new replica `index` has finished or been postponed.
 
-        New replicas go first. Once none is left, queue the partition for its other replicas, and return their indexes.
+        If that was the last new replica, queue the partition for its existing replicas and return their indexes.
+        Otherwise return an empty list.
         """
         if left := self._empty.pop(partition, 0) & ~(1 << index):
             self._empty[partition] = left

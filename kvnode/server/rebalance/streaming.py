@@ -60,9 +60,9 @@ _PAUSE_S: Final = 0.002
 _BUSY: Final = "busy"
 _BUSY_S: Final = 0.05
 _FILLING_S: Final = 1.0
-"""How long a new replica stays reserved for one sender of a partition, after that sender's latest batch.
+"""How long after a sender's latest batch a new replica keeps refusing other senders of the same partition.
 
-Other senders are told to wait meanwhile, so that the records are not sent twice.
+The other senders are told to wait, so that the records are not sent twice.
 """
 _FIRST_RETRY_S: Final = 0.02
 _RETRY_S: Final = 0.25
@@ -74,7 +74,7 @@ Without their replies, it sends them all of those writes.
 """
 _UNDECIDED_S: Final = 0.02
 _STAGGER_S: Final = 0.2
-"""Delay per position in the preference list before a replica runs a round to decide an undecided proposal."""
+"""Delay between the turns of a key's replicas at deciding an undecided Paxos proposal, in preference list order."""
 
 
 class _Outcome(Enum):
@@ -111,26 +111,26 @@ class Streaming:
         self._clock = clock
         self._batches = Batches(self._view, registers)
         self._filling: dict[int, tuple[int, float]] = {}
-        """For each new partition, the node that is sending its records, and until when the others wait for it."""
+        """Maps each new partition to (its current sender, the monotonic time until which other senders wait)."""
         self._new: set[int] = set()
         """The partitions in which this node becomes a replica of some keys."""
         self._keys = self._bytes = 0
         self._expected = 0
         """Number of partitions that this node must receive in the current ring."""
         self._lacking: dict[int, set[Voters]] = {}
-        """The partitions not fully received at the last check, each with the replica sets of the keys to receive."""
+        """Maps each partition that is not fully received yet to the replica sets of the keys to receive in it."""
         self._durable: dict[int, dict[str, Ballot]] = {}
-        """For each partition, the nodes that have finished streaming it here, each with its highest promised ballot.
+        """The completed incoming streams that are recorded on disk.
 
-        This includes only what is already recorded on disk.
+        Maps a partition to a dictionary from each sender's name to that sender's highest promised ballot.
         """
         self._received: dict[int, dict[str, Ballot]] = {}
-        """For each partition, the nodes that finished streaming it and their highest promised ballots.
+        """The completed incoming streams, including those that are not recorded on disk yet.
 
-        Unlike `_durable`, this includes updates that are not yet on disk.
+        Maps a partition to a dictionary from each sender's name to that sender's highest promised ballot.
         """
         self._promised = NO_BALLOT
-        """An upper bound on the ballots that this node promised in earlier rings, apart from those in its rows."""
+        """An upper bound on the ballots that this node promised in earlier rings but does not store in any row."""
         self.leaving: list[int] = []
         """Partitions that still have rows to be dropped."""
         self._unclaimed: deque[int] = deque()
@@ -196,9 +196,10 @@ class Streaming:
         callback()
 
     def on_epoch(self) -> None:
-        """Start streaming if the new ring begins a membership change, or else drop rows no longer replicated here.
+        """Adapt to a new ring, and discard the streaming progress of the previous one.
 
-        The streaming progress of the previous ring is discarded first.
+        If the ring begins a membership change, start streaming. Otherwise drop the rows that this node no longer
+        replicates.
         """
         for partition in self._received:
             self._engine.remove_meta(f"{_HANDED}{partition}", sync=False, callback=None)
@@ -219,7 +220,7 @@ class Streaming:
 
     @property
     def _ring_number(self) -> bytes:
-        """The current ring's number as 8 bytes, the form in which it is saved in the node's storage metadata."""
+        """The current ring's number, encoded as 8 bytes for the node's storage metadata."""
         return self._view.membership.number.to_bytes(8, "big")
 
     def _is_new_to_some(self, partition: int) -> bool:
@@ -246,11 +247,10 @@ class Streaming:
             rpc.run(self._stream(Delivery(rpc, index), order))
 
     def _stream(self, delivery: Delivery, order: StreamOrder) -> Steps:
-        """Stream partitions to one node until none is ready or the ring changes.
+        """Stream partitions to one node, until no more are ready for it or the ring changes.
 
-        The first retries are quick, because a node that has just learned of the ring needs a moment to adopt it and to
-        connect. A partition that keeps failing goes to the back of the queue, and its other replicas stop waiting for
-        this one to receive it first.
+        The first retries are quick, because a node needs only a moment to adopt a new ring and to connect. A partition
+        that keeps failing goes to the back of the queue. It may then be streamed to its other replicas before this one.
         """
         index, partitions, retry_s = delivery.index, order.ready[delivery.index], _FIRST_RETRY_S
         yield from sleep(0.0)  # a stream that starts another must not run it
@@ -314,14 +314,17 @@ class Streaming:
         return _Outcome.DONE if isinstance(reply, m.RecordsReply) else _Outcome.FAILED
 
     def _may_have_restarted(self, index: int, losses: int) -> bool:
-        """Return whether node `index` may have lost batches that it acknowledged before they were durable (R143)."""
+        """Return whether node `index` may have restarted, and so lost batches that were not durable yet (R143).
+
+        `losses` is an earlier count of how often the link to that node was lost.
+        """
         return self._rpcs.peers.nodes[index].losses != losses
 
     def _selection(self, partition: int, sender: int, receiver: int) -> Selection:
         """Return which keys of a partition node `sender` must send to node `receiver`.
 
-        During a membership change, these are the keys of which `sender` is an old replica and `receiver` a next one.
-        Afterwards, they are the keys that `receiver` replicates and `sender` does not.
+        During a membership change, these are the keys that `sender` replicates in the old ring and `receiver`
+        replicates in the new ring. Afterwards, they are the keys that `receiver` replicates and `sender` does not.
         """
         if self._view.membership.is_joint:
             return self._batches.select(partition, lambda it: bool(it.members >> sender & it.joining >> receiver & 1))
@@ -346,9 +349,9 @@ class Streaming:
     def _send(self, delivery: Delivery, batch: Batch, held: set[bytes], *, has_digests: bool) -> Waiting[bool]:
         """Send the records of `batch` that the receiver lacks. Returns False if that fails.
 
-        `held` contains the per-key hashes of the records that it has. If it has only a few, it is sent the whole batch.
-        It can then compute the batch's digest from the message, and need not read the rows when the next sender offers
-        them.
+        `held` has a hash for each record that the receiver holds. A receiver that holds only a few gets the whole
+        batch, so that it can compute the batch's digest from the message. That saves it from reading the rows when the
+        next sender offers them.
         """
         if len(held) * _MOSTLY_LACKING < len(batch.fingerprints):
             held = set()
@@ -416,7 +419,10 @@ class Streaming:
         self._responder.reply(link, m.Digest(number, digest), len(digest), 0)
 
     def _may_fill(self, partition: int, index: int, now_s: float) -> bool:
-        """Return whether node `index` may send a partition's records now. Only one node may, to avoid duplicates."""
+        """Return whether node `index` may send a partition's records now.
+
+        Only one sender at a time is allowed, so that the records are not sent twice.
+        """
         sender, until_s = self._filling.get(partition, (index, now_s))
         if sender != index and now_s < until_s:
             return False
@@ -490,9 +496,10 @@ class Streaming:
         self._new = set(filter(self._is_new_to_some, lacking))
 
     def transferred(self) -> dict[str, int]:
-        """Return counts for the latest membership change: keys and bytes received, and partitions filled and to fill.
+        """Return counters for the latest membership change: keys and bytes received, and new and filled partitions.
 
-        A partition is filled once one old replica has streamed it. The others then send little more than digests.
+        A new partition is *filled* once one old replica has streamed it here, because the other replicas then send
+        little more than digests.
         """
         filled = len(self._new & self._durable.keys())
         return {"keys": self._keys, "received_bytes": self._bytes, "filled": filled, "to_fill": len(self._new)}
@@ -553,13 +560,16 @@ class Streaming:
             self._engine.put_meta(_LEFT, self._ring_number, sync=False, callback=None)
 
     def _pause(self) -> Steps:
-        """Wait between two batches of removals, for as long as the clients and the disk need."""
+        """Pause between two batches of row removals, until the repair budget allows more and the disk has caught up."""
         yield from sleep(0.0)
         while wait_s := self._budget.rest_s() or (_PAUSE_S if self._engine.groups.backlog_bytes > _BYTES else 0.0):
             yield from sleep(wait_s)
 
     def _hand_over(self, rpc: Rpc, number: int, start: bytes, batch: Batch) -> Steps:
-        """Send a batch's eventual writes to their replicas until a majority has each, or ring `number` ends."""
+        """Send a batch's eventual writes to their current replicas, retrying until a majority has stored each write.
+
+        Stops early if this node's ring is no longer ring `number`.
+        """
         for entries in self._by_owners(batch):
             for key in (yield from self._find_held(rpc, start, batch, entries)):
                 del entries[key]
@@ -571,7 +581,7 @@ class Streaming:
                         yield from sleep(_RETRY_S)
 
     def _find_held(self, rpc: Rpc, start: bytes, batch: Batch, entries: dict[bytes, Entry]) -> Waiting[list[bytes]]:
-        """Return the keys of `entries` for which a majority of the replicas already have this node's state (R143)."""
+        """Return the keys of `entries` that need not be sent, because most of their replicas match this node (R143)."""
         placement, peers = rpc.place(next(iter(entries))), self._rpcs.peers
         asked = tuple(index for index in placement.others if peers.nodes[index].version >= m.MIN_VERSION_TRANSFER)
         majority, digest = len(placement.owners) // 2 + 1, batch.summarize().digest
@@ -601,10 +611,10 @@ class Streaming:
                 yield [(key, key_state) for key, key_state in rows if self._is_leftover(key)]
 
     def _is_leftover(self, key: bytes) -> bool:
-        """Return whether the row `key` is from an earlier ring, and must be dropped before this node replicates it.
+        """Return whether the row `key` is a leftover from an earlier ring.
 
-        Rows in the wrong partition count too. They result from restoring a backup with other settings than the
-        cluster's.
+        This node must drop such a row before it replicates the key again. A row in the wrong partition is also a
+        leftover. Such rows come from a backup that was restored with settings that differ from the cluster's.
         """
         return not self._view.is_row_key(key) or self._is_new_to(self._view.of_key(key))
 
@@ -617,7 +627,10 @@ class Streaming:
         return list(found.values())
 
     def _return_entries(self, rpc: Rpc, entries: dict[bytes, Entry]) -> Waiting[dict[bytes, Entry]]:
-        """Send eventual writes that may exist only here to their replicas, and return those that no majority stored."""
+        """Send eventual writes to their replicas, and return the writes that a majority has not stored.
+
+        This node is a former replica, and may hold the only copy of these writes.
+        """
         placement = rpc.place(next(iter(entries)))
         majority = len(placement.owners) // 2 + 1
         fields = [field for key, entry in entries.items() for field in (key, NO_BALLOT, b"", b"", entry)]

@@ -1,13 +1,13 @@
-"""Catching up: how a node that was down, cut off or frozen learns that it has the writes that it missed (R113).
+"""Track whether a node has caught up with the writes that it missed while it was down, cut off or frozen (R113).
 
 The node asks each peer for its *backlog*, the hints that the peer holds for it, until the peer reports none. If the
 peer has dropped hints, the node also waits for anti-entropy with it. While it waits for any peer, the node checks each
 key with the other replicas before an eventual operation uses it (R65).
 
-When the node stops waiting for a peer depends on why it missed writes:
+How long the node waits for a peer depends on why it missed writes:
 
-- After a restart, it waits for `STARTUP_GRACE_S`, and then for as long as the two are connected. If it still lacks its
-  quorum after that period, it has an outage.
+- After a restart, it waits for `STARTUP_GRACE_S`, and then for as long as the two are connected. If it still lacks a
+  quorum after the grace period, that counts as an outage.
 - After an outage (being cut off or frozen), it also reports itself as degraded, and must not stay so forever. It
   therefore gives up once the backlog has not shrunk for `reconnect_max_s + heartbeat_s`. That covers a dead peer, and
   hints that cannot be delivered, such as those of a key that is written all the time.
@@ -34,7 +34,7 @@ COMPARISON_S_MAX: Final = 600.0
 
 
 class _Progress:
-    """One peer's progress in delivering the hints for the writes that this node missed in an outage."""
+    """Tracks how one peer's backlog of hints for this node shrinks after this node's outage."""
 
     def __init__(self, now_s: float) -> None:
         self.least = inf
@@ -45,7 +45,10 @@ class _Progress:
 
 
 class CatchUp:
-    """Notices outages, and follows the delivery of the writes that this node missed in them or before its start."""
+    """Detects this node's outages, and tracks whether it has received the writes that it missed.
+
+    This also covers the writes that it missed before it started.
+    """
 
     def __init__(
         self,
@@ -60,10 +63,10 @@ class CatchUp:
         *,
         is_restarted: bool,
     ) -> None:
-        """Create the component.
+        """Create the tracker of missed writes.
 
-        `on_change` receives whether the node is still catching up after being cut off or frozen, whenever that may have
-        changed.
+        `on_change` is a callback that receives whether the node is still catching up after being cut off or frozen. It
+        is called whenever the answer may have changed.
         """
         self._peers = peers
         self._registers = registers
@@ -87,7 +90,10 @@ class CatchUp:
         self._frozen_after_s = inf
         self._had_quorum = self._is_cut_off = False
         self._notified: dict[int, int] = {}
-        """For each node of release 0.4, how often its link had been lost when it last got `PendingHints`."""
+        """Records which peers of release 0.4 were sent `PendingHints`, so that each gets it once per connection.
+
+        Maps a peer's index to its count of lost links at the time of sending.
+        """
         self._mark_keys()
 
     def handlers(self) -> dict[type[m.Message], Callable[[Any, Any], None]]:
@@ -95,7 +101,10 @@ class CatchUp:
         return {m.BacklogQuery: self._on_query, m.BacklogReport: self._on_report, m.PendingHints: self._on_pending}
 
     def check_for_freeze(self) -> None:
-        """Begin to catch up if the process has just been paused. Call this before serving requests."""
+        """Start catching up on missed writes if the process has just resumed from a freeze.
+
+        Call this before serving requests.
+        """
         now_s = self._monotonic_s()
         if now_s > self._frozen_after_s:
             self._frozen_after_s = now_s + self._freeze_s
@@ -204,9 +213,10 @@ class CatchUp:
                 self._notified[index] = peer.losses
 
     def _on_pending(self, link: Link, pending: m.PendingHints) -> None:
-        """Stop waiting for a peer of release 0.4 after a restart, once it reports that it has no hints for this node.
+        """Handle a report of pending hints from a peer of release 0.4. If it has none, stop waiting for that peer.
 
-        If that peer has hints disabled, no other reply would end the wait.
+        This applies to the wait after this node's restart. The report is needed because a peer with hints disabled
+        sends no other reply that would end the wait.
         """
         if not pending.hints:
             self._after_start.discard(link.index)

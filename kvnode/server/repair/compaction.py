@@ -1,12 +1,13 @@
 """Decide when to compact the node's files, and pace the compaction (R95).
 
-RocksDB compacts when a level has grown, so deletes, which add almost nothing, would never free the deleted values. This
-module compares the size of the files with the size of the live data, and rewrites the files once a third of them is
-garbage. A run therefore writes at most twice as much as it frees. On a full disk, any noticeable garbage starts a run.
+RocksDB compacts only when a level has grown. Deletes add almost nothing to a level, so they would never free any space.
+This module compares the size of the files with the size of the live data, and rewrites the files once a third of them
+is garbage. A run therefore writes at most twice as much as it frees. On a full disk, any noticeable garbage starts a
+run.
 
-A run makes passes over all partitions, in steps of bounded size. It needs more than one only for blob files, of which
-RocksDB rewrites the oldest quarter in each pass. Of fewer than four it rewrites none, except in a requested run. After
-each step, an automatic run pauses as long as the step took.
+A run makes passes over all partitions, in steps of bounded size. Only blob files need several passes, because RocksDB
+rewrites the oldest quarter of them in each pass. If there are fewer than four blob files, only a requested run rewrites
+any. After each step, an automatic run pauses as long as the step took.
 """
 
 from __future__ import annotations
@@ -25,10 +26,11 @@ from kvnode.server.storage.engine import Engine
 _CHECK_S: Final = 1.0
 _REST_S: Final = 10.0
 _REST_FACTOR: Final = 4.0
-"""After a compaction, the next one waits this many times as long as the last one worked, and at least `_REST_S`.
+"""The pause between two compactions, as a multiple of the first one's working time. It lasts at least `_REST_S`.
 
-The factor does not apply if little live data is left, which makes the next compaction cheap. The wait is at most the
-working time on a full disk, and also if a store evicts, because a busy cache can replace all its values in seconds.
+The factor is ignored if little live data is left, because the next compaction is then cheap. If the disk is full, the
+pause is at most the working time. The same limit applies if a store evicts, because a busy cache can replace all its
+values in seconds.
 """
 _PASSES_MAX: Final = 8
 _DEAD_BLOB_PART: Final = 0.1
@@ -139,7 +141,7 @@ class Compaction:
     def _lacks_room(self) -> str:
         """Return an error message if the disk has too little free space for a compaction, and otherwise "".
 
-        That can happen only if files other than the node's fill the disk.
+        Space can be too short only if files that do not belong to the node fill the disk.
         """
         footprint = self._engine.footprint()
         needs_bytes = min(footprint.compaction_bytes, self._garbage.kept_bytes_max)

@@ -1,7 +1,7 @@
 """Detects bulk deletes and mass expiries, during which the purge leaves tombstones for later.
 
-The first steps of a purge cost more CPU time than the eventual delete before them, so starting them at once would more
-than halve the rate of a `delete_prefix`. They are not urgent, because the tombstone then stays for gc_grace anyway.
+The first steps of a purge cost more CPU time than an eventual delete, so starting them at once would more than halve
+the rate of a `delete_prefix`. Those steps are not urgent, because the tombstone must stay for `gc_grace` anyway.
 
 Pauses draw on an allowance that is refilled only between bursts, so no pattern of deletes can starve the purge.
 """
@@ -16,11 +16,14 @@ DELETES_MIN: Final = 200
 PAUSE_S_MAX: Final = 60.0
 """The longest time for which a burst of deletes can pause the purge. Longer bursts count as normal load."""
 REFILL: Final = 0.25
-"""Seconds of pause that the purge earns per second without a burst of deletes, so it runs 80% of the time or more."""
+"""The rate at which the purge's allowance for pausing refills between bursts of deletes, in seconds per second.
+
+At this rate, the purge runs at least 80% of the time.
+"""
 
 
 class DeleteBursts:
-    """Counts the eventual deletes or the expiries on this node, in fixed windows."""
+    """Detects bursts of eventual deletes or of expiries on this node, by counting them in fixed time windows."""
 
     def __init__(self, now_s: float) -> None:
         self.deletes = 0
@@ -30,7 +33,10 @@ class DeleteBursts:
         self._allowance_s = PAUSE_S_MAX
 
     def should_pause(self, now_s: float) -> bool:
-        """Return whether the purge should pause: a burst is in progress and pause time is left. Call it every tick."""
+        """Return whether the purge should pause for a burst of deletes. Call it on every tick.
+
+        Returns False once the allowance of time for pausing is used up, even during a burst.
+        """
         gained_s = (now_s - self._checked_s) * (-1.0 if self._is_in_burst else REFILL)
         self._allowance_s, self._checked_s = min(PAUSE_S_MAX, max(0.0, self._allowance_s + gained_s)), now_s
         if self.deletes >= DELETES_MIN:

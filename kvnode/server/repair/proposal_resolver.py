@@ -31,7 +31,7 @@ from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Runtime
 
 _SLACK = 4.0
-"""Minimum age of a proposal, in Paxos round durations, before a node asks other replicas whether it was chosen.
+"""How many Paxos round durations a node waits before it asks other replicas whether a proposal was chosen.
 
 The wait scales with the round duration because commit notifications are also late under load.
 """
@@ -51,7 +51,10 @@ A replica does so if the ballot is older than tombstones that it has purged, bec
 deleted key.
 """
 _BELOW_TOGETHER = 32
-"""Maximum number of keys proposed again per loop iteration because a replica rejected their commit as too old."""
+"""Maximum number of keys that are proposed again in one loop iteration.
+
+A key is proposed again when a replica has rejected its commit as too old.
+"""
 _BELOW_S_MIN = 0.01
 
 
@@ -155,9 +158,9 @@ class Resolver:
     def _decide(self, key: bytes, now_s: float) -> None:
         """Run a Paxos round that changes no value, to decide a key's accepted proposal.
 
-        A quorum of other replicas may complete the round without seeing the proposal, which can then never be chosen
-        but stays accepted on this node. A retry therefore proposes the current value again, so that this node accepts
-        it in place of the proposal.
+        A quorum of other replicas may complete the round without seeing the proposal. The proposal can then never be
+        chosen, but it stays accepted on this node. A retry therefore proposes the current value again, which replaces
+        the stale proposal here.
         """
         self._running += 1
         kind = ACCEPT_AGAIN if self._tries[key] else RESOLVE
@@ -182,9 +185,9 @@ class Resolver:
 
         The ballot was older than tombstones that the replica has purged, so it could have brought back a deleted key.
 
-        Nothing is done if the key was purged meanwhile. If the repair budget is exhausted, the key is queued rather
-        than dropped: sending the rejected record often exhausts the budget, so the next attempt would fail in the same
-        way. Beyond `_BELOW_MAX` queued keys, the repair is left to the next read or anti-entropy session.
+        Nothing is done if the key was purged meanwhile. If the repair budget is exhausted, the key is queued. It is not
+        dropped, because sending the rejected record often exhausts the budget, so a later attempt would be dropped too.
+        Beyond `_BELOW_MAX` queued keys, the repair is left to the next read or anti-entropy session.
         """
         key = below.key
         self._registers.get(key)  # raises MessageError for a malformed key

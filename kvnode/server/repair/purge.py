@@ -17,8 +17,8 @@ Expired values count against a store's size limit, if it has one (R130). In that
 while the primary is unavailable, and their removal continues during a membership change.
 
 At most `purge_keys_max` keys are tracked, and at most half of them are tombstones. A background scan of the rows
-(`row_walker`) finds the other keys when they are due, and finds all of them again after a restart. New keys start
-whenever others finish, so the rate is limited only by the repair budget and the replicas' disks and links.
+(`row_walker`) finds the untracked keys when they are due, and finds all keys again after a restart. A new purge starts
+whenever another finishes, so the rate is limited only by the repair budget and the replicas' disks and links.
 """
 
 from __future__ import annotations
@@ -53,13 +53,14 @@ _QUIET_S: Final = 1.0
 _RETRY_S: Final = 10.0
 """Average delay before a purge is retried after it could not proceed, for example because a replica was down."""
 _GATHER_S: Final = 0.25
-"""Tombstones' due times are rounded up to a multiple of this, so that their purges share messages and syncs (R149)."""
+"""The granularity of tombstones' due times. They are rounded up so that purges share messages and disk syncs (R149)."""
 _RUNNING_MAX: Final = 64
 """Maximum number of concurrent Paxos rounds for the purge, which bounds their work in one loop iteration."""
 _RUNNING_BYTES_MAX: Final = 1 << 20
-"""No further round to remove an expired or deleted value starts while the running ones cover this many bytes.
+"""Limit on the total size of the expired or deleted values that Paxos rounds are removing at one time.
 
-Each replica sends the value in its Paxos promise, so this bounds the traffic and memory.
+It bounds traffic and memory, because each replica sends the value in its promise. At the limit, no further removal
+starts.
 """
 _SOON_MS: Final = round(1500 * INTERVAL_S)
 """A value that expires within this time is tracked in memory, because the background scan could find it too late."""
@@ -111,7 +112,7 @@ class Purge:
         self._keys_max = limits.purge_keys_max
         self._scan_pause_ms = limits.scan_pause_s * 1000
         self._noticed: dict[bytes, bool] = {}
-        """Newly deleted or expiring keys that are not scheduled yet, each with whether it still stores a value."""
+        """Maps each newly deleted or expiring key to whether it still stores a value, until its purge is scheduled."""
         self._known: set[bytes] = set()
         """Keys that are scheduled or being processed."""
         self._due: list[tuple[float, bytes]] = []
@@ -128,17 +129,19 @@ class Purge:
         self._diverged: set[bytes] = set()
         """Keys whose tombstone differs on some replica, so that a full Paxos round must precede the purge.
 
-        The versions may be equal, in which case anti-entropy would not notice the difference.
+        Anti-entropy cannot be relied on here, because it does not notice a difference between tombstones of equal
+        version.
         """
         self._settled: dict[bytes, Ballot] = {}
-        """For each key, the ballot of a tombstone that a Paxos round found already marked as final on some replica.
+        """Maps a key to its tombstone's ballot, if a Paxos round found the tombstone marked as final on some replica.
 
-        A replica that has joined since may not have performed the first purge step for it (R42).
+        The purge must remember this, because a replica that joined later may not have performed the first purge step
+        (R42).
         """
         self._blocked: dict[bytes, int] = {}
-        """For each key whose purge cannot proceed, the index of the replica that it is waiting for."""
+        """Maps each key with a blocked purge to the index of the unavailable replica that blocks it."""
         self._followed = (0, 0)
-        """The epoch and the bitmask of responsive nodes at the last check for unavailable primaries."""
+        """A tuple of the epoch and the bitmask of responsive nodes, as of the last check for unavailable primaries."""
         self._has_budgets = False
         self.purged = 0
         self.overflowed = 0
@@ -162,7 +165,7 @@ class Purge:
                 self._leave(key, self._clock.monotonic_s() + max(_QUIET_S, self._idle_ms(key, after) / 1000))
 
     def _leave(self, key: bytes, due_s: float) -> None:
-        """Have the background scan of rows pass `key` to `on_row` at about `due_s`, instead of tracking it here."""
+        """Ask the background scan of rows to revisit `key` at about `due_s`, so that it need not stay in memory."""
         self._walker.request(self, key, key + b"\0", due_s)
 
     @property
@@ -197,20 +200,20 @@ class Purge:
     def _is_primary(self, placement: Placement) -> bool:
         """Return whether this node is the first replica in `placement`.
 
-        `placement` has no replicas if the key was tracked before a change of its store's `hash_tags` setting moved it
+        Returns False if `placement` has no replicas. That happens when a change of `hash_tags` has moved a tracked key
         to another partition (R163).
         """
         return bool(placement.owners) and placement.owners[0] == self._view.local
 
     def _replaces_primary(self, placement: Placement) -> bool:
-        """Return whether this node removes the expired values of a partition, because its primary is unavailable."""
+        """Return whether this node must remove a partition's expired values because the primary is unavailable."""
         if not (placement.is_local and _has_budget(placement.store)):
             return False
         before = placement.owners[: placement.owners.index(self._view.local)]
         return bool(before) and not any(self._peers.responsive >> index & 1 for index in before)
 
     def _follow_peers(self, now_s: float) -> None:
-        """Request a scan for expired values in the partitions where this node takes over from an unavailable primary.
+        """Request a scan for expired values in each partition where this node replaces an unavailable primary replica.
 
         This applies only to stores with a size limit.
         """
@@ -258,9 +261,10 @@ class Purge:
         return self._bursts.should_pause(now_s) and self._engine.writable
 
     def _on_free(self) -> None:
-        """Start the next keys in a later loop iteration, after a round or an attempt has ended.
+        """Schedule the start of further purges, because a Paxos round or a purge attempt has ended.
 
-        Deferring lets several completions in this iteration share one pass.
+        They start in a later loop iteration, so that several completions in this iteration need only one pass over the
+        queues.
         """
         if not self._is_armed and (self._due or self._due_values):
             self._is_armed = True
@@ -311,10 +315,10 @@ class Purge:
                 self._retry(key)
 
     def _is_urgent(self, placement: Placement) -> bool:
-        """Return whether the tombstones of a store that evicts take over half its budget (R132).
+        """Return whether the key's store evicts and its tombstones occupy more than half of its size limit (R132).
 
-        Their purge then competes with the clients for time, instead of yielding to them. Otherwise a steady stream of
-        new keys could fill the disk with tombstones.
+        The purge then stops giving priority to client requests, because a steady stream of new keys could otherwise
+        fill the disk with tombstones.
         """
         store = placement.store
         if store.when_full != "evict":

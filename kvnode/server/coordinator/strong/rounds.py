@@ -1,11 +1,11 @@
 """Strong operations: batch the operations that wait for a key, and run each batch as one Paxos round.
 
-`Strong._work` serves a key for as long as operations are queued for it, one batch at a time: either a quorum read (see
-`reads`) or a round over all operations that were queued when it began (R14). A coordinator therefore never competes
-with itself, and a hot key gets larger batches instead of a longer queue.
+`Strong._work` runs a key's queued operations one batch at a time. A batch is either a quorum read (see `reads`) or a
+round over all operations that were queued when the round began (R14). A coordinator therefore never competes with
+itself, and a hot key gets larger batches instead of a longer queue.
 
-Each `KeyQueue` is a state machine that replies and timers advance. The requests of all keys that advance at the same
-time share messages (R97, `cluster.batching`), but each key has its own ballot, votes and retries.
+Each `KeyQueue` is a state machine, driven by replies and timers. The requests of all keys that advance at the same time
+share messages (R97, `cluster.batching`), but each key has its own ballot, votes and retries.
 
 This module handles timeouts, retries with backoff (R18, R24) and the use of cached promises (R19). The Paxos rules
 themselves are in `core.paxos.proposer`.
@@ -67,8 +67,9 @@ from kvnode.server.runtime import Runtime
 _LATE_ROUNDS: Final = 4
 """Number of rounds that a retry may use after its deadline to determine the operation's outcome (R24)."""
 _LAST_REFUSAL_S: Final = 0.1
-"""After full disks have rejected an Accept, how long to wait for the remaining replies. If every replica rejects it,
-the outcome is "not applied" instead of unknown (R21).
+"""How long to wait for the remaining replies after replicas with full disks have rejected an Accept.
+
+If every replica rejects it, the outcome is "not applied" instead of unknown (R21).
 """
 _SMOOTHING: Final = 0.05
 _SLACK: Final = 4.0
@@ -112,10 +113,10 @@ class Strong(QueueOwner):
         on_blocked: Callable[[bytes, Intent, bool], None],
         contention: Contention,
     ) -> None:
-        """Connect the collaborators.
+        """Create the coordinator of strong operations.
 
-        `on_blocked` is called when an intent blocks a key, with the key, the intent, and whether an older transaction
-        is waiting.
+        `on_blocked` is a callback for a key that a transaction has locked. It receives the key, the transaction's
+        intent, and whether an older transaction is waiting.
         """
         self._rpcs = rpcs
         self._peers = rpcs.peers
@@ -203,9 +204,9 @@ class Strong(QueueOwner):
         return queue
 
     def on_ended(self, key: bytes, code: str = "") -> None:
-        """Resume a key's blocked operations, after an attempt to end the transaction that locks the key.
+        """Resume the operations that wait for a transaction's lock on `key`, or fail them if `code` is not empty.
 
-        A non-empty `code` fails the blocked operations with that error instead.
+        This is called after each attempt to resolve that lock.
         """
         queue = self._queues.get(key)
         if queue is not None:
@@ -218,8 +219,8 @@ class Strong(QueueOwner):
     def until_free(self, rpc: Rpc, key: bytes, deadline_s: float) -> Steps:
         """Make an eventual operation wait until no transaction locks its key, by running a strong read (R56).
 
-        The client may already know that the transaction has committed. Without a quorum, or after a second, the
-        operation continues with the locally committed value.
+        The wait is needed because the client may already know that the transaction has committed. It ends after a
+        second, or if there is no quorum. The operation then continues with the locally committed value.
         """
         # mark: eventual-operation-waits-for-intent
         rpc.renew(inf)
@@ -355,9 +356,9 @@ class Strong(QueueOwner):
             self._work(queue)
 
     def on_ack(self, queue: KeyQueue, index: int, ack: bytes) -> None:
-        """Pass the short reply that node `index` gave in a batch to the key's running round or read.
+        """Pass an acknowledgement from the `BatchReply` of node `index` to the key's running round or read.
 
-        Depending on the request, `ack` means a promise or an acceptance, or is the key's digest.
+        Depending on the request, `ack` stands for a promise, stands for an acceptance, or is the key's digest.
         """
         round_, reading, known = queue.round, queue.reading, queue.known
         if queue.state is State.PAUSED:
@@ -373,7 +374,10 @@ class Strong(QueueOwner):
             self._work(queue)
 
     def _pause(self, queue: KeyQueue, delay_s: float, then: Callable[[], bool] | None = None) -> bool:
-        """Pause the queue for `delay_s` seconds, then call `then` or run the next batch. Always returns False."""
+        """Pause a key's queue for `delay_s` seconds, and return False to tell the caller that the queue must wait.
+
+        After the pause, the callback `then` is called if it is given. Otherwise the next batch runs.
+        """
         queue.pause()
         self._rpcs.pause(partial(self._resume, queue, queue.ticket, then), delay_s)
         return False
@@ -392,7 +396,10 @@ class Strong(QueueOwner):
             self._batcher.release()
 
     def _on_found(self, queue: KeyQueue, reading: Reading, found: Found) -> bool:
-        """Act on the state of a quorum read: wait, complete it, try again, or fall back to a round (R20)."""
+        """Act on the result so far of a quorum read, and return whether the key's next batch can start (R20).
+
+        Depending on `found`, the read keeps waiting, ends, is repeated, or falls back to a Paxos round.
+        """
         if found is WAIT:
             return False
         self._reads.forget(queue)
@@ -452,9 +459,10 @@ class Strong(QueueOwner):
             queue.batch, queue.waiting = queue.batch + queue.waiting[:count], queue.waiting[count:]
 
     def _end_if_late(self, queue: KeyQueue, operation: Operation) -> bool:
-        """Fail a queued operation whose deadline has passed, and return whether it can be removed from the queue.
+        """Fail a queued operation if its deadline has passed, and return whether it can be removed from the queue.
 
-        A retry is kept, because a round must still determine the outcome of its earlier attempts.
+        An operation that the client has retried stays queued, because a round must still determine the outcome of its
+        earlier attempts.
         """
         if operation.on_result is None:
             return True
@@ -515,7 +523,7 @@ class Strong(QueueOwner):
         return True
 
     def _make_round(self, queue: KeyQueue) -> Round:
-        """Create a round for the batch. It starts in phase 2 if the key has a usable cached promise."""
+        """Create a Paxos round for the queue's current batch. A usable cached promise lets the round skip phase 1."""
         placement, cached = queue.placement, self._promises.take(queue.key)
         if (
             self.piggybacked
@@ -627,7 +635,7 @@ class Strong(QueueOwner):
         """Propose the key's value again at a higher ballot, and then repeat `reads`.
 
         The local replica refused to commit the value, because its ballot is older than tombstones that the replica has
-        purged. The callers of a strong read rely on the local replica to hold its result (R12).
+        purged. The reads cannot complete yet, because their callers rely on the local replica to hold the result (R12).
         """
         queue.seen = self._registers.get(queue.key).floor
         if not any(read.identity == ACCEPT_AGAIN for read in reads):
@@ -662,9 +670,9 @@ class Strong(QueueOwner):
     def _backoff_s(self, queue: KeyQueue, round_: Round) -> float:
         """Return a random pause before the next round (R18).
 
-        A round that was preempted leaves its competitor time for a whole round. With slow disks, coordinators would
-        otherwise preempt each other until their deadlines. One slow replica does not lengthen the pause, because it
-        does not raise the average duration of a round.
+        After a preemption, the pause can be long enough for the competing coordinator to finish a whole round. With
+        slow disks, coordinators would otherwise preempt each other until their deadlines. One slow replica does not
+        lengthen the pause, because it does not raise the average duration of a round.
         """
         limits = self._limits
         longest_s = min(limits.backoff_max_s, limits.backoff_min_s * 2.0 ** min(queue.attempts, 16))
@@ -674,9 +682,10 @@ class Strong(QueueOwner):
         return longest_s * self._rng.random()
 
     def _back_off(self, queue: KeyQueue, round_: Round, backoff_s: float, left_s: float) -> bool:
-        """Pause for `backoff_s` before retrying a failed round. The batch's earliest deadline is `left_s` away (R18).
+        """Pause for `backoff_s` before retrying a failed Paxos round (R18).
 
-        A long pause is interrupted whenever half of the time to the deadline has passed, to see if it is still needed.
+        `left_s` is the time until the earliest deadline of the round's operations. If the pause would take more than
+        half of that time, the node checks at the halfway point whether the rest of the pause is still needed.
         """
         half_s = left_s / 2
         if self._limits.backoff_min_s < half_s < backoff_s:
@@ -686,7 +695,7 @@ class Strong(QueueOwner):
     def _review_backoff(self, queue: KeyQueue, round_: Round, backoff_s: float, left_s: float) -> bool:
         """Retry a preempted round now if the competing round has committed, and otherwise continue the backoff.
 
-        Retrying before that commit could preempt the competing round in turn.
+        The backoff continues because an earlier retry could preempt the competing round in turn.
         """
         if self._registers.get(queue.key).latest.committed_ballot > round_.ballot:
             # mark: backoff-ends-before-deadline
@@ -694,10 +703,7 @@ class Strong(QueueOwner):
         return self._back_off(queue, round_, backoff_s, left_s)
 
     def _end_failed(self, queue: KeyQueue, round_: Round, code: str) -> bool:
-        """Stop collecting late replies to a failed round.
-
-        Fail its operations with the error `code`, unless that is "".
-        """
+        """Stop collecting late replies to a failed Paxos round, and fail its operations if `code` is not empty."""
         round_.clear_if_refused(queue.reached)  # if every acceptor has rejected the record, it had no effect (R21)
         queue.end_batch()
         return not code or self._give_up(queue, code)
@@ -729,7 +735,11 @@ class Strong(QueueOwner):
         return queue.rejection_code if queue.rejection_code in (codes.OVERLOADED, codes.CLOCK_SKEW) else ""
 
     def _give_up(self, queue: KeyQueue, code: str, *, is_quorum_read: bool = False) -> bool:
-        """Fail the batch with `code`: as not applied, or as unknown if an Accept may still be chosen (R21)."""
+        """Fail every operation of the queue's current batch with the error `code`.
+
+        The outcome is "unknown" if a proposal with the operation may still be chosen, and otherwise "not applied"
+        (R21).
+        """
         result = None
         if code == codes.QUORUM_UNREACHABLE and queue.batch:
             quorums = queue.placement.quorums
@@ -822,7 +832,7 @@ def _has_ended(operations: list[Operation], now_ms: int) -> bool:
 
 
 def _add_no_data(operations: list[Operation]) -> bool:
-    """Return whether all operations are reads or deletes that a client is waiting for."""
+    """Return whether all operations are client reads, deletes or evictions, which may run on a nearly full disk."""
     return all(is_read_or_delete(operation) for operation in operations)
 
 

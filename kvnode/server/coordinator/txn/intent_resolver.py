@@ -1,8 +1,8 @@
 """End the multi-key transactions whose tentative writes (*intents*) block other requests (R54, R55).
 
-The blocked node queries the transaction's *primary*, the key that records its outcome. If the node that it queries is
-still coordinating the transaction, it is told to wait. Any other reply determines the outcome, and the intent is then
-resolved.
+The blocked node queries a replica of the transaction's *primary*, the key that records its outcome. If that replica is
+still coordinating the transaction, it tells the blocked node to wait. Any other reply determines the outcome, and the
+intent is then resolved.
 
 Deadlocks are prevented by wound-wait: an older transaction does not wait for a younger one, but aborts the younger
 one's current try. Waits only go from younger to older, so there are no cycles and the oldest transaction always
@@ -45,7 +45,7 @@ _AT_ONCE_MAX: Final = 256
 MakeRequest = Callable[[int, int, bytes], m.TxnRequest]
 """Builds a participant request from its request number, its epoch and the row key."""
 ParticipantCall = tuple[bytes, Callable[[Result], None], MakeRequest]
-"""A request to one key of a transaction: the row key, the result callback and the message."""
+"""A request for one key of a transaction, as a tuple of the row key, a result callback and a message factory."""
 
 
 class ParticipantCalls:
@@ -74,7 +74,7 @@ class IntentResolver:
         self._clock, self._timers = runtime.clock, runtime.timers
         self._edits = Edits(limits)
         self.coordinating: dict[TxnId, int] = {}
-        """The current run (try) number of each transaction that this node is coordinating."""
+        """Maps each transaction that this node is coordinating to the number of its current try at committing."""
         self._polling: dict[bytes, float] = {}
         """Blocked keys that are being polled, each with the monotonic time at which polling began."""
         self._resolving: set[bytes] = set()
@@ -82,10 +82,10 @@ class IntentResolver:
     # -- blocked keys
 
     def resolve(self, key: bytes, intent: Intent, is_older: bool) -> None:
-        """Start finding out whether the transaction that locks `key` committed, to commit or discard its `intent`.
+        """Start to resolve a lock on `key`: query the transaction's outcome, then commit or discard `intent`.
 
-        The query normally follows a grace period. It is sent at once if `is_older` is true, which means that an older
-        transaction is waiting for the key.
+        The query is normally sent after a grace period. It is sent at once if `is_older` is true, which means that an
+        older transaction is waiting for the key.
         """
         if key in self._resolving:
             return

@@ -54,18 +54,18 @@ from kvnode.server.runtime import Runtime
 
 _SETTING: Final = (m.PUT, m.DELETE)
 _PAUSE_S: Final = 0.004
-"""Maximum random pause before a transaction restarts, which gives the conflicting transaction time to finish."""
+"""Maximum random pause before the first restarts of a transaction, so that a conflicting one has time to finish."""
 _RESTARTS_AT_ONCE: Final = 4
-"""Number of restarts of a transaction after which the pause between restarts begins to double.
+"""Number of times that a transaction restarts before the pause between restarts begins to double.
 
-The backoff is needed when two callers use the same operation id. Two nodes then coordinate the same transaction, and
-would keep aborting each other's tries for as long as one of its keys is locked.
+The backoff is needed when two callers use the same operation id, because two nodes then coordinate the same
+transaction. Without it, they would keep aborting each other for as long as one of the keys is locked.
 """
 _DOUBLINGS_MAX: Final = 5
 _CLEANUP_S: Final = 2.0
-"""How long the removal of a finished transaction's commit record waits to join another Paxos round on its key.
+"""Maximum delay before a finished transaction's commit record is removed.
 
-After that, it gets a round of its own.
+The removal joins any Paxos round on the record's key during this time. Otherwise it gets a round of its own.
 """
 _RESOLVE_S: Final = 5.0
 """How long the coordinator keeps trying to commit or roll back a decided transaction's writes on its other keys.
@@ -74,7 +74,7 @@ After that, any request that finds one of those keys still locked finishes the w
 """
 
 _Event = Callable[[], Next]
-"""Feeds one result into a transaction's state machine, and returns the next step."""
+"""A callable that feeds one result into a transaction's state machine and returns the next step."""
 
 
 class _Work:
@@ -230,10 +230,10 @@ class Transactions:
         return self._clock.monotonic_s()
 
     def _sure_conflict(self, rpc: Rpc, work: _Work) -> Waiting[bytes | None]:
-        """Return the primary's current body if its precondition fails, and otherwise None.
+        """Check the precondition on a transaction's primary key early. Return the key's body if it fails, or else None.
 
-        This avoids prewriting the secondaries of a transaction that cannot commit. The strong read is made only if the
-        precondition already fails on the local replica.
+        This avoids prewriting the other keys of a transaction that cannot commit. The local replica is checked first,
+        and a failure there is confirmed with a strong read.
         """
         key = work.keys[0]
         if not precondition_fails(work.steps, visible_body(self._registers.get(key).durable)):
@@ -252,7 +252,7 @@ class Transactions:
     ) -> None:
         """Queue the two-phase-commit step `part` on the transaction's primary key, which records its outcome.
 
-        When the step completes, a callable that passes its result to `on_result` is put into `events`.
+        When the step completes, an event is put into `events`. Calling that event passes the result to `on_result`.
         """
         mutate, key = work.mutate, work.keys[0]
         operation = Operation(
@@ -266,7 +266,7 @@ class Transactions:
 
     @property
     def resolved_primaries(self) -> Container[bytes]:
-        """The keys that hold a finished transaction's commit record whose removal is already scheduled."""
+        """The primary keys of finished transactions whose commit records are already scheduled for removal."""
         return self._strong.piggybacked
 
     def resolve_secondaries(self, key: bytes, commit_record: CommitRecord) -> None:
@@ -286,9 +286,9 @@ class Transactions:
         versions: list[Version],
         is_near: bool = False,
     ) -> Steps:
-        """Commit a transaction's tentative writes on `secondaries`, then schedule the removal of its record at `key`.
+        """Commit a transaction's intents on `secondaries`, then schedule the removal of its commit record from `key`.
 
-        If `versions` is not empty, the new version of each secondary is stored in it.
+        `versions` is an output list. Unless it is empty, it receives the new version of each secondary key.
         """
         results: Inbox[tuple[int, Result]] = Inbox(rpc)
         calls = _resolve_calls(secondaries, name, 0, lambda at, result: results.put((at, result)))
@@ -337,10 +337,10 @@ def _prewrite_calls(events: Inbox[_Event], work: _Work, txn: TxnStateMachine) ->
 def _resolve_calls(
     secondaries: list[bytes], name: TxnId, refused_up_to: int, callback: Callable[[int, Result], None]
 ) -> list[ParticipantCall]:
-    """Build the ResolveIntent request to each secondary.
+    """Build a ResolveIntent request for each secondary key of a transaction.
 
-    With `refused_up_to` 0 the intents are committed; otherwise the intents of the transaction's runs (tries) up to that
-    number are discarded. `callback` receives the key's position in the transaction and the result.
+    If `refused_up_to` is 0, the requests commit the intents. Otherwise they discard the intents from all of the
+    transaction's tries up to that number. `callback` receives a key's position in the transaction and its result.
     """
 
     def make_request(number: int, epoch: int, key: bytes) -> m.TxnRequest:

@@ -7,10 +7,10 @@ Field sizes in bytes:
     node     hash 4, shortened with the session's salt
     key      position 8 | item hash 4, shortened | HLC time of the visible version's base ballot 8 | its timestamp 8
 
-A key's two times are those of its latest strong write and of any eventual write on top of it. The replica with the
-later times sends its record; on a tie both do. This is only a heuristic that saves bandwidth: the receiver still
-applies only what is newer than its own state (R12, R29). If an exchange changes nothing, the next attempt sends in both
-directions.
+A key has two timestamps: one for its latest strong write, and one for any eventual write on top of that. The replica
+with the later times sends its record; on a tie both do. This is only a heuristic that saves bandwidth: the receiver
+still applies only what is newer than its own state (R12, R29). If an exchange changes nothing, the next attempt sends
+in both directions.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _NUMBERS = 1 << 16
 
 
 class KeySummary(NamedTuple):
-    """The peer's summary of one key: its shortened hash, and two timestamps that roughly order its version."""
+    """A peer's summary of one key: a shortened hash, and two timestamps that suggest which side is newer."""
 
     item: int
     times: tuple[int, int]
@@ -90,7 +90,10 @@ def pack_key(position: int, shortened: int, key_state: KeyState) -> bytes:
 
 
 def unpack_keys(packed: bytes) -> dict[int, KeySummary]:
-    """Decode concatenated `pack_key` summaries, by position. Raises MessageError if they are malformed."""
+    """Decode concatenated outputs of `pack_key` into a dictionary from each key's tree position to its summary.
+
+    Raises MessageError if they are malformed.
+    """
     _check(packed, _KEY.size)
     return {position: KeySummary(item, (base, stamp)) for position, item, base, stamp in _KEY.iter_unpack(packed)}
 

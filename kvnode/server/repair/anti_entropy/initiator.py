@@ -1,8 +1,8 @@
 """The initiating side of Merkle-tree anti-entropy, in which two replicas exchange the records that differ (R32).
 
 Of each pair of nodes, the one whose name sorts first initiates: every `repair_interval_s`, soon after the peer
-reconnects, and on an operator's request. A node that had no disk space for writes that it coordinated itself gets no
-hints for them, so it initiates with all peers once it has space again. A node runs one session at a time:
+reconnects, and on an operator's request. A node whose disk was full initiates with all peers once it has space again,
+because no peer has hints for the writes that it coordinated meanwhile. A node runs one session at a time:
 
 1. Send the Merkle roots of all shared ranges (a partition's keys with one replication factor) in one message. If none
    differ, the session is complete.
@@ -13,8 +13,9 @@ hints for them, so it initiates with all peers once it has space again. A node r
    that it lacks, which this node then sends.
 5. Repeat for the ranges that were listed, until none differ or no progress is made.
 
-A leaf that changes in every pause holds a busy key, and might hide another that differs. It is listed only in a
-*thorough* session: a manual or early one, one that makes up for dropped hints, and every `_THOROUGH_EVERY`th.
+A leaf that changes in every pause holds a busy key, which might hide another key that differs. Only *thorough* sessions
+list such a leaf. A session is thorough if it is manual, starts early or makes up for dropped hints. One in
+`_THOROUGH_EVERY` regular sessions is thorough too.
 
 Hinted handoff is cheaper, so a session with a reconnected peer waits a limited time for its hints to be delivered. See
 `responder` for the other side. The receiver of a record applies it only if it is newer than its own (R12, R29).
@@ -43,11 +44,14 @@ HINTS_S = 60.0
 _SETTLE_S = 0.5
 _LOOK_S = 0.1
 _LOOKS_MAX = 4
-"""Maximum number of times that differing leaves are compared again, each time after a pause of `_LOOK_S`."""
+"""Maximum number of times that differing Merkle tree leaves are compared again, at intervals of `_LOOK_S`."""
 _THOROUGH_EVERY = 6
 _ROUNDS_MAX = 6
 _KEYS_MAX = 16_384
-"""Target number of keys per list: about 450 KiB on the wire, and a few MiB of memory while it is built."""
+"""Target number of keys in one `TreeKeys` message.
+
+That many take about 450 KiB on the wire, and a few MiB of memory while the message is built.
+"""
 _SALT = 0x9E3779B97F4A7C15
 
 RECONNECT_DELAY_S = 1.0
@@ -56,7 +60,10 @@ RETRY_S = 2.0
 NEVER_S = float("inf")
 _RETRY_S_MAX = 60.0
 _TRIES_MAX = 30
-"""Maximum attempts per peer in a manual repair: about a minute, during which the peer may be busy with another node."""
+"""Maximum number of attempts per peer in a manual repair.
+
+They take about a minute, which allows for a peer that is busy with another node.
+"""
 
 Range = tuple[int, int]
 """The keys that one Merkle tree covers, identified by (replication factor, partition)."""
@@ -69,9 +76,10 @@ class _Leaves(NamedTuple):
     differing: list[int]
     """The Merkle tree nodes that differ from the peer's, and whose keys must therefore be listed."""
     changing: dict[int, int]
-    """The Merkle tree nodes that differ from the peer's, but perhaps only because of writes in flight.
+    """The Merkle tree nodes that differ from the peer's, perhaps only because of writes in flight.
 
-    Each has its local hash at the last comparison, to detect whether it is still changing.
+    Maps each node's number to its local hash at the last comparison. The next comparison uses that hash to detect
+    whether the node is still changing.
     """
 
 
@@ -163,7 +171,10 @@ class AntiEntropy:
         return index in self._sharing
 
     def has_compared(self, index: int, since_s: float) -> bool:
-        """Return whether a session with node `index` has ended since `since_s`, or the two share no range."""
+        """Return whether anti-entropy with node `index` has completed since `since_s`.
+
+        Also returns True if the two nodes replicate no keys in common.
+        """
         if not self.is_partner(index):
             return True
         compared_s = self._partners[index].compared_s
@@ -351,9 +362,10 @@ class AntiEntropy:
         return _Leaves(level, [], hashes)
 
     def _look_again(self, delivery: Delivery, range_id: Range, leaves: _Leaves) -> Waiting[bool]:
-        """Compare again the tree leaves that may differ only by writes in flight. Returns False on a failure.
+        """Recheck the tree leaves that may differ from the peer's only because of writes in flight.
 
-        Leaves that now match are dropped. Those that still differ, and have not changed locally, count as differing.
+        A leaf that now matches is dropped. A leaf that still differs and has not changed locally moves to
+        `leaves.differing`. Returns False if the comparison fails.
         """
         parents = sorted({number >> 1 for number in leaves.changing})
         hashes = yield from self._compare_nodes(delivery, range_id, leaves.level - 1, leaves.level, parents)
@@ -370,7 +382,10 @@ class AntiEntropy:
     def _compare_nodes(
         self, delivery: Delivery, range_id: Range, level: int, below: int, parents: list[int]
     ) -> Waiting[dict[int, int] | None]:
-        """Return the descendants of `parents` at depth `below` that differ, with their local hashes, or None."""
+        """Compare the descendants of the tree nodes `parents` at depth `below` with the peer's.
+
+        Returns a dictionary from each differing node's number to its local hash, or None if the comparison fails.
+        """
         tree = self._trees.get(*range_id)
         if tree is None:
             return None
@@ -397,8 +412,8 @@ class AntiEntropy:
     ) -> Waiting[bool]:
         """Exchange the differing keys of one range. Returns False if that fails.
 
-        The keys are listed in messages of limited size. For a peer of release 0.4, each message covers a set of tree
-        leaves instead of an interval of keys, so the whole range is read again for each one.
+        The keys are listed in messages of limited size, each of which normally covers an interval of keys. For a peer
+        of release 0.4, each message covers a set of tree leaves instead, so the whole range is read once per message.
         """
         tree, numbers = self._trees.get(*range_id), sorted(leaves.differing)
         if tree is None:
@@ -499,12 +514,13 @@ class Partner:
     def __init__(self, every_s: float) -> None:
         """Create a schedule with a session every `every_s` seconds.
 
-        Pass NEVER_S if it is the peer that starts the regular sessions. This node then starts one only after `soon`.
+        Pass NEVER_S if the peer initiates the regular sessions. This node then starts a session only after a call to
+        `soon`.
         """
         self._every_s = every_s
         self._failures = 0
         self._quick = 0
-        """Number of sessions before the next thorough one, which also compares the keys that keep changing."""
+        """Number of quick sessions left before the next thorough one. Quick sessions skip keys that keep changing."""
         self.bits = 0
         """The peer's trees have 2 ** bits leaves, according to its latest reply."""
         self.due_s = 0.0 if every_s < NEVER_S else NEVER_S
@@ -541,7 +557,10 @@ class Partner:
 
 
 class ManualRepair:
-    """The progress of a repair that an operator requested. Scheduled sessions use a throwaway instance."""
+    """The progress of a repair that an operator requested.
+
+    Scheduled anti-entropy sessions also count into an instance of this class, which is then discarded.
+    """
 
     def __init__(self, store: str = "", partners: Iterable[int] = (), *, is_running: bool = False) -> None:
         self.store = store
@@ -554,6 +573,6 @@ class ManualRepair:
         self._tries: dict[int, int] = {}
 
     def may_retry(self, index: int) -> bool:
-        """Count a failed attempt with a silent or busy partner, and return whether to try again."""
+        """Count a failed attempt to repair with node `index`, and return whether another attempt is allowed."""
         self._tries[index] = tries = self._tries.get(index, 0) + 1
         return tries < _TRIES_MAX

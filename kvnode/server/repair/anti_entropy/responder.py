@@ -4,10 +4,10 @@ Records are sent in batches. Each is acknowledged before the next is sent, so a 
 flight. The receiver delays the acknowledgement while its rate limit for repair is exhausted or its disk is behind, so
 it is never overrun.
 
-Before a batch, the sender sends only its keys and committed ballots, as commit notifications. A node that was killed
-has durably accepted most of the records that it appears to lack, and has lost only the in-memory knowledge that they
-were chosen (R12). It replies with the records that it does not hold, and only those are sent. If that is most of them,
-the next few batches skip the notifications.
+Before a batch, the sender sends only its keys and committed ballots, as commit notifications. These are often enough
+after a crash, because the receiver has durably accepted most of the records and has only forgotten that they were
+chosen (R12). The receiver replies with a list of the records that it lacks, and only those are sent. If it lacks most
+of them, the next few batches skip the notifications.
 
 Invariants:
 - Only committed records and eventual writes are sent (R13), and only once they are visible (R6).
@@ -51,12 +51,19 @@ _BATCH_BYTES = 64 * 1024
 _LARGE_BATCH_BYTES = 1 << 20
 """Size limit of a batch of records while no repair rate is configured."""
 _IN_FLIGHT_BYTES = 4 << 20
-"""A batch waits while the unacknowledged records for its node, or the receiver's unwritten rows, exceed this size."""
+"""Backpressure threshold for the transfer of records.
+
+A sender waits while it has more unacknowledged bytes than this for one node. A receiver delays the next batch while it
+has more bytes than this to write to disk.
+"""
 _IN_FLIGHT_S = 0.005
 _SESSION_IDLE_S = 5.0
-"""How long the current initiator may be silent before another may start a session with this node."""
+"""How long a peer's anti-entropy session with this node may be idle before another peer may start one."""
 _REREAD_AFTER_S = 0.5
-"""The age from which a record is read again before it is sent. It must be far below any `gc_grace`."""
+"""A record that has waited longer than this to be sent is read again, in case its key was purged.
+
+This must be far shorter than any `gc_grace`.
+"""
 _COMMITS_PER_OPERATION = 4
 """Number of commit notifications that count as one operation in the repair budget. They change only memory."""
 _SKIPPED_BATCHES_MAX = 15
@@ -72,17 +79,20 @@ class Delivery:
         self.rpc = rpc
         self.index = index
         self.mark = m.NO_MARK
-        """The count of purged tombstones that the receiver reported before the records to be sent were read.
+        """The receiver's count of purged tombstones, as this node knew it before reading the records to send.
 
-        It is sent with them, so that the receiver can detect a key that it has purged since (R145).
+        It is sent with the records, so that the receiver can detect keys that it has purged since then (R145).
         """
         self.sent = 0
-        """Number of records sent, plus those that the peer had accepted and only needed to be told were chosen."""
+        """Number of records delivered in this transfer, including those for which a commit notification was enough."""
         self.changed = 0
         self.skip_commits = 0
         """Number of upcoming batches whose records are sent without first asking which ones the peer lacks."""
         self.skip_commits_next = 1
-        """The value for `skip_commits` the next time that the peer lacks most of a batch. It grows exponentially."""
+        """Number of batches to send without commit notifications the next time that the peer lacks most of a batch.
+
+        It grows exponentially while the peer keeps lacking the records.
+        """
 
 
 class Responder:
@@ -113,13 +123,13 @@ class Responder:
         self._initiator_until_s = 0.0
         """Until this time only the current initiator may repair this node, because two would send the same records."""
         self.sent = 0
-        """Number of records sent to peers, plus those that a peer had accepted and only needed to hear were chosen."""
+        """Number of records delivered to peers, including those for which a commit notification was enough."""
         self.commits_sent = 0
-        """How many of the records counted in `sent` the peer had accepted, and only needed to be told were chosen."""
+        """Number of records for which a commit notification to the peer was enough. `sent` includes them."""
         self.repaired = 0
         """Number of received records that changed this node's state."""
         self.sent_bytes = self.sent_messages = 0
-        """Traffic that this node has sent for anti-entropy."""
+        """Number of bytes that this node has sent for anti-entropy."""
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handlers of this component, by message type."""
@@ -132,9 +142,9 @@ class Responder:
 
     @property
     def mark(self) -> int:
-        """This replica's count of purged tombstones, which peers echo with the records that they send (R145).
+        """This replica's count of purged tombstones. Peers copy it into the messages in which they send records (R145).
 
-        The replica can then detect a record for a key that it has purged in between.
+        The replica uses the copy to detect records of keys that it has purged in the meantime.
         """
         return self._registers.removals.mark
 
@@ -251,10 +261,11 @@ class Responder:
         store: str,
         bounds: tuple[bytes, bytes],
     ) -> Generator[float | list[tuple[bytes, int, KeyState]], None, None]:
-        """Yield lists of (key, position, state) for the keys under the given tree nodes of a range.
+        """Yield the keys under the given Merkle tree nodes, as lists of (key, position, state).
 
-        The range is the keys of `partition` with the replication factor `copies`. Only keys with bounds[0] < key <=
-        bounds[1] are read; an empty bound is no limit. Between lists, this yields the seconds for which to pause.
+        The tree is the one for `partition` and the replication factor `copies`. Only keys with
+        `bounds[0] < key <= bounds[1]` are read, and an empty bound means no limit. Between two lists, the generator
+        yields a number of seconds for which the caller must pause.
         """
         trees = self._trees
         prefix = partition.to_bytes(2, "big")
@@ -277,8 +288,8 @@ class Responder:
     def send(self, delivery: Delivery, records: Iterable[list[bytes]], read_s: float = inf) -> Waiting[bool]:
         """Send records in batches, paced by the repair budget. Returns False if the peer does not reply.
 
-        `read_s` is the monotonic time at which the first record was read. Old records are read again, in case their
-        keys were purged. It may be omitted only while nothing is purged, as during a membership change.
+        `read_s` is the monotonic time at which the first record was read. Records that have waited too long are read
+        again, in case their keys were purged. Omit `read_s` only while no purge can run, as during a membership change.
         """
         for batch in self._in_batches(delivery, records):
             if not (yield from self._send_batch(delivery, batch, read_s)):
@@ -309,7 +320,7 @@ class Responder:
             yield batch
 
     def _batch_limits(self, delivery: Delivery) -> tuple[int, int]:
-        """Return the number of records and the bytes at which a batch is full."""
+        """Return the limits of one batch, as a tuple of the maximum number of records and the maximum size in bytes."""
         if self._budget.is_configured or self._rpcs.peers.nodes[delivery.index].version < m.MIN_VERSION_TRANSFER:
             return m.EARLIER_RECORDS_MAX, _BATCH_BYTES
         return m.RECORDS_MAX, min(_LARGE_BATCH_BYTES, self._in_flight_bytes_max)
@@ -354,7 +365,10 @@ class Responder:
         return True
 
     def _reread(self, batch: list[list[bytes]]) -> list[list[bytes]]:
-        """Read a batch's records again. If they have grown too large for it, the rest is left to the next session."""
+        """Read a batch's records again, and return their current versions.
+
+        If the records have grown too large for one batch, the last ones are left to the next anti-entropy session.
+        """
         records: list[list[bytes]] = []
         room_bytes = sum(map(_size_bytes, batch)) + _BATCH_BYTES
         for record in self.read_records([record[0] for record in batch]):
@@ -422,11 +436,11 @@ class Responder:
         return True
 
     def _known_as_unsettled(self, link: Link, message: m.Records, records: list[list[bytes]]) -> list[list[bytes]]:
-        """Return the streamed records that are certainly not tombstones marked as final (settled).
+        """Return the streamed records, except for any that may be tombstones marked as final (*settled*).
 
-        This node may commit them even if their ballots are older than tombstones that it has purged, because nothing is
-        purged during a membership change (R145). Release 0.4 does not say which tombstones are settled, so any of its
-        tombstones that could be is left out.
+        This node may commit the returned records even if they are older than tombstones that it has purged. That is
+        safe because nothing is purged during a membership change (R145). Release 0.4 does not say which tombstones are
+        settled, so all possible ones from such a sender are left out.
         """
         if message.settled or link.index < 0:
             return []
@@ -482,7 +496,7 @@ class Responder:
         return placement.prefix == key[:2] and bool(placement.members & self._view.local_bit)
 
     def reply(self, link: Link, reply: m.Message, size_bytes: int, operations: int) -> None:
-        """Charge a received batch to the repair budget, and send `reply` once the budget allows the next one."""
+        """Charge a received batch to the repair budget, and send `reply` once the budget allows another batch."""
         self._budget.charge_transfer(size_bytes, operations)
         wait_s = self._budget.transfer_wait_s()
         if wait_s:
@@ -526,7 +540,7 @@ def _size_bytes(record: list[bytes]) -> int:
 def _sync_directions(
     item: int, key_state: KeyState, theirs: codec.KeySummary | None, salt: int, sends_all: int
 ) -> tuple[bool, bool]:
-    """Return whether to send a key's record to the peer, and whether to fetch it from the peer."""
+    """Compare a key with the peer's summary of it, and return two flags: (send its record, fetch its record)."""
     if theirs is None:
         return bool(item), False
     # with a CRDT, each side may lack updates

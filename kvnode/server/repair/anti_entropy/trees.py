@@ -10,10 +10,12 @@ the node is idle. The counts of keys do not change in such a write, and the size
 `LAGGING_MAX` noted keys, changes of further keys are applied immediately.
 
 A build reads a partition in slices, one per loop iteration, with pauses between them. It uses a key's cached state if
-there is one, and otherwise its row. A change to a key that the build has already read is applied to the new tree too. A
-change to a later key is recorded separately, because its row may not be on disk when its slice is read; recorded keys
-that no slice found are added at the end. A build first waits for all earlier writes to reach the disk, because no
-further change would report them.
+there is one, and otherwise its row. It first waits for all earlier writes to reach the disk, because it would otherwise
+miss them.
+
+Keys can change during a build. If the build has already read the key, the change is applied to the new tree too.
+Otherwise the change is recorded separately, because the row may not be on disk when its slice is read. At the end, the
+build adds the recorded keys that no slice contained.
 
 All trees together have at most `tree_leaves_max` leaves of 8 bytes. A build that records more than `_CHANGES_MAX`
 changes is abandoned and retried later. Trees are not persisted. Rebuilding them verifies every row's checksum, which
@@ -55,8 +57,8 @@ SLICE_BYTES: Final = 1 << 20
 PAUSE_S: Final = 0.002
 """Pause between two batches of rows read for anti-entropy. At this pace, a million rows take 20 seconds.
 
-The pause grows while client latency is raised or this node is receiving hints. At other times, a node without client
-requests does not pause at all.
+The pause is longer while client latency is high or this node is receiving hints. Otherwise it is skipped if the node
+has no client requests.
 """
 LAGGING_MAX: Final = 16_384
 """Maximum number of keys whose latest change is not in a tree yet. Each takes about 250 bytes."""
@@ -65,7 +67,7 @@ _IDLE_CATCH_UP: Final = 512
 _BARRIER_S: Final = 0.005
 _CHANGES_MAX: Final = 65_536
 _OCCUPIED_MAX: Final = 16
-"""The search for empty partitions stops after this many non-empty ones, because each test may read from the disk."""
+"""The search for empty partitions stops after this many non-empty ones, because checking one may read from disk."""
 _BARRIER_META: Final = "trees/barrier"
 
 
@@ -73,7 +75,10 @@ _log: Final = logging.getLogger("kvnode.repair.anti_entropy.trees")
 
 
 class _Lag:
-    """A deferred update of a Merkle tree: the key's hash in the tree, and the versions that give its new hash."""
+    """A deferred update of one key in a Merkle tree.
+
+    It holds the key's old hash, which is still in the tree, and the versions from which to compute the new hash.
+    """
 
     __slots__ = ("has_overlay", "in_tree", "versions")
 
@@ -97,7 +102,10 @@ class _Building:
         self.trees = trees
         self.cursor = b""
         self.changes: dict[bytes, tuple[int, int, int, int]] = {}
-        """Maps each changed row key that the build has not read yet to (replication factor, position, hash, size)."""
+        """The changes to keys that the tree build has not reached yet.
+
+        Maps a row key to a tuple of (replication factor, tree position, hash, size).
+        """
 
     def on_change(self, key: bytes, copies: int, position: int, old: int, new: int, size: int, grown: int) -> None:
         if key <= self.cursor and key not in self.changes:
@@ -150,11 +158,11 @@ class Trees:
         self.on_epoch()
 
     def on_epoch(self) -> None:
-        """After a ring change, discard the trees and key counts of each partition whose locally held keys changed.
+        """Discard the Merkle trees and key counts that a new ring or new store settings have made invalid.
 
-        If a store's replication factor has changed, that affects every partition. If stores were newly declared, the
-        partitions that count several stores under one total are also discarded, because each declared store needs its
-        own counts.
+        A partition is affected if this node now replicates a different set of its keys. A change of any store's
+        replication factor affects all partitions. A newly declared store needs its own counts, so it affects the
+        partitions that count several stores under one total.
         """
         self._catch_up_all()  # while the replication factors are those under which the changes were noted
         view, before, default_before = self._view, self._copies, self._copies_default
@@ -201,7 +209,7 @@ class Trees:
         return trees.get(copies)
 
     def usage(self) -> Usage | None:
-        """Return what this node stores, or None until all trees are built."""
+        """Return the totals of the data that this node stores, or None until all Merkle trees are built."""
         return self._usage.total() if self.is_ready else None
 
     def roots(self) -> dict[str, str]:
@@ -222,7 +230,10 @@ class Trees:
     # -- incremental updates
 
     def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
-        """Apply a key's change to its tree, now or lazily (R32). Does nothing until the build of that tree starts."""
+        """Apply a key's change to its Merkle tree, at once or deferred (R32).
+
+        Does nothing if the build of that tree has not started yet.
+        """
         partition = key[0] << 8 | key[1]
         if partition >= len(self._trees):
             return  # a key that decides the next ring, which belongs to no partition
@@ -251,9 +262,10 @@ class Trees:
             building.on_change(key, copies, position, old, new, size, grown)
 
     def _defer(self, partition: int, key: bytes, before: KeyState, after: KeyState) -> bool:
-        """Defer the tree update for a change that only replaces a value, and return whether it was deferred.
+        """Try to defer a key's Merkle tree update, and return whether it was deferred.
 
-        Otherwise the caller must first apply any deferred update of the key.
+        Only a change that replaces one value with another can be deferred. After False, the caller must apply any
+        earlier deferred update of the key before it applies this one.
         """
         before_bytes, after_bytes = value_bytes(before), value_bytes(after)
         if not before_bytes or not after_bytes:
@@ -383,10 +395,10 @@ class Trees:
     def slice(
         self, prefix: bytes, after: bytes, *, is_shown: bool, last: bytes = b""
     ) -> tuple[list[tuple[bytes, KeyState]], bool]:
-        """Return the next slice of a partition's rows after the key `after`, and whether it is the last slice.
+        """Return a tuple of the next few rows of a partition after the key `after`, and whether they are the last ones.
 
-        With `is_shown`, only durable state is returned, as required for anything that is sent to a peer (R6). With
-        `last`, the rows end with that key.
+        If `is_shown` is true, only durable state is returned, as required for anything that is sent to a peer (R6). If
+        `last` is given, no key after it is returned.
         """
         start = after + b"\0" if after != prefix else prefix
         end = last + b"\0" if last else prefix + b"\xff"
