@@ -30,7 +30,7 @@ from kvnode.server.messages import (
     Goodbye,
     HeartbeatReply,
     Hello,
-    Prepare,
+    PrepareInReserve,
     Status,
     Welcome,
 )
@@ -168,8 +168,8 @@ async def test_peer_is_up_after_its_first_heartbeat_reply() -> None:
         assert [each[0] for each in one.handler.received] == ["welcome", "heartbeat", "up"]
         link = one.peers.links[0]
         assert (link.kind, link.index, link.greeting) == ("node", 0, WELCOME_FIELDS)
-        assert link.send(Prepare(1, 1, b"k", b"b"))
-        assert await remote.receive() == Prepare(1, 1, b"k", b"b")
+        assert link.send(PrepareInReserve(1, 1, b"k", b"b"))
+        assert await remote.receive() == PrepareInReserve(1, 1, b"k", b"b")
         await remote.send(Accepted(1, b""))
         await one.handler.until(lambda: ("batch", 0, [Accepted(1, b"")]) in one.handler.received)
 
@@ -269,7 +269,7 @@ async def test_dialer_and_listener_exchange_messages() -> None:
         await handler.until(lambda: handler.count("up", 0) == 1)
         link = peers.links[0]
         server.handler.on_batch_do = lambda back, batch: [back.send(Accepted(each.number, b"")) for each in batch]
-        assert link.send(Prepare(7, 1, b"k", b"b"))
+        assert link.send(PrepareInReserve(7, 1, b"k", b"b"))
         await handler.until(lambda: ("batch", 0, [Accepted(7, b"")]) in handler.received)
         async with advancing_time(timers):
             await peers.close()
@@ -426,7 +426,7 @@ async def test_lost_link_is_reported_once_and_redialled() -> None:
             remote.reset()
             await one.handler.until(lambda n=round_number: one.handler.count("lost", 0) == n)  # type: ignore[misc]
             assert not link.is_open
-            assert link.send(Prepare(1, 1, b"k", b"b")) is False
+            assert link.send(PrepareInReserve(1, 1, b"k", b"b")) is False
             one.timers.advance(Limits().reconnect_max_s)
         await one.established()
 
@@ -552,7 +552,7 @@ async def test_peer_that_never_reads_is_still_read_and_its_outbox_is_bounded() -
         remote = await one.established()
         remote.writer.transport.pause_reading()  # type: ignore[attr-defined]
         link = one.peers.links[0]
-        while link.send(Prepare(1, 1, bytes(100_000), b"b")):
+        while link.send(PrepareInReserve(1, 1, bytes(100_000), b"b")):
             await asyncio.sleep(0)
         assert link.unsent_bytes <= (1 << 21) + 200_000
         await remote.send(Accepted(1, b""))

@@ -32,7 +32,7 @@ from kvnode.server.messages import (
     MessageError,
     Ping,
     Pong,
-    Prepare,
+    PrepareInReserve,
     Status,
     Welcome,
     Write,
@@ -65,7 +65,7 @@ async def test_client_is_welcomed_and_its_requests_reach_the_handler(server: Lis
 
 async def test_node_is_admitted_as_a_node(server: ListenerFixture) -> None:
     client = await server.client(NODE_HELLO)
-    await client.send(Prepare(1, 1, b"key", b"b" * 28))
+    await client.send(PrepareInReserve(1, 1, b"key", b"b" * 28))
     await server.handler.until(lambda: bool(server.handler.messages))
     assert server.handler.links[0].kind == "node"
 
@@ -141,7 +141,7 @@ async def test_malformed_hello_is_rejected_with_the_cause(
         Ping(1),
         Pong(1, 1),
         Welcome(WELCOME_FIELDS),
-        Prepare(1, 1, b"k", b"b"),
+        PrepareInReserve(1, 1, b"k", b"b"),
         Hello(5),
         (777, 1),
     ],
@@ -215,7 +215,7 @@ async def test_rejections_are_logged_at_most_once_per_second(
         ((15, 1, 2), "at most length"),
         ((), "at least length"),
         (([], 1), "Expected `int`, got `array`"),
-        (Prepare(1, 1, b"k", b"b" * 28), "an unexpected type: Invalid value 30"),  # type: ignore[arg-type]
+        (PrepareInReserve(1, 1, b"k", b"b" * 28), "an unexpected type: Invalid value 100"),  # type: ignore[arg-type]
         (Forward(1, Status(1)), "an unexpected type: Invalid value 44"),  # type: ignore[arg-type]
         (ItemReply(1, b"", {}), "an unexpected type: Invalid value 20"),
         (Pong(1, 1), "unexpected PONG from a client"),
@@ -298,10 +298,10 @@ async def test_node_ping_gets_wall_clock_epoch_load_and_cluster_time(server: Lis
     """R4"""
     client = await server.client(NODE_HELLO)
     server.clock.offset_ms = 4321
-    await client.send(Ping(17), Prepare(1, 1, b"k", b"b" * 28), Ping(18))
+    await client.send(Ping(17), PrepareInReserve(1, 1, b"k", b"b" * 28), Ping(18))
     assert await client.receive() == HeartbeatReply(17, server.clock.wall_ms(), 1, 17, 2500, 900, 5)
     assert (await client.receive()).sent_ns == 18
-    assert server.handler.messages == [Prepare(1, 1, b"k", b"b" * 28)]
+    assert server.handler.messages == [PrepareInReserve(1, 1, b"k", b"b" * 28)]
 
 
 async def test_client_ping_gets_only_the_time(server: ListenerFixture) -> None:

@@ -130,12 +130,12 @@ async def test_restarted_node_votes_and_serves_only_after_peers_could_reject_it(
     assert host.node.dialer.links[1] is not None
     key = host.node.view.of(b"default\0k").prefix + b"default\0k"
     early, late = Call(7, index=1), Call(8, index=1)
-    host.node.on_batch(early, [m.Read(7, 1, key, 0)])
+    host.node.on_batch(early, [m.Read(7, 1, key, m.READ_STATE)])
     assert (early.reply.number, early.reply.code) == (7, "not-connected")
     await world.serving(0)
     assert 900 < world.now_ms - began_ms < 1500
-    host.node.on_batch(late, [m.Read(8, 1, key, 0)])
-    assert late.kind is m.Digest
+    host.node.on_batch(late, [m.Read(8, 1, key, m.READ_STATE)])
+    assert late.kind is m.Promise
 
 
 def test_corruption_that_was_not_injected_fails_the_run() -> None:
