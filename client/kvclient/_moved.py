@@ -1,6 +1,6 @@
 """Keeps modules that have moved importable under the paths that they had in earlier releases.
 
-This covers the modules that define classes which users receive, and may have pickled.
+These modules define classes whose instances users may have pickled, and a pickle refers to a class by its module path.
 """
 
 import sys

@@ -57,10 +57,10 @@ HEALTH_TIMEOUT_S = 1.0
 """A node that does not report its status within this time counts as unhealthy."""
 USAGE_TIMEOUT_S = 2.0
 _UNSET = {"cache_bytes_max": (BYTES_MAX,), "connect_timeout": (CONNECT_TIMEOUT_S,)}
-"""Maps some arguments of `connect` to the values that count as "not given".
+"""Maps the name of an argument of `connect` to a tuple of the values that mean "not given".
 
-For all other arguments, those values are None and "". An option in the connection URL overrides an argument that was
-not given.
+For an argument that is not listed here, None and "" mean "not given". An option in the connection URL applies only if
+its argument was not given.
 """
 
 T = TypeVar("T")
@@ -402,10 +402,11 @@ class Kv(Session):
         applied until `timeout` seconds from now. Its outcome can be queried for one more minute, unless a thousand
         other clients have changed the key since.
 
-        When this client receives the id object itself, it knows that the id is unused, so a rejection is definite. For
-        that to hold, do not use the string form until the first call has ended or its process has exited. A call with
-        the string form counts as a retry: if it is rejected, an earlier call may still be applied, so it raises
-        `OutcomeUnknown`.
+        Pass the id object to the first call on this client. The client then knows that the id is unused, so it can
+        report a rejection as definite. Do not use the string form until that call has ended or its process has exited.
+
+        A call with the string form counts as a retry. If it is rejected, it raises `OutcomeUnknown`, because an earlier
+        call may still be applied.
 
         Args:
             timeout: Seconds during which the write can be applied. None uses the client's default timeout.

@@ -74,7 +74,7 @@ class OutcomeUnknown(KvError):
         operation_id: The id to retry with. It is empty for eventual writes and for `atomically`, which have none.
         retryable: False if repeating the call cannot determine the outcome, for example because it is too late and the
             nodes no longer have a record of the operation.
-        reason: If the message advises a retry with the operation id, the message without that advice; otherwise empty.
+        reason: The error message without its advice to retry with the operation id. Empty if it has no such advice.
     """
 
     code = codes.OUTCOME_UNKNOWN
@@ -151,9 +151,10 @@ class NotConnected(KvError):
 class InternalError(KvError):
     """A node hit an internal error while it processed the request; its log has the traceback.
 
-    Also raised if two connections broke while the request was pending. The client then does not try a third node,
-    because the request may be what crashes them. The operation was not applied; a write that may have been applied
-    raises `OutcomeUnknown` instead.
+    This error is also raised if two connections broke while the request was pending. The client then does not try a
+    third node, because the request may be crashing the nodes.
+
+    In both cases, the operation was not applied. A write that may have been applied raises `OutcomeUnknown` instead.
     """
 
     code = codes.INTERNAL

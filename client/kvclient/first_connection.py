@@ -1,8 +1,10 @@
 """Makes the first connection of a lazy client, or of a sync client in a new process, for all waiting calls.
 
 The calls share one connection attempt, which lasts up to `connect_timeout`. A call stops waiting when its own timeout
-expires, but the attempt continues. After a failure, the next call starts another attempt. With `fail_fast_after`, a
-timer also starts attempts, because calls that fail at once would never find out that the cluster is back.
+expires, but the attempt continues. After a failure, the next call starts another attempt.
+
+With `fail_fast_after`, calls during a long outage fail at once, without trying to connect. A timer then starts the
+attempts, so that the client notices when the cluster is back.
 """
 
 from __future__ import annotations

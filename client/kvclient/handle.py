@@ -1,4 +1,7 @@
-"""`StoreHandle`: the base class of async, lazy and blocking stores. Any handle can stand for its store's name."""
+"""Defines `StoreHandle`, the base class of async, lazy and blocking stores.
+
+A call that takes a store's name also accepts a handle for that store.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Determines from the nodes' status reports whether every partition has a quorum, and which nodes are degraded.
 
-A partition has a quorum if a serving node that this client can reach is connected to enough of the partition's replicas
-(counting itself) and does not suspect them. That is what a coordinator needs (section 2 of the protocol).
+A partition has a quorum if some node could coordinate its requests (section 2 of the protocol). That node must be
+serving and reachable from this client. It must also be connected to enough of the partition's replicas, and must not
+suspect them of having failed. If the node is a replica, it counts itself.
 
 The result can be slightly stale. A node that died less than a second ago may still be counted, unless the caller knows
 its state from another source, such as the supervisor of a local cluster.
@@ -20,7 +21,10 @@ UP = "up"
 UNREACHABLE = "unreachable"
 """State of a node that did not reply to this client. Other nodes may still be able to reach it."""
 UNRESPONSIVE = "unresponsive"
-"""The cause that is shown for a degraded node if its peers find it slow or silent and it reports no cause itself."""
+"""The cause of degradation for a node that other nodes report as slow or silent.
+
+It is used only if the node reports no cause itself.
+"""
 
 
 class _Fields(NamedTuple):

@@ -1,7 +1,8 @@
 """Lazy clients: proxies that connect at their first call, once in each process and event loop.
 
 A real client belongs to the loop on which it connected. A proxy has no loop, so it can be created at import time and
-before a fork. `forward` derives its methods from the real classes; each calls the client of the running loop.
+before a fork. The function `forward` generates a proxy's methods from the real class. Each generated method delegates
+to the real client of the running loop.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class _Clients:
     def __init__(self, open_client: Open[Any], fail_fast_after_s: float) -> None:
         self._open_client, self._fail_fast_after_s = open_client, fail_fast_after_s
         self._places: dict[tuple[int, asyncio.AbstractEventLoop], FirstConnection[Any]] = {}
-        """The connection of each (process id, event loop).
+        """Maps each (process id, event loop) tuple to the `FirstConnection` that connects and holds its client.
 
         A forked child keeps its parent's entries, so that garbage collection never closes the parent's sockets.
         """

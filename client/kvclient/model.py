@@ -1,8 +1,8 @@
 """Typed values: conversion between instances of a model class and the plain JSON that is stored.
 
 msgspec converts dataclasses, attrs classes, `TypedDict`s, its own structs and containers of these. A pydantic model is
-recognized by its methods, so that pydantic need not be installed. msgspec cannot tell several such models apart, so
-pydantic itself reads a union of them.
+recognized by its methods, so that pydantic need not be installed. A union of pydantic models is decoded by pydantic,
+because msgspec cannot tell its members apart.
 """
 
 from __future__ import annotations
@@ -99,10 +99,10 @@ class Model:
         return contents.RawJson(raw.decode())
 
     def _refuse_loss(self, change: Change) -> None:
-        """Raise InvalidRequest if `change` is a serious loss. A change is a difference that a JSON round trip causes.
+        """Raise InvalidRequest if storing a value as JSON would lose important information.
 
-        Three changes are serious: a secret is masked, an infinity becomes null, or an instance is read back as another
-        model of the same union.
+        `change` is one difference between the value and what would be read back. It is refused if a secret is masked,
+        an infinity becomes null, or an instance becomes another model of the same union.
         """
         written, read = change.written, change.read
         if change.is_masked_secret:

@@ -87,7 +87,7 @@ def _parts(value: Any) -> Mapping[Any, Any] | None:
 
 
 def _counterparts(parts: Mapping[Any, Any], read: Mapping[Any, Any]) -> Iterator[Any]:
-    """Yield the value in `read` for each key of `parts`, or `_MISSING` if there is none.
+    """Look up each key of `parts` in the mapping `read`, and yield the value found or `_MISSING`.
 
     A key is also looked up as a string, because JSON turns all keys into strings.
     """

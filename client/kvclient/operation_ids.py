@@ -1,22 +1,24 @@
 """Operation ids for exactly-once writes, as in RIFL (Lee et al., SOSP 2015; R22-R24).
 
 An id consists of a random *series* and a *sequence* number within it. Nodes remember the outcome of each id, so that a
-retry is not applied twice. To let them forget, each strong write also carries the lowest sequence of its series that is
-still *incomplete* on its key, meaning that the client has no definite outcome for it. Nodes discard the outcomes of
-lower sequences, and reject those sequences from then on. The invariant is therefore: **the first incomplete sequence
+retry is not applied twice.
+
+An operation is *incomplete* until the client knows its definite outcome. Each strong write carries the lowest
+incomplete sequence of its series on its key, which tells the nodes what they may forget. Nodes discard the outcomes of
+lower sequences, and reject those sequences from then on. The invariant is therefore: **the lowest incomplete sequence
 never passes an operation whose outcome may still be queried.**
 
-- An operation is incomplete from the moment it gets its sequence, so the number that it carries is never above its own.
+- An operation is incomplete as soon as it gets its sequence, so it never lets the nodes discard its own outcome.
 - An operation that ends without a definite outcome (OutcomeUnknown, or cancelled after it may have been sent) stays
   incomplete permanently. Later operations then use a new series, so that one lost reply does not make the nodes keep
   ever more outcomes of a busy key. Operations still in flight keep using the old, *retired* series.
-- An operation with a caller-supplied id carries 0, which lets the nodes discard nothing, because the caller may supply
-  older ids later.
+- An operation with a caller-supplied id carries 0 as the lowest incomplete sequence. The nodes then discard nothing,
+  which is necessary because the caller may supply older ids later.
 
 This module also determines a call's attempt number. Nodes do not record the rejection of a *first* attempt (R17, R23),
-so a call may claim to be the first only if its id was never sent. That is known only for ids that this client issued
-and has not sent (`IssuedIds`), provided that the caller follows the rule in `new_operation_id`. Every other id is
-assumed to have been sent.
+so a call may claim to be the first only if its id was never sent. The client knows this only for ids that it issued
+itself (`IssuedIds`), and assumes that every other id has been sent. It relies on the caller not to use an id's string
+form too early; see `new_operation_id`.
 
 Memory use is one entry per key with an operation in flight, which the connections limit, plus the bounded `IssuedIds`.
 """
@@ -88,7 +90,7 @@ class OperationId(_Fields):
 
     @property
     def session(self) -> bytes:
-        """An alias of `series`."""
+        """The id's random bytes, `series`, under the name that they had in release 0.1."""
         return self.series
 
     @property
@@ -187,9 +189,13 @@ class _Sent:
 class IssuedIds:
     """Tracks the operation ids that this client has issued, and which of them it has sent.
 
-    This determines the attempt number with which a call starts. It is 1 if the id was never sent, and the next number
-    if all earlier attempts were definitely rejected. Otherwise it is 0, which means that the id may have been sent. Old
-    ids can safely be evicted, because an unknown id counts as sent.
+    A call that uses one of these ids starts with one of the following attempt numbers:
+
+    - 1, if the id was never sent.
+    - The number after the last attempt, if all earlier attempts were definitely rejected.
+    - 0 otherwise, which means that an earlier attempt may have taken effect.
+
+    Old ids can safely be evicted, because an unknown id gets the number 0.
     """
 
     def __init__(self) -> None:
@@ -203,11 +209,12 @@ class IssuedIds:
         self._series[operation.series] = _Sent(operation.times)
 
     def in_flight(self, operation: OperationId) -> asyncio.Future[None] | None:
-        """Return a future that resolves when the call that is sending `operation` ends, or None if none is tracked.
+        """Return a future that resolves when the call that is currently sending the id `operation` ends.
 
-        A call is tracked only if it is known to be the sole sender of its id. A second call with the same id must wait
-        for the future. Otherwise their attempts would overlap, and a rejection would no longer prove that the write was
-        not applied.
+        A second call with the same id must wait for this future. Otherwise the attempts of the two calls would overlap,
+        and a rejection would no longer prove that the write was not applied.
+
+        Return None if no call is known to be the sole sender of the id.
         """
         return self._in_flight.get(operation[:2])
 
@@ -220,10 +227,11 @@ class IssuedIds:
         return series is not None and series.times == operation.times and series.begin(operation.sequence) == 1
 
     def begin(self, operation: OperationId, *, is_text: bool) -> int:
-        """Mark `operation` as sent by a new call, and return the attempt number with which that call starts.
+        """Record that a new call is sending the id `operation`, and return the number of the call's first attempt.
 
-        Return 0 if an earlier attempt may have been sent and not rejected. `is_text` means that the id was given as a
-        string, which other clients may also have used.
+        The result is 1 for an unused id, and higher if all earlier attempts were definitely rejected. It is 0 if an
+        earlier attempt may still take effect or already has. `is_text` means that the id was given as a string. The
+        result is then 0, because other clients may have used the same string.
         """
         series = self._series.pop(operation.series, None)
         if series is None:
@@ -239,10 +247,13 @@ class IssuedIds:
         return attempt
 
     def end(self, operation: OperationId, next_attempt: int) -> None:
-        """Record the end of a call for which `begin` returned a nonzero attempt number.
+        """Record that the call that was sending the id `operation` has ended, and wake the calls that wait for it.
 
-        If all of the call's attempts were definitely rejected, `next_attempt` is the number with which a later call
-        continues. Otherwise it is 0.
+        Use this only for a call that was known to be the id's sole sender, which `begin` indicates with a nonzero
+        result.
+
+        If all attempts were definitely rejected, pass the number of the next attempt as `next_attempt`, so that a later
+        call can continue with it. Otherwise pass 0.
         """
         self._in_flight.pop(operation[:2]).set_result(None)
         series = self._series.get(operation.series)

@@ -4,23 +4,27 @@ A chord is a group of tasks (its *header*) and a callback (its *body*) that runs
 the same chord again, so each application is a separate *run*. The state is kept in these keys:
 
 - The *record* names the current run, and holds the threshold: the number of entries in the header.
-- The *counter* counts the finished tasks. It starts below 0 if nested groups have more tasks than the header has
-  entries, and a task that is added later decrements it.
-- Each run has a key with its header, a *part* with the outcome of each task, a *receipt* for each increment of the
-  counter, and keys that list the tasks added later.
+- The *counter* counts the finished tasks. A nested group is one entry with several tasks, so the counter starts below 0
+  to allow for the extra tasks. Adding a task to a running chord decrements the counter.
+- A *part* holds the outcome of one task.
+- A *receipt* records one increment of the counter.
+- Further keys hold the run's header and the tasks that were added later.
 
 A finished task creates its part, increments the counter and writes its receipt. If the broker delivers the task again,
-the receipt keeps it from counting twice. When that is uncertain, the task counts again, as it always does on a worker
-of kvclient 0.3. The counter can therefore be too high, but never stays too low.
+the receipt keeps it from counting twice. If the receipt is missing, the task counts again. On a worker of kvclient 0.3,
+a redelivered task always counts again. The counter can therefore be too high, but never stays too low.
 
 The worker that raises the counter to the threshold reads all parts, and lowers the counter again if some are missing.
-Otherwise it claims the chord by a compare-and-swap on the record, and sends the body. A redelivered task that finds the
-counter at the threshold waits for the chord to end, and takes over if it does not. The body is therefore sent twice
-only if a task is redelivered and the first sender dies or stalls for `TAKEOVER_S` before it deletes the record.
+Otherwise it claims the chord by a compare-and-swap on the record, sends the body, and deletes the record.
+
+A redelivered task may find the counter already at the threshold. Its worker then waits up to `TAKEOVER_S` for the chord
+to end, and otherwise takes over. The body is sent twice only after such a takeover, when the first sender has died or
+stalled before deleting the record.
 
 kvclient 0.4 and earlier keep the header in Celery's saved group (`GroupResult.save`), which programs also write and
-delete. A chord that those releases began is read from there. For their workers, a new chord leaves a marked copy of its
-header there, unless the program has saved the group itself.
+delete. If one of those releases began the chord, this module reads the header from the saved group. It also saves a
+marked copy of each new header as that group, so that old workers can find it. It skips the copy if the program has
+saved the group itself.
 """
 
 from __future__ import annotations
@@ -48,7 +52,10 @@ RECEIPT_S: Final = 3.0
 """Seconds for which a worker waits to learn whether a redelivered task has already been counted in its chord."""
 POLL_S: Final = 0.1
 UNREADABLE: Final = "UNREADABLE"
-"""The state of an `Outcome` that this worker cannot decode. Its result is the exception."""
+"""The `state` of a task's `Outcome` if this worker cannot decode the stored result.
+
+The outcome's `result` is then the exception that decoding raised.
+"""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -96,9 +103,9 @@ class Chord:
         self._token = runtime.random_bytes(16).hex()
         self._keys_read: list[str] = []
         self._has_header = False
-        """Whether `_gather` last found the chord's task list in the chord's own key.
+        """True if the last call of `_gather` found the chord's list of tasks in a key of the chord itself.
 
-        Otherwise it read the list from Celery's saved group, where older releases keep it.
+        False if the list came from Celery's saved group, where older kvclient releases keep it.
         """
 
     def begin(self, header: Tree) -> None:
@@ -223,7 +230,10 @@ class Chord:
         return list(self._backend.decode(header.raw)["result"][1])
 
     def _decode_part(self, task_id: str, part: Item) -> tuple[int | None, Outcome]:
-        """Return the index and the outcome of a task."""
+        """Decode the stored `part` of a finished task into a tuple of the task's index in its group and its outcome.
+
+        If decoding fails, the index is None, and the outcome has the state `UNREADABLE`.
+        """
         try:
             _, index, state, result = self._backend.decode(part.raw)
         except Exception as error:  # unpickling can raise anything
@@ -277,7 +287,7 @@ class Chord:
     def _renew(self, item: Item, counter: Item) -> None:
         """Extend the expiry of the chord's keys, so that they last for at least `result_chord_expires` from now.
 
-        Each extension sets twice that time, so only one is needed per `result_chord_expires`.
+        An extension sets the TTL to twice `result_chord_expires`, so most calls have nothing to do.
         """
         record = _Record(**item.value)
         if self._expires_soon(item):

@@ -55,8 +55,10 @@ def resolve(url: str | None) -> str:
 def connect(url: str | None, *, fails_fast: bool = True) -> sync.Kv:
     """Return a shared, lazily connecting client for `url`. It is strongly consistent unless the URL sets another level.
 
-    With `fails_fast`, calls fail at once after an outage has lasted for one call timeout, unless the URL sets
-    `fail_fast_after`. The client is shared because Django and Celery create a backend for each thread or greenlet.
+    The client is shared because Django and Celery create a backend for each thread or greenlet.
+
+    With `fails_fast`, the option `fail_fast_after` defaults to the call timeout. Once an outage has lasted that long,
+    calls fail without waiting.
     """
     return _connect(resolve(url), fails_fast)
 
@@ -80,8 +82,9 @@ def is_outage(error: BaseException) -> bool:
 def fit_key(key: str) -> str:
     """Convert a framework's key to one that is safe to store. Most keys are returned unchanged.
 
-    If `key` is too long or looks like an internal key of a lock, the result is its beginning followed by its hash. A
-    long key keeps at least `PLAIN_KEY_BYTES` bytes, so the result never collides with a short, unchanged key.
+    A key is changed if it is too long or looks like an internal key of a lock. The result is then the start of the key,
+    followed by a hash of the whole key. A truncated key remains longer than any unchanged key, so the two cannot
+    collide.
     """
     raw = key.encode(errors="surrogatepass")
     if len(raw) < PLAIN_KEY_BYTES and not is_queue_key(key):
@@ -131,8 +134,10 @@ def read_many(kv: sync.Store, keys: Iterable[str], timeout_s: float | None = Non
 def in_thread(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
     """Return an async wrapper that calls the blocking `method` in a thread.
 
-    The wrapper looks the method up by name on `self._blocking`. Threads are used because an async client is tied to one
-    event loop. Under WSGI, Django and Flask run each async view in a new loop, so each view would have to reconnect.
+    The wrapper calls the method of the same name on the object `self._blocking`.
+
+    An async client is not used, because it is tied to one event loop. Under WSGI, Django and Flask run each async view
+    in a new loop, so such a client would have to reconnect for each view.
     """
 
     @wraps(method)

@@ -42,8 +42,9 @@ class KvnodeCache(BaseCache):
     ) -> None:
         """Create the cache. The arguments are those of cachelib's `RedisCache`, except for `url` and `allow_pickle`.
 
-        `allow_pickle` says whether a cache with a custom `serializer` may fall back to pickle. With None, it may do so
-        only if the serializer is set by a subclass, because kvclient 0.3 pickled the values of such subclasses.
+        `allow_pickle` says whether a cache with a custom `serializer` may fall back to pickle. None allows the fallback
+        only if a subclass sets the serializer. kvclient 0.3 pickled the values of such subclasses, and those values
+        must remain readable.
         """
         super().__init__(default_timeout)
         self.ignore_delete_many_errors = ignore_delete_many_errors  # older releases of cachelib lack this parameter

@@ -203,8 +203,8 @@ class KvnodeBackend(KeyValueStoreBackend):
     def _expire_results(self, outcomes: Outcome | list[Any], expires_s: float) -> None:
         """Make the stored results of a chord's successful tasks expire in `expires_s` seconds.
 
-        Workers that run kvclient 0.3 need these results to complete the chord, so they must last as long as it does.
-        This method does nothing unless chords are configured to be kept longer than results.
+        The results must last as long as the chord, because workers that run kvclient 0.3 need them to complete it. This
+        method does nothing unless chords are configured to be kept longer than results.
         """
         if not self.expires or 0 < self._chord_expires_s <= self.expires:
             return

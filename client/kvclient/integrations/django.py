@@ -114,7 +114,10 @@ class KvnodeCache(BaseCache):
 
     @property
     def _blocking(self) -> KvnodeCache:
-        """The object to which the async methods delegate. It is this cache, so that a subclass's overrides apply."""
+        """The cache whose blocking methods the async methods call in a thread.
+
+        It is `self`, so the async methods also use a subclass's overrides.
+        """
         return self
 
     def _key(self, key: Any, version: int | None) -> str:
@@ -149,7 +152,10 @@ class KvnodeCache(BaseCache):
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
-        """Store several values. The returned list of failed keys is empty, or has all keys after an ignored error."""
+        """Store several values, and return a list of the keys that failed.
+
+        The list is normally empty. It contains all keys if the option `IGNORE_EXCEPTIONS` has suppressed an error.
+        """
         values = {self._key(key, version): value for key, value in data.items()}
         self._objects.set_many(values, self.get_backend_timeout(timeout))
         return []

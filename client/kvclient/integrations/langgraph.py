@@ -1,8 +1,8 @@
 """A checkpoint saver for LangGraph; see docs/how-to/use-langgraph.md, and docs/reference/formats.md for its keys.
 
-Each checkpoint is stored in one key, and so are all writes of one task. A crash therefore never leaves either half
-written, which LangGraph would not notice. Every key contains its LangGraph thread id in braces, so that a store with
-`hash_tags` keeps a thread's keys in one partition.
+One key holds a whole checkpoint, and one key holds all writes of a task. A crash therefore cannot leave a partial
+checkpoint or partial writes. This matters because LangGraph would not detect the missing data. Every key contains its
+LangGraph thread id in braces, so that a store with `hash_tags` keeps a thread's keys in one partition.
 """
 
 from __future__ import annotations
@@ -70,7 +70,10 @@ class _Task(msgspec.Struct):
     id: str
     path: str
     writes: dict[int, tuple[str, Serialized]]
-    """The channel and the value of each write, by position. Errors, interrupts and the like have negative positions."""
+    """Maps the position of each write to a tuple of its channel and its serialized value.
+
+    Special writes, such as errors and interrupts, have negative positions.
+    """
 
 
 Record = TypeVar("Record", _Saved, _Task)
@@ -295,7 +298,7 @@ class KvnodeSaver(BaseCheckpointSaver):
 
 
 def _place(config: Config) -> tuple[str, str]:
-    """Return the thread and the namespace that `config` names."""
+    """Return a tuple of the LangGraph thread id and the checkpoint namespace in `config`."""
     return str(config["configurable"]["thread_id"]), config["configurable"].get("checkpoint_ns") or ""
 
 

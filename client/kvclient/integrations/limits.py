@@ -1,10 +1,10 @@
-"""Storage for `limits`, and so for Flask-Limiter and SlowAPI; see docs/how-to/limit-rates.md.
+"""A storage backend for `limits`, the library behind Flask-Limiter and SlowAPI; see docs/how-to/limit-rates.md.
 
 Importing this module registers the schemes `kvnode://` and `async+kvnode://`.
 
 - A fixed window is a counter that expires with the window.
-- A sliding window counter has one counter for each window since 1970. The nodes increment the current one only up to
-  what the previous one leaves of the limit, so concurrent hits never conflict.
+- A sliding window counter divides Unix time into windows, each with its own counter. A hit is an atomic increment with
+  a maximum, so concurrent hits never conflict. The maximum is the limit minus the previous window's share.
 - A moving window is the list of its hits, which is rewritten with compare-and-swap. A rejected hit only reads it.
 """
 
@@ -160,7 +160,10 @@ class AsyncKvnodeStorage(
     aio_storage.SlidingWindowCounterSupport,
     TimestampedSlidingWindow,
 ):
-    """`KvnodeStorage` for `limits.aio`. Its calls run in threads, so any loop can use it."""
+    """The async version of `KvnodeStorage`, a rate-limit storage backend, for use with `limits.aio`.
+
+    Its calls run in threads, so any event loop can use it.
+    """
 
     STORAGE_SCHEME: ClassVar = ["async+kvnode"]
 

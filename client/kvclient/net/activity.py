@@ -1,7 +1,8 @@
 """Decides when a client is idle, so that thousands of idle clients cost their hosts and the nodes little (R129).
 
 A client normally checks its connections four times a second. Without requests it *rests*, and wakes only to ping its
-nodes. The next request ends the rest when it starts its deadline timer, so the feature adds no work to other requests.
+nodes. The next request ends the rest. That request is detected when it starts its connection's deadline timer, so the
+requests of a busy client need no extra check.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class Activity:
             self._on_active()
 
     def end_rest(self) -> None:
-        """End a pending call of `rest`, so that the client resumes its periodic connection checks."""
+        """Resume the client's periodic connection checks, if the method `rest` has suspended them."""
         if self._rest is not None and not self._rest.done():
             self._rest.set_result(None)
 

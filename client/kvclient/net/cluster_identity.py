@@ -15,7 +15,7 @@ from kvclient.wire.status import NO_QUORUM
 
 
 class ClusterIdentity:
-    """The node ids by which a client knows its cluster."""
+    """Recognizes the client's cluster by the ids of its nodes, because another cluster may have the same name."""
 
     def __init__(self) -> None:
         self._node_ids: set[int] = set()
@@ -32,7 +32,10 @@ class ClusterIdentity:
         return bool(listed and self._node_ids and self._node_ids.isdisjoint(listed))
 
     def learn(self, welcome: Mapping[str, Any]) -> None:
-        """Record the ids in a WELCOME of the client's cluster. A node before release 0.5 sends only its own."""
+        """Record the node ids in `welcome`, the handshake reply of a node of the client's cluster.
+
+        A node older than release 0.5 reports only its own id.
+        """
         if welcome["serving"]:
             self._node_ids.update(welcome.get("node_ids", ()), (welcome["node_id"],))
 
@@ -43,11 +46,13 @@ class ClusterIdentity:
 
 
 def should_move(foreign: NodeConnection, others: Iterable[NodeConnection]) -> bool:
-    """Return whether the client should switch to the different cluster that the connection `foreign` has reached.
+    """Return whether the client should switch to another cluster, which it has reached over the connection `foreign`.
 
-    `others` are the connections to the current cluster. The client switches if `foreign` is usable and none of them is,
-    or if it has a quorum and none of them has. A replacement cluster is thus preferred to the surviving node of a lost
-    cluster, which has no quorum.
+    `others` are the connections to the current cluster. The client switches in two cases:
+
+    - `foreign` is usable, and none of `others` is.
+    - The node of `foreign` has a quorum, and no node of `others` has one. The client thus prefers a replacement cluster
+      to a surviving node of the lost cluster.
     """
     return all(_usefulness(link) < _usefulness(foreign) for link in others)
 

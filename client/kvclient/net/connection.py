@@ -91,7 +91,10 @@ class NodeConnection(FramedProtocol):
         self.open_lane: Callable[[NodeConnection], NodeConnection] | None = None
         """A function that opens a second connection to this node, for large values."""
         self.no_lane_until_s = 0.0
-        """The loop time until which large values use this connection, because the node had no room for a second."""
+        """The loop time before which no second connection for large values is opened to this node.
+
+        It is set when the node has no room for another connection. Until then, large values use this one.
+        """
         self.welcomed: asyncio.Future[dict[str, Any]] = self.loop.create_future()
         self.on_welcome: Callable[[dict[str, Any]], None] | None = None
         """A callback for each WELCOME message after the handshake. Such a message announces a membership change.
@@ -159,10 +162,10 @@ class NodeConnection(FramedProtocol):
         return future
 
     def send_watch(self, message: ClientRequest, deadline_s: float) -> asyncio.Future[Reply]:
-        """Send a watch's long poll, and return a future for its reply.
+        """Send a watch's long-poll request, and return a future for its reply.
 
-        It is queued until the next event-loop iteration, so that watches that start together share one socket write.
-        The caller must count the poll in `watchers`.
+        The request is queued until the next event-loop iteration, so watches that start together share one socket
+        write. The caller must include the request in the count `self.watchers`.
         """
         self._is_alone = False
         return self.send_request(message, deadline_s)

@@ -46,7 +46,7 @@ RETRY_S: Final = 2.0
 
 
 class _Node:
-    """The direct connections to one node."""
+    """The pool of sockets on which a sync client's threads send requests directly to one node."""
 
     def __init__(self, link: NodeConnection) -> None:
         self.link = link
@@ -95,9 +95,9 @@ class DirectPool:
         self._loop_thread: int = self._thread_id()
         self._nodes: dict[NodeConnection, _Node] = {}
         self._watched: dict[DirectConnection, tuple[NodeConnection, float]] = {}
-        """The direct connections for which the event loop awaits a handshake or a late reply.
+        """The direct connections on which the event loop is waiting for a handshake or a late reply.
 
-        Each maps to the main connection to its node, and a deadline.
+        The dictionary maps each of them to a tuple of the node's main connection and the deadline of the wait.
         """
 
     @property
@@ -256,10 +256,10 @@ class DirectPool:
 
 
 def _adopt(link: NodeConnection, entry: Pending) -> int:
-    """Make `link` track a request that a thread has sent to the same node on its own socket.
+    """Make the connection `link` track the request `entry`, which a thread has sent on a separate socket.
 
-    The deadline handling, hedging and failure detection of `link` then apply to the request. Return the request's
-    number on `link`. If the node has already failed, give the request the result LOST, and return 0.
+    The deadline handling, hedging and failure detection of `link` then apply to the request. Return the number that
+    `link` assigns to the request. If the node has already failed, give the request the result LOST, and return 0.
     """
     entry.is_adopted = True
     if not link.is_open or (link.health.is_suspect and not entry.wait_for_reply):

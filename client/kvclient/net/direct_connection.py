@@ -1,8 +1,10 @@
 """A connection that carries one request at a time, on which any thread can wait for the reply without an event loop.
 
-It has one owner at a time, and is closed unless that owner has read the reply. A reply therefore always belongs to the
-latest request. The socket never blocks: a request that does not fit into its buffer closes the connection, and has no
-effect because its frame is incomplete.
+The connection has one owner at a time. If the owner gives up before it has read the reply, the connection is closed. A
+reply therefore always belongs to the latest request.
+
+The socket never blocks: a request that does not fit into its buffer closes the connection, and has no effect because
+its frame is incomplete.
 """
 
 from __future__ import annotations
@@ -147,7 +149,10 @@ class DirectConnection(asyncio.Protocol):
         self._transport = transport
 
     def data_received(self, data: bytes) -> None:
-        """Decode the received bytes. Announcements are ignored, because the node's main connection gets them too."""
+        """Decode the received bytes, and handle each complete message.
+
+        Announcements of membership changes are ignored, because the node also sends them on its main connection.
+        """
         decoder = self._decoder
         decoder.take(data)
         while (batch := decoder.next()) is not None:

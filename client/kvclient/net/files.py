@@ -86,7 +86,8 @@ def read_text(path: str | os.PathLike[str]) -> str:
 def parse_toml(text: str) -> dict[str, Any]:
     """Parse TOML. Raises ConfigError.
 
-    Nesting is checked first: `tomllib` recurses for brackets, and needs quadratic time and memory for a dotted key.
+    Deep nesting is rejected before `tomllib` runs. Nested brackets could overflow its stack, and a long dotted key
+    would take quadratic time and memory.
     """
     bare = re.sub(_STRING_OR_COMMENT, "", text)
     depths = accumulate(1 if bracket in "[{" else -1 for bracket in re.sub(r"[^\[\]{}]+", "", bare))

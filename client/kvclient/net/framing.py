@@ -24,7 +24,10 @@ read_replies: Final = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REPLIES, (m.
 
 
 class FramedProtocol(asyncio.Protocol):
-    """The client's end of a socket. A subclass implements `_receive`, `_on_activity` and `_on_end`."""
+    """An asyncio protocol that exchanges framed messages with one node.
+
+    A subclass implements `_receive`, `_on_activity` and `_on_end`.
+    """
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
@@ -33,7 +36,7 @@ class FramedProtocol(asyncio.Protocol):
         self.is_refused = False
         """True after a protocol or authentication failure, which reconnecting would not fix."""
         self.lost: asyncio.Future[str] = self.loop.create_future()
-        """Resolves to the reason when the connection has closed."""
+        """A future that resolves when the connection has closed. Its result is a text that gives the reason."""
         self._transport: asyncio.Transport | None = None
         self._decoder = frames.Decoder(WELCOME_BYTES_MAX, read_replies)
         self._frame_bytes_max = WELCOME_BYTES_MAX
@@ -121,7 +124,7 @@ class FramedProtocol(asyncio.Protocol):
         self._flush()
 
     def _send(self, message: ClientRequest, at_once: bool) -> None:
-        """Queue a request, and write the queue now or else in the next event-loop iteration."""
+        """Queue a request. Send the queue now if `at_once` is set, and otherwise in the next event-loop iteration."""
         out = self._out
         out.append(message)
         if at_once:

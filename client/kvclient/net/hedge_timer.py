@@ -14,7 +14,10 @@ from kvclient.net.request_table import RequestTable
 
 
 class HedgeTimer:
-    """A timer that runs every `CHECK_S` while a request that may be hedged is pending."""
+    """A timer that finds the overdue requests of one connection, so that they can be hedged on another replica.
+
+    It runs every `CHECK_S` seconds while a request that may be hedged is pending.
+    """
 
     def __init__(
         self,
@@ -26,7 +29,8 @@ class HedgeTimer:
     ) -> None:
         """Create the timer that finds the overdue requests of one connection.
 
-        While the callback `is_transferring` reports the transfer of a large value, no waiting time is counted.
+        The callback `is_transferring` returns True while the connection is transferring a large value. That time does
+        not count towards making a request overdue.
         """
         self.policy = Hedging()
         """The client's policy for hedged requests, which sets their delay and limits their number.
@@ -34,7 +38,7 @@ class HedgeTimer:
         The connection pool replaces this object with one that all its connections share.
         """
         self.needs_sample = True
-        """True if the latency of the next request should be measured. One sample is taken per run of the timer."""
+        """True if the latency of the next request should be measured. At most one is measured between two checks."""
         self._loop, self._requests, self._outlier = loop, requests, outlier
         self._is_avoided, self._is_transferring = is_avoided, is_transferring
         self._is_running = False
@@ -50,7 +54,8 @@ class HedgeTimer:
     def watch(self) -> None:
         """Count a newly sent request, and start the timer that looks for overdue requests.
 
-        Each counted request adds to the hedging budget, and helps to clear the node's record of slow replies.
+        Each request adds to the budget for hedged requests. The count also decides when the node's earlier slow replies
+        stop counting against it.
         """
         self.policy.requests += 1
         self._outlier.requests += 1
@@ -61,8 +66,8 @@ class HedgeTimer:
     def check(self) -> None:
         """Give each overdue request the interim result `Late`, so that its caller can hedge it on another replica.
 
-        Each hedge uses up part of the client's hedging budget. If this connection's node is unhealthy, hedges are free,
-        because routing sends that node no further requests.
+        Each hedge uses up part of the client's hedging budget. The budget is not charged if this connection's node is
+        unhealthy. Such hedges stop by themselves, because routing sends new requests to other nodes.
         """
         self._is_running, self.needs_sample = False, True
         policy, requests = self.policy, self._requests

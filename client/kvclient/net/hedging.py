@@ -1,9 +1,11 @@
 """The policies that hide a slow node: hedged requests (R104) and outlier ejection (R105). They do no I/O.
 
 A request is *hedged* when it is repeated on another replica because its reply is overdue (Dean and Barroso, "The Tail
-at Scale"). If the hedge is answered first, the first node was slower at the very same request. Average latency could
-not show that, because a healthy node with a hot key is slow too. A node that loses several such races is *ejected*:
-routing avoids it until it has answered several probes in time.
+at Scale").
+
+A node is *ejected* after hedges have overtaken several of its requests. Routing then avoids the node until it has
+answered several probes in time. Hedges are good evidence because they compare two nodes on the same request. Average
+latency would mislead, because a healthy node with a hot key is slow too.
 
 Waits are counted in timer callbacks instead of seconds, so that a stall of the client is not blamed on a node.
 """
@@ -36,9 +38,10 @@ It is longer because a transaction takes several rounds and may wait for locks.
 READ_TRIPS: Final = 2
 """For a client with a zone, the minimum delay before a read is hedged, in round trips to the farthest node."""
 WRITE_TRIPS: Final = 4
-"""For a client with a zone, the minimum delay before a write is hedged, in round trips to the farthest node.
+"""The minimum delay before a write is hedged, as a multiple of the round-trip time to the farthest node.
 
-Most of that client's requests are served within its zone, so their latency underestimates that of a strong request.
+It applies only to a client with a zone. Most requests of such a client stay within the zone, so their measured latency
+is too low an estimate for a strong request.
 """
 BUDGET_SHARE: Final = 0.03
 BUDGET_MAX: Final = 64.0
@@ -89,10 +92,10 @@ class Hedging:
         self.delays_s = [DELAY_S_INITIAL] * (TRANSACTION + 1)
         """The seconds after which a request is overdue and may be hedged, indexed by READ, WRITE or TRANSACTION."""
         self.requests = 0
-        """Number of requests that have not been credited to the hedging budget yet."""
+        """Number of requests sent since the hedging budget was last updated. Each one earns a fraction of a hedge."""
         self.has_healthy_node = False
         self.distance_s = 0.0
-        """The round trip to the farthest node if the client has a zone, and otherwise 0."""
+        """The round-trip time from the client to the farthest node, in seconds. It is 0 if the client has no zone."""
         self._budget = BUDGET_MAX
 
     def adapt(self, reads: list[Latency], writes: list[Latency]) -> None:
@@ -123,17 +126,18 @@ def _delay_s(latencies: list[Latency]) -> float:
 
 
 class Outlier:
-    """Decides whether one node is ejected: avoided by routing because it is slower than the others.
+    """Decides whether to eject one node from routing because it is slower than the others.
 
-    Each ejection that follows soon after another lasts twice as long.
+    Requests avoid an ejected node. If the node is ejected again soon after its return, the ejection lasts twice as long
+    as the previous one.
     """
 
     def __init__(self) -> None:
         self.is_ejected = False
         self.requests = 0
-        """Number of requests to the node since it last gained or lost a strike.
+        """Number of requests sent to the node since its number of strikes last changed.
 
-        A node gets a strike when another node answers a hedged request first.
+        A strike marks the node as slow. The node gets one when another node answers a hedged request first.
         """
         self._strikes = 0
         self._struck_s = -STRIKE_INTERVAL_S
@@ -161,10 +165,11 @@ class Outlier:
         self._has_timely_probe = is_timely
 
     def tick(self) -> None:
-        """Do the periodic update of the slow-node detector.
+        """Advance the slow-node detector by one timer tick.
 
-        A node that routing avoids as slow is readmitted after enough timely replies to probes. The caller must send it
-        one probe per tick. Any other node may have one of its strikes for slowness removed.
+        If routing avoids the node as slow, the caller must send it one probe per tick. The node is readmitted after
+        enough timely replies. If routing does not avoid the node, a tick may remove one strike (a record of a slow
+        reply).
         """
         self._ticks += 1
         if self.is_ejected:

@@ -1,8 +1,8 @@
 """The failure detector of one connection. It does no I/O.
 
-A node is *suspected* if it sends nothing for a second while a PING is outstanding, and given up after `DEAD_TICKS`.
-Ticks are counted instead of seconds, so that a stall of the client's event loop is not mistaken for a failure of the
-node.
+A node is *suspected* if it sends nothing for a second while a PING is outstanding. If the silence lasts for
+`DEAD_TICKS` timer ticks, the connection is closed. Ticks are counted instead of seconds, so that a stall of the
+client's event loop is not mistaken for a failure of the node.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Action(Enum):
 
 
 class Liveness:
-    """Counts the ticks for which a node has been silent."""
+    """A failure detector for one node. It counts the timer ticks for which the node has sent nothing."""
 
     def __init__(self) -> None:
         self._ticks = 0

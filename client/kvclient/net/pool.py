@@ -5,9 +5,9 @@ probes nodes that are not serving. An idle client that still has a usable node w
 thousands of them do not reconnect at once (R129). If a node closes an idle connection to make room for another client,
 the pool reconnects only when it has a request to send.
 
-`close` cancels all background tasks. An unexpected exception in one goes to the event loop's exception handler and ends
-no other task, so that it cannot leave the client without connections. Any number of tasks on one event loop may share
-the pool.
+`close` cancels all background tasks. If one task fails unexpectedly, its exception goes to the event loop's exception
+handler. The other tasks keep running, so the client keeps its connections. Any number of tasks on one event loop may
+share the pool.
 """
 
 from __future__ import annotations
@@ -46,7 +46,10 @@ RECONNECT_IDLE_S = 30.0
 STEADY_S = 1.0
 """A connection that lasted this long resets the reconnect backoff."""
 OPENING_MAX_S = 0.25
-"""Maximum backoff before the first connection succeeds, when the cluster is probably still starting."""
+"""Maximum backoff between connection attempts while the client has not yet connected to any node.
+
+It is short because the cluster is probably still starting.
+"""
 DIAL_S = 5.0
 """Time limit for one attempt to connect and complete the handshake."""
 LATE_S = 0.1
@@ -468,9 +471,10 @@ class ConnectionPool:
         return lane
 
     def _adopt_table(self, stats: dict[str, Any]) -> None:
-        """Adopt the routing table of a WELCOME unless its epoch is older. Raises NotConnected if it is invalid.
+        """Adopt the routing table in the fields `stats` of a node's WELCOME message, unless the table is outdated.
 
-        The connection to a node that has left stays open until its pending requests have completed.
+        The connection to a node that has left stays open until its pending requests have completed. Raises NotConnected
+        if the table is invalid.
         """
         table = Table(stats, self._identity.era)
         if table.epoch >= self.table.epoch:

@@ -31,7 +31,7 @@ class Pending:
         self.waited_s = 0.0
         """Seconds for which the request has been pending. The timer that looks for overdue requests updates it."""
         self.sent_s = 0.0
-        """The time of sending, if this request is a latency sample."""
+        """The time at which the request was sent, or 0 if its latency is not being measured."""
         self.is_reported = False
         """True once the caller has been told, by the interim result `Late`, that the request is overdue."""
         self.is_answered = False

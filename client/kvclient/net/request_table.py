@@ -26,7 +26,7 @@ class RequestTable:
     def __init__(self, loop: asyncio.AbstractEventLoop, health: NodeHealth, on_expired: Callable[[], None]) -> None:
         self.pending: dict[int, Pending] = {}
         self.large: dict[int, int] = {}
-        """The content size of each pending request that is large, by number."""
+        """Maps the number of each pending request with a large value to the size of that value in bytes."""
         self.count = 0
         """How many requests have been added. Requests are numbered from 1, so it is also the latest one's number."""
         self._loop, self._health, self._on_expired = loop, health, on_expired
@@ -82,10 +82,12 @@ class RequestTable:
     def close(self, unsent: set[int], *, has_all_replies: bool) -> None:
         """End all pending requests because the connection has closed.
 
-        A request gets the result UNSENT if the node cannot have executed it, and otherwise LOST. `unsent` holds the
-        numbers of the requests that were never written. `has_all_replies` means that the node has answered every
-        request that it accepted. In that case, every pending request that was sent over this connection also gets
-        UNSENT.
+        A request gets the result UNSENT if the node cannot have executed it, and otherwise LOST.
+
+        Args:
+            unsent: The numbers of the requests that were never written to the socket.
+            has_all_replies: Whether the node has answered every request that it accepted on this connection. If so, it
+                cannot have executed the other requests that were sent on this connection.
         """
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()

@@ -73,9 +73,10 @@ class Router:
         self._best = [best[order] for order in table.preference]
 
     def concentrate(self, in_flight: int) -> None:
-        """Route requests to as few nodes as `in_flight` concurrent requests need; 0 restores normal routing (R175).
+        """Route all requests to the fewest nodes that can handle `in_flight` concurrent requests (R175).
 
-        The strong writes that one node coordinates share messages and syncs, which saves CPU time on all replicas.
+        This saves CPU time on all replicas, because strong writes with the same coordinator share messages and disk
+        syncs. An `in_flight` of 0 restores normal routing.
         """
         if in_flight != self._concentrated:
             self._concentrated = in_flight
@@ -113,7 +114,7 @@ class Router:
     def pin(self, name: bytes, link: NodeConnection) -> None:
         """Route the requests for the key `name` to `link` for one second.
 
-        This is used when that node has a write which the key's first replica may still lack.
+        This lets reads see a recent write that the node of `link` has, but that the key's first replica may still lack.
         """
         if name in self._pins or len(self._pins) < PINS_MAX:
             self._pins[name] = link, self._ticks + PIN_TICKS

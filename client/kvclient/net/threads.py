@@ -54,7 +54,7 @@ class Signal:
             self._lock.acquire()
 
     def set(self) -> None:
-        """Wake the creator."""
+        """Set the signal, and wake the thread or greenlet that waits for it."""
         self.is_set = True
         if self._hub is None:
             self._lock.release()

@@ -16,7 +16,10 @@ from typing import Any, Final, NoReturn, cast
 from urllib.parse import quote
 
 FIRST_BYTE: Final = 0x16
-"""The first byte of a TLS handshake. A plaintext frame that started with it would be over 350 MiB long."""
+"""The first byte of a TLS handshake, which distinguishes a TLS connection from a plaintext one.
+
+No valid plaintext frame starts with this byte, because its length prefix would then exceed 350 MiB.
+"""
 _RECORD_BYTES: Final = 16 * 1024
 _PLAIN: Final = ("WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE")
 """OpenSSL's error reasons for input that is not TLS."""

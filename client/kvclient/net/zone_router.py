@@ -14,7 +14,7 @@ from kvclient.net.router import PINS_MAX, Router
 from kvclient.net.routing import Table
 
 CONTENDED_TICKS: Final = 40
-"""How long a key's requests go to its primary after a node has reported contention: ten seconds."""
+"""Timer ticks for which a key's requests go to its primary after a node reports contention (ten seconds in all)."""
 
 _log: Final = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ class ZoneRouter(Router):
 
     @property
     def needs_ticks(self) -> bool:
-        """True while `tick` must be called, because it has to end the temporary route of some key."""
+        """True while some key has a temporary route. Such routes expire only if `tick` is called."""
         return bool(self._pins or self._contended)
 
     def tick(self) -> None:
@@ -97,8 +97,8 @@ class ZoneRouter(Router):
     def pick_for_add(self, name: bytes) -> NodeConnection | None:
         """Return the connection for an eventually consistent add to the counter `name`.
 
-        If the client's zone has a healthy node, the add is routed like any other request. No random replica is needed,
-        because clients in different zones already spread a hot counter over its replicas.
+        The base class spreads the adds to a hot counter over random replicas. This router does so only if the client's
+        zone has no healthy node, because clients in different zones already use different replicas.
         """
         return self.pick(name) if self._local else super().pick_for_add(name)
 

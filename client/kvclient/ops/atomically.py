@@ -6,8 +6,8 @@
   function runs again with the new values. If the keys keep changing, they are read under locks on the nodes, which
   gives a snapshot that needs no second read.
 - After a conflict on a key, this client's transactions on that key take a local lock and run one at a time, in arrival
-  order. They reread all keys, because values become stale during the wait. A transaction that holds the lock and still
-  conflicts, with another client, backs off for a random time that shrinks with each conflict.
+  order. They reread all keys, because values become stale during the wait. The holder of the local lock can still
+  conflict with another client. It then backs off for a random time, which shrinks with each conflict.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class _Touched:
 
     def __init__(self, part: KeySteps, body: bytes | None = None) -> None:
         self.part = part
-        """The key's name, together with the transaction's last buffered write to the key, if there is one."""
+        """A `KeySteps` that holds the key's name and the transaction's last buffered write to the key, if any."""
         self.body = body
         """The encoded version and value that were read, or None if the key was not read."""
         self.is_checked = False
@@ -251,12 +251,16 @@ class TxnRetryLoop:
         self._self_conflicts = 0
         self._last_conflict: EtagMismatch | None = None
         self._took_s = 0.0
-        """Duration of the last commit that conflicted.
+        """Seconds that the last conflicting commit took.
 
-        No further commit is sent with less time left than this, because it would time out with an unknown outcome.
+        If less time than this remains, no further commit is sent, because it would probably time out with an unknown
+        outcome.
         """
         self._key_lock: asyncio.Lock | None = None
-        """The local lock of a contended key. A call holds at most one, which rules out deadlock."""
+        """The in-process lock with which this call queues for a contended key, or None.
+
+        A call holds at most one such lock, so calls cannot deadlock.
+        """
         self._holds_key_lock = False
 
     def begin(self) -> Transaction:
@@ -293,9 +297,11 @@ class TxnRetryLoop:
     def check_result(self, result: object, handle_type: type = Transaction) -> None:
         """Raise InvalidRequest if the transaction function returned a coroutine or generator instead of running it.
 
-        A coroutine or generator is rejected if one of its variables is the transaction. If the function has accessed no
-        key, two more results are rejected: any coroutine, and any iterator that refers to the transaction indirectly.
-        Other iterators are ordinary results.
+        `result` is rejected in these cases:
+
+        - It is a coroutine or generator that has the transaction in a local variable.
+        - It is any coroutine, and the function has accessed no key.
+        - It is an iterator that refers to the transaction indirectly, and the function has accessed no key.
         """
         if not isinstance(result, Coroutine | Iterator | AsyncIterator):
             return
@@ -362,7 +368,10 @@ class TxnRetryLoop:
         return self._reread == read
 
     async def _read_locked(self, read: dict[bytes, bytes | None]) -> bool:
-        """Lock the keys of `read` on the nodes, and reread them into `_snapshot`. Return whether that succeeded."""
+        """Reread the keys of the dictionary `read` while they are locked on the nodes. Return True on success.
+
+        The values form a consistent snapshot, and are stored in `_snapshot`.
+        """
         size = sum(len(name) + len(body or b"") for name, body in read.items())
         if len(read) > OPERATIONS_MAX or size > self._context.router.table.value_bytes_max // 2 or self._left_s() <= 0:
             return False

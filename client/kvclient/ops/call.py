@@ -80,9 +80,9 @@ def send_write(
 ) -> Awaitable[Reply]:
     """Send one attempt of a write, and return an awaitable for its reply.
 
-    With `may_repeat`, an overdue attempt may also be sent to another replica (R104). If such a write is an eventual
-    `Write` without a timestamp, it first requests one from the node. Until the timestamp arrives, the write cannot have
-    had any effect, even if the connection fails (R25).
+    `may_repeat` means that the write is safe to repeat, so an overdue attempt may be hedged on another replica (R104).
+    A repeatable eventual `Write` needs a timestamp, and first requests one from the node if it has none. Until the
+    timestamp arrives, the write has had no effect, even if the connection fails (R25).
     """
     size = len(message.content)
     if not may_repeat:
@@ -250,8 +250,8 @@ class StrongWrite(Call[T]):
     def is_answer(self, reply: Reply) -> bool:
         """Return whether `reply` is final: the write was applied, or its condition failed.
 
-        A failed condition is not final if the key's current value satisfies it and the write can be restarted under a
-        new operation id.
+        There is one exception. If the key's current value satisfies the failed condition, the refusal is out of date.
+        It is then not final, provided that the write can be restarted under a new operation id.
         """
         kind, is_atomic = type(reply), self.change.action == ATOMIC
         if kind is (Committed if is_atomic else Applied):
@@ -288,8 +288,8 @@ class StrongWrite(Call[T]):
     def abandon(self, error: BaseException) -> None:
         """End the write after `error`, and drop its keys from the read cache.
 
-        If the write may have been applied, later writes use a new series of operation ids. The nodes then keep the
-        outcome of this write, so that it can still be queried.
+        If the write may have been applied, the client starts a new series of operation ids. Later writes in the old
+        series would allow the nodes to forget this write's outcome, which must remain available to queries.
         """
         if isinstance(error, KvError) and error.outcome == "not applied":
             self._complete()

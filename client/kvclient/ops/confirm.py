@@ -1,8 +1,10 @@
-"""Lets a prefix watch read eventually consistent writes safely, without the Paxos round of a strong read (R108).
+"""Confirms that a quorum has the values that a prefix watch reads, without the cost of a strong read (R108).
 
-The watch asks the replicas for their versions of a key. If a quorum report the same version and have no pending Paxos
-proposal, that version includes every chosen write, and every later quorum read sees it. A quorum scan relies on the
-same evidence (R71). The value itself is read from one replica, and is used only if it has that version.
+The watch asks the replicas for their versions of a key. A version is confirmed if a quorum of replicas report it and
+have no pending Paxos proposal. A confirmed version includes every chosen write, and every later quorum read sees it. A
+quorum scan relies on the same evidence (R71).
+
+The watch reads the value from one replica, and uses it only if it has the confirmed version.
 """
 
 from __future__ import annotations

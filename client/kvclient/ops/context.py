@@ -47,7 +47,10 @@ class ClientContext:
         self.cache.clear()
 
     def allow_threads(self) -> None:
-        """Let other threads run the first attempts of calls. From now on, the shared state is protected by locks."""
+        """Prepare the client for calls that start on threads other than the event loop's.
+
+        Those threads then send first attempts on their own sockets, and locks protect the client's shared state.
+        """
         self.pool.use_direct_connections()
         self.direct = self.pool.direct
         self.series.allow_threads()
@@ -56,8 +59,9 @@ class ClientContext:
     def may_lack_own_write(self, link: NodeConnection, name: bytes) -> bool:
         """Return whether a strong operation sent to `link` may miss this client's last eventual write of `name` (R111).
 
-        The result is False if a quorum is known to have that write. It is also False if the node of `link` acknowledged
-        the write and is a replica of the key. It must be a replica, because other nodes only forward writes.
+        The result is False if a quorum is known to have that write. It is also False if the node of `link` is a replica
+        of the key and acknowledged the write. A node that is not a replica only forwards writes, so its acknowledgement
+        does not count.
         """
         holder = self.seen.holder(name)
         return bool(holder) and (holder != link.name or link not in self.router.replicas(name))

@@ -1,8 +1,8 @@
 """Finds the keys that `delete_prefix` must delete, on every replica that the client can reach (R141).
 
-An acknowledged eventual write may exist on only one replica, which even a quorum scan can miss. Besides the ordinary
-scan, the client therefore lists the keys of each connected node, and drops a node's listing if the node fails. A k-way
-merge combines all listings with one page of each in memory, so no key is deleted twice.
+An acknowledged eventual write may exist on only one replica, which even a quorum scan can miss. The client therefore
+asks each connected node to list its keys, in addition to the ordinary scan. If a node fails, its listing is dropped. A
+k-way merge combines the listings, so no key is deleted twice. The merge keeps only one page of each listing in memory.
 """
 
 from __future__ import annotations
@@ -51,9 +51,10 @@ async def pages(
 async def _to_delete(
     own: OwnWrites, exists: Exists, scanned: list[Row], by_node: list[list[Row]], *, complete: bool
 ) -> Page:
-    """Return the keys to delete in one key range.
+    """Return the keys of one key range that `delete_prefix` must delete.
 
-    `scanned` holds the range's rows from the ordinary scan, and `by_node` holds those from each node's own listing.
+    `scanned` holds the rows that an ordinary scan found in the range. `by_node` holds one list of rows for each node,
+    which may include keys that the scan missed.
     """
     page = {key: b"" for key, header in scanned if header} if complete else dict(scanned)
     copies: dict[str, set[bytes]] = {key: set() for key, _ in scanned}
@@ -72,8 +73,9 @@ async def _to_delete(
 async def _needs_delete(own: OwnWrites, exists: Exists, listed: dict[str, Version], complete: bool, key: str) -> bool:
     """Return whether `delete_prefix` must delete `key`.
 
-    The result is True if the callback `exists` finds the key. It is also True if a replica has listed a value for the
-    key, unless this client has seen a newer version, such as a tombstone.
+    The result is True if the callback `exists` finds the key. Otherwise it depends on `listed`, which maps each key to
+    the newest version that any replica has listed. A key with a listed value must be deleted, unless this client has
+    seen a newer version, such as a tombstone.
     """
     is_visible = listed[key] != NO_VERSION
     try:

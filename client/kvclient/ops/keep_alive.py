@@ -54,7 +54,10 @@ class _Heartbeat:
         self._timeout_s = timeout_s
         self._etag = ""
         self._is_in_doubt = False
-        """Whether a write after the one that returned `_etag` may have been applied."""
+        """True if a heartbeat write has had an unknown outcome since the last successful one.
+
+        The key's ETag may then be newer than `_etag`.
+        """
         self.started: asyncio.Future[KvError | None] = context.loop.create_future()
         self.stopped = asyncio.Event()
 

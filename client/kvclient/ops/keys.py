@@ -1,6 +1,6 @@
 """Calls that need to know which keys exist, but not their values: `exists`, `count` and `delete_prefix` (R107).
 
-Nodes of earlier releases send more data than is needed, such as the values, but the results are the same.
+These calls also work with nodes of earlier releases, which send unneeded data such as the values.
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ Exists = Callable[[str], Awaitable[bool]]
 Page = dict[str, bytes]
 """A batch of keys to delete. Maps each key to a timestamp that a node assigned for the delete, or to empty bytes."""
 TIMESTAMP_AGE_MS_MAX: Final = 10_000
-"""Maximum age of a timestamp that a scan has fetched in advance for a delete.
+"""Maximum age at which `delete_prefix` still uses a write timestamp that its scan fetched in advance.
 
-It is well below the smallest allowed `gc_grace`, the age at which nodes reject an eventual write as stale (R37).
+Nodes reject an eventual write whose timestamp is older than `gc_grace` (R37), so this limit is well below the smallest
+allowed `gc_grace`.
 """
 BATCH_KEYS: Final = 2048
 """Minimum number of keys that `delete_prefix` deletes in one batch.
@@ -117,9 +118,10 @@ def check_deletable(prefix: str, *, everything: bool) -> None:
 
 
 def use_timestamp(call: Call[Item], stamp: bytes) -> None:
-    """Give the unsent eventual delete `call` a timestamp that a scan has fetched, which saves it a round trip.
+    """Give the unsent eventual delete `call` the timestamp `stamp`, which a scan has fetched in advance.
 
-    `stamp` is ignored if it is too old, or not newer than the version of the key that the client has seen (R50).
+    This saves the delete a round trip. The timestamp is ignored if it is too old. It is also ignored unless it is newer
+    than the last version of the key that the client has seen (R50).
     """
     if len(stamp) == STAMP_BYTES and isinstance(call, EventualWrite) and (link := call.link) is not None:
         message, version = call.message, stamp_unpack(stamp)[0]

@@ -128,7 +128,10 @@ class Lease:
                 self.taken.set_result(error)
 
     async def _write(self, timeout_s: float) -> None:
-        """Create or renew the key with a conditional write. The lease is measured from before the request is sent."""
+        """Create or renew the lock's key with a conditional write, and set the time at which the lease expires.
+
+        The TTL is counted from before the request is sent, so the lease never outlasts the key.
+        """
         began_s, is_first, ttl_s = runtime.now_s(), self._etag is None, self._ttl_s + self._spare_s
         value = self._record()
         item = await self._store.put(self._key, value, create=is_first, etag=self._etag, ttl=ttl_s, timeout=timeout_s)
@@ -158,8 +161,8 @@ class Lease:
     async def _renew(self) -> None:
         """Renew the lease every third of its TTL, and sooner after a failure, until it is released or lost.
 
-        Renewal stops after the machine has been suspended, because the client then no longer knows when the key expires
-        by the cluster's clock. `lost` is set at once, but the key stays until the holder releases the lock or the lease
+        If the machine has been suspended, the client no longer knows when the key expires on the cluster. It then stops
+        renewing and reports the lock as lost at once. The key remains until the holder releases the lock or the lease
         expires.
         """
         pause_s = self._ttl_s / 3
@@ -200,7 +203,8 @@ class LockRequest(NamedTuple):
     is_fenced: bool = True
     """Whether the lease gets an increasing fencing token.
 
-    If False, the token is random, which saves two writes, and works in a store that may evict the token counter.
+    If False, the token is random and needs no stored counter. This saves two writes, and is safe in a store that evicts
+    keys.
     """
 
 
@@ -266,10 +270,10 @@ class _Attempts:
         return await self._after_deadline(self._queue)
 
     async def _after_deadline(self, queue: LockQueue) -> Lease:
-        """Leave the lock's queue once the caller's `wait` has passed, and make a last try if the lock is free.
+        """Leave the lock's queue after the caller's `wait` has expired, and make one last attempt to take the lock.
 
-        The try is made only if the lock has no other waiters. It is needed because finding out that earlier waiters are
-        dead can use up a short `wait`.
+        The attempt is made only if the lock is free and has no other waiters. Without it, a call with a short `wait`
+        could spend all its time discovering that earlier waiters are dead.
 
         Raises LockNotAcquired if the lock cannot be taken, or the error of a read if the cluster is unavailable.
         """

@@ -1,4 +1,7 @@
-"""`Lock`: the handle through which a lock is acquired and released. The protocol is in `lock`."""
+"""Defines `Lock`, the object with which a program acquires and releases a distributed lock.
+
+The module `ops.lock` implements the locking protocol.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +17,10 @@ T = TypeVar("T")
 
 
 class Holds(Generic[T]):
-    """The acquisitions of one handle that have not been released, each with the task or thread that made it.
+    """The unreleased acquisitions of one `Lock` object, each with the task or thread that made it.
 
-    There can be several, because a holder that has lost its lease still has to release it.
+    There can be several, because a new holder can acquire the lock while an earlier one has lost its lease but has not
+    yet called `release`.
     """
 
     def __init__(self, key: str) -> None:
@@ -30,7 +34,8 @@ class Holds(Generic[T]):
     def pop(self, owner: object) -> T:
         """Remove and return the latest lock acquisition by the task or thread `owner`.
 
-        If `owner` has none and there is exactly one acquisition, return that one. Otherwise raise InvalidRequest.
+        If `owner` has no acquisition, take another owner's, provided that exactly one acquisition exists. Raises
+        InvalidRequest if neither case applies.
         """
         holds = list(self._holds)
         candidates = [each for each in holds if each[0] is owner][-1:] or holds

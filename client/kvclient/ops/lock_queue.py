@@ -9,9 +9,10 @@ A waiter's place is a number, its *ticket*. The queue is stored in two kinds of 
     queue key      [[ticket, client], ...] in ticket order, changed by compare-and-swap
     presence key   {"first": ticket, "served": ticket}, one per client and lock, renewed with a TTL
 
-In a client's presence key, `first` means that all its waiters with lower tickets have left. `served` is its latest
-ticket that reached the front of the queue, so all lower tickets of other clients have left too. A client without a
-presence key has left or died. The presence keys of dead clients expire concurrently.
+A presence key shows that its client is alive, and how far that client's waiters have advanced. All of the client's
+waiters with tickets below `first` have left. `served` is the client's latest ticket that reached the front of the
+queue, so all waiters with tickets below `served` have left, whatever their client. A client without a presence key has
+left or died. The presence keys of dead clients expire concurrently.
 
 Invariants:
 
@@ -41,10 +42,10 @@ from kvclient.wire.lock_keys import presence_key, queue_key
 
 PRESENCE_S_MIN: Final = 0.1
 PRESENCE_S_MAX: Final = 30.0
-"""Upper bound on the TTL of a presence key, which shows that a waiting client is alive.
+"""Upper bound on the TTL of a presence key, which a client renews to show that it still waits for a lock.
 
-The key has its lock's TTL, clamped between `PRESENCE_S_MIN` and this. A dead waiter delays others by at most the key's
-TTL.
+The TTL is normally the same as the lock's, but at least `PRESENCE_S_MIN`. It limits how long a dead client can delay
+the other waiters.
 """
 QUEUE_TTL_S: Final = 3600.0
 """TTL of the key that stores a lock's queue, so that the key expires if all its clients die.
@@ -54,19 +55,22 @@ Live clients rewrite the key after half of this time.
 ENTRIES_MAX: Final = 1024
 """Maximum number of entries in a lock's queue.
 
-A client that finds the queue full waits for all listed waiters without adding an entry of its own, so later arrivals do
-not wait for it.
+If the queue is full, a client adds no entry, but still waits for all listed waiters. Clients that arrive later may then
+overtake it.
 """
 _ENTRY_BYTES_MAX: Final = 48
 RACE_PAUSE_S: Final = 0.008
 """Mean pause after two consecutive write conflicts on a lock's queue. It doubles with each further conflict."""
 RETRY_PAUSE_S: Final = 0.2
 LEAVE_ATTEMPTS_MAX: Final = 8
-"""Maximum number of attempts that a client makes to leave a lock's queue. If all fail, another client removes it."""
+"""Maximum number of attempts that a client makes to leave a lock's queue.
+
+If all attempts fail, another client later removes the leftover entries.
+"""
 
 
 class LockStore(Protocol):
-    """The calls of `Store` that a lock is built on."""
+    """The subset of `Store`'s methods that the implementation of locks uses."""
 
     @property
     def name(self) -> str:
@@ -146,14 +150,17 @@ class LockQueue:
         """The error that has permanently stopped this queue's background task, or None."""
         self._item: Item | None = None
         self._entries: list[_Entry] = []
-        """The (ticket, client) pairs in `_item`, which is the latest known state of the lock's queue key."""
+        """The last known contents of the lock's queue, as (ticket, client) pairs parsed from `_item`."""
         self._gone: dict[str, int] = {}
-        """For each other client in the queue, the ticket (queue position) up to which its waiters have left."""
+        """Maps each other client in the queue to a ticket (queue position).
+
+        All of that client's waiters with this ticket or a lower one have left.
+        """
         self._last = 0
         """The highest ticket (position in the lock's queue) that this client has taken."""
         self._served = 0
         self._latest_left = 0
-        """The ticket (queue position) of the last waiter that left from the front of this client's list of waiters."""
+        """The ticket (queue position) of the most recent waiter that left while it was this client's first waiter."""
         self._published_first = 0
         self._presence_due_s = 0.0
         self._queue_due_s = 0.0
@@ -365,7 +372,10 @@ class LockQueue:
             waiter.woken.set()
 
     def _retire(self) -> None:
-        """Unregister this queue object, so that the next call for the lock creates a new one with a new client id."""
+        """Remove this object from the client's registry of lock queues.
+
+        The next call for the same lock then creates a new `LockQueue`, with a new client id.
+        """
         if self._context.locks.queues.get((self._store.name, self._lock)) is self:
             del self._context.locks.queues[self._store.name, self._lock]
 

@@ -36,9 +36,9 @@ class Mutation:
         self.version = version
         """Minimum node version (`client_messages.VERSION`) that supports this write."""
         self.parts = parts
-        """For a multi-key (ATOMIC) write, each key with its encoded operations, starting with the key `name`.
+        """The keys of a multi-key (ATOMIC) write, as tuples of a key and its encoded operations.
 
-        `content` is then unused.
+        The first key is `self.name`. A write with parts does not use `self.content`.
         """
         self.since_s = since_s
         """The loop time at which a multi-key (ATOMIC) transaction was first tried, or 0 if this is its first try."""
@@ -57,9 +57,9 @@ def reads_value(action: int, check: int) -> bool:
 def parts_packed(change: Mutation, first_incomplete: Callable[[bytes], int], since_ms: int) -> bytes:
     """Encode the keys of a multi-key (ATOMIC) write, each with its operations.
 
-    `first_incomplete` gives, for a key, the lowest sequence number whose outcome the client still needs. Retries resend
-    the encoded bytes unchanged, so that number may be outdated. That is harmless: the node only keeps the outcomes of
-    earlier operations for longer.
+    The callback `first_incomplete` takes a key, and returns the lowest sequence number whose outcome the client still
+    needs. The number is encoded with the key, so it may be outdated when a retry resends these bytes. An outdated
+    number is harmless, because it only makes the node keep old outcomes for longer.
     """
     packed: bytes = msgpack.encode([since_ms, [(name, first_incomplete(name), steps) for name, steps in change.parts]])
     return packed

@@ -1,9 +1,12 @@
-"""Read-your-writes for scans and counts (R140).
+"""Gives scans and counts read-your-writes consistency (R140).
 
 A scan returns each replica's committed value, which may lag behind a transaction that has just completed. The client
-therefore reads a scanned key again, as `get` would, in two cases: it has already seen a newer version of the key, or it
-has used the key before and the replica reports a write in progress. Other keys are returned as scanned, so a scan never
-waits for the transactions of clients whose keys it has not used.
+therefore reads a scanned key again, as `get` would, in two cases:
+
+- The client has already seen a newer version of the key.
+- The client has used the key before, and the replica reports a write in progress.
+
+All other keys are returned as scanned, so a scan never waits for a transaction on keys that the client has not used.
 """
 
 from __future__ import annotations
@@ -72,8 +75,9 @@ class OwnWrites:
     async def corrected(self, rows: Sequence[Row], *, values: bool) -> list[Row]:
         """Reread the scanned `rows` that may be outdated, and return the rows whose keys exist.
 
-        A row may be outdated if it could be older than a version that the caller has seen. If a read fails, its row is
-        returned as scanned, and later pages of the scan are no longer reread.
+        A row is reread if the caller has seen a newer version of its key. It is also reread if the caller has used the
+        key and a write to it is in progress. If a read fails, its row is returned as scanned, and later pages of the
+        scan are no longer reread.
         """
         bodies = dict(rows)
         doubtful = []

@@ -53,10 +53,10 @@ async def cached_or_session(
 
 
 async def _for_session(context: ClientContext, message: Get, seen: Version, deadline_s: float) -> ItemReply:
-    """Make a session read at the key's least loaded replica. The reply must not be older than `seen` (R49).
+    """Make a session read at the key's least loaded replica. The reply must not be older than the version `seen` (R49).
 
-    Fall back to a strong read if that fails or the node does not support sessions. If the reply may lack the client's
-    own eventual write, other replicas may be asked too (R111).
+    Fall back to a strong read if the session read fails or the node does not support sessions. Other replicas may also
+    be asked if the reply could be missing the client's own eventual write (R111).
     """
     link = context.router.least_loaded(message.name)
     if link is not None and link.version > 1:

@@ -1,11 +1,11 @@
-"""Gives reads outside a session monotonic reads and read-your-writes, by repeating outdated ones (R111, R112).
+"""Repeats outdated reads, to provide monotonic reads and read-your-writes outside a session (R111, R112).
 
 A reply is outdated if its version is below one that the client had written or read before the call. The extra reads
 never make a call fail: the last resort is an outdated reply.
 
 - After an outdated eventual read, the client asks the other reachable replicas, and returns the first reply that is
-  recent enough. If none is, it tries one strong read, because the replicas may hold the version as a Paxos proposal
-  whose commit notification was lost. Failing that, it returns the newest reply.
+  recent enough. If none is, it tries one strong read. That read can find a write that Paxos chose but whose commit
+  notification was lost. As a last resort, the client returns the newest reply.
 - A strong read may miss the client's own eventual write, if the read's quorum lacks it. The read is then repeated at a
   replica that has the write, because a Paxos round always includes its coordinator's copy.
 - If a strong read is older than a strong write that the client has seen, the key's tombstone was removed or a backup
@@ -34,9 +34,9 @@ STRONG_READ_S: Final = 2.0
 The node that coordinates the read may have just lost its quorum, and must not delay the call for long.
 """
 RECENT_MS: Final = 10_000
-"""Milliseconds for which the client keeps expecting an eventual write that it has seen but no replica has.
+"""The age in milliseconds at which the client may forget a version that it has seen but no replica has.
 
-The client waits because hinted handoff may still deliver the write (R28).
+A younger version is remembered, because hinted handoff may still deliver the write (R28).
 """
 
 
@@ -102,11 +102,11 @@ async def _repeat_strong(
 
 
 def _forget_if_gone(context: ClientContext, name: bytes, seen: Version, answers: list[Answer]) -> None:
-    """Make the client forget the version `seen` of a key, if that version is gone for good.
+    """Make the client forget that it has seen the version `seen` of a key, if that version no longer exists.
 
-    Call this after a strong read has not found the version. It counts as gone if `answers` covers all replicas and it
-    is at least `RECENT_MS` old. The possible causes are a delete whose tombstone was removed, a restored backup, or a
-    lost disk.
+    Call this after a strong read has not found the version. The version is forgotten only if it is at least `RECENT_MS`
+    old and all replicas have replied in `answers`. A version can disappear when a tombstone is removed, a backup is
+    restored, or a disk is lost.
     """
     router, link = context.router, answers[0].link
     replicas = {answer.link for answer in answers}.intersection(router.replicas(name))  # other nodes only forward

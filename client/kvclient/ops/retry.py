@@ -19,8 +19,8 @@ dropped.
 
 An attempt that is merely overdue does not end, but is *hedged* (R104): the next attempt goes to another replica, and
 both are awaited. If the hedge fails, the earlier attempts are still awaited. A node has at most one attempt of a
-request at a time. Only the latest attempt's rejection counts (R23), and a write may have been applied as long as an
-earlier attempt has not been rejected (R21).
+request at a time. Only a rejection of the latest attempt can decide the request (R23). A write counts as possibly
+applied until all of its earlier attempts have been rejected too (R21).
 """
 
 from __future__ import annotations
@@ -242,9 +242,10 @@ class Failover:
             _discard(latest)
 
     async def wait_for_earlier(self, on_earlier: Callable[[Reply], bool]) -> Won | None:
-        """Wait for the earlier attempts that are still pending on other nodes.
+        """Wait for the earlier attempts of this request that are still pending on other nodes.
 
-        Return the first whose reply `on_earlier` accepts, or None if all fail.
+        The callback `on_earlier` decides whether a reply is a success. Return the first successful attempt, or None if
+        all fail.
         """
         while (won := self._collect(on_earlier)) is None and (awaited := self._awaited()):
             await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
@@ -320,11 +321,11 @@ async def read(
 
 
 async def fold_own_write(context: ClientContext, name: bytes, action: int, check: int, deadline_s: float) -> None:
-    """Make sure that a quorum has this client's last eventual write of the key `name`, before a strong write (R111).
+    """Before a strong write, make sure that a quorum has this client's last eventual write of the key `name` (R111).
 
-    This function does so with a strong read, and raises that read's errors. It skips the read if a quorum is known to
-    have the eventual write, or if the strong write does not depend on the key's value. `action` and `check` describe
-    the strong write.
+    The function makes a strong read of the key, and raises the errors of that read. It skips the read if a quorum is
+    already known to have the eventual write. It also skips the read if the strong write does not depend on the key's
+    value, as determined from the write's `action` and `check`.
     """
     if reads_value(action, check) and context.seen.holder(name):
         timeout_ms = max(1, int((deadline_s - context.loop.time()) * 1000))
@@ -421,7 +422,7 @@ class WriteRetryLoop:
     def _answered(self, link: NodeConnection | None, reply: Reply) -> Reply:
         """Record that `link` has answered the write, and return `reply`.
 
-        After an eventual write, the key is briefly routed to `link`, so that the next read sees the write.
+        If the write is eventual, requests for its key then go to `link` for a short time, so the next read sees it.
         """
         router, name, self.answered_by = self.context.router, self.message.name, link
         if link is not None and not isinstance(self.message, Mutate) and router.pick(name) is not link:
@@ -476,11 +477,11 @@ class WriteRetryLoop:
         return latest, sending
 
     def _on_earlier(self, reply: Reply) -> bool:
-        """Handle the reply to an earlier attempt while a later one is pending. Return True if it is final (R104).
+        """Handle the reply to an earlier attempt while a later one is pending. Return whether it is final (R104).
 
-        A reply is final only if the nodes have recorded its outcome, because only that stops the later attempt from
-        running. Nodes do not record a first attempt that changed nothing, such as a failed condition or the delete of a
-        missing key (R23).
+        A reply is final only if the nodes have recorded its outcome. Without that record, the later attempt could still
+        take effect. Nodes keep no record of a first attempt that changed nothing, such as a failed condition or the
+        delete of a missing key (R23).
         """
         message = self.message
         if isinstance(reply, Applied) and isinstance(message, Mutate):

@@ -167,13 +167,14 @@ async def headers(
     pool: ConnectionPool, store: str, prefix: str, timeout_s: float,
     *, complete: bool, timestamps: bool = False, patient: bool = True,
 ) -> AsyncGenerator[list[Row], None]:  # fmt: skip
-    """Yield pages of (key, metadata) under `prefix`, without values and without the internal keys of locks (R107).
+    """Yield pages of (key, metadata) tuples for the keys under `prefix`, without the internal keys of locks (R107).
 
-    With `complete`, a read quorum is scanned. The metadata is then the key's encoded version and times, or empty if the
-    key needs a strong read. Unless `patient` is set, the scan waits only briefly for connections to a quorum.
+    The metadata depends on the options:
 
-    Without `complete`, the metadata is empty unless `timestamps` is set. In that case the node may return a timestamp
-    for each key, which a later eventual write of the key can use.
+    - With `complete`, the scan reads a quorum. The metadata is the key's encoded version and times, or is empty if the
+      key needs a strong read. Unless `patient` is set, the scan waits only briefly for connections to a quorum.
+    - With only `timestamps`, the metadata may be a timestamp for a later eventual write of the key.
+    - With neither, the metadata is empty.
     """
     options = SCAN_VALUES | SCAN_HEADERS | SCAN_COMPLETE if complete else SCAN_TIMESTAMPS if timestamps else 0
     listing = ScanReader(pool, store, prefix, options, None, timeout_s, pool.table.settings(store).type != "value")
@@ -186,11 +187,11 @@ async def headers(
 async def marked_headers(
     pool: ConnectionPool, store: str, prefix: str, timeout_s: float, node: str = "", partitions: Sequence[int] = ()
 ) -> AsyncGenerator[list[Row], None]:
-    """Yield pages of (key, header) under `prefix`, where a header is the key's encoded version and times.
+    """Yield pages of (key, header) tuples for the keys under `prefix`, without the internal keys of locks.
 
-    The header starts with `UNDECIDED_MARK` if a write to the key is still in progress. The internal keys of locks are
-    left out. If `node` is given, only that node is read. If it is too old to set the mark, it returns an empty header
-    instead.
+    A header is the key's encoded version and times. It starts with `UNDECIDED_MARK` if a write to the key is still in
+    progress. A node that is too old to set this mark returns an empty header instead. If `node` is given, only that
+    node is read.
     """
     options = SCAN_VALUES | SCAN_HEADERS | SCAN_MARKS
     listing = ScanReader(pool, store, prefix, options, None, timeout_s, pool.table.settings(store).type != "value")
