@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 _COMPILED_SAMPLE = "kvnode.core.paxos.register"
-"""One of the modules that `hatch_build.py` compiles."""
+"""The name of one module that `hatch_build.py` compiles. It is inspected to tell whether this build is compiled."""
 
 
 def is_compiled() -> bool:

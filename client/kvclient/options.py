@@ -29,7 +29,10 @@ ANY: Literal["any"] = "any"
 NEVER: Literal["never"] = "never"
 KEEP_TTL: Literal["keep"] = "keep"
 ETAG_CHARS_MAX = 64
-"""A valid ETag has 59 characters, so a string longer than this limit is always a mismatch."""
+"""Maximum length of an ETag that the client sends unchanged.
+
+A valid ETag has 59 characters, so a string that exceeds this limit can never match.
+"""
 _NO_ETAG = "?"
 _ZEROS = (0, timedelta(0))
 MAX_AGE_S_MAX = 86_400.0
@@ -62,7 +65,10 @@ class StoreSettings:
 
 
 def parse_settings(stats: dict[str, Any]) -> StoreSettings:
-    """Build a store's settings from its WELCOME entry, ignoring unknown fields and defaulting missing ones."""
+    """Build a store's settings from the fields that a node sent for it in the handshake reply (WELCOME).
+
+    Unknown fields are ignored, and missing fields get their defaults.
+    """
     known = {field.name for field in fields(StoreSettings)}
     return StoreSettings(**{name: value for name, value in stats.items() if name in known})
 
@@ -145,9 +151,10 @@ One replica serves the read if it has everything that the session has observed. 
 class WritePlan(NamedTuple):
     """The parameters of a write.
 
-    A strong write is sent as a `Mutate` message and waits for `strong_w` acknowledgements, where 0 means a quorum. An
-    eventual write is sent as a `Write` message and waits for `w`, where 0 means one copy on any node. With
-    `exactly_once`, an eventual write first obtains a timestamp, so that it can be retried (R25).
+    A strong write is sent as a `Mutate` message. It waits for `strong_w` acknowledgements, where 0 means a quorum.
+
+    An eventual write is sent as a `Write` message. It waits for `w` acknowledgements, where 0 means one copy on any
+    node. With `exactly_once`, it first obtains a timestamp, so that it can be retried safely (R25).
     """
 
     strong: bool

@@ -1,11 +1,11 @@
 """OpenTelemetry spans for calls, following the semantic conventions for database client spans.
 
-A store with tracing replaces its own methods by wrappers when it is created. Other stores therefore run no code of this
-module, and `opentelemetry` is not even imported.
+If tracing is on, each new store replaces its own methods with wrappers. Stores without tracing therefore run no code of
+this module, and `opentelemetry` is not even imported.
 
 A call has one span, which covers its retries and the calls that it is built from. Keys are user data, and error
-messages contain them, so both are recorded only with `tracing="keys"`. Values are never recorded, and therefore neither
-are the messages of errors that may quote one.
+messages contain them, so both are recorded only with `tracing="keys"`. Values are never recorded, so an error message
+is omitted if it may quote a value.
 """
 
 from __future__ import annotations
@@ -82,7 +82,10 @@ class Tracer:
     """Creates the spans of one store's calls."""
 
     def __init__(self, cluster: str, store: str, store_type: str, consistency: str, *, with_keys: bool) -> None:
-        """Create the tracer of one store, whose default level is `consistency`. With `with_keys`, spans record keys."""
+        """Create the tracer of one store.
+
+        `consistency` is the store's default consistency level. If `with_keys` is true, spans record the keys of calls.
+        """
         self._api = import_module("opentelemetry.trace")
         self._tracer = self._api.get_tracer("kvclient")
         self._store, self._consistency, self._with_keys = store, consistency, with_keys

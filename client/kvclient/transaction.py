@@ -22,8 +22,8 @@ class Put:
     Attributes:
         value: `bytes` or a JSON-compatible value.
         etag: Require this to be the key's current ETag.
-        create: Require that the key does not exist. If both this and `etag` are None, the store's `concurrency`
-            applies, so a first-write store requires that the key does not exist.
+        create: Require that the key does not exist. If `create` and `etag` are both None, the store's `concurrency`
+            decides: with "first-write", the key must not exist.
         ttl: Seconds until the key expires, "never", or "keep" for the key's current expiry. None uses the store's
             default.
     """

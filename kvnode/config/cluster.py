@@ -60,15 +60,17 @@ NODES_MAX = 256
 _ANYWHERE = ("0.0.0.0", "::", "[::]", "*")
 _HOST = re.compile(r"(?:[A-Za-z0-9_.-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\])(?::[0-9]{1,5})?")
 METRICS_VARIABLE = "KVNODE_METRICS_AT"
-"""Environment variable that overrides one node's metrics port; `kvnode up` sets it. The name avoids the suffix _PORT
-because Kubernetes sets such variables for its services.
+"""The environment variable that overrides one node's metrics port. `kvnode up` sets it.
+
+The name does not end in _PORT, because Kubernetes sets variables with that suffix for its services.
 """
 TOKEN_VARIABLE = "DAPR_API_TOKEN"
 """Environment variable with the API token that callers of the gateway must send."""
 GATEWAY_SERVER = "gateway-tls"
 """Name of the gateway's server certificate.
 
-The gateway needs one besides its user certificate, which is valid only for client authentication (S2).
+The gateway also has a user certificate, but cannot serve TLS with it, because it is valid only for client
+authentication (S2).
 """
 
 
@@ -161,8 +163,8 @@ class Limits:
     def frame_bytes_max(self) -> int:
         """Maximum size of one network frame in bytes.
 
-        It leaves room for a Paxos promise that carries three values and the table that deduplicates retries, plus the
-        message's other fields.
+        The size is chosen so that a Paxos promise fits. A promise can carry three values and a deduplication table,
+        besides its other fields.
         """
         return 4 * self.value_bytes_max + MIB
 
@@ -180,9 +182,9 @@ class Limits:
     def user_connections_max(self) -> int:
         """Maximum number of connections of one user: half of the configured `connections_max` (S11).
 
-        The limit on open files may have lowered `connections_max`. This number then shrinks only as far as needed to
-        leave room for the other users. They always keep half of the lowered total or 1,024 connections, whichever is
-        less.
+        The node may have lowered `connections_max` to fit its limit on open files. The per-user maximum then shrinks
+        only as far as needed to leave room for the other users. That room is half of the lowered total or 1,024
+        connections, whichever is less.
         """
         total = self.connections_max
         configured = self.file_limit.connections_max if self.file_limit else total
@@ -321,8 +323,9 @@ class MetricsConfig:
     """The [metrics] table: where nodes serve /metrics, /livez and /readyz."""
 
     port: int = integer(-1, 0, 65535)
-    """Metrics port of the first node on each host; further nodes on that host use the following ports. 0 disables the
-    endpoint. If not set, the endpoint is enabled only under `kvnode up`.
+    """The metrics port of the first node on each host. Further nodes on that host use the following ports.
+
+    0 disables the metrics endpoint. If the port is not set, the endpoint is enabled only under `kvnode up`.
     """
     host: str = text(0, 255, "")
     """The name or address on which to serve metrics. If empty, the node's own listen address is used."""
@@ -354,7 +357,7 @@ class Config:
     users: Mapping[str, UserConfig] = field(default_factory=dict)
     metrics: MetricsConfig = MetricsConfig()
     undeclared_stores: str = _ClusterTable.undeclared_stores
-    """With "refuse", nodes reject requests for keys of a store that is not in `stores`."""
+    """The policy for stores that the cluster file does not declare. With "refuse", nodes reject their requests."""
 
     def metrics_address(self, node_id: str) -> tuple[str, int]:
         """Return the host and port of a node's metrics endpoint; port 0 means disabled.
@@ -705,9 +708,9 @@ def _check_store(store: StoreConfig, nodes: int) -> None:
 
 
 def check_grace(store: StoreConfig, limits: Limits) -> None:
-    """Require that a stalled link times out well before tombstones are purged.
+    """Raise ConfigError unless a stalled link times out well before the store's tombstones are purged.
 
-    Otherwise a delayed write could resurrect a deleted key (R37).
+    Without this check, a write that is delayed on such a link could resurrect a deleted key (R37).
     """
     if limits.link_silence_s > store.gc_grace_s / 2:
         raise ConfigError(
@@ -779,7 +782,7 @@ def _check_metrics(config: Config) -> None:
 _NEWER_LIMITS = ("prefix_watches_max", "prefix_watch_keys_max", "repair_bytes_per_s", "repair_operations_per_s")
 """The [limits] keys that `Config.to_toml` omits when they have their default values.
 
-Earlier releases would reject the key or that value.
+They are omitted because earlier releases would reject either the key itself or its default value.
 """
 
 

@@ -28,12 +28,13 @@ from kvnode.config.schema import read_table, table_fields
 TABLES_BYTES_MAX: Final = 2 << 20
 """Maximum encoded size of all stores' settings.
 
-It leaves room for the other fields in the handshake reply (WELCOME), of which a client accepts up to 4 MiB.
+The settings are sent in the handshake reply (WELCOME). A client accepts a reply of up to 4 MiB, so this limit leaves
+room for the reply's other fields.
 """
 _STORES_THAT_FIT: Final = 1024
-"""The size limit on store settings applies only to clusters with more stores than this.
+"""The number of stores up to which a cluster is exempt from the size limit on store settings.
 
-Smaller clusters are exempt because release 0.4 accepts their settings.
+The exemption exists because release 0.4 accepts the settings of such clusters.
 """
 RING_KEYS: Final = ("replicas", "q1", "q2")
 """The store settings that determine replication, and therefore change only through a membership change (R27)."""
@@ -102,7 +103,10 @@ def check_table(store: str, table: Table, limits: Limits) -> None:
 
 
 def check_size(tables: Mapping[str, Table], limits: Limits) -> None:
-    """Raise ConfigError if the encoded store settings are too large for one message to hold two copies of them."""
+    """Raise ConfigError if the encoded settings of all stores are too large to send.
+
+    One message must have room for two copies of the settings.
+    """
     size, size_max = len(msgpack.encode(tables)), min(limits.frame_bytes_max // 4, TABLES_BYTES_MAX)
     if size > size_max and len(tables) > _STORES_THAT_FIT:
         remedy = "declare fewer stores" if size > TABLES_BYTES_MAX else "raise [limits] value_bytes_max"

@@ -1,4 +1,4 @@
-"""Which version an eventual write gets, and whether a replica may still store it (R7, R37).
+"""Assigns versions to eventual writes, and decides whether a replica may still store such a write (R7, R37).
 
 `kvnode.server.coordinator.eventual.lww` waits until a version can be assigned, and `kvnode.server.replica.acceptor`
 stores the write.
@@ -20,7 +20,11 @@ from kvnode.core.paxos.register import Register
 
 
 def is_unconfirmed(seen: Version, key_state: KeyState) -> bool:
-    """Return whether the version `seen` builds on a strong write that this replica does not know to be chosen (R7)."""
+    """Return whether the version `seen` builds on a strong write that this replica cannot confirm (R7).
+
+    Every version contains the ballot of the strong write that it builds on. The replica can confirm that write if it
+    knows that this ballot or a later one was chosen.
+    """
     if not seen or seen.startswith(NO_BASE_BALLOT):
         return False
     base_ballot = version_base_ballot(seen)
@@ -31,11 +35,11 @@ def is_unconfirmed(seen: Version, key_state: KeyState) -> bool:
 def is_past(seen: Version, register: Register) -> bool:
     """Return whether this replica's ballot for the key has reached the ballot in the version `seen` (R7).
 
-    Every version contains the ballot of a strong write, called its base. If the result is True, every later strong
-    write gets a version above `seen`.
+    Every version contains the ballot of a strong write, called its base. If this replica has reached the base of
+    `seen`, every later strong write gets a version above `seen`.
 
-    The caller must first make a strong read of the key. If this replica still lacks the base of `seen` after that read,
-    the base has been purged. A new eventual write may then use the same base.
+    The caller must first make a strong read of the key. If this replica still lacks the base write after that read, the
+    write has been purged. A True result then allows a new eventual write to use the same base.
     """
     return version_base_ballot(seen) <= (register.latest.committed_ballot or register.promise)
 
@@ -44,8 +48,10 @@ def new_version(key_state: KeyState, token: Version, hlc: HybridClock, now_ms: i
     """Return a tuple of a new eventual write's version and a flag that is true if the key was absent before it (R7).
 
     The version contains the ballot of the key's latest chosen Paxos write, never that of a proposal. It is greater than
-    `token`, which is the greatest version that the client has seen. The caller must have checked that the ballot in
-    `token` was chosen, or that this replica has reached that ballot (`is_past`).
+    `token`, which is the greatest version that the client has seen.
+
+    The caller must first check the ballot in `token`. Either that ballot was chosen, or this replica must have reached
+    it (`is_past`).
     """
     committed, overlay = key_state.committed.version, key_state.overlay
     base, is_absent = committed, version_is_absent(committed) or key_state.settled

@@ -49,7 +49,10 @@ class _Arrivals:
 
 
 class FailureDetector:
-    """Phi accrual failure detector for a node's peers, identified by node index. `now_s` is monotonic time."""
+    """A phi accrual failure detector for a node's peers.
+
+    Its methods identify a peer by its node index, and take the current monotonic time as `now_s`.
+    """
 
     def __init__(self, interval_s: float) -> None:
         self._interval_s = interval_s

@@ -1,10 +1,10 @@
-"""Hashes of key states, which let two replicas skip the keys that both already hold when they stream data (R143).
+"""Hashes the states of keys, so that streaming between two replicas can skip the keys that are equal (R143).
 
-The hashes cover Paxos ballots. The Merkle trees of anti-entropy cover only the versions of values, which is not enough
-here, because replicas with equal values may still differ in their Paxos state (J2).
+The hashes cover Paxos ballots. The Merkle trees of anti-entropy cannot be used instead, because they cover only the
+versions of values. Replicas with equal values may still differ in their Paxos state (J2).
 
-Keys are compared in batches. A batch ends at a key that is chosen by its hash, as in content-defined chunking, so
-replicas that differ in a few keys still agree on the other batches.
+Keys are compared in batches. A key's hash decides whether that key ends a batch, as in content-defined chunking.
+Replicas that differ in a few keys therefore still agree on the other batches.
 """
 
 from __future__ import annotations
@@ -18,9 +18,11 @@ _digest: Final = xxh3_64_digest
 
 
 def fingerprint(key: bytes, ballot: bytes, entry: bytes, is_settled: bool) -> bytes:
-    """Return a hash of a key's state: its committed `ballot`, its eventual write `entry`, and its purge flag.
+    """Return a hash of a key's state on one replica.
 
-    The committed value need not be hashed, because a ballot has only one value (R18).
+    `ballot` is the committed Paxos ballot, and `entry` is the latest eventual write. `is_settled` is true for a
+    tombstone that is ready to be purged. The committed value need not be hashed, because a ballot has only one value
+    (R18).
     """
     seed = len(key) << 2 | (2 if ballot else 0) | (1 if is_settled else 0)
     return _digest(b"%b%b%b" % (key, ballot, entry), seed)

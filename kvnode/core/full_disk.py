@@ -2,14 +2,15 @@
 
 A node keeps some disk space in reserve. Once only that reserve is left, it accepts only these writes:
 
-- A tombstone for a key that the replica stores, and the rounds and steps that purge a deleted or expired key (R35).
-  Without them, no space would ever be freed.
-- A Paxos round that only reads and deletes, as its coordinator declares by sending `PrepareInReserve`.
+- A tombstone for a key that the replica stores.
+- A Paxos round or other step that purges a deleted or expired key (R35). Without tombstones and purges, no space would
+  ever be freed.
+- A Paxos round that only reads and deletes. The coordinator declares such a round by sending `PrepareInReserve`.
 - A round that ends a multi-key transaction, because readers wait for it.
 
-This is safe, because a replica may reject any message and may accept any that the protocol allows. It also needs little
-space: a tombstone is stored without the value that it replaces (R95), and the other writes store no new value from a
-client. Once the free space is down to what the log and compaction need, these writes are rejected too.
+This selection is safe, because the protocol lets a replica accept or reject any valid message. The accepted writes need
+little space. A tombstone is stored without the value that it replaces (R95), and the other writes store no new value
+from a client. Even these writes are rejected once the free space is only enough for the log and for compaction.
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ def is_read_or_delete(operation: Operation) -> bool:
     """Return whether an operation only reads or deletes its key, so that it may run on a nearly full disk.
 
     Three kinds qualify: a client's read, an eviction, and a delete that is not part of a multi-key transaction. Other
-    background Paxos rounds do not qualify, because they could complete a pending write that the full disks have
-    rejected.
+    background Paxos rounds do not qualify, because they could complete a pending write. That write may be one that
+    replicas have rejected for lack of space.
     """
     if operation.is_read:
         return operation.identity in (0, EVICT)
@@ -56,7 +57,10 @@ def admits_prepare(key_state: KeyState, now_ms: int) -> bool:
 
 
 def admits_proposal(key_state: KeyState, record: Record) -> bool:
-    """Return whether a full disk admits a proposal: one that deletes a stored key or ends a transaction."""
+    """Return whether a nearly full disk accepts the Paxos proposal `record`.
+
+    It does if the proposal deletes a stored key or ends a transaction.
+    """
     return deletes_stored_key(key_state, record.body) or _ends_transaction(key_state, record)
 
 
@@ -68,8 +72,8 @@ def deletes_stored_key(key_state: KeyState, body: bytes) -> bool:
 def _ends_transaction(key_state: KeyState, record: Record) -> bool:
     """Return whether the proposal `record` may be finishing a transaction, and needs no additional disk space.
 
-    This is assumed if the key's stored record holds a transaction's lock or commit record, and `record` is no larger
-    than the stored one (R54).
+    Two conditions must hold (R54). The key's stored record must contain a transaction's lock or commit decision, and
+    the proposal must be no larger than that stored record.
     """
     size = len(record.body) + len(record.dedup_table)
     return any(

@@ -27,9 +27,9 @@ class GarbageEstimate:
     def __init__(self) -> None:
         self._ratio = 1.0
         self._data_bytes = 0
-        """The latest size of the live rows in bytes, or 0 if it is unknown.
+        """The latest size of the live rows in bytes plus one MiB, or 0 if it is unknown.
 
-        One MiB is added, so that the ratio of file size to data size stays stable when there is little data.
+        The extra MiB keeps the ratio of file size to data size stable when there is little data.
         """
         self._peak_bytes = 0
         """The greatest size of the live rows since the last compaction started."""
@@ -56,7 +56,10 @@ class GarbageEstimate:
         return garbage_bytes >= max(_GARBAGE_BYTES_MIN, _GARBAGE_PART * files_bytes)
 
     def is_mostly_garbage(self, files_bytes: int) -> bool:
-        """Return whether a compaction would free at least twice as much as it writes."""
+        """Return whether at least two thirds of the database files are garbage. `files_bytes` is their total size.
+
+        A compaction would then free at least twice as much as it writes.
+        """
         return 3 * self._garbage_bytes(files_bytes) >= 2 * files_bytes
 
     def _garbage_bytes(self, files_bytes: int) -> float:
@@ -72,5 +75,5 @@ class GarbageEstimate:
         self._ratio = (_MIB + files_bytes) / self._peak_bytes
 
     def on_abandoned(self) -> None:
-        """Record that a compaction did not finish, so that the garbage from before it still counts."""
+        """Record that a compaction did not finish. The garbage that existed when it started still counts."""
         self._peak_bytes = max(self._peak_bytes, self._earlier_peak_bytes)

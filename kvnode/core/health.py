@@ -1,12 +1,16 @@
 """Decides whether a node or one of its peers is degraded, by outlier detection with hysteresis (R101).
 
 Delays are sampled once per *slot* of `SLOT_S` seconds, and each sample is the longest delay in its slot. A node is slow
-if three conditions hold: its delay lasts for several slots (it is *sustained*), exceeds an absolute limit, and is
-several times the delay of most other nodes. A single pause yields at most two samples, so it never makes a node slow.
-Neither does overload of the whole cluster.
+if its delay meets three conditions:
 
-A node's sustained delay is compared with the other nodes' median delay, which rises a slot earlier. Nodes that become
-slow together therefore learn about each other before any of them counts as an outlier.
+- It is *sustained*, which means that it lasts for several slots. A single pause yields at most two samples, so it never
+  makes a node slow.
+- It exceeds an absolute limit.
+- It is several times the delay of most other nodes, so overload of the whole cluster makes no node slow.
+
+A node's sustained delay is compared with the median delay that each other node reports. A median rises one slot earlier
+than a sustained delay. Nodes that become slow together therefore learn about each other before any of them counts as an
+outlier.
 
 The verdicts affect routing and readiness, never safety. `kvnode.server.cluster.health_monitor` takes the samples.
 """
@@ -31,9 +35,15 @@ RECOVERY_SLOTS: Final = 8
 A period is good if the node's median delay is below half the limit.
 """
 NO_QUORUM_SLOTS: Final = 3
-"""Consecutive sampling periods without a majority after which a node is degraded. A reconnection takes less time."""
+"""Number of consecutive sampling periods without a reachable majority after which a node counts as degraded.
+
+The number is high enough that a normal reconnection does not make the node degraded.
+"""
 DISTANCE_S: Final = 0.02
-"""Round-trip times are rounded down to a multiple of this, so that reads treat a region's nodes as equally near."""
+"""The unit of network distance, in seconds of round-trip time.
+
+Round-trip times are rounded down to whole units, so that reads treat the nodes of one region as equally near.
+"""
 _WINDOW: Final = 5
 _TIMES_THE_OTHERS: Final = 3.0
 _BASELINE_S: Final = 300.0
@@ -85,14 +95,14 @@ class Baseline:
 def is_outlier(delay_s: float, others_s: Sequence[float]) -> bool:
     """Return whether one node's delay, `delay_s`, is far above the other nodes' delays, `others_s`.
 
-    It must be several times the delay of more than half of the other nodes.
+    This is true if more than half of the other nodes are several times faster.
     """
     faster = len([other_s for other_s in others_s if _TIMES_THE_OTHERS * other_s < delay_s])
     return 2 * faster > len(others_s)
 
 
 class Slowness:
-    """Decides whether a node is slow, from the samples of one kind of delay, such as that of its disk."""
+    """Decides whether a node is slow, based on samples of one kind of delay, such as disk latency."""
 
     def __init__(self, limit_s: float) -> None:
         self.delays = Delays()
@@ -121,7 +131,7 @@ class NodeHealth:
 
     def __init__(self) -> None:
         self.degraded = ""
-        """The cause for which the node is degraded, or ""."""
+        """Why the node is degraded, or "" if it is healthy."""
         self.causes = {cause: Slowness(limit_s) for cause, limit_s in LIMITS_S.items()}
         self.sync_overdue = False
         """True if the current disk write is taking too long, or if the disk has been found slow.
@@ -153,9 +163,10 @@ class NodeHealth:
             self.degraded = CATCHING_UP if is_catching_up else ""
 
     def add(self, delays_s: dict[str, float], others_s: Sequence[float], has_quorum: bool) -> None:
-        """Add one sampling period's delays, by cause, and update `degraded`.
+        """Record the delays of one sampling period, and update `degraded`.
 
-        `others_s` are the median delays that the other nodes report.
+        `delays_s` maps each cause, such as the disk, to its delay. `others_s` holds the median delay that each other
+        node reports. `has_quorum` says whether this node can reach a majority of the nodes.
         """
         for cause, slowness in self.causes.items():
             slowness.add(delays_s[cause], others_s)

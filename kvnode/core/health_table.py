@@ -1,7 +1,7 @@
-"""The table of all nodes' health as one node sees it, and the order in which that node contacts replicas (R102).
+"""Tracks the health of all nodes as this node sees it, and decides in which order to contact replicas (R102).
 
-Each detector writes its finding into the node's row, and `HealthTable.rank` turns the rows into one verdict for each
-node. These are the verdicts, from best to worst:
+The table has one row for each node. Several detectors write their findings into the rows, and `HealthTable.rank` turns
+the rows into one verdict for each node. These are the verdicts, from best to worst:
 
 | The node | Detector | Is contacted last for |
 |---|---|---|
@@ -20,7 +20,7 @@ from __future__ import annotations
 from typing import Final
 
 MISSED_READS_S: Final = 0.5
-"""How long a node is queried last after it has missed several reads."""
+"""Seconds for which reads try a node last, after that node has failed to answer several reads in time."""
 
 Rank = tuple[bool, bool, bool, float, int]
 """The sort key that orders nodes from best to worst for a request. The tuple has these fields:
@@ -41,7 +41,7 @@ class HealthRow:
 
     def __init__(self) -> None:
         self.degraded = ""
-        """The cause for which the node reports itself as degraded, or ""."""
+        """Why the node reports itself as degraded, or "" if it reports itself as healthy."""
         self.is_slow = False
         """Whether the node answers probes much more slowly than the other nodes do."""
         self.is_busy = False
@@ -101,8 +101,10 @@ class HealthTable:
     def order(self, nodes: tuple[int, ...], read_turn: int = -1) -> tuple[int, ...]:
         """Return `nodes`, which must not be empty, in the order in which to contact them.
 
-        For a read, pass a counter as `read_turn`: nodes are sorted by health, load and distance, and equal ones take
-        turns. Otherwise suspected, degraded and slow nodes go last, and the others keep their order.
+        By default, suspected, degraded and slow nodes go last, and the others keep their order.
+
+        For a read, pass an increasing counter as `read_turn`. The nodes are then sorted by health, load and distance,
+        and the counter rotates the nodes that rank equally.
         """
         if read_turn < 0:
             return self._sorted(nodes, 2) if self.avoided else nodes

@@ -1,12 +1,13 @@
 """In-memory queues for hinted handoff: one hint per key and target node, oldest first, with size limits.
 
 A hint records that a target node may lack this node's state of a key. The state is looked up when the hint is sent, so
-a thousand writes of one key produce one hint. The exception is a node that is not a replica of the key: its hint names
-the version of one stored entry, and a newer entry replaces it. `kvnode.server.coordinator.hints` persists and delivers
-the hints.
+a thousand writes of one key produce one hint.
 
-A hint is either waiting or sent. If the key is written while its hint is in flight, the key is in both states, because
-the data that was sent may be out of date.
+If this node is not a replica of the key, it has no such state. The hint then refers to one stored eventual write by its
+version, and a newer write replaces that one. `kvnode.server.coordinator.hints` persists and delivers the hints.
+
+A hint is either waiting or sent. If the key is written while its hint is in flight, the key gets a second, waiting
+hint, because the data that was sent may be out of date.
 
 Limits: `bytes_max` per target and `count_max` in total. A hint beyond either limit is dropped, and a hint that is too
 old expires. Both cases are counted, and anti-entropy repairs the affected keys.
@@ -21,7 +22,11 @@ from typing import Final, NamedTuple
 from kvclient.wire.values import NO_VERSION, Version
 
 HINT_BYTES: Final = 64
-"""Bytes charged per hint in addition to its key and stored write: the row framing and most of the memory overhead."""
+"""The fixed number of bytes that each hint counts towards the size limit of its queue.
+
+The hint's key and its stored write are counted in addition. This number covers the framing on disk and most of the
+memory overhead.
+"""
 
 
 class Hint(NamedTuple):
@@ -41,7 +46,7 @@ class EnqueueResult(IntEnum):
     """The result of adding a hint to a queue."""
 
     NEW = 0
-    """The hint was queued, and the caller must write its row."""
+    """The hint was queued, and the caller must also store it on disk."""
     DUPLICATE = 1
     """The same hint or a newer one is already stored."""
     FULL = 2

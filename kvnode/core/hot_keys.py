@@ -1,7 +1,8 @@
 """Hot-key detection in constant memory, with the Misra-Gries frequent-items algorithm.
 
-When all counters are in use, each is reduced by their median, which frees half of them. A count is therefore too low by
-at most 2 / `COUNTERS_MAX` of all requests. `kvnode.server.metrics` samples the requests.
+Each tracked key has a counter. When all counters are in use, the median count is subtracted from every counter, which
+frees half of them. A count is therefore too low by at most 2 / `COUNTERS_MAX` of all requests. `kvnode.server.metrics`
+samples the requests.
 
 Source: Misra and Gries, "Finding Repeated Elements" (1982).
 """
@@ -14,8 +15,9 @@ from typing import Final
 COUNTERS_MAX: Final = 256
 PERIOD_S: Final = 5.0
 SHARE_MIN: Final = 0.01
-"""Minimum fraction of all requests for a key to be reported. Below it, a few hundred samples cannot distinguish a hot
-key from chance.
+"""The fraction of all requests that a key must receive to be reported as hot.
+
+Below this fraction, a few hundred samples cannot distinguish a hot key from chance.
 """
 
 

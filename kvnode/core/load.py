@@ -27,7 +27,7 @@ class Load(NamedTuple):
     in_flight: int
     """Number of requests in progress."""
     loop_us: int
-    """Event-loop lag, smoothed over about a second."""
+    """Event-loop lag in microseconds, smoothed over about a second."""
     commit_us: int
     """Latency of the node's disk sync in microseconds, as last measured on a small periodic write."""
 

@@ -10,11 +10,11 @@ of 4,096 leaves takes 32 KiB, however many keys it covers. Items and nodes are s
 code holds in a machine word.
 
 A comparison (`kvnode.server.repair.anti_entropy`) descends level by level, only below the nodes that differ. Each
-message carries 64 or 8 children per node (`LEVELS`). Nodes are sent as 4 bytes, derived from 8 with a per-session salt,
-so a collision does not repeat in the next session.
+message carries the hashes of 64 or 8 children per node (`LEVELS`). A hash is shortened from 8 bytes to 4 before it is
+sent. Each session uses a new salt for this, so a collision does not repeat in the next session.
 
-Sources: Merkle (1987); DeCandia et al., "Dynamo" (2007); Bellare & Micciancio (1997) for order-independent hashing.
-Their forgery attack does not apply, because replicas trust each other.
+Sources: Merkle (1987); DeCandia et al., "Dynamo" (2007); Bellare & Micciancio (1997) for order-independent hashing. The
+last paper's forgery attack on XOR hashes does not apply, because replicas trust each other.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ FRAMING_BYTES: Final = 2 + BODY_HEADER_BYTES + 1
 
 
 def key_position(key: bytes) -> int:
-    """Return the 64-bit hash that determines the leaf of the row key `key`."""
+    """Return a 64-bit hash of the stored key `key`. The hash determines the key's leaf in a Merkle tree."""
     return _intdigest(key[2:])
 
 
@@ -76,7 +76,8 @@ def item_versions(state: KeyState) -> bytes:
 def versions_hash(key: bytes, versions: bytes, has_overlay: bool, has_value: bool) -> i64:
     """Return the hash that a key contributes to its Merkle tree.
 
-    `versions` holds the versions of its committed value and of its eventual write, concatenated, and must not be empty.
+    `versions` concatenates the versions of the key's committed value and of its eventual write. It must not be empty.
+    `has_overlay` says whether the key has an eventual write.
     """
     item = read_i64_be(_digest(key + versions, 1) if has_overlay else _digest(key + versions), 0)
     return item | 1 if has_value else item & ~1
@@ -164,9 +165,10 @@ class MerkleTree:
 
 
 def comparison_levels(bits: int, keys: int) -> list[int]:
-    """Return the levels to visit when comparing trees of about `keys` keys. `bits` is the smaller tree's depth.
+    """Return the depths at which to compare two Merkle trees that hold about `keys` keys each.
 
-    Once a node covers two keys or fewer, listing the keys is cheaper than descending another level.
+    `bits` is the depth of the smaller tree. The result stops where a tree node covers two keys or fewer, because
+    listing those keys is cheaper than descending further.
     """
     levels: list[int] = []
     for level in LEVELS:

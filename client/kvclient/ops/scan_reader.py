@@ -7,8 +7,8 @@ is read (R164).
 
 A reverse scan works the same way. "After" and "last" then refer to the order of the scan, not to that of the keys.
 
-Invariant: a stream requests its next page only after all keys up to the end of its previous page have been returned.
-The copies of a key therefore always come from different nodes, however often streams are reassigned.
+Invariant: a stream requests its next page only after all keys up to the end of its previous page have been returned. A
+quorum scan therefore never counts one node's copy of a key twice, however often streams are reassigned.
 """
 
 from __future__ import annotations
@@ -95,7 +95,10 @@ class _Stream:
 
 
 class _RingChanged(Exception):
-    """The membership changed, so buffered rows may come from too few replicas or from the wrong ones."""
+    """Raised during a scan if the membership has changed.
+
+    The buffered rows may then come from too few replicas, or from the wrong ones.
+    """
 
 
 class ScanReader:
@@ -118,7 +121,7 @@ class ScanReader:
         self.timeout_s = timeout_s
         self.with_tokens = with_tokens
         self.after = after
-        """The key up to which all rows have been returned."""
+        """The scan's cursor: all rows up to and including this key have been returned."""
         self.stop = stop
         self.partitions: Sequence[int] = ()
         """The partitions to read. If empty, the scan reads all partitions that may have keys with the prefix."""
@@ -173,8 +176,8 @@ class ScanReader:
     async def next_items(self, read: Read, own: OwnWrites | None) -> list[Item]:
         """Return the next batch of items of a quorum scan.
 
-        If the replicas disagree about a key, the callback `read` fetches it with a strong read. The same happens if
-        `own` shows that the caller has seen a newer version.
+        If the replicas disagree about a key, the callback `read` fetches it with a strong read. `own` tracks what this
+        client has written or observed. A key is also fetched if `own` has a newer version than the scan found.
         """
         batch = await self.next_rows()
         rows = self.listed(batch if own is None else own.doubted(batch))
@@ -235,15 +238,15 @@ class ScanReader:
         return [(key, bodies[0] if bodies == bodies[:1] * self._copies else b"") for key, bodies in found.items()]
 
     def _leave(self, stream: _Stream) -> None:
-        """Record that the stream's node is no longer being read for its partitions, so it can be chosen again."""
+        """Record that `stream` no longer reads its partitions, so that its node can be chosen for them again."""
         for group in stream.groups:
             self._read_at[group].remove(stream.link.name)
 
     async def _read(self, after: str, todo: list[int]) -> list[_Stream]:
         """Fetch the next page for each group of partitions in `todo`, starting after the key `after`.
 
-        Return one stream of rows for each page. The nodes are asked concurrently. If a node fails, its groups move to
-        other replicas.
+        Return one stream of rows for each page. The nodes are asked concurrently. If a node fails, its groups are
+        requested from other replicas.
         """
         deadline_s = self.pool.loop.time() + self.timeout_s
         read = []
@@ -354,7 +357,7 @@ class ScanReader:
 def _items(rows: list[Row], found: Mapping[str, Item | KvError | None]) -> list[Item]:
     """Convert scanned `rows` to items, leaving out the keys that do not exist.
 
-    A row with an empty value was read again, and its result is taken from `found`.
+    An empty value in a row means that the caller has read the key separately. `found` holds the results of those reads.
     """
     items: list[Item] = []
     for key, body in rows:

@@ -1,13 +1,14 @@
-"""The subscriptions of one prefix watch: a long poll at every node, whose replies name the keys that changed (R108).
+"""Maintains the subscriptions of one prefix watch. Each is a long poll in which one node reports changed keys (R108).
 
-If the prefix contains a `{hash tag}`, all its keys are in one partition, so only that partition's replicas are polled
-(R164).
+Normally every node is polled. If the prefix contains a `{hash tag}`, all its keys are in one partition, so only that
+partition's replicas are polled (R164).
 
-A subscription *counts* as gap-free if it was confirmed before the latest scan began and has lost no notification since.
-No change can go unnoticed while a quorum of every partition has gap-free subscriptions, so no scan is needed then. One
-failed or slow node therefore neither delays the watch nor causes a scan.
+A subscription is *gap-free* (its field `counts`) if it was confirmed before the latest scan began and has lost no
+notification since. While a quorum of every partition's replicas has gap-free subscriptions, the watch misses no change
+and needs no scan. One failed or slow node therefore neither delays the watch nor causes a scan.
 
-Polls run on callbacks, so they continue while the program handles a change. At most `HINTS_MAX` keys are kept.
+Polls run on callbacks, so they continue while the program handles a change. At most `HINTS_MAX` changed keys are
+buffered.
 """
 
 from __future__ import annotations
@@ -26,13 +27,19 @@ from kvclient.ops.scan_reader import read_quorum
 from kvclient.wire.client_messages import MIN_VERSION_WATCH_PREFIX, ChangedKeys, ReadVersions, WatchPrefix
 
 WAIT_S: Final = 10.0
-"""Duration of one poll."""
+"""Seconds for which one long poll of a subscription waits for a change."""
 GRACE_S: Final = 2.0
-"""How late the reply to a poll may be before the subscription is abandoned."""
+"""Extra seconds to wait for the reply to a long poll after the poll should have ended.
+
+If no reply arrives by then, the subscription is abandoned.
+"""
 RETRY_S: Final = 0.5
 """Interval between attempts to subscribe at the nodes that have no subscription."""
 HINTS_MAX: Final = 65_536
-"""Maximum number of changed keys that wait to be read. Beyond that they are dropped, and a scan finds the changes."""
+"""Maximum number of changed keys that a prefix watch has yet to read.
+
+Beyond this limit, the watch drops all of these keys, and finds the changes with a scan instead.
+"""
 UNKNOWN: Final = b"?"
 """A placeholder for the version of a changed key, used when the nodes have reported different versions.
 
@@ -53,12 +60,18 @@ class Subscriptions:
 
     def __init__(self, pool: ConnectionPool, store: str, prefix: str) -> None:
         self.hints: dict[str, bytes] = {}
-        """For each changed key, the version that the nodes reported (empty if absent), or UNKNOWN if they differ."""
+        """Maps each changed key to the version that the nodes have reported for it.
+
+        The version is empty if the key no longer exists, and UNKNOWN if the reports disagree.
+        """
         self.changed = asyncio.Event()
         """An event that is set when a node reports a changed key, or a subscription begins, overflows or ends."""
         self.is_closed = False
         self.quorum = 0
-        """How many replicas of each partition must be subscribed without a gap, so that no change is missed."""
+        """The number of replicas of each partition at which the watch needs an uninterrupted subscription.
+
+        With fewer, the watch could miss a change.
+        """
         self._pool = pool
         self._store, self._prefix = store, prefix
         self._name = f"{store}\0{prefix}".encode()
@@ -71,7 +84,7 @@ class Subscriptions:
 
     @property
     def are_complete(self) -> bool:
-        """True if every change since the start of the latest scan will be reported."""
+        """True if the subscriptions will report every change that was made since the watch's latest scan began."""
         return self._covers({name for name, each in self._by_node.items() if each.counts})
 
     @property
@@ -90,9 +103,10 @@ class Subscriptions:
         return all(len(replicas & nodes) >= min(self.quorum, len(replicas)) for replicas in self._replica_sets)
 
     def on_scan(self) -> None:
-        """Record that a scan begins, and mark every confirmed subscription as having missed no change.
+        """Record that the prefix watch begins a scan, and mark every confirmed subscription as gap-free.
 
-        This is safe because the scan finds all earlier changes.
+        A gap-free subscription has missed no change. Earlier gaps no longer matter, because the scan finds all earlier
+        changes.
         """
         for subscription in self._by_node.values():
             subscription.counts = subscription.number != 0
@@ -202,5 +216,8 @@ class Subscriptions:
 
 
 def _can_subscribe(link: NodeConnection) -> bool:
-    """Return whether a node supports subscriptions and less than half of its connection's request limit is in use."""
+    """Return whether the connection `link` can carry a new subscription.
+
+    The connection must be usable, with less than half of its request limit in use. The node must support subscriptions.
+    """
     return link.is_usable and link.version >= MIN_VERSION_WATCH_PREFIX and 2 * link.in_flight < link.in_flight_max

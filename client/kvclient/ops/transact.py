@@ -1,7 +1,8 @@
 """Encodes and sends transactions on one or more keys, and converts their replies.
 
-The steps of a key are encoded as msgpack, `[[action, check, etag, content, ttl_ms], ...]`. For several keys, this
-module also chooses the primary of the two-phase commit (R53). Interactive transactions are in `atomically`.
+A transaction applies a list of steps to each key. That list is encoded as msgpack,
+`[[action, check, etag, content, ttl_ms], ...]`. If there are several keys, this module also chooses the primary key of
+the two-phase commit (R53). The module `atomically` implements interactive transactions.
 """
 
 from __future__ import annotations
@@ -75,10 +76,10 @@ class KeySteps(NamedTuple):
 
     @property
     def rank(self) -> int:
-        """Sort key for choosing the transaction's primary key, which records the commit decision; lowest wins (R53).
+        """A rank that says how well this key suits the role of the transaction's primary; lowest is best (R53).
 
-        Unlike the other keys, the primary is not locked. A key that is only checked, and probably read by many clients,
-        is therefore the best choice.
+        The primary is the key that records the commit decision. It is the only key that is not locked. The best primary
+        is therefore a key that the transaction only checks, because many clients probably read such a key.
         """
         return 0 if self.last_write is None else 2 - any(check != CHECK_NONE for _, check, *_ in self.steps)
 
@@ -169,8 +170,8 @@ async def read_locked(
 ) -> dict[bytes, bytes] | None:
     """Read two or more keys atomically, in a transaction that locks them, and return their encoded values (R58).
 
-    Return None if the transaction fails or the nodes do not support it. `since_s` is the loop time of the caller's
-    first try.
+    Return None if the transaction fails or the nodes do not support it. `since_s` is the event loop's time when the
+    caller first tried to read these keys.
     """
     packed = [(name, _pack([(KEEP, CHECK_NONE, "", b"", 0)])) for name in names]
     change = Mutation(names[0], ATOMIC, CHECK_NONE, "", b"", 0, 0, MIN_VERSION_LOCKED_READS, packed, since_s)

@@ -6,9 +6,9 @@ kinds of id:
 - An id from `new_operation_id()` identifies the call itself. The first conditional write uses that id. After each
   conflict, the write uses the next id of a deterministic chain (`OperationId.next`). A retry from any process follows
   the same chain. It either finds the write that was applied or performs that write, so the function takes effect once.
-- An id from OutcomeUnknown identifies an earlier shared write, and the call's position in it (`OperationId.part`). If
-  that write was applied, the update is done. Otherwise the client ensures that it never will be, and applies the
-  function again.
+- An id from OutcomeUnknown identifies an earlier shared write. It also gives the call's position in that write's batch
+  (`OperationId.part`). If the write was applied, the update is done. Otherwise the client cancels the write, and
+  applies the function again.
 """
 
 from __future__ import annotations
@@ -67,13 +67,16 @@ class Update:
         self.deadline_s = loop.time() + self.timeout_s
         self.outcome: asyncio.Future[Item | BaseException] = loop.create_future()
         self.since = 0
-        """The number of requests that the key's queue had sent when this call joined the queue.
+        """The number of reads and writes that the key's update queue had sent before this call joined the queue.
 
-        If the queue has sent more since then, the input of the update function was fetched after this call started.
+        If the queue's count is now higher, the key's value was fetched after this call started, and so is not stale.
         """
         self.made = b""
         self.raised: BaseException | None = None
-        """The exception that the update function last raised, until it is delivered; None if the function returned."""
+        """The exception from the latest run of the update function, or None if that run returned normally.
+
+        It is kept here until it can be delivered to the caller.
+        """
         self.operation_id: OperationId | None = None
         """The operation id of the write that stores this call's result. It is set while that write is in flight."""
         self.lost: EtagMismatch | None = None
@@ -81,9 +84,10 @@ class Update:
         self._context = contextvars.copy_context()
 
     def apply(self, content: bytes) -> bytes:
-        """Run the function on `content` (empty if the key is missing) and return the encoded result.
+        """Run the caller's update function on the encoded value `content`, and return the encoded result.
 
-        Propagates the function's exceptions, and raises InvalidRequest if the result cannot be stored.
+        `content` is empty if the key is missing. An exception from the function propagates. Raises InvalidRequest if
+        the result cannot be stored.
         """
         value = contents.decode(content) if content else copy.deepcopy(self.default)
         made = self._context.run(self.function, value)
@@ -112,9 +116,9 @@ class Update:
         return Mutation(self.name, PUT, check, etag, self.made, (timer or (*earlier, self)[0]).ttl_ms)
 
     def expiry_after(self, before_ms: int | None, issued_at_ms: int) -> int:
-        """Return the key's expiry time in ms after this call.
+        """Return the key's expiry time after this update, in Unix milliseconds; 0 means never.
 
-        `before_ms` is the previous one, or None for a new key.
+        `before_ms` is the expiry time before the update, or None if the key did not exist.
         """
         if self.keeps_ttl and before_ms is not None:
             return before_ms

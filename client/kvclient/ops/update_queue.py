@@ -1,16 +1,16 @@
 """Per-key queues that batch one client's concurrent `update` calls into shared writes.
 
 - Waiting calls *share a write*: their functions are applied in order, each to the previous result, and the last result
-  is written with a compare-and-swap. A hot key therefore costs one round per batch instead of a conflict per call. The
-  effect is as if the calls had run serially: an exception ends only its own call, the last call's `ttl` applies, and
-  only the last item has the current ETag (see `version_before`).
-- A function's exception reaches the caller only if the function's input was not stale: either the batch's write
-  succeeded, or the key was read after the call started. Otherwise the function runs again.
+  is written with a compare-and-swap. A hot key therefore costs one round per batch instead of a conflict per call.
+- The effect is as if the calls had run serially. An exception ends only its own call, and the last call's `ttl`
+  applies. Only the last item has the current ETag (see `version_before`).
+- A function's exception reaches the caller only if the function's input was not stale. That is certain if the batch's
+  write succeeded, or if the key was read after the call started. Otherwise the function runs again.
 - The next batch usually needs no read, because a conflict returns the current item and the result of a write is cached
   briefly.
-- The winner of a conflict can send its next write before the losers learn that they lost, and would starve them. After
-  a conflict, a client therefore pauses after each successful write, for about as long as the write took. A client that
-  has seen no conflict pauses only occasionally, to detect contention.
+- The client that wins a conflict could starve the others, because it can send its next write before they learn that
+  they lost. After a conflict, a client therefore pauses after each successful write, for about as long as the write
+  took. A client that has seen no conflict pauses only occasionally, to detect contention.
 - A shared write is tried until the latest deadline of its calls. A call with an earlier deadline raises OutcomeUnknown
   with its own operation id (see `update`).
 
@@ -40,7 +40,10 @@ IDLE_MAX: Final = 256
 IDLE_BYTES_MAX: Final = 16 * 1024
 """Size limit for the value that stays cached for a key with no pending updates."""
 KNOWN_S: Final = 1.0
-"""How long a key's cached item is reused. An older one is read again, because a conflict costs more than a read."""
+"""Seconds for which updates start from a key's cached item instead of reading the key.
+
+An older item is more likely to cause a write conflict, which costs more than a read.
+"""
 APPLYING_S: Final = 0.01
 """Maximum seconds spent running the update functions of one batch.
 
@@ -60,7 +63,7 @@ class UpdateQueue:
         self._context = context
         self._busy: dict[bytes, _Key] = {}
         self._idle: dict[bytes, _Key] = {}
-        """Keys without pending calls, evicted in order of how long they have been idle."""
+        """The keys that have no pending calls. The key that has been idle longest is evicted first."""
 
     async def take(self, call: Update) -> Item:
         """Queue a call, wait until it has been applied, and return its item or raise its error."""
@@ -156,7 +159,7 @@ class _Key:
         self._base, self._known_until_s = item, self._loop.time() + for_s
 
     async def _read(self, calls: list[Update]) -> None:
-        """Read the key's current item. If the read fails, fail `calls`, which were waiting when it started."""
+        """Read the key's current item for the waiting updates `calls`. If the read fails, they all get its error."""
         r = max((call.r for call in calls if call.r is not None), default=None)
         self._sent += 1
         try:
@@ -208,7 +211,7 @@ class _Key:
             self._lose(calls, results.mismatch(self._context.seen, made[-1].key, change, reply))
 
     def _raise(self, calls: list[Update]) -> None:
-        """Finish a batch in which every update function raised an exception, by passing each exception to its caller.
+        """Pass each call's exception to its caller, after all update functions of a batch have raised exceptions.
 
         A call that started after the key was read is retried instead, because its function may have seen a stale value.
         """

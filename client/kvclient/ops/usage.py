@@ -1,7 +1,8 @@
 """Computes the size of one copy of each store by adding up the counts that the nodes keep (R134).
 
-Nodes count by *range*: one partition of all stores with the same replication factor. Each range is requested from its
-first replica. If that node does not reply, or has not counted the range since it started, the next replica is asked.
+Nodes keep their counts by *range*. A range is the part of a partition that belongs to the stores with one replication
+factor. The client requests each range's counts from the range's first replica. If that node does not reply, or has not
+counted the range since it started, the next replica is asked.
 """
 
 from __future__ import annotations
@@ -76,9 +77,10 @@ async def fetch_usage(pool: ConnectionPool, store: str, timeout_s: float) -> dic
 async def _ask(
     pool: ConnectionPool, store: str, shares: dict[str, list[Range]], timeout_s: float, failures: dict[str, str]
 ) -> list[dict[str, Any]]:
-    """Ask each node in `shares` for the usage counts of its listed partitions, and return the replies.
+    """Request usage counts from several nodes, and return their replies.
 
-    A node that gives none is added to `failures`, with the reason.
+    `shares` maps each node's name to the ranges (parts of partitions) that it should report. If a node returns no
+    counts, its name and the reason are added to `failures`.
     """
     deadline_s, pending, replies = pool.loop.time() + timeout_s, [], []
     for name, ranges in shares.items():

@@ -101,10 +101,10 @@ async def _read_patiently(context: ClientContext, name: bytes, timeout_s: float)
 
 
 async def _wait_for_change(context: ClientContext, name: bytes, body: bytes) -> bytes | None:
-    """Long-poll a replica for a change of the key, and return the key's encoded value.
+    """Long-poll a replica until the key `name` changes, and return the key's new encoded value.
 
-    `body` is the last known value, and is returned again if the poll must be repeated. Return None if the caller must
-    make a strong read instead.
+    `body` is the last known value. Return `body` itself if the caller must poll again, and None if the caller must make
+    a strong read instead.
     """
     seen = body_version(body)
     if (link := _best_replica(context, name)) is not None:
@@ -145,5 +145,8 @@ def _best_replica(context: ClientContext, name: bytes) -> NodeConnection | None:
 
 
 def _can_watch(link: NodeConnection) -> bool:
-    """Return whether a node supports watches and less than half of its connection's request limit is in use."""
+    """Return whether the connection `link` can carry a watch.
+
+    The node must support watches, and less than half of the connection's request limit must be in use.
+    """
     return link.version >= VERSION and 2 * link.in_flight < link.in_flight_max

@@ -39,7 +39,10 @@ SUBSCRIBE_S: Final = 1.0
 STRAGGLERS_S: Final = 0.05
 """Seconds for which a prefix watch waits for the remaining nodes after a quorum has confirmed its subscriptions."""
 POLL_S: Final = 1.0
-"""Extra seconds between the scans of a prefix watch while fewer than a quorum of the replicas are subscribed."""
+"""Extra seconds between the scans of a prefix watch that has too few subscriptions.
+
+Without subscriptions at a quorum of the replicas, the watch must scan repeatedly to find changes.
+"""
 SCAN_PAUSE_S_MAX: Final = 10.0
 """Maximum pause between two scans, in seconds.
 
@@ -57,7 +60,7 @@ class KeyChange(NamedTuple, Generic[V]):
     """A key and its new state, as yielded by `watch_prefix`."""
 
     key: str
-    """The key, or "" in the marker that follows the initial state."""
+    """The key that changed. It is "" in the one `KeyChange` that marks the end of the initially existing keys."""
     item: Item[V] | None
     """The key's item, or None if it was deleted or has expired."""
 
@@ -113,7 +116,7 @@ class PrefixWatch(Generic[V]):
         self._scanned_s = self._retry_s = -inf
         self._failing_since_s = inf
         self._step: asyncio.Task[None] | None = None
-        """The task that is scanning or reading the watch's current batch of keys, until a caller has seen it finish."""
+        """The task that scans or reads the current batch of keys. It stays set until a caller has seen it finish."""
         self._failure: Exception | None = None
         """The error of the latest scan or read step, until it is raised to the caller."""
         self._is_synced = self._is_running = False
@@ -342,7 +345,7 @@ class _Expiries:
 
     @property
     def first_ms(self) -> int:
-        """A lower bound on the earliest expiry time."""
+        """A time in Unix milliseconds before which none of the tracked keys expires."""
         return self._heap[0][0]
 
     def set(self, key: str, expires_at: datetime | None) -> None:

@@ -84,10 +84,10 @@ async def mutate(
     *,
     named: Callable[[OperationId], None] | None = None,
 ) -> tuple[Applied | Conflict, int]:
-    """Run one strong write. Return its reply and its issue time in server milliseconds.
+    """Run one strong write, and return a tuple of its reply and its issue time in server milliseconds.
 
-    With `operation_id`, run that operation, or fetch its outcome if it has already run. Otherwise a new id is generated
-    and passed to the callback `named` before the request is sent.
+    If `operation_id` is given and that operation has already run, its outcome is fetched instead. If no id is given, a
+    new one is generated and passed to the callback `named` before the request is sent.
     """
     call = RawWrite(context, change, timeout_s, operation_id)
     call.named = named
@@ -97,7 +97,7 @@ async def mutate(
 async def commit(
     context: ClientContext, change: Mutation, timeout_s: float, operation_id: str | OperationId | None = None
 ) -> tuple[Committed | ConflictAt, int]:
-    """Run one multi-key (ATOMIC) write. Return its reply and its issue time in server milliseconds."""
+    """Run one multi-key (ATOMIC) write, and return a tuple of its reply and its issue time in server milliseconds."""
     call = RawWrite(context, change, timeout_s, operation_id)
     return cast("Committed | ConflictAt", await run(call)), call.issued_at_ms
 
@@ -112,9 +112,9 @@ async def _mutate_named(
 ) -> Kind:
     """Run a strong write under a caller-supplied operation id, or fetch its outcome if it has already run.
 
-    An id is certainly unused only if this client issued it and knows so (`IssuedIds`). Any other id starts at attempt
-    2, so that the nodes record a rejection (R23). For such an id, the call reports "not applied" only if the rejection
-    also covers the attempts of other calls.
+    Another call may already have used the id, unless this client issued it and can rule that out (`IssuedIds`). A
+    possibly used id is sent as attempt 2, because the nodes record the rejection of a retry (R23). The call then
+    reports "not applied" only if the rejection also covers the attempts of other calls.
 
     The request's `first_incomplete` is always 0, so the nodes discard no earlier outcomes.
     """
@@ -157,8 +157,8 @@ async def _mutate_named(
 async def _wait_for_first_call(context: ClientContext, operation: OperationId, deadline_s: float) -> None:
     """Wait until no earlier call of this client is still sending the operation id `operation`.
 
-    The wait is needed because a rejection of the earlier call would prove nothing while a second call sends the same
-    id. Raises OutcomeUnknown at the deadline.
+    Without this wait, the earlier call could report "not applied" while the new call applies the same operation. Raises
+    OutcomeUnknown at the deadline.
     """
     while (ending := context.issued.in_flight(operation)) is not None:
         await asyncio.wait((ending,), timeout=max(0.0, deadline_s - context.loop.time()))
@@ -171,7 +171,7 @@ async def _wait_for_first_call(context: ClientContext, operation: OperationId, d
 async def merge(context: ClientContext, message: Merge, timeout_s: float) -> ItemReply | Conflict:
     """Run one eventual CRDT operation. It is never resent, so a lost reply raises OutcomeUnknown.
 
-    Adds to a counter commute, so the adds to a frequently changed counter may go to any of its replicas.
+    If a counter changes frequently, its adds may be sent to any of its replicas. This is safe because adds commute.
     """
     began_s = context.loop.time()
     deadline_s = began_s + timeout_s

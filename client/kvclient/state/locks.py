@@ -9,7 +9,7 @@ from weakref import WeakValueDictionary
 
 
 class Locks:
-    """One client's leases, lock queues and local key locks. Only the event loop uses them."""
+    """Tracks one client's leases, lock queues and in-process key locks. Use it only on the event loop's thread."""
 
     def __init__(self) -> None:
         self.leases: dict[asyncio.Task[None], Callable[[], None]] = {}

@@ -4,9 +4,9 @@ Reads in flight are cached too, so concurrent calls for one key share a request.
 
 - An entry's age counts from the start of its request, because the value may have changed while the reply was in
   transit.
-- When one of this client's writes completes, it replaces the key's entry. It replaces a read in flight too, because
-  that read may have overtaken the write. There is no other invalidation, so a lost message cannot leave a stale value
-  here.
+- A completed write of this client replaces the key's entry. This includes the entry of a read in flight, because that
+  read may have overtaken the write.
+- Nodes send no invalidations, so the freshness of an entry never depends on a message that could be lost.
 
 The cache holds at most `bytes_max` bytes and evicts the least recently used entry. The request limits of the
 connections bound the number of reads in flight.
@@ -72,7 +72,11 @@ class ReadCache:
         return name in self._known
 
     def hit(self, name: bytes, plan: ReadPlan, seen: Version, max_age_s: float) -> ItemReply | None:
-        """Return the cached reply for `name` if it is recent and consistent enough for this read, or else None."""
+        """Return the cached reply for the key `name`, or None if the cache has no suitable reply.
+
+        The reply must be at most `max_age_s` seconds old, and as consistent as `plan` requires. Its version must be at
+        least `seen`.
+        """
         known = self._find(name, plan, seen, max_age_s)
         reply = known.reply.result() if known is not None and known.reply.done() else None
         return reply if isinstance(reply, ItemReply) and body_version(reply.body) >= seen else None

@@ -1,4 +1,7 @@
-"""The sequence numbers of one client's strong writes, and which of them are incomplete (R23; see `operation_ids`)."""
+"""Numbers one client's strong writes, and tracks which of them have no definite outcome yet (R23).
+
+The numbers are part of the writes' operation ids; see `operation_ids`.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,8 @@ from kvclient.operation_ids import SERIES_BYTES
 class Series:
     """A series of operation ids, which share eight random bytes and have consecutive sequence numbers.
 
-    It assigns the numbers to one client's operations, and tracks for each key those that have no definite outcome yet.
-    It is thread-safe once `allow_threads` has been called.
+    The series assigns the numbers to one client's operations. For each key, it tracks the operations that have no
+    definite outcome yet. It is thread-safe once `allow_threads` has been called.
     """
 
     def __init__(self) -> None:

@@ -1,11 +1,13 @@
 """Tracks the key versions that a client or a session has observed, and encodes them as a token (R49-R52).
 
-For each key, the client-wide table also records the node that acknowledged the client's latest eventual write (the
-*holder*). The holder is kept until a strong read or write shows that a quorum has that write (R111).
+Each session has a table of versions, and so does the client as a whole. The client's table also records each key's
+*holder*, which is the node that acknowledged the client's latest eventual write of the key. The holder is kept until a
+strong read or write shows that a quorum has that write (R111).
 
 A token has at most 2,236 characters. It is the base64 encoding of a checksum, a flag byte and a list of entries. The
 flag says whether keys were left out. Each entry holds the hash and the version of a recently used key. A forged or
-outdated token affects only the session that uses it: its reads become strong, or it loses its own guarantees.
+outdated token affects only the session that uses it. At worst, that session's reads become strong, or the session loses
+its guarantees.
 """
 
 from __future__ import annotations
@@ -24,9 +26,12 @@ from kvclient.errors import InvalidRequest
 from kvclient.wire.values import NO_VERSION, VERSION_BYTES, Version, name_hash, version_stamp_ms
 
 SEEN_KEYS_MAX: Final = 1024
-"""Number of keys that a session remembers."""
+"""Maximum number of keys whose observed versions a session remembers."""
 CLIENT_KEYS_MAX: Final = 16_384
-"""Number of keys that a client remembers. Names are hashed, so a full table takes about 4 MiB whatever the keys are."""
+"""Maximum number of keys whose observed versions a client remembers.
+
+Only a hash of each key is stored, so a full table takes about 4 MiB however long the keys are.
+"""
 TOKEN_KEYS_MAX: Final = 32
 _UNKNOWN_HOLDER: Final = "?"
 """Stored in place of a node's name if different nodes have acknowledged this client's eventual writes of a key."""
@@ -35,9 +40,10 @@ _COMPLETE, _PARTIAL = b"\0", b"\1"
 
 
 class _Key:
-    """The highest observed version of one key, and the node that holds the client's last eventual write of it.
+    """A record of one key: its highest observed version and its `holder`.
 
-    `holder` is "" if there is no such write, or if a quorum is known to have it.
+    `holder` names the node that acknowledged this client's last eventual write of the key. It is "" if there is no such
+    write, or if a quorum is known to have the write.
     """
 
     __slots__ = ("holder", "version")
@@ -49,9 +55,11 @@ class _Key:
 class SessionVersions:
     """A table of the highest version that a client or session has observed for each recently used key.
 
-    An eventual write carries its key's version, so that clock skew cannot order it before an observed value (R50). The
-    version also keeps reads monotonic. A session read sends it as a minimum (R49), and the reply to any other read is
-    checked against it (R112).
+    The observed version of a key has three uses:
+
+    - An eventual write carries it, so that clock skew cannot order the write before an observed value (R50).
+    - A session read sends it as the minimum version to return (R49).
+    - The reply to any other read is checked against it, so that reads stay monotonic (R112).
 
     The table holds at most `keys_max` keys. It is thread-safe once `allow_threads` has been called.
     """
@@ -86,9 +94,10 @@ class SessionVersions:
     def record(self, key: int, version: Version, is_strong: bool, holder: str) -> None:
         """Record that `version` was observed for the key whose hash is `key`. A full table evicts its oldest key.
 
-        `is_strong` means that a strong operation returned the version, so a quorum has it. If the version comes from an
-        eventual write, a quorum may still lack it, and `holder` names the node that acknowledged it (R111). Otherwise
-        `holder` is empty.
+        `is_strong` means that a strong operation returned the version, so a quorum has it.
+
+        `holder` is empty unless the version comes from an eventual write, which a quorum may still lack. In that case,
+        `holder` names the node that acknowledged the write (R111).
         """
         if self._client is not None:
             self._client.record(key, version, is_strong, holder)
@@ -126,7 +135,10 @@ class SessionVersions:
         return NO_VERSION if known is None else known.version
 
     def forget(self, name: bytes, version: Version) -> None:
-        """Remove `version`, which the cluster no longer has, unless a higher one has been observed meanwhile (R112)."""
+        """Forget that `version` of the key `name` was observed, because the cluster no longer has it (R112).
+
+        Do nothing if a higher version has been observed meanwhile.
+        """
         key = name_hash(name)
         with self._lock or nullcontext():
             if (known := self._keys.get(key)) is not None and known.version == version:

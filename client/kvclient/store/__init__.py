@@ -23,8 +23,8 @@ class Store(ComputeCalls[V], TransactionCalls[V], IncrementCalls[V], WatchCalls[
 
     - `consistency`: "eventual"; "quorum" (eventual, with `r` and `w` set to a majority); "session" (writes are strong,
       and reads reflect everything that this client or session has written or read); or "strong" (linearizable).
-    - `concurrency`: "last-write" or "first-write". A first-write is conditional: without an ETag it succeeds only if
-      the key does not exist. Like every write with `etag=` or `create=True`, it is always strong.
+    - `concurrency`: "last-write" or "first-write". With "first-write", a write without an ETag succeeds only if the key
+      does not exist. Such a write is always strong, as is every write with `etag=` or `create=True`.
     - `r`, `w`: the number of replicas that an eventual read or write waits for, from 1 to the replication factor.
       `w="any"` accepts one durable copy on any node. Both are raised to what the consistency level requires. Writes
       also accept `r`, so that one set of options suits all calls, but only `update` uses it.
@@ -43,9 +43,10 @@ class Store(ComputeCalls[V], TransactionCalls[V], IncrementCalls[V], WatchCalls[
 
     Every call can raise `InvalidRequest`, `AccessDenied`, `NotConnected`, `QuorumUnreachable`, `Overloaded` or
     `DeadlineExceeded`, all of which mean that it was not applied (see `KvError.outcome`). Every write can also raise
-    `OutcomeUnknown`. Cancelling a call is safe, but a write that was already sent may still be applied.
-    A write to a store with a budget can raise `StoreFull`.
-    Cancelling an iteration ends a `scan` or a `watch`, as it ends any generator, but not a `watch_prefix`.
+    `OutcomeUnknown`. A write to a store with a size limit (a budget) can raise `StoreFull`.
+
+    Cancelling a call is safe, but a write that was already sent may still be applied. Cancelling an iteration ends a
+    `scan` or a `watch`, as it ends any generator. A `watch_prefix` stays usable.
     """
 
     def _plain(self) -> Store:

@@ -42,7 +42,7 @@ class StoreBase(StoreHandle[V]):
         self._name = name
         self._options = options
         self._given: dict[str, Any] = {}
-        """The arguments with which `store` created this handle, without the inherited options."""
+        """The options that the caller passed to `Kv.store` for this store object, without any inherited defaults."""
         self._defaults = defaults = StoreDefaults(context, seen, name, options)
         self._router = context.router
         self._loop = context.loop
@@ -110,7 +110,10 @@ class StoreBase(StoreHandle[V]):
         return self.type == "value" and isinstance(key, str) and (key == TOKENS or is_queue_key(key))
 
     def _require_values(self, what: str, key: str = "") -> None:
-        """Raise InvalidRequest for the operation `what` if the store holds CRDTs or `key` is reserved for locks."""
+        """Raise InvalidRequest if the store holds CRDTs, or if `key` is reserved for locks.
+
+        `what` names the operation in the error message.
+        """
         self._defaults.require_values(what)
         if self._is_internal(key):
             raise InvalidRequest(f"{key!r:.80} is reserved for locks and does not support {what}: use another key")

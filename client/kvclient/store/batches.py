@@ -133,8 +133,8 @@ class BatchCalls(KeyCalls[V]):
             timeout: Seconds allowed for each key, counted from the start of its write.
             total_timeout: Seconds allowed for the whole call, at most one day. Keys not started by then get
                 `DeadlineExceeded`.
-            exactly_once: Whether an eventual write is retried safely after a failure (the default). False saves a round
-                trip, but a node failure then raises `OutcomeUnknown`.
+            exactly_once: If True (the default), an eventual write is retried after a failure, and takes effect once.
+                False saves a round trip, but a node failure then raises `OutcomeUnknown`.
             raise_errors: Raise the error of the first key that failed, instead of returning errors as values. All keys
                 are still tried, and the error's `outcome` is that of its own key.
 

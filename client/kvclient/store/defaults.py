@@ -100,12 +100,15 @@ class Plans:
 
 
 class StoreDefaults:
-    """One store's defaults, which follow the cluster's settings. Every method may raise InvalidRequest."""
+    """Validates the arguments of one store's calls, and fills in their defaults.
+
+    The defaults are updated when the cluster's settings change. Every method may raise InvalidRequest.
+    """
 
     def __init__(self, context: ClientContext, seen: SessionVersions, name: Any, options: Options) -> None:
         self.prefix: bytes = store_prefix(name)
         self.to_json: Callable[[Any], Any] | None = None
-        """A function that converts a model instance to a JSON-compatible value, or None if the store has no model."""
+        """A function that converts a model instance to a JSON-compatible value. It is None without a model."""
         self._context, self._seen, self._options = context, seen, options
         self._name: str = name
         table = context.router.table
@@ -240,7 +243,7 @@ class StoreDefaults:
         exactly_once: Any,
         operation_id: Any,
     ) -> Call[Item]:
-        """Validate the arguments of `Store.delete`, apply the defaults, and return an object that performs it."""
+        """Validate the arguments of `Store.delete`, apply the defaults, and return an object that sends the delete."""
         name = self.row_name(key)
         timeout_s = self.timeout(timeout)
         self.plans.check_r(r)

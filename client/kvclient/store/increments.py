@@ -150,8 +150,8 @@ class IncrementCalls(StoreBase[V]):
             consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
             w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
             timeout: Seconds until the call gives up. None uses the store's default.
-            operation_id: Idempotency key; makes the write strong. Pass the id of an earlier call with the same
-                arguments to learn its outcome, or a new one from `kv.new_operation_id()`.
+            operation_id: Idempotency key; makes the write strong. Get a new id from `kv.new_operation_id()`. To learn
+                the outcome of an earlier call, pass that call's id and the same arguments.
 
         Returns:
             The item with the remaining elements.

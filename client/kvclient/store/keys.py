@@ -153,13 +153,13 @@ class KeyCalls(StoreBase[V]):
             r: Validated but unused, so that one set of options can be passed to reads and writes.
             w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
             ttl: Seconds until the key expires, "never" or "keep". None uses the store's default, not the old value's
-                expiry. "keep" keeps the expiry of an existing key, and gives a new key the default. It makes the write
-                strong, so it can supersede another client's eventual or quorum write.
+                expiry. "keep" keeps the expiry of an existing key, and gives a new key the default. With "keep", the
+                write is strong, so it can supersede another client's eventual or quorum write.
             timeout: Seconds until the call gives up. None uses the store's default.
-            exactly_once: Whether an eventual write is retried safely after a failure (the default). False saves a round
-                trip, but a node failure then raises `OutcomeUnknown`.
-            operation_id: Idempotency key; makes the write strong. Pass the id of an earlier call with the same
-                arguments to learn its outcome, or a new one from `kv.new_operation_id()`.
+            exactly_once: If True (the default), an eventual write is retried after a failure, and takes effect once.
+                False saves a round trip, but a node failure then raises `OutcomeUnknown`.
+            operation_id: Idempotency key; makes the write strong. Get a new id from `kv.new_operation_id()`. To learn
+                the outcome of an earlier call, pass that call's id and the same arguments.
 
         Returns:
             The item that was written, with its new ETag.
@@ -204,15 +204,16 @@ class KeyCalls(StoreBase[V]):
             key: The key, 1 to 1,024 bytes in UTF-8.
             etag: Delete only if this is the key's current ETag.
             consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
-            concurrency: "last-write" or "first-write". Passing "first-write" requires `etag`. If first-write is only
-                the store's default, a delete without `etag` is strong and unconditional.
+            concurrency: "last-write" or "first-write". Passing "first-write" requires `etag`. If the argument is None
+                and the store's default is "first-write", `etag` is optional. A delete without `etag` is then strong and
+                unconditional.
             r: Validated but unused, so that one set of options can be passed to reads and writes.
             w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
             timeout: Seconds until the call gives up. None uses the store's default.
-            exactly_once: Whether an eventual write is retried safely after a failure (the default). False saves a round
-                trip, but a node failure then raises `OutcomeUnknown`.
-            operation_id: Idempotency key; makes the write strong. Pass the id of an earlier call with the same
-                arguments to learn its outcome, or a new one from `kv.new_operation_id()`.
+            exactly_once: If True (the default), an eventual write is retried after a failure, and takes effect once.
+                False saves a round trip, but a node failure then raises `OutcomeUnknown`.
+            operation_id: Idempotency key; makes the write strong. Get a new id from `kv.new_operation_id()`. To learn
+                the outcome of an earlier call, pass that call's id and the same arguments.
 
         Raises:
             EtagMismatch: The `etag` condition failed. `error.current` is the current item, or None if there is none.

@@ -39,7 +39,7 @@ class LeaseCalls(StoreBase[V]):
         `wait` is None and this task already holds it, the client warns once, and waits.
 
         Args:
-            key: The key that represents the lock. It must be a key of its own, not the one whose data it protects.
+            key: The key that represents the lock. It must differ from the keys of the data that the lock protects.
             ttl: Seconds after which the lock is released if its holder stalls, is cut off or dies.
             wait: Seconds to wait for the lock. None waits indefinitely. 0 tries once, without regard to other waiters.
             value: Identifies the holder. Other clients can read or watch `key`, whose value is `{"token": ...,
@@ -113,5 +113,5 @@ class LeaseCalls(StoreBase[V]):
         return LockRequest(key, value, ttl_s, min(ttl_s, self._defaults.timeout_s), wait_s, thread)
 
     def _plain(self) -> LockStore:
-        """Return this store without its model."""
+        """Return a handle to the same store that reads and writes plain values, not instances of a `model`."""
         raise NotImplementedError

@@ -41,19 +41,21 @@ class PrefixCalls(BatchCalls[V]):
 
         Without `complete`, the scan is eventually consistent: each partition is read from one replica. A key that
         exists throughout the scan is returned if that replica has it. A key that changes during the scan may be
-        returned with its old value, with its new value, or not at all. A replica that was down lacks recent writes
-        until it is repaired, and one that crashed may not know the outcome of its last writes. If a node fails, its
-        partitions continue on the next replica after the last key received. A replica may lag behind what this client
-        has seen, for example just after a transaction. The affected keys are then read again with `get`.
+        returned with its old value, with its new value, or not at all.
+
+        A replica that was down lacks recent writes until it is repaired. A replica that crashed may not know the
+        outcome of its last writes. A replica may also lag behind what this client has seen, for example just after a
+        transaction. In that last case, the scan reads the affected keys again with `get`. If a node fails, the scan
+        continues on the next replica, after the last key received.
 
         A complete scan reads each partition from a read quorum. If the replicas disagree about a key, it makes a strong
         read of that key. A complete scan takes about twice the work.
 
         A scan reads every partition, however few keys match. In a store with `hash_tags`, a prefix that contains a
-        whole tag, such as `"user:{42}:"`, reads only one. The same holds for `count` and `delete_prefix`.
+        whole tag, such as `"user:{42}:"`, reads only one partition. The same holds for `count` and `delete_prefix`.
 
-        A store with a `model` omits held locks. It recognizes them by their values, so a scan with `values=False`
-        includes them.
+        In a store with a `model`, the scan omits the keys of held locks. It recognizes those keys by their values, so a
+        scan with `values=False` includes them.
 
         Args:
             prefix: Return only keys that start with this prefix.
@@ -64,9 +66,9 @@ class PrefixCalls(BatchCalls[V]):
             reverse: Start with the greatest key. `after` and `before` still mean "greater than" and "less than".
             values: If False, only `Item.key` is filled in.
             limit: Maximum number of items. None means no limit.
-            complete: Include every write that a quorum acknowledged before the scan started. None means True if the
-                store's consistency is "strong", except that a missing quorum is not an error: the scan logs a warning
-                and continues with eventual consistency.
+            complete: Include every write that a quorum acknowledged before the scan started. The default, None, acts as
+                True in a store with "strong" consistency, and as False elsewhere. With None, a missing quorum is not an
+                error: the scan logs a warning and continues with eventual consistency.
             internal: Include "lock-tokens", the store's fencing token counter. Set this when you copy a store, so that
                 tokens keep increasing in the copy.
             timeout: Seconds allowed for each page. None uses the store's default.
@@ -101,14 +103,15 @@ class PrefixCalls(BatchCalls[V]):
         """Count the keys that start with `prefix`, without transferring values. More keys take more time.
 
         The count is not a snapshot. It is exact if no key is created, deleted or expires during the call and the
-        replicas are up to date. Otherwise each such key is counted once or not at all, as in a `scan`. The count
-        includes this client's transactions.
+        replicas are up to date. Otherwise a key that changes or is out of date is counted once or not at all, as in a
+        `scan`. The count includes this client's transactions.
 
         Args:
             prefix: Count only keys that start with this prefix.
             complete: Reflect every write that a quorum acknowledged before the call, even if a replica lags. This is
-                about as slow as a complete scan. None means True if the store's consistency is "strong", except that a
-                missing quorum is not an error: the call logs a warning and counts with eventual consistency.
+                about as slow as a complete scan. The default, None, acts as True in a store with "strong" consistency,
+                and as False elsewhere. With None, a missing quorum is not an error: the call logs a warning and counts
+                with eventual consistency.
             timeout: Seconds allowed for each batch of keys. None uses the store's default.
 
         Returns:

@@ -61,10 +61,11 @@ class TransactionCalls(KeyCalls[V]):
             ttl: Seconds until the new value expires, "never", or "keep" as for `put`. None uses the store's default,
                 not the old value's expiry.
             timeout: Seconds until the call gives up. None uses the store's default.
-            operation_id: Idempotency key; a retry must pass the same function. With the id from an `OutcomeUnknown`,
-                the call returns the key's current item if that update was applied. Otherwise it cancels that update and
-                runs it again. With an id from `kv.new_operation_id()`, the update is applied at most once, even if
-                several processes retry it. The call fails with `DeadlineExceeded` once that id has expired.
+            operation_id: Idempotency key; a retry must pass the same function. To retry an update that raised
+                `OutcomeUnknown`, pass the id from that error. If the earlier update was applied, the call returns the
+                key's current item. Otherwise the call cancels the earlier update and runs it again. With an id from
+                `kv.new_operation_id()`, the update is applied at most once, even if several processes retry it. The
+                call fails with `DeadlineExceeded` once that id has expired.
 
         Returns:
             The item that this update produced.
@@ -73,9 +74,9 @@ class TransactionCalls(KeyCalls[V]):
             DeadlineExceeded: The update could not be applied in time, for example because of repeated conflicts.
             Overloaded: 16,384 updates of this key are already waiting in this client.
             InvalidRequest: An argument is invalid, or the result of `function` cannot be stored.
-            OutcomeUnknown: The update may or may not have been applied. Also raised if `function` raises and
-                `operation_id` may have been used before, because `function` may have been given this update's own
-                result.
+            OutcomeUnknown: The update may or may not have been applied. If `operation_id` may have been used before,
+                this error also replaces an exception from `function`. The reason is that `function` may have been given
+                this update's own result.
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
         self._defaults.follow_settings()
@@ -185,10 +186,11 @@ class TransactionCalls(KeyCalls[V]):
 
         Raises:
             DeadlineExceeded: No run committed within `timeout`. Nothing was changed.
-            InvalidRequest: `function` returned a coroutine or a generator instead of running it, or it keeps
-                invalidating its own reads by writing through the client instead of the transaction.
-            OutcomeUnknown: The commit may or may not have been applied. It has no operation id to retry with, so if you
-                need to find out later, have `function` also write a marker key.
+            InvalidRequest: The result of `function` is a coroutine or a generator, whose code has not run. Also raised
+                if `function` keeps invalidating its own reads, by writing through the client instead of the
+                transaction.
+            OutcomeUnknown: The commit may or may not have been applied. There is no operation id to retry with. To be
+                able to check the outcome later, have `function` also write a marker key.
             KvError: A read or the commit failed. Nothing was changed.
         """
         retry_loop = self._txn_retry_loop(timeout)

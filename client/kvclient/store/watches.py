@@ -25,8 +25,11 @@ class WatchCalls(PrefixCalls[V]):
         """Iterate over the states of `key`: first its current item, and then the latest item after each change.
 
         Intermediate states may be skipped, but the latest is always delivered, and states never go back in time. The
-        one exception is an eventual write whose only replica stays unreachable for a long time. A change that the
-        watched replica has missed is detected within 30 s. The watch survives connection and node failures.
+        one exception to this guarantee is an eventual write that reached only one replica, if that replica stays
+        unreachable for a long time.
+
+        The watch polls one replica. If that replica misses a change, the watch detects the change within 30 s. The
+        watch survives connection and node failures.
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.

@@ -56,7 +56,10 @@ MIN_VERSION_EXPIRY: Final = 6
 MIN_VERSION_LOCKED_READS: Final = 7
 """First version in which a transaction can read keys under locks and return their values (R58)."""
 MIN_VERSION_NO_VALUES: Final = 6
-"""First version in which nodes support GET_HEADER, SCAN_HEADERS, SCAN_TIMESTAMPS and SCAN_COUNT (R107)."""
+"""First version in which nodes support reads and scans that transfer no values (R107).
+
+The options for these are GET_HEADER, SCAN_HEADERS, SCAN_TIMESTAMPS and SCAN_COUNT.
+"""
 MIN_VERSION_USAGE: Final = 7
 """First version in which nodes accept `UsageRequest` and SCAN_SIZES (R134)."""
 MIN_VERSION_RANGES: Final = 8
@@ -85,19 +88,28 @@ class Message(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
 
 
 class Hello(Message, tag=0):
-    """The first message from the connecting side; see HELLO_FIELDS. Unknown fields from newer versions are ignored."""
+    """The handshake request, which is the first message from the connecting side.
+
+    HELLO_FIELDS describes its fields. Unknown fields from newer versions are ignored.
+    """
 
     fields: dict[str, Any]
 
 
 PURPOSE_EXTRA: Final = "extra"
-"""The `purpose` in the `Hello` of an optional extra connection, which a node short of room may refuse (R128)."""
+"""The value of `purpose` in the `Hello` of a client's optional extra connection.
+
+A node may refuse such a connection if it is near its connection limit (R128).
+"""
 PURPOSE_OPERATOR: Final = "operator"
-"""The `purpose` in the `Hello` of an admin command, which a node admits even at its connection limit (R128)."""
+"""The value of `purpose` in the `Hello` of an admin command.
+
+A node accepts such a connection even at its connection limit (R128).
+"""
 
 
 class Welcome(Message, tag=1):
-    """The reply to `Hello`; see WELCOME_FIELDS."""
+    """A node's handshake reply to `Hello`. WELCOME_FIELDS describes its fields."""
 
     fields: dict[str, Any]
 
@@ -148,8 +160,8 @@ class HealthUpdate(Message, tag=120):
 class Contended(Message, tag=165):
     """Reports that several coordinators compete for a key, so its requests should go to its first replica (R127).
 
-    A node sends this message just before a reply. The receiver is either a client that gave a `zone` in its `Hello`, or
-    the coordinator of a transaction. The receiver does not answer.
+    A node sends this message just before a reply. It is sent only to the coordinator of a transaction, or to a client
+    that gave a `zone` in its `Hello`. The receiver does not answer.
     """
 
     name: bytes
@@ -200,22 +212,22 @@ CHECK_ETAG: Final = 1
 CHECK_ABSENT: Final = 2
 CHECK_PRESENT: Final = 3
 GET_EXPLAIN: Final = 1
-"""A flag in a read's `explain` field that asks for an explanation of the result."""
+"""A bit flag for a read's `explain` field. It asks the node to report how the read was served."""
 GET_HEADER: Final = 2
 """A flag in a read's `explain` field that asks for the value's version, times and type, but no data (R107)."""
 SCAN_VALUES, SCAN_COMPLETE, SCAN_STEPS = 1, 2, 4
 """Bit flags for a scan's `options`.
 
 - SCAN_VALUES returns each key's encoded value.
-- SCAN_COMPLETE makes the scan fail, instead of returning possibly stale rows, if a restarted node cannot recover its
-  state from the other replicas (R65).
-- SCAN_STEPS lets a page have no results and only report how far the scan got (MORE_AFTER_CURSOR).
+- SCAN_COMPLETE makes the scan fail if a restarted node cannot recover its state from the other replicas (R65). Without
+  this flag, that node may return stale rows.
+- SCAN_STEPS allows a page without results, which only reports how far the scan got (MORE_AFTER_CURSOR).
 """
 SCAN_UNDECIDED: Final = 8
 """Scan option: return an empty value for a key with a Paxos proposal that is not known to be chosen (R71).
 
-Such a key may have a newer value than the replica shows. A listing of stores then also includes the stores of such
-keys.
+Such a key may have a newer value than the replica shows. If the scan lists stores instead of keys, this option also
+includes each store that has such a key.
 """
 SCAN_HEADERS: Final = 64
 """Scan option, with SCAN_VALUES: return only each value's version, times and type, without its data (R107)."""
@@ -228,13 +240,13 @@ empty bytes in place of a timestamp. This option is an alternative to SCAN_VALUE
 SCAN_SIZES: Final = 512
 """Scan option, with SCAN_VALUES: return each key's size in place of its value, as 4 big-endian bytes.
 
-The size covers the store's name, the key and its current value (R133).
+The size is the total length of the store's name, a separator byte, the key and its current value (R133).
 """
 SCAN_MARKS: Final = 1024
 """Scan option, with SCAN_VALUES or SCAN_COUNT: mark the keys that have a write still in progress (R140).
 
-Such a key is returned with UNDECIDED_MARK before its current encoded value, which is empty if the key is absent. This
-overrides SCAN_UNDECIDED. Nodes before release 0.5 ignore it.
+For such a key, the scan returns UNDECIDED_MARK followed by the current encoded value. That value is empty if the key is
+absent. This option overrides SCAN_UNDECIDED. Nodes before release 0.5 ignore this option.
 """
 SCAN_REVERSE: Final = 2048
 """Scan option: list the keys in descending order (R161). To get the next page, pass the last key as `before`."""
@@ -273,7 +285,7 @@ class Mutate(Message, tag=11):
     attempt: int
     """Attempt number, starting at 1."""
     first_incomplete: int
-    """The sequence number of the client's oldest operation on this key, in `series`, that still has no outcome.
+    """The lowest sequence number in `series` whose operation on this key still has no outcome.
 
     The nodes may discard the outcomes of the operations with lower numbers.
     """
@@ -293,8 +305,8 @@ class Mutate(Message, tag=11):
     - ADD: the amount and its bounds (see `integers`); for a CRDT, the amount or elements as a JSON value.
     - TRANSACT (one key): the transaction's steps as msgpack, `[[action, check, etag, content, ttl_ms], ...]`.
     - ATOMIC (several keys): `[since_ms, [[name, first_incomplete, steps], ...]]`. `since_ms` is the time of the
-      caller's first try (0: this operation). There is one entry per key, starting with `name`, and `steps` is encoded
-      as for TRANSACT.
+      caller's first try, or 0 if this operation is the first try. The list has one entry per key, and the first entry
+      is for the message's own `name`. `steps` is encoded as for TRANSACT.
     """
     ttl_ms: int
     """Time to live; 0 means no expiry."""
@@ -356,8 +368,8 @@ class Scan(ShortScan, tag=14):
     epoch: int = 0
     """The client's membership epoch if it scans a single partition, or 0.
 
-    In a quorum scan, a node normally asks its peers whether its epoch is current. It can skip that check if its epoch
-    equals this one (R164).
+    In a quorum scan, a node normally asks its peers whether its epoch is current. The node can skip that check if its
+    epoch equals the client's (R164).
     """
 
     def for_version(self, version: int) -> ShortScan:
@@ -384,7 +396,10 @@ class Explain(Message, tag=16):
 
 
 class AntiEntropyRequest(Message, tag=17):
-    """Request the progress of anti-entropy for one store, or for all (""), and optionally start it. Reply: `Result`."""
+    """Request the progress of anti-entropy, and optionally start a pass. Reply: `Result`.
+
+    The request covers the store named in `store`, or all stores if that field is "".
+    """
 
     number: int
     begin: int
@@ -524,9 +539,9 @@ CHANGE_DRY_RUN only reports the plan. CHANGE_DEAD declares the node permanently 
 if writes may be lost.
 """
 CHANGE_IF_EPOCH_SHIFT: Final = 16
-"""The lowest bit of the field in `ChangeMembership.options` that makes a change conditional (R155).
+"""The number of bits by which an epoch number is shifted left in `ChangeMembership.options` (R155).
 
-The field holds the membership epoch that must be current, or 0 for any.
+The membership change is made only if that epoch is current. An epoch number of 0 makes the change unconditional.
 """
 
 
@@ -545,7 +560,7 @@ class WatchPrefix(Message, tag=135):
 
     number: int
     name: bytes
-    """The store, a zero byte, and the prefix of the keys."""
+    """The store's name, a zero byte, and the key prefix to watch."""
     epoch: int
     """The membership epoch that the client knows. A node in another epoch refuses a new subscription."""
     subscription: int
@@ -563,7 +578,7 @@ class ReadVersions(Message, tag=137):
 
     number: int
     name: bytes
-    """The store's name, a zero byte, and the watched prefix, with which all of `keys` start."""
+    """The store's name, a zero byte, and the watched prefix. Every key in `keys` starts with that prefix."""
     epoch: int
     keys: Annotated[list[str], Meta(max_length=READ_MANY_MAX)]
 
@@ -577,8 +592,11 @@ class CancelWatch(Message, tag=8):
 # -- replies to client requests
 
 NO_MORE, MORE, MORE_AFTER_CURSOR = 0, 1, 2
-"""Values of `Page.more`. NO_MORE: this is the last page. MORE: the scan continues after the last row.
-MORE_AFTER_CURSOR: the same, but the last row only marks the position and is not a result.
+"""The values of `Page.more`, which say whether a scan has further pages.
+
+- NO_MORE: this is the last page.
+- MORE: the scan continues after the last row.
+- MORE_AFTER_CURSOR: the scan continues after the last row, but that row only marks the position and is not a result.
 """
 
 
@@ -606,9 +624,10 @@ class Applied(Message, tag=21):
     the key's whole encoded value.
     """
     detail: int
-    """For an eventual write, 1 if a newer value has already replaced it.
+    """An extra result, whose meaning depends on the request.
 
-    For an ADD or a PUT_KEEP_TTL, the key's expiry time in ms.
+    After an eventual write, it is 1 if a newer value has already replaced the write. After an ADD or a PUT_KEEP_TTL, it
+    is the key's expiry time in Unix milliseconds.
     """
 
     @property
@@ -645,7 +664,7 @@ class Conflict(Message, tag=22):
 
     number: int
     body: bytes
-    """The key's current version, times and value. If the value is empty, the key does not exist."""
+    """The key's current version, times and value. An empty value means that the key does not exist."""
 
 
 class Failed(Message, tag=23):
@@ -680,7 +699,9 @@ class Committed(Message, tag=27):
 
     number: int
     versions: list[Version]
-    """The new version of each key in request order; empty for a key that was only checked, or if it is no longer known.
+    """The new version of each key, in the order of the request.
+
+    An entry is empty if its key was only checked, or if the version is no longer known.
 
     For a key that the transaction only reads (an unconditional KEEP), the entry is instead the key's whole encoded
     value at the commit (R58).
@@ -694,7 +715,7 @@ class ConflictAt(Message, tag=28):
     position: int
     """Index of the failed key in the request."""
     body: bytes
-    """The failed key's current version, times and value. If the value is empty, the key does not exist."""
+    """The current version, times and value of the key whose condition failed. An empty value means a missing key."""
 
 
 class Page(Message, tag=26):
@@ -730,7 +751,7 @@ SnapshotRow = tuple[bytes, Ballot, bytes, bytes, bytes, int]
 
 
 class SnapshotPage(Message, tag=149):
-    """The reply to `ReadSnapshot`, in key order."""
+    """The reply to `ReadSnapshot`: one page of the snapshot's rows, in key order."""
 
     number: int
     rows: list[SnapshotRow]
@@ -739,14 +760,17 @@ class SnapshotPage(Message, tag=149):
 
 
 class Counted(Message, tag=130):
-    """The reply to a `Scan` with SCAN_COUNT: the number of keys up to the point at which the node stopped."""
+    """The reply to a `Scan` with SCAN_COUNT. It gives the number of keys counted, and where the node stopped."""
 
     number: int
     keys: int
     finished: int
     """The number of requested partitions that were counted completely. They are the first ones of the request."""
     after: str
-    """The last key examined in the first unfinished partition, after which the count continues; "" if there is none."""
+    """The key after which the count must continue, or "" if there is none.
+
+    It is the last key that the node examined in the first unfinished partition.
+    """
 
 
 class CountedInPart(Counted, tag=131):
@@ -758,7 +782,8 @@ class CountedInPart(Counted, tag=131):
     undecided: list[tuple[str, bytes]]
     """The keys that were not counted because a write is in progress, as pairs of a key and a header.
 
-    The header is UNDECIDED_MARK followed by the key's last known version, times and content tag, if it has any.
+    Each header starts with UNDECIDED_MARK. The key's last known version, times and content tag follow, if the key has
+    them.
     """
 
 

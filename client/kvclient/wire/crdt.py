@@ -40,10 +40,10 @@ TYPES: Final = {"counter": TAG_COUNTER, "set": TAG_SET, "siblings": TAG_SIBLINGS
 """Maps each CRDT store type to its content tag."""
 ACTOR_BYTES = 16
 AMOUNT_MAX = (1 << 56) - 1
-"""Limit on the magnitude of a value assigned to a CRDT counter, and of each writer's share of the total.
+"""The greatest absolute value that can be assigned to a CRDT counter, or that one writer's subtotal can reach.
 
-A strong put sets the total by adding a share that offsets all the others. The limit ensures that this share always fits
-in 64 bits.
+A counter is the sum of its writers' subtotals. A strong put sets the counter by adding a subtotal that offsets all the
+others. This limit ensures that the new subtotal always fits in 64 bits.
 """
 
 _Seen = list[tuple[bytes, int]]

@@ -21,7 +21,10 @@ from kvclient.wire.client_messages import BATCH_MESSAGES_MAX, Message, Reader
 
 HEADER_BYTES: Final = 4
 _HTTP: Final = 0x48545450
-"""The bytes "HTTP" read as a frame length, which exceeds every limit. Used to recognize an HTTP response."""
+"""The frame length that the decoder reads if the peer sends an HTTP response, which starts with "HTTP".
+
+This length exceeds every size limit, so it cannot belong to a valid frame.
+"""
 HANDSHAKE_BYTES_MAX: Final = 64 * 1024
 """Frame size limit for a peer that has not completed the handshake."""
 
@@ -93,7 +96,10 @@ def join(packed: list[bytes], packed_bytes: int) -> bytes:
 
 
 def _header(packed_bytes: int, count: int) -> bytes:
-    """Return a frame's length and the header of its array of `count` messages."""
+    """Return the header of a frame with `count` messages: the length prefix, then the msgpack array header.
+
+    `packed_bytes` is the total size of the encoded messages.
+    """
     if count < 16:
         return _length(packed_bytes + 1) + _SHORT_ARRAYS[count]
     return _pack_long_header(packed_bytes + 3, 0xDC, count)
@@ -114,7 +120,7 @@ class Decoder:
     def __init__(self, frame_bytes_max: int, read: Reader) -> None:
         self.frame_bytes_max = frame_bytes_max
         self.read = read
-        """Decodes a frame's payload, and determines which message types are accepted."""
+        """The function that decodes a frame's payload into messages. It determines which message types are accepted."""
         self._buffer = bytearray()
         """The incomplete frame."""
         self._need = HEADER_BYTES

@@ -1,8 +1,10 @@
-"""Encodings for atomic integer addition (R72). Sizes are in bytes.
+"""Encodes the values, requests and replies of atomic integer addition (R72).
 
-stored     JSON text of a signed 64-bit integer; a missing key counts as 0
-operand    amount 8 | least 8 | optionally most 8; the add is rejected if the sum would be outside these bounds
-reply      the new version, with the sum in its timestamp field, which is otherwise 0 in a strong version
+- The stored value is the JSON text of a signed 64-bit integer. A missing key counts as 0.
+- A request's operand holds the amount, the minimum sum and optionally the maximum sum, in 8 bytes each. The add is
+  rejected if the sum would be outside these bounds.
+- The reply is the key's new version. The sum is stored in the version's timestamp field, which a strong write otherwise
+  leaves at 0.
 """
 
 from __future__ import annotations
@@ -63,6 +65,9 @@ def with_sum(version: Version, total: int) -> Version:
 
 
 def split_sum(reply: Version) -> tuple[Version, int]:
-    """Split the reply to an add into the version and the sum; the inverse of `with_sum`."""
+    """Return a tuple of the new version and the sum, both decoded from the reply to an integer add.
+
+    This is the inverse of `with_sum`.
+    """
     (total,) = _SUM.unpack_from(reply, BALLOT_BYTES)
     return Version(reply[:BALLOT_BYTES] + bytes(_SUM.size) + reply[_SUM_END:]), total

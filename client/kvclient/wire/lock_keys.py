@@ -40,8 +40,8 @@ def computation_key(key: str) -> str:
 
 
 def is_queue_key(key: str) -> bool:
-    """Return whether `key` is an internal key of a lock's waiters: their queue, or a waiting client's liveness key.
+    """Return whether `key` is an internal key that tracks the waiters of a lock.
 
-    Such keys are transient, and never user data.
+    Such a key holds the lock's queue, or shows that a waiting client is alive. It is transient, and never user data.
     """
     return _QUEUE_MARK in key and _QUEUE_SUFFIX.search(key) is not None

@@ -21,7 +21,10 @@ DEGRADED_CAUSES: Final = {
 
 
 class ChangeStatus(TypedDict, total=False):
-    """The progress of a membership change. This node has received `have` of the `wanted` partitions that it gains."""
+    """The progress of a membership change on one node.
+
+    `wanted` is the number of partitions that the node gains, and `have` is the number that it has received so far.
+    """
 
     is_joint: bool
     have: int
@@ -64,14 +67,17 @@ class BudgetStatus(TypedDict, total=False):
     still not fit.
     """
     lowered_from_bytes: int
-    """The size that the store had when its budget was set well below that size.
+    """The store's size at the time when its size limit was set well below that size.
 
-    It is reported for ten minutes after the change, and is otherwise 0.
+    The field has this value for ten minutes after the change, and is otherwise 0.
     """
 
 
 class CompactionStatus(TypedDict, total=False):
-    """The compactions that free disk space. `done` is the finished fraction of the current pass over all keys."""
+    """The status of a node's compactions, which free disk space.
+
+    `done` is the progress of the current pass over all keys, from 0 to 1.
+    """
 
     running: bool
     done: float
@@ -107,7 +113,10 @@ class LoadStatus(TypedDict, total=False):
 
 
 class LinkStatus(TypedDict, total=False):
-    """The link to one peer. `state` is "up", "silent" or "down", and None means not measured yet."""
+    """The status of a node's connection to one peer.
+
+    `state` is "up", "silent" or "down". The fields that allow None, such as `rtt_ms`, are None until they are known.
+    """
 
     state: str
     phi: float
@@ -118,7 +127,7 @@ class LinkStatus(TypedDict, total=False):
     load: LoadStatus | None
     busy: bool
     degraded: str
-    """The cause for which the peer last reported itself as degraded, or ""."""
+    """Why the peer last reported itself as degraded, or "" if it reported itself as healthy."""
     is_slow: bool
     """Whether the peer responds much more slowly than the other peers do."""
     rejection: str
@@ -128,7 +137,7 @@ class LinkStatus(TypedDict, total=False):
 class RepairBudgetStatus(TypedDict, total=False):
     """How much of its rate limit background repair is using.
 
-    `used` is the fraction of the limit that is in use, and `allowed` is the fraction that repair may use at present.
+    `used` and `allowed` are fractions of that limit: what repair is using, and what it may use at present.
     """
 
     bytes_per_s: int
@@ -178,7 +187,7 @@ class TombstoneStatus(TypedDict, total=False):
 
 
 class TransactionStatus(TypedDict, total=False):
-    """The keys on this node with an unfinished transaction."""
+    """Statistics about the keys on this node that have an unfinished transaction."""
 
     open: int
     oldest_s: float
@@ -201,9 +210,9 @@ class SettingsStatus(TypedDict, total=False):
     reason: str
     """Why edits to the store settings in the node's cluster file are delayed or were refused, or ""."""
     own_stores: dict[str, Any]
-    """The non-default store settings that this node uses on its own, until the cluster has agreed on common ones.
+    """The store settings that this node uses until the cluster has agreed on common ones.
 
-    After that, it is empty.
+    Settings with default values are omitted. The field is empty once the cluster has agreed.
     """
     users: str
     """A digest of the users in effect."""
@@ -273,7 +282,10 @@ class NodeStatus(TypedDict, total=False):
     """The size of the node's files, including the log."""
     disk: DiskStatus
     budgets: dict[str, BudgetStatus]
-    """The stores that have a budget and that the user may read."""
+    """Maps the name of each store with a size limit (a budget) to a report on that store.
+
+    Only the stores that the requesting user may read are included.
+    """
     compaction: CompactionStatus
     syncs: int
     last_backup_ms: int
@@ -298,7 +310,7 @@ class NodeStatus(TypedDict, total=False):
     merging: CrdtStatus
     superseded: int
     defects: int
-    """Requests that failed with an internal error."""
+    """The number of requests that failed with an internal error."""
     hot: list[HotKey]
     hot_tags: list[HotTag]
     """The most frequently requested hash tags. Present only if a store has hash tags."""
@@ -316,9 +328,9 @@ class NodeStatus(TypedDict, total=False):
     linked: list[str]
     """The names of the peers that have an active connection to this node."""
     rejected: dict[str, str]
-    """Maps the name of each member that this node has refused to the reason: a cloned or outdated data directory.
+    """The members whose connections this node has refused, as a mapping from name to reason.
 
-    A node stops when it is refused in this way.
+    The reason is a cloned or outdated data directory. A member stops when it is refused in this way.
     """
     load: LoadStatus
 
@@ -351,4 +363,7 @@ class NodeStatus(TypedDict, total=False):
     cluster: str
     zone: str
     error: str
-    """Why the node did not reply. It then has only `node`, `state`, `address` and possibly `pid`."""
+    """Why the node did not reply.
+
+    A report with this field has no other fields except `node`, `state`, `address` and possibly `pid`.
+    """

@@ -38,7 +38,10 @@ STAMP_BYTES: Final = 1 + VERSION_BYTES
 NO_BALLOT: Final = Ballot(b"")
 NO_VERSION: Final = Version(b"")
 NO_BASE_BALLOT: Final = Ballot(bytes(BALLOT_BYTES))
-"""The ballot part of the version of an eventual write that no strong write precedes. It is all zeros."""
+"""An all-zero ballot, which stands for "no earlier strong write" in a version.
+
+The version of an eventual write normally starts with the ballot of the key's preceding strong write.
+"""
 
 NO_TAG: Final = -1
 TAG_BYTES: Final = 0
@@ -109,13 +112,19 @@ def body_times(body: bytes) -> tuple[int, int]:
 
 
 def body_expires_ms(body: bytes, at: int = 0) -> int:
-    """Return the expiry of the body that starts at offset `at`, in milliseconds since 1970; 0 means never."""
+    """Return the expiry time of an encoded value, in milliseconds since 1970; 0 means never.
+
+    The encoded value starts at offset `at` of `body`.
+    """
     expires = body[at + VERSION_BYTES : at + _EXPIRES_END]
     return 0 if expires == _NEVER else int.from_bytes(expires, "big")
 
 
 def body_content(body: bytes, at: int = 0) -> bytes:
-    """Return the tagged value in the body that starts at offset `at`; empty means tombstone."""
+    """Return the type tag and payload of an encoded value, or empty bytes for a tombstone.
+
+    The encoded value starts at offset `at` of `body`.
+    """
     return body[at + BODY_HEADER_BYTES :]
 
 
@@ -135,7 +144,10 @@ def body_tag(body: bytes, at: int = 0) -> int:
 
 
 def body_preview(body: bytes, bytes_max: int) -> tuple[bytes, int]:
-    """Return the first `bytes_max` bytes of a body's payload, and the payload's size, which is -1 for a tombstone."""
+    """Return a tuple of the first `bytes_max` bytes of a value's payload and the payload's full size.
+
+    `body` is the encoded value with its header. The size is -1 for a tombstone.
+    """
     start = BODY_HEADER_BYTES + 1
     return body[start : start + bytes_max], len(body) - start
 
@@ -169,12 +181,18 @@ def stamp_pack(version: Version, is_absent: bool) -> bytes:
 
 
 def stamp_unpack(stamp: bytes) -> tuple[Version, bool]:
-    """Decode the result of `stamp_pack` into an eventual write's version, and whether the key was absent before it."""
+    """Decode the output of `stamp_pack` into a tuple of an eventual write's version and a flag.
+
+    The flag is true if the key was absent before the write.
+    """
     return Version(stamp[1:STAMP_BYTES]), bool(stamp[0] & ENTRY_ABSENT)
 
 
 def version_stamp_ms(version: Version) -> int:
-    """Return the milliseconds of an eventual version's HLC timestamp; 0 for a strong version."""
+    """Return the time at which an eventual write's version was issued, in Unix milliseconds.
+
+    The time comes from the version's hybrid logical clock (HLC) timestamp. It is 0 for a strong write's version.
+    """
     if len(version) < VERSION_BYTES:
         return 0
     at = BALLOT_BYTES  # compiled, these shifts cost a tenth of `int.from_bytes`
@@ -199,7 +217,7 @@ def format_etag(version: Version) -> str:
 
 
 def parse_etag(etag: str) -> Version | None:
-    """Return the version that `etag` encodes, or None if it is malformed, which checks treat as a mismatch."""
+    """Return the version that `etag` encodes, or None if `etag` is malformed. A malformed ETag matches no version."""
     try:
         raw = a2b_base64(etag.encode("ascii").translate(_FROM_URL) + b"==")
     except (ValueError, UnicodeEncodeError):

@@ -9,8 +9,8 @@ Invariants:
 - No two operations have the same id (actor and number), because a join would drop one of them. A node that may have
   lost operations in a crash therefore continues as a new actor, and so does every node after a purge.
 
-Sources: those of `kvclient.wire.crdt`; riak_kv #679 (actors reused after a crash); riak_dt #78 (`>=` instead of `>` in
-the join).
+Sources: the papers cited in `kvclient.wire.crdt`, and two bug reports of Riak. In riak_kv #679, actors were reused
+after a crash. In riak_dt #78, the join used `>=` instead of `>`.
 """
 
 from __future__ import annotations
@@ -79,11 +79,14 @@ class Origin(NamedTuple):
     The node still has every operation that it applied under this id or a later one.
     """
     timestamp: int
-    """HLC timestamp of the operation. It must be greater than that of the value being changed."""
+    """The operation's hybrid logical clock (HLC) timestamp. It must exceed the timestamp of the current value."""
 
 
 class CrdtOp(NamedTuple):
-    """An operation on a CRDT value. Its inputs are fixed before the first attempt (R16)."""
+    """An operation on a CRDT value.
+
+    It holds all of its inputs, so that every attempt of a Paxos round applies the same change (R16).
+    """
 
     tag: int
     action: int
@@ -172,7 +175,8 @@ def restored_body(tag: int, operands: list[Any], timestamp: int, times: tuple[in
 def _actor(seen: dict[Actor, int], origin: Origin) -> Actor:
     """Return the actor id (the CRDT's replica id) under which this node applies a new operation.
 
-    The node reuses its id from the version vector `seen`, unless it has crashed since it used that id.
+    If the version vector `seen` already has an id of this node, the node reuses that id. After a crash, the node takes
+    a new id instead.
     """
     first, last = _PAIR.pack(0, origin.since)[8:], _PAIR.pack(0, origin.writer)[8:]
     own = [actor for actor in seen if actor[8:] == last or first <= actor[8:] < last]
@@ -193,10 +197,11 @@ def _apply_counter(state: State, op: CrdtOp, actor: Actor, timestamp: int) -> tu
 
 
 def _apply_set(state: State, op: CrdtOp, actor: Actor, timestamp: int) -> tuple[Dots, list[DotValue]]:
-    """Apply a set operation, and return the existing entries to keep and the entries to add.
+    """Apply a set operation, and return a tuple of the existing entries to keep and the entries to add.
 
-    Each entry is an element, under the id of the operation that added it (its *dot*). An element gets a new dot even if
-    it is present, so that a concurrent remove deletes only the old dot (add wins).
+    An entry is an element of the set. It is stored under a *dot*, which is the id of the operation that added it. An
+    add gives the element a new dot even if the element is already present. A concurrent remove then deletes only the
+    old dot, so the add wins.
     """
     replaced = frozenset(op.operand)
     kept = {
@@ -219,8 +224,8 @@ _KINDS: Final = {TAG_COUNTER: _apply_counter, TAG_SET: _apply_set, TAG_SIBLINGS:
 def _times(body: bytes, content: bytes, op: CrdtOp, timestamp: int) -> tuple[int, int]:
     """Return a tuple of a CRDT value's expiry time and creation time after the operation `op`.
 
-    An operation that leaves the value empty changes neither time. This matters because a merge takes the times from the
-    later operation. Without the rule, a value could lose its expiry if an add arrived just as it expired.
+    An operation that leaves the value empty changes neither time, because a merge takes both times from the later
+    operation. Otherwise, if an add arrived just as the value expired, the merged value could lose its expiry.
     """
     expires_ms, created_ms = body_times(body) if body else (0, 0)
     if content_tag(content) >= EMPTY_CRDT:
@@ -284,7 +289,8 @@ def _surviving_dots(state: State, other: State) -> Dots:
 def merge_overlay(record: bytes, one: Entry, other: Entry = NO_ENTRY) -> Entry:
     """Merge one or two eventual CRDT writes with the key's Paxos value, and return the result as an eventual write.
 
-    `record` is the encoded Paxos value. Return NO_ENTRY if it already contains all operations of the writes.
+    `one` and `other` are the writes, and `record` is the encoded Paxos value. Return NO_ENTRY if `record` already
+    contains all operations of the writes.
     """
     body = join(record, join(one[1:], other[1:]))
     return NO_ENTRY if body == record else make_overlay_entry(body)
@@ -299,9 +305,9 @@ def make_overlay_entry(body: bytes) -> Entry:
 
 
 def combine_entries(base: bytes, one: Entry, other: Entry) -> Entry:
-    """Combine two eventual writes (overlay entries): join them if they are CRDTs, else return the later one.
+    """Combine two eventual writes of a key: merge them if they are CRDTs, and otherwise return the later one.
 
-    `base` is the body of the Paxos record that both apply to. `one` may be NO_ENTRY.
+    `base` is the key's encoded Paxos value, to which both writes apply. `one` may be NO_ENTRY.
     """
     if other[0] & ENTRY_CRDT:
         return merge_overlay(base, one, other)
@@ -320,8 +326,8 @@ def _pack(seen: dict[Actor, int], content: bytes, timestamp: int, times: tuple[i
     """Encode a CRDT value with its header, and give it a version that increases with every added operation (R7).
 
     The version consists of the latest operation's timestamp, a 40-bit operation count and a hash. Its ballot field is
-    zero, because no CRDT write supersedes another. Only a client that forges its version vector can overflow the count,
-    so the count saturates instead of crashing the node.
+    zero, because no CRDT write supersedes another. The count stops at its maximum, so that a client cannot crash the
+    node with a forged version vector.
     """
     count = min(sum(seen.values()), _COUNT_MAX) << _HASH_BITS | xxh3_64_intdigest(content) >> 64 - _HASH_BITS
     return body_pack(Version(NO_BASE_BALLOT + _PAIR.pack(timestamp, count)), *times, content)

@@ -4,11 +4,11 @@ The table is stored in the key's record. An operation id consists of a client's 
 series, the table keeps the first incomplete sequence number. The client has received every result below that number, so
 the table keeps only the outcomes from that number on.
 
-Outcomes are dropped in two ways (R24), and the table records how far each has advanced:
+Outcomes are dropped in two ways (R24), and the table records a cutoff time for each:
 
-- *Expiry*: a round's ballot time is past the operation's deadline. Ballots increase along the chain of records, so a
-  retry that could miss the outcome is rejected as late, regardless of clocks. While the table is small, outcomes are
-  kept a minute longer for late retries.
+- *Expiry*: an outcome is dropped once the time in a Paxos round's ballot is past the operation's deadline. Every later
+  record of the key has a higher ballot. A retry that could miss the outcome is therefore rejected as late, regardless
+  of clocks. While the table is small, outcomes are kept a minute longer for late retries.
 - *Eviction*: the table is full, and the earliest-issued operations are dropped. From then on, an operation is never run
   unless it was issued later than the dropped ones. The issue time is the same in every attempt, so this does not depend
   on clocks either.
@@ -55,14 +55,16 @@ EVICT_AFTER_MS: Final = 500
 
 The age is measured from the operation's issue time to the time of the current ballot.
 
-After an eviction, queued operations that were issued before the evicted one are rejected. This age and the table's
-capacity together limit a key to about 2,000 different writing clients per second, regardless of their timeouts.
+A shorter age would reject more operations, because an eviction rejects every queued operation that was issued before
+the evicted one. This age and the table's capacity together limit a key to about 2,000 different writing clients per
+second, regardless of their timeouts.
 """
 
 AHEAD_MS: Final = 5000
-"""An operation's issue time counts as wrong or forged if it is more than this far ahead of the current ballot's time.
+"""How far an operation's issue time may be ahead of the current ballot's time before it counts as wrong or forged.
 
-Such operations may fill only half of the deduplication table, because a result cannot be evicted before its issue time.
+Operations that are further ahead may fill only half of a key's deduplication table. They could otherwise block the
+whole table, because a result cannot be evicted before its issue time.
 """
 
 FORGOTTEN: Final = 0
@@ -78,15 +80,17 @@ ADDED: Final = 4
 FENCED: Final = 5
 """The outcome of a transaction that has been prevented from committing (R55).
 
-A status check records it at the transaction's primary key if it finds the transaction uncommitted. The outcome holds an
-attempt (run) number, and no attempt up to that number can commit.
+If a status check finds a transaction uncommitted, the check records this outcome at the transaction's primary key. The
+outcome holds an attempt (run) number. No attempt up to that number can commit.
 """
 
 ENTRY_BYTES: Final = 77
-"""Size of one encoded entry of the deduplication table.
+"""Size of one encoded entry of the deduplication table. An entry has these fields:
 
-The fields, with their sizes in bytes, are: the client's series id 8, its first incomplete sequence number 8, the
-operation's sequence number 8, result 1, deadline 8, and the written version with the issue time 44.
+- The id of the client's series of operations (8 bytes).
+- The first incomplete sequence number of that series (8 bytes).
+- The operation's sequence number (8 bytes), result (1 byte) and deadline (8 bytes).
+- The version that the operation wrote, packed together with its issue time (44 bytes).
 """
 NO_VERSION_PADDED: Final = Version(bytes(VERSION_BYTES))
 _RESULT_AT: Final = 24
@@ -95,11 +99,11 @@ _ISSUED_AT: Final = BALLOT_BYTES
 _ISSUED_END: Final = BALLOT_BYTES + 8
 _SPARE_AT: Final = BALLOT_BYTES - 8
 _SPARE_END: Final = BALLOT_BYTES - 6
-"""The offset just past two spare bytes in an encoded ballot.
+"""The offset at which the two spare bytes of an encoded ballot end.
 
-The deduplication entry of an integer add stores extra data in those bytes. They are the high bytes of the ballot's
-64-bit counter, and are otherwise zero. Even at a million ballots per second, the counter would need nine years to reach
-them.
+The spare bytes are the two highest bytes of the ballot's 64-bit counter. They are normally zero, because the counter
+would need nine years to reach them even at a million ballots per second. The deduplication entry of an integer add can
+therefore store extra data in them.
 """
 _NO_TIMESTAMP: Final = bytes(8)
 _NO_SERIES: Final = bytes(8)
@@ -122,8 +126,11 @@ class Completed(ValueObject):
         """The version that the operation wrote and the operation's issue time, packed into the size of one version.
 
         A version is (ballot, timestamp, index). The issue time takes the timestamp field, which a strong write leaves
-        at 0. An integer add must also store its sum: the sum takes the index field, and the index moves to two spare
-        bytes of the ballot. All entries thus have the same size, with the issue time at the same offset.
+        at 0.
+
+        An integer add must also store its sum. The sum takes the index field, and the index moves to two spare bytes of
+        the ballot. All entries of the deduplication table thus have the same size, with the issue time at the same
+        offset.
         """
 
     @property
@@ -137,7 +144,7 @@ class Completed(ValueObject):
 
     @property
     def run(self) -> int:
-        """For a FENCED outcome, the highest run (retry) number of the transaction that can no longer commit."""
+        """The highest attempt number that this outcome prevents from committing. Only a FENCED transaction has one."""
         return int.from_bytes(self.stamped[-8:], "big")
 
     @property
@@ -280,9 +287,11 @@ class DedupTable:
     def make_room(self, series: bytes, first_incomplete: int, issued_ms: int, ballot_ms: int) -> bool:
         """Make room for one more outcome, by evicting old ones if necessary. Return False if there is no room.
 
-        Without room, the caller must reject the operation. `series` identifies the client's sequence of operation ids.
-        Only outcomes that are older than every outcome of `series` are evicted, because more of its operations may be
-        in flight. A series frees its own space as `first_incomplete` advances.
+        Without room, the caller must reject the operation.
+
+        `series` identifies the client's sequence of operation ids. More operations of that series may be in flight, and
+        an eviction must not cause them to be rejected. An outcome is therefore evicted only if it is older than every
+        outcome of the series. The series frees its own space as `first_incomplete` advances.
         """
         if issued_ms > ballot_ms + AHEAD_MS and self.size >= ENTRIES_MAX // 2 and self._is_ahead(ballot_ms + AHEAD_MS):
             return False
@@ -330,8 +339,8 @@ class DedupTable:
         The client has received each outcome in `series` with a sequence number below `first_incomplete`. That number
         must not exceed `sequence`.
 
-        The new outcome inherits the latest deadline and issue time of the dropped ones. This keeps the series in the
-        table, and with it `first_incomplete`, for long enough to reject a delayed attempt of a dropped operation.
+        The new outcome inherits the latest deadline and issue time of the dropped ones. The table therefore keeps the
+        series and its `first_incomplete` long enough to reject a delayed attempt of a dropped operation.
         """
         own, at = self._series.get(series), -1
         if own is not None:
@@ -356,7 +365,8 @@ class DedupTable:
     def expire(self, ballot_ms: int) -> None:
         """Drop the outcomes that have expired by `ballot_ms`, the time of the current Paxos round (R24).
 
-        An outcome expires at its operation's deadline. A small table keeps it somewhat longer, to answer late retries.
+        An outcome expires at its operation's deadline. While the table has few entries, it keeps outcomes somewhat
+        longer, so that it can answer late retries.
         """
         before_ms = ballot_ms if self.size > KEPT_LATE_MAX else ballot_ms - KEEP_AFTER_DEADLINE_MS + 1
         if self.size and self._soonest_ms < before_ms:
@@ -413,7 +423,7 @@ def _position(outcomes: list[Completed], sequence: int) -> int:
 
 
 def _inheriting(outcome: Completed, replaced: Completed) -> Completed:
-    """Return `outcome` with its deadline and its issue time each raised to that of `replaced`, if that is later."""
+    """Return `outcome`, but take the deadline and the issue time from `replaced` wherever its time is later."""
     if replaced.deadline_ms > outcome.deadline_ms:
         outcome = Completed(outcome.result, replaced.deadline_ms, outcome.stamped)
     if replaced.issued_ms > outcome.issued_ms:
@@ -468,8 +478,9 @@ def latest_intent(state: KeyState) -> Intent | None:
 
 
 def has_write_intent(state: KeyState) -> bool:
-    """Return whether a replica holds an intent to write the key, so that a transaction may already have changed it
-    (R56).
+    """Return whether this replica holds a transaction's intent (lock) to write the key (R56).
+
+    If it does, the transaction may already have committed and changed the key.
     """
     # The record that resolves the intent may only be accepted here.
     return _has_write_intent(state.accepted.dedup_table) or _has_write_intent(state.committed.dedup_table)
