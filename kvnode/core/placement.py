@@ -26,7 +26,7 @@ def spread_over_hosts(ring: RingRecord, addresses: Addresses) -> RingRecord:
 
 
 def is_spread(ring: RingRecord, addresses: Addresses) -> bool:
-    """Return whether `spread_over_hosts` would leave the replicas of every key as they are."""
+    """Return whether `ring` already spreads replicas over hosts, so that `spread_over_hosts` would move none."""
     return _has_same_replicas(ring, spread_over_hosts(ring, addresses))
 
 
@@ -37,8 +37,8 @@ def carry_hosts(old: RingRecord, new: RingRecord, before: Addresses, after: Addr
     addresses in the two rings. Existing nodes keep their labels, even if their addresses have changed. A new node takes
     the label of an existing node on the same host. Failing that, it takes the label of the node that it replaces.
 
-    If `old` has no labels and adding them would move replicas, `new` is returned unchanged. Only `kvnode apply` may
-    move data in order to spread it over hosts.
+    There is one exception: `new` is returned unchanged if `old` has no labels and adding labels would move replicas.
+    The reason is that only `kvnode apply` may move data in order to spread it over hosts.
     """
     if not old.has_hosts and not is_spread(old, before):
         return new

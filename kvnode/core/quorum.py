@@ -37,7 +37,8 @@ class Quorums(NamedTuple):
     def evidence(self) -> int:
         """Number of promises that a Paxos round needs in order to skip its accept phase (R17).
 
-        The round must also change nothing, and one of the promises must report the latest value as committed.
+        Skipping has two more conditions. The round must change nothing, and one of the promises must report the latest
+        value as committed.
         """
         return max(self.q1, self.read)
 
@@ -122,8 +123,8 @@ class Tally:
 class Voters:
     """The replicas that vote on a key, as bitmasks, with their quorum sizes.
 
-    `members` is the current replica set. `joining` is the whole new replica set during a membership change, or 0 if the
-    sets are equal.
+    `members` is the current replica set. If a membership change is giving the key a different replica set, `joining` is
+    the whole new set. Otherwise `joining` is 0.
     """
 
     __slots__ = ("_round_need", "_size", "joining", "joining_quorums", "members", "quorums", "read_quorum")
@@ -178,9 +179,11 @@ class Voters:
         )
 
     def lacks_only_joining(self, nodes: int, min_replies: int = 0) -> bool:
-        """Return whether a membership change is in progress and `nodes` could complete a round in the old replica set.
+        """Return whether, during a membership change, the bitmask `nodes` holds a quorum of the old replica set.
 
-        If so, it is worth waiting for the new replicas, because the change is aborted if they stay unavailable (R43).
+        The result is False if no change is in progress. A caller that lacks a quorum only among the new replicas should
+        wait rather than fail. Either the new replicas become available, or the change is aborted and the old set
+        suffices again (R43).
         """
         return bool(self.joining) and self.old.can_complete_round(nodes, min_replies)
 
@@ -198,9 +201,11 @@ class Voters:
     def proves_chosen(self, holders: int, responders: int, is_committed: bool) -> bool:
         """Return whether the greatest ballot among a set of replies is provably chosen (R17).
 
-        `holders` and `responders` are bitmasks of the replicas that hold the ballot and of those that replied. The
-        ballot is chosen if an accept quorum holds it, or if one holder reports it as committed and enough replicas
-        replied to rule out a greater chosen ballot.
+        `responders` is a bitmask of the replicas that replied, and `holders` is a bitmask of those that hold the
+        ballot. There are two possible proofs:
+        - The holders form an accept quorum.
+        - One holder has committed the ballot (`is_committed`), and enough replicas replied to rule out a greater chosen
+          ballot.
         """
         if self._tally(self.quorums.q2, self.joining_quorums.q2).is_won_by(holders):
             return True
@@ -209,8 +214,8 @@ class Voters:
     def has_enough_sources(self, sources: int) -> bool:
         """Return whether a new replica has copied data from enough old replicas to have every chosen value.
 
-        `sources` is a bitmask of the nodes that the new replica has copied from, plus the new replica itself. They are
-        enough if the remaining old replicas cannot form any quorum, not even a read quorum (R42).
+        `sources` is a bitmask of the new replica itself and the nodes that it has copied from. The copies are enough if
+        the other old replicas are too few to form any quorum, even a read quorum (R42).
         """
         quorums = self.quorums
         needed = min(quorums.n + 1 - min(quorums.q1, quorums.q2, quorums.read), self.members.bit_count())
@@ -229,8 +234,9 @@ class Voters:
         return self._tally(self.quorums.read, self.joining_quorums.read).is_won_by(responders)
 
     def can_scan(self, responders: int) -> bool:
-        """Return whether the nodes in the bitmask `responders` intersect every accept quorum and every
-        majority (R71).
+        """Return whether the replicas in the bitmask `responders` are enough to answer a scan of keys (R71).
+
+        They are enough if they intersect every accept quorum and every majority.
         """
         halves = self._tally((self.quorums.n + 1) // 2, (self.joining_quorums.n + 1) // 2)
         return self.can_read(responders) and halves.is_won_by(responders)

@@ -24,7 +24,7 @@ class RangeSet:
         return self._bounds[at] if at & 1 else b""
 
     def start_below(self, end: bytes) -> bytes:
-        """Return the start of the range that contains the keys just below `end`, or empty bytes if there is none."""
+        """Return the start of the range for which `range start < end <= range end`, or empty bytes if there is none."""
         at = bisect_left(self._bounds, end)
         return self._bounds[at - 1] if at & 1 else b""
 

@@ -37,9 +37,10 @@ With fewer, the node counts as idle and the allowed repair rate rises.
 _SMOOTHING: Final = 0.3
 _DRIFT: Final = 1.01
 _DRIFT_AT_MIN: Final = 1.15
-"""The factor by which the baseline p99 latency grows per observation while repair runs at its minimum rate.
+"""The factor by which the baseline latency may grow per observation while repair is throttled to its minimum.
 
-At that rate, repair cannot be the cause of a high p99, so the baseline should catch up with the p99 quickly.
+The baseline estimates the clients' p99 latency without repair traffic. At the minimum rate, repair cannot be the cause
+of a high p99, so the baseline should rise to the observed p99 quickly.
 """
 DEFICIT_MAX_S: Final = 10.0
 """Maximum debt of the token bucket, measured in seconds of repair at the full rate.
@@ -93,10 +94,10 @@ class RateLimiter:
         return True
 
     def charge(self, now_s: float, size_bytes: int, operations: int = 1) -> None:
-        """Charge the cost of a repair received from another node. The bucket may go negative; see `wait_s`.
+        """Deduct the cost of a repair that another node has sent from the token bucket, which may become negative.
 
-        The deficit is capped at `DEFICIT_MAX_S`. Senders wait no longer than that before they send more, so without the
-        cap the deficit would keep growing and this node's own repairs would starve.
+        The debt is capped at `DEFICIT_MAX_S` seconds of repair, because a sender never waits longer than that before it
+        sends more. Without the cap, the debt would keep growing, and this node could never send its own repairs.
         """
         self._fill(now_s)
         lowest = (

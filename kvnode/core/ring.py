@@ -70,10 +70,10 @@ class RingRecord(NamedTuple):
         return self.stores.get(store) or self.stores["default"]
 
     def difference(self, other: RingRecord) -> Difference | None:
-        """Return the first difference from the ring `other` that affects placement or quorum sizes, or None.
+        """Return the first setting in which this ring differs from `other`, or None if there is none.
 
-        Host labels and the order of nodes are ignored. A store without an entry is compared by the default quorum
-        sizes.
+        Only settings that affect placement or quorum sizes are compared. Host labels and the order of nodes are
+        ignored. If a ring does not list a store, that store has the ring's default quorum sizes.
         """
         if self.partitions != other.partitions:
             return Difference("[cluster] partitions", str(self.partitions), str(other.partitions))
@@ -119,7 +119,7 @@ class Ring:
         self.invariants()
 
     def digest(self, stores: Mapping[str, Quorums]) -> int:
-        """Return a hash that is equal for two rings if all keys have the same preference lists and quorum sizes."""
+        """Return a hash of the preference lists and of the quorum sizes in `stores`, for comparing two rings."""
         lists = [[self.names[index] for index in order] for order in self.preference]
         numbers = [(store, *stores[store]) for store in sorted(stores)]
         found: int = xxhash.xxh3_64_intdigest(repr((lists, numbers)).encode())
@@ -159,7 +159,11 @@ def _preference(nodes: Sequence[RingNode], partition: int) -> tuple[int, ...]:
 
 
 def _in_rotation(order: list[int], domains: list[tuple[str, str]]) -> list[int]:
-    """Interleave the nodes in `order` by failure domain: the first of each domain, then the second, and so on."""
+    """Reorder the node indexes in `order` so that they take turns among the failure domains.
+
+    `domains[i]` is the domain of node `i`. The result lists the first node of each domain, then the second node of each
+    domain, and so on.
+    """
     turns: list[list[int]] = []
     taken: dict[tuple[str, str], int] = {}
     for index in order:

@@ -17,7 +17,10 @@ from typing import Any, Final, NamedTuple
 
 Value = int | float | str
 Tables = Mapping[str, Mapping[str, Value]]
-"""Maps each declared store, including "default", to its settings by name. No setting is omitted for any store."""
+"""Maps each store's name to a mapping of its setting names to their values.
+
+It covers every store that the configuration declares, including "default", and lists all settings of each.
+"""
 ChangedIn = Mapping[str, Mapping[str, int]]
 """Maps a store name and then a setting name to the epoch in which that setting last changed.
 
@@ -28,9 +31,9 @@ DECLARED: Final = "declared"
 """Name of a pseudo-setting that is true if a store has its own `[stores.NAME]` table in the configuration."""
 NO_BUDGET: Final[Mapping[str, Value]] = {"bytes_max": 0, "when_full": "refuse"}
 NOT_INHERITED: Final[Mapping[str, Value]] = {**NO_BUDGET, "hash_tags": False}
-"""The settings that an undeclared store does not inherit from the store "default", with their fixed values.
+"""Maps each setting that is not inherited from the store "default" to the value that undeclared stores get instead.
 
-A store is undeclared if the configuration does not list it (R130, R162).
+A store is undeclared if the configuration does not list it. It inherits all its other settings (R130, R162).
 """
 LAYOUT_KEYS: Final = ("type", "hash_tags")
 """The store settings that determine how keys are encoded and placed. They can change only while the store is empty.
@@ -40,10 +43,10 @@ See R121 and R163.
 _REMOVED_MAX: Final = 256
 """Maximum number of removed stores for which a `StoreRecord` keeps a change history. The oldest are dropped first."""
 _AGREED_MAX: Final = 4096
-"""Maximum number of entries in `FileMemory.agreed`, which lists settings that a node's file shares with the cluster.
+"""Maximum number of cluster-wide setting changes that a node remembers seeing in its file (`FileMemory.agreed`).
 
-At the limit, `FileMemory` is no longer updated. The node may then mistake some edits of its file for conflicts, and
-ignore them.
+At the limit, the node stops recording such changes. It may then mistake a later edit of its file for a conflict with
+the cluster's settings, and ignore that edit.
 """
 
 
@@ -85,7 +88,8 @@ class Change(NamedTuple):
     def contrast(self, subject: str, other: str) -> str:
         """Describe the difference for a message, such as `[stores.a] ttl is 60 in <subject>, but 0 in <other>`.
 
-        `subject` names the configuration that has the value `now`, and `other` the one that has `was`.
+        `subject` and `other` are the names of the two configurations. The value `self.now` belongs to `subject`, and
+        `self.was` belongs to `other`.
         """
         if self.key == DECLARED:
             has, lacks = (subject, other) if self.now else (other, subject)
@@ -132,7 +136,7 @@ def tagged(tables: Tables) -> list[str]:
 
 
 def except_stores(wanted: Tables, current: Tables, stores: Iterable[str]) -> Tables:
-    """Return `wanted`, but with `stores` left as they are in `current`."""
+    """Return the store settings `wanted`, except that each store in `stores` keeps its settings from `current`."""
     kept = set(stores)
     return {name: table for name, table in wanted.items() if name not in kept} | {
         name: table for name, table in current.items() if name in kept
@@ -140,9 +144,9 @@ def except_stores(wanted: Tables, current: Tables, stores: Iterable[str]) -> Tab
 
 
 def next_record(record: StoreRecord, tables: Tables, changes: Iterable[Change], epoch: int) -> StoreRecord:
-    """Return the record that follows `record` and has the settings `tables`.
+    """Return a new `StoreRecord` with the settings `tables`, as the successor of `record`.
 
-    The new record notes that `changes` happened in `epoch`.
+    The new record keeps the change history of `record`, and adds that `changes` happened in `epoch`.
     """
     changed_in = {store: dict(keys) for store, keys in record.changed_in.items()}
     for change in changes:
@@ -179,18 +183,19 @@ def tables_from_plain(plain: Any) -> Tables:
 
 
 class FileMemory(NamedTuple):
-    """A node's earlier view of its cluster file.
+    """What a node remembers about the earlier contents of its cluster file.
 
-    It is the base of the three-way merge between the file's current store settings and those of the cluster.
+    The node uses this to detect edits of the file. It is the common ancestor in a three-way merge of the file's store
+    settings with the cluster's.
     """
 
     tables: Tables
     """The store settings that the cluster file had when the node last started or reloaded it."""
     changed_in: ChangedIn
-    """For each store setting, the epoch of the latest cluster-wide change that this node's file is up to date with.
+    """Maps each store and setting to the epoch of the latest cluster-wide change that this node knows of.
 
-    The file counts as up to date if the node started or reloaded after the change. It also counts as up to date once it
-    has contained the changed value.
+    A node knows of a change if it has started or reloaded its cluster file since then. It also knows of a change once
+    the new value has appeared in that file.
     """
     agreed: tuple[tuple[str, str, Value], ...] = ()
     """The cluster-wide changes that have appeared in the node's file since the last reload, as (store, setting, value).
@@ -202,8 +207,8 @@ class FileMemory(NamedTuple):
 def merge(memory: FileMemory, file: Tables, current: Tables, changed_in: ChangedIn) -> Tables:
     """Merge the edits of this node's `file` into the cluster's store settings `current`, and return the result (R122).
 
-    `memory` describes the file before those edits. An edit is ignored if the cluster has changed the same setting
-    meanwhile.
+    An edit is a setting that differs between `file` and `memory`, which describes the file as it was earlier. An edit
+    is ignored if `changed_in` shows that the cluster has changed the same setting meanwhile.
     """
     agreed = set(memory.agreed)
 
@@ -228,10 +233,11 @@ def merge(memory: FileMemory, file: Tables, current: Tables, changed_in: Changed
 
 
 def observe(memory: FileMemory, file: Tables, current: Tables, changed_in: ChangedIn) -> FileMemory:
-    """Return a copy of `memory` that also records which cluster-wide changes have appeared in the node's `file`.
+    """Return an updated copy of `memory` that records which of the cluster's setting changes now appear in `file`.
 
-    This is needed because `kvnode apply` changes the cluster's settings without restarting a node. Otherwise the next
-    edit of such a setting in the file would be mistaken for a conflict.
+    `file` holds the store settings of this node's cluster file. `kvnode apply` changes the cluster's settings without
+    restarting the nodes, so `memory` can become outdated. Without this update, the next edit of a changed setting in
+    the file would be mistaken for a conflict.
     """
     known = {store: dict(keys) for store, keys in memory.changed_in.items() if store in changed_in}
     agreed = dict.fromkeys(memory.agreed)

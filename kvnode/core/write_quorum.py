@@ -1,11 +1,14 @@
 """Counts the acknowledgements of an eventual write towards Dynamo's W quorum (R21, R29).
 
-One count serves a single write, or a batch of writes to the same replicas. Sets of nodes are bitmasks.
+One `WriteAcks` object counts for a single write, or for a batch of writes to the same replicas. Sets of nodes are
+bitmasks.
 
-A write needs W durable copies. The coordinator's own copy must be among them, so that its next read shows the write.
-That copy is not required if the coordinator's replica has rejected the write. Nor is it required if the coordinator's
-disk is slow and a *stand-in* has acknowledged. A stand-in is a replica that has stored both the write and a hint for
-every other replica. The hints deliver the write even if the coordinator crashes before its own copy is durable.
+A write needs W durable copies. The coordinator's own copy must be among them, so that the coordinator's next read shows
+the write. That copy is not required in two cases:
+- The coordinator's replica has rejected the write.
+- The coordinator's disk is slow, and a *stand-in* has acknowledged. A stand-in is a replica that has stored both the
+  write and a hint for every other replica. The hints deliver the write even if the coordinator crashes before its own
+  copy is durable.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from kvnode.core.quorum import Voters
 
 
 class WriteAcks:
-    """Counts the replies to an eventual write in one epoch."""
+    """Counts the replicas' replies to an eventual write, under one epoch (version) of the cluster's membership."""
 
     __slots__ = ("_local", "_voters", "_w", "awaited", "holders", "may_be_kept", "stand_ins")
 
@@ -33,7 +36,10 @@ class WriteAcks:
         """The replicas that have the write, or a greater version, on disk."""
         self.stand_ins = 0
         self.may_be_kept = may_be_kept
-        """Whether a replica may have stored the write. Replicas that have not replied yet are ignored."""
+        """Whether some replica may have stored the write, or an earlier attempt of it.
+
+        A replica does not count while its reply is still awaited.
+        """
 
     def on_stored(self, replica: int, is_stand_in: bool) -> None:
         """Count the acknowledgement of the node with index `replica`.

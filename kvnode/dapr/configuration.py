@@ -53,7 +53,10 @@ The first result is an empty dictionary, which signals that the generator has re
 async def get(
     store: StateStore, keys: Sequence[str], consistency: Consistency | None, reserve: Reserve
 ) -> dict[str, Setting]:
-    """Return those of `keys` that exist, or all keys if none is named. The call fails if any key cannot be read."""
+    """Read the configuration items `keys`, or all items if `keys` is empty, and return them by key.
+
+    Missing keys are omitted. Raises StateError if any key cannot be read.
+    """
     store = store.with_consistency(consistency or "strong")
     try:
         keys = list(dict.fromkeys(keys)) or await _all_keys(store)

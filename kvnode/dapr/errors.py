@@ -99,9 +99,10 @@ TABLE: Mapping[Kind, Row] = {
 }
 
 _BULK_PRECEDENCE = (Kind.ETAG_MISMATCH, Kind.UNKNOWN, Kind.FAILED, Kind.UNAVAILABLE, Kind.MALFORMED)
-"""When items of a bulk call fail in different ways, the first of these kinds that occurs is reported for the call.
+"""The kinds of error in order of precedence, for a bulk call whose items fail in different ways.
 
-ETag mismatches come first, as in Dapr, and then the failures that a plain retry would not fix.
+The call reports the first listed kind that occurred. ETag mismatches come first, as in Dapr. Next come the failures
+that a plain retry would not fix.
 """
 
 
@@ -114,13 +115,13 @@ class StateError(Exception):
     call: Call | None = None
     store: str = ""
     detail: str = ""
-    """The cause without Dapr's message prefix. Defaults to `message`."""
+    """The cause of the error: `message` without the standard prefix that Dapr puts before it. Defaults to `message`."""
     outcome: Outcome = "not applied"
     """Whether the operation was applied. "partial" means that some items of a bulk call were applied (see `items`)."""
     metadata: Mapping[str, str] = field(default_factory=dict)
     """Key-value pairs that describe the error to programs. They are sent in its `google.rpc.ErrorInfo` detail."""
     fields: Mapping[str, str] = field(default_factory=dict)
-    """The field violations of the BadRequest detail, as field name -> description."""
+    """Maps each invalid request field to a description of its fault, for the `google.rpc.BadRequest` error detail."""
     retry_after_s: int = 0
     items: Sequence[tuple[str, StateError | None]] = ()
     """For a bulk call, each key with the error of its item, or None if the item was applied."""

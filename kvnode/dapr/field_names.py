@@ -101,8 +101,8 @@ def _normalize(name: str) -> str:
 def _resembles(given: str, known: str) -> bool:
     """Return whether the normalized name `given` is a likely misspelling of `known`.
 
-    The edit distance may be 2. For a name of up to five letters it may be 1, and the first letter must match. A name
-    that starts with "ttl" is taken to mean `ttlInSeconds`.
+    The edit distance may be at most 2. If `known` has five letters or fewer, the distance may be at most 1, and the
+    first letters must match. A name that starts with "ttl" counts as a misspelling of `ttlInSeconds`.
     """
     meant = _normalize(known)
     if known == TTL_NAME and given.startswith("ttl") and given != "ttlexpiretime":

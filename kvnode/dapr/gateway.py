@@ -73,10 +73,10 @@ async def serve(
     announce: Callable[[str, str], None],
     console: Console | None = None,
 ) -> None:
-    """Serve until `stopped` is set, then drain.
+    """Run the gateway until `stopped` is set, then finish the in-flight requests.
 
-    Calls `announce` with the HTTP and gRPC addresses once the cluster is connected. The web dashboard is disabled if
-    `console` is None.
+    The callback `announce` receives the HTTP and gRPC addresses once the gateway has connected to the cluster. The web
+    dashboard is disabled if `console` is None.
     """
 
     def stop() -> None:

@@ -4,9 +4,9 @@ A lock is a key with a TTL, in the same format as the locks of the Python client
 key consists of `lock||`, the store's key prefix and the resource id. The gateway keeps no state and never renews a
 lock, so any gateway can release it, and it outlives the gateway that acquired it.
 
-The holder is recorded as `{"lockOwner": owner}` and not as the bare string, because a Python program might record the
-same string as the holder of its own lock. A Dapr unlock could then release that program's lock, and the program would
-not notice in time.
+The lock's value names its holder as `{"lockOwner": owner}`, not as the bare string `owner`. A Python program might use
+the same bare string for its own lock. A Dapr unlock could then release that program's lock, and the program would not
+notice in time.
 """
 
 from __future__ import annotations

@@ -55,9 +55,9 @@ class Save(NamedTuple):
     ttl: Ttl | None = None
     """The value's time to live. None means the store's default."""
     amount: int | list[str] | None = None
-    """A number to add to the stored integer, or a list of elements to add to the stored set (R72, R84).
+    """The operand of an add or a remove, or None if the request simply replaces the value (R72, R84).
 
-    None means that the request replaces the value.
+    A number is added to the stored integer. A list holds elements to add to the stored set, or to remove from it.
     """
     least: int | None = None
     removes: bool = False
@@ -131,20 +131,21 @@ def parse_ttl(metadata: Mapping[str, str], call: Call, store: str, key: str) -> 
 
 
 def wants_siblings(metadata: Mapping[str, str]) -> bool:
-    """Return whether a read's metadata asks for all siblings of a value.
+    """Return whether a read's metadata asks for all concurrent values (siblings) of the key.
 
-    Only "true" does. Other values are ignored, because a program may use the same metadata name for its own purposes.
+    The `siblings` entry must be exactly "true". Any other value is ignored, because a program may use that name for its
+    own purposes.
     """
     return metadata.get(SIBLINGS_NAME) == "true"
 
 
 def with_operation(save: Save, metadata: Mapping[str, str]) -> Save:
-    """Return `save` converted to an add or a remove, if `metadata["operation"]` is "add" or "remove".
+    """Convert `save` to an add or a remove if `metadata["operation"]` is "add" or "remove", and return the result.
 
-    An add applies to an integer or a set, and a remove to a set. Raises StateError if the add or remove is invalid.
+    An add applies to an integer or a set, and a remove applies to a set. Raises StateError if either is invalid.
 
-    Programs also use the name `operation` for their own purposes. Any other operation therefore leaves `save`
-    unchanged, and so does a saved value that is a JSON object.
+    `save` is returned unchanged if `operation` has another value, or if the value to save is a JSON object. The reason
+    is that programs also use the metadata name `operation` for their own purposes.
     """
     value, least = metadata.get("operation", ""), metadata.get("least", "")
     if value and value != "add" and _INTEGER.fullmatch(least):

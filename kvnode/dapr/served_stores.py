@@ -11,7 +11,10 @@ from kvnode.dapr.settings import DaprStore
 
 
 def current_type(kv: kvclient.Kv, store: str) -> str:
-    """Return the type that `store` has now, which may differ from that of a `Store` opened earlier."""
+    """Return the current `type` setting of `store`.
+
+    A `kvclient.Store` that was opened earlier may still report an old type.
+    """
     return Partitions(kv).table.settings(store).type
 
 

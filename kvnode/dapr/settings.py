@@ -92,8 +92,9 @@ class ComponentSettings:
     directory: Path
     """The directory that holds the store settings received from sidecars. The process locks it exclusively."""
     socket: Path | None = None
-    """The path of the Unix socket. Its file name without `.sock` is the component's name. None selects Dapr's default
-    folder (see `unix_socket`).
+    """The path of the component's Unix socket, or None for a path in Dapr's default folder (see `unix_socket`).
+
+    Dapr names the component after the socket's file name, without `.sock`.
     """
     socket_mode: int = 0o660
     """The permission bits of the socket. The default admits a sidecar that runs as another user in the same group."""

@@ -123,7 +123,7 @@ class StateStore:
         return session.store(settings.store, consistency=settings.consistency, ttl=ttl)
 
     def with_current_type(self) -> StateStore:
-        """Reopen the underlying `kvclient.Store` if the store's type has changed, and return `self` (R121)."""
+        """Reopen the underlying `kvclient.Store` if the store's configured `type` has changed (R121). Return `self`."""
         if current_type(self._kv, self.settings.store) != self._store.type:
             self._store = self._open_store(self._kv)
         return self
@@ -259,9 +259,11 @@ class StateStore:
         Pass the token back as `token` to continue; it is "" after the last page. `after`, `before` and `reverse` bound
         and order the keys as in `Store.scan`, and must be the same for every page.
 
-        The listing is eventually consistent unless the store is strong (R140). Keys under another app's key prefix are
-        omitted, because the caller could not read them. `folder_of` may map a key to one of its prefixes (a folder);
-        the page then lists that folder once in place of all its keys.
+        The listing is eventually consistent unless the store's consistency is strong (R140). Keys under another app's
+        key prefix are omitted, because the caller could not read them.
+
+        The optional callback `folder_of` returns the folder of a key, which is one of the key's prefixes. The page then
+        lists each folder once, in place of all its keys.
         """
         if limit < 1:
             raise errors.malformed(f"page_limit must be a positive integer, not {limit}")
@@ -477,7 +479,10 @@ class _ResponseSize:
         self._try_reserve(size)
 
     def add_duplicates(self, found: Mapping[str, Entry | KvError | None], keys: Sequence[str]) -> None:
-        """Reserve memory for repeated `keys`: each was read only once, but appears in the response several times."""
+        """Reserve memory for the extra copies of values whose key occurs more than once in `keys`.
+
+        Such a value is read and counted only once, but the response contains it once for each occurrence.
+        """
         if len(found) < len(keys):
             sizes = {key: len(entry.data) for key, entry in found.items() if isinstance(entry, Entry)}
             every, once = sum(sizes.get(key, 0) for key in keys), sum(sizes.values())
@@ -532,8 +537,9 @@ def _steps(operation: Operation) -> Iterable[kvclient.Put | kvclient.Delete | kv
 
 
 def _array(item: Item) -> bytes:
-    """Return all siblings as a JSON array, newest last. Binary values become base64 strings, as elsewhere in Dapr's
-    JSON.
+    """Return the concurrent values (siblings) of `item` as a JSON array, with the newest last.
+
+    Binary values become base64 strings, as elsewhere in Dapr's JSON.
     """
     return b"[" + b",".join(map(_element, item.apart())) + b"]"
 

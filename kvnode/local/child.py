@@ -1,7 +1,7 @@
 """One supervised process of a local cluster: a node or the gateway.
 
-The process counts as serving once it announces that on stdout. Only this process is ever signalled, and never after it
-has been reaped.
+The process counts as serving once it prints a line on stdout that says so. Signals go to this process alone. None is
+sent after the process has been reaped, because its id may have been reused.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ LOG_LINES = 5
 
 Reporter = Callable[[str], None]
 Phase = Literal["starting", "serving", "waiting", "paused", "stopping", "down"]
-"""The state of a child process. "waiting" means that a node awaits admission by `kvnode join` or `kvnode replace`."""
+"""The state of a child process.
+
+"waiting" means that the node waits for `kvnode join` or `kvnode replace` to admit it to the cluster.
+"""
 
 
 class Child:
@@ -39,7 +42,10 @@ class Child:
         self.log = directory / statefile.LOGS / f"{name}.log"
         self.phase: Phase = "down"
         self.settled = asyncio.Event()
-        """Set once the current process is serving, is waiting to be admitted, or has exited."""
+        """An event that is set when the process's startup ends.
+
+        The process is then serving, is waiting to be admitted to the cluster, or has exited.
+        """
         self.gone = asyncio.Event()
         """Set while no process is running."""
         self.gone.set()
@@ -61,7 +67,7 @@ class Child:
         return self.phase not in ("starting", "waiting", "down")
 
     def stats(self) -> NodeState:
-        """Return this process's entry for the state file."""
+        """Return this process's status (address, process id, phase and log path) for the supervisor's state file."""
         pid = self.pid
         return NodeState(self.name, self.address, pid, self._started if pid else "", self.phase, str(self.log))
 
@@ -83,8 +89,9 @@ class Child:
         self.gone.clear()
 
     async def watch(self, report: Reporter, changed: Callable[[], None]) -> None:
-        """Track the process's phase until it exits, calling `changed` on each change and reporting an
-        unexpected exit.
+        """Track the process's phase until it exits.
+
+        The callback `changed` is called on each change of phase. `report` receives a message if the exit is unexpected.
         """
         process = self._process
         assert process is not None

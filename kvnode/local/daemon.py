@@ -88,8 +88,8 @@ def _startup_error(supervisor: subprocess.Popen[bytes], log: Path, log_from: int
 def stop(directory: Path) -> list[str]:
     """Stop the cluster in `directory`, wait for it to exit, and return a list of messages for the user.
 
-    If the supervisor has died, its remaining processes are stopped directly. The list then has one message for each
-    process that had to be killed, and is otherwise empty. Raises LocalError if nothing is running there.
+    The list is normally empty. If the supervisor has died, this function stops the remaining processes itself, and adds
+    a message for each process that it has to kill. Raises LocalError if nothing is running in `directory`.
     """
     state = statefile.load_trusted(directory)
     grace_s = _drain_timeout_s(directory) + STOP_MARGIN_S

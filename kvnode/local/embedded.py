@@ -18,10 +18,11 @@ from kvnode.local.statefile import LocalError
 
 
 class LocalCluster:
-    """A cluster on this machine: `with kvnode.LocalCluster() as url, kvclient.sync.connect(url) as kv`.
+    """A context manager that runs a kvnode cluster on this machine and yields its URL.
 
-    The nodes listen on free ports of 127.0.0.1, without authentication. Where a block is inconvenient, as in a
-    notebook, call `start` and `stop`.
+    For example: `with kvnode.LocalCluster() as url, kvclient.sync.connect(url) as kv`. Where a `with` block is
+    inconvenient, as in a notebook, call `start` and `stop`. The nodes listen on free ports of 127.0.0.1, without
+    authentication.
 
     Args:
         nodes: The number of nodes. With three or more, every key has three replicas.

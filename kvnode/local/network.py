@@ -36,8 +36,9 @@ PEERS_FILE = "peers.json"
 
 
 class Network:
-    """All proxies of a cluster. Enter this context before the first node starts, and exit it after the
-    last one stops.
+    """A context manager that runs the proxies between all nodes of a local cluster.
+
+    Enter it before the first node starts, and exit it after the last node stops.
     """
 
     def __init__(self, config: Config) -> None:

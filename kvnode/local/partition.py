@@ -38,7 +38,11 @@ def parse_sides(text: str, names: Sequence[str]) -> list[set[str]]:
 
 
 def links_to_cut(sides: Sequence[set[str]], *, one_way: bool = False) -> set[Pair]:
-    """Return the directed links between nodes that share no side. With `one_way`, only those leaving the first side."""
+    """Return the (sender, receiver) links to cut in order to partition the network into `sides`.
+
+    Each side is a set of node names. A link is cut if no side contains both of its nodes. With `one_way`, a link is cut
+    only if its sender is also on the first side.
+    """
     everyone = sorted(set().union(*sides))
     apart = {pair for pair in permutations(everyone, 2) if not any(side.issuperset(pair) for side in sides)}
     return {pair for pair in apart if pair[0] in sides[0]} if one_way else apart

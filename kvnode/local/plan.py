@@ -100,11 +100,11 @@ def _from_saved_ring(config: Config, before: Config | None, requested: int) -> C
 
 
 def _with_stored_types(config: Config, before: Config | None) -> Config:
-    """Return `config`, with the type "value" for each predefined CRDT store that holds plain values on any node.
+    """Return `config`, adjusted so that stores with plain values from release 0.1 do not become CRDT stores.
 
-    Release 0.1 kept plain values in stores with these names. A node can detect such values only in its own data.
-    Without this function, the nodes could therefore choose different types, and would then refuse to connect to each
-    other (R89).
+    Some store names now have a CRDT type by default, but release 0.1 kept plain values under those names. If any node
+    has such values, the store gets the type "value" on all nodes. The nodes cannot decide this themselves, because each
+    sees only its own data. They could choose different types, and would then refuse to connect to each other (R89).
     """
     from kvnode.server.process import bootstrap
 
@@ -117,10 +117,10 @@ def _with_stored_types(config: Config, before: Config | None) -> Config:
 
 
 def with_ring(config: Config, note: Mapping[str, Any], before: tuple[NodeConfig, ...] = ()) -> Config:
-    """Return `config` with the nodes, partitions and replica counts of a ring that a node has saved.
+    """Return a copy of `config` whose nodes, partitions and replica counts come from a saved ring.
 
-    `note` is the saved snapshot of the ring. `before` lists the nodes of the previous configuration. A node that is in
-    the ring but not in `config` takes its settings from `before`.
+    `note` is a snapshot of the ring that a node has saved. `before` lists the nodes of the previous configuration. It
+    supplies the settings of any node that is in the ring but not in `config`.
     """
     known = {node.id: node for node in (*before, *config.nodes)}
     nodes = []
@@ -136,7 +136,7 @@ def with_ring(config: Config, note: Mapping[str, Any], before: tuple[NodeConfig,
 
 
 def with_quorums_of(config: Config, stores: Mapping[str, StoreConfig]) -> dict[str, StoreConfig]:
-    """Return `stores` with the replica counts and quorum sizes that they have in `config`."""
+    """Return a copy of `stores` in which each store's replica count and quorum sizes are taken from `config`."""
     sizes = {name: config.stores.get(name, config.stores[configuration.DEFAULT_STORE]) for name in stores}
     return {name: stores[name].with_quorums(each.replicas, each.q1, each.q2) for name, each in sizes.items()}
 
@@ -215,8 +215,10 @@ def resized(nodes: tuple[NodeConfig, ...], count: int) -> tuple[NodeConfig, ...]
 def with_node(config: Config, name: str, like: str = "") -> Config:
     """Return `config` with one more local node. Raises ConfigError if the name is invalid or taken.
 
-    If `like` names a node, the new node gets the same zone. Otherwise it gets a new zone if every existing node has a
-    zone of its own, and the smallest zone if not.
+    The first of these rules that applies selects the new node's zone:
+    - If `like` names a node, the new node joins that node's zone.
+    - If there are several nodes and each has its own zone, the new node gets a new zone.
+    - Otherwise it joins the zone with the fewest nodes.
     """
     zones = Counter(node.zone for node in config.nodes)
     zone = min(zones, key=lambda zone: (zones[zone], zone))
@@ -229,7 +231,10 @@ def with_node(config: Config, name: str, like: str = "") -> Config:
 
 
 def retire_directory(directory: Path) -> Path | None:
-    """Rename the obsolete data directory of a node that has left. Return the new path, or None if there is none."""
+    """Rename the data directory of a node that has left the cluster, and return the new path.
+
+    Return None if `directory` holds no node's data.
+    """
     if not (directory / "identity.json").exists():
         return None
     taken = {path.name for path in directory.parent.iterdir()}
@@ -265,8 +270,9 @@ def free_ports(count: int) -> list[int]:
 def claim_metrics_port(config: Config, host: str) -> socket.socket:
     """Reserve the first free metrics port, and return a socket that holds the reservation until it is closed.
 
-    The socket binds the UDP port with the same number, so the TCP port stays free for the node. Other supervisors on
-    this machine then skip that number, even while the node is down. Raises LocalError if no port can be used.
+    The reservation is a UDP socket with the same port number, so the TCP port stays free for the node. Other
+    supervisors on this machine fail to bind that UDP port, so they skip the number even while the node is down. Raises
+    LocalError if no port can be used.
     """
     first = config.metrics.port if config.metrics.port > 0 else METRICS_PORT
     planned = {config.gateway.http_port, config.gateway.grpc_port, *(node.port for node in config.nodes)}
@@ -305,8 +311,10 @@ def _started_with(config: Config) -> Config | None:
 
 
 def check_addresses(config: Config, *, with_gateway: bool = False) -> None:
-    """Raise LocalError if an address is in use or not local, and ConfigError if the gateway would be exposed without
-    authentication.
+    """Check that the nodes can listen on their addresses. With `with_gateway`, check the gateway too.
+
+    Raises LocalError if an address is in use or does not belong to this machine. Raises ConfigError if the gateway
+    would be exposed without authentication.
     """
     for node in config.nodes:
         try:

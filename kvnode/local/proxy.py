@@ -128,7 +128,7 @@ class Stream:
         return bool(self._buffer) and not self._buffer[-1][1]
 
     def throttle(self) -> None:
-        """Apply backpressure: read from the source only while both the buffer and the sink have room."""
+        """Pause reading from the source socket if the buffer or the destination is full, and otherwise resume."""
         self._source.read(not self._sink.is_full and self.buffered_bytes <= BUFFER_BYTES_MAX)
 
     def _deliver(self, data: bytes) -> None:

@@ -20,20 +20,24 @@ from typing import Final
 
 COUNTER_BITS: Final = 16
 WRITER_LOCAL_BITS: Final = 24
-"""The number of low bits in which the writer ids of one node differ; see `writer_id`."""
+"""The number of low bits of a writer id that change over a node's life. The other bits come from the node's id.
+
+`writer_id` describes the layout.
+"""
 _ROLLBACK_MASK: Final = 0x7F
 _FAR: Final = 0x80
-"""A flag bit in the clock's writer id. It marks a timestamp that is far ahead of physical time.
+"""A flag bit that the clock sets in its writer id when it issues a timestamp far ahead of physical time.
 
-The clock issues such a timestamp when a write must supersede a far-future version that a client has seen. Physical time
-may reach that timestamp later. The flag keeps the clock from then repeating the same pair of timestamp and writer id.
+The clock issues such a timestamp when a write must supersede a version from the far future. Physical time may later
+catch up, and the clock may then issue the same timestamp again. The flag gives the two writes different writer ids, so
+their versions still differ.
 """
 TIMESTAMP_MAX: Final = (1 << 63) - 1
 """Largest valid timestamp. No clock produces a greater one, so a peer that sends one is faulty."""
 _PLAUSIBLE_MS: Final = 100 * 365 * 86_400_000
 """Maximum milliseconds by which a client's timestamp may be ahead of this node's clock.
 
-The limit is generous, because this node's clock may start in 1970.
+The limit is 100 years, because this node's clock may be wrong and may even show the year 1970.
 """
 
 
@@ -48,10 +52,11 @@ def timestamp_to_ms(timestamp: int) -> int:
 
 
 def writer_id(node_id: int, incarnation: int) -> int:
-    """Return the writer id for one incarnation of a node. Versions store this id next to their timestamp.
+    """Return the id with which a node marks its eventual writes until its next restart.
 
-    The writer id is the node id with its low 24 bits replaced. 16 of those bits hold the incarnation. The clock uses
-    the other 8 to count backward jumps of time and to flag far-future timestamps.
+    `incarnation` is the node's start count. The writer id is `node_id` with its low 24 bits replaced. Sixteen of those
+    bits hold the incarnation. The clock uses the other eight to count backward jumps of time and to flag timestamps in
+    the far future.
     """
     return node_id >> WRITER_LOCAL_BITS << WRITER_LOCAL_BITS | (incarnation & 0xFFFF) << 8
 
@@ -59,8 +64,9 @@ def writer_id(node_id: int, incarnation: int) -> int:
 def is_plausible(timestamp: int, physical_ms: int) -> bool:
     """Return whether a client-supplied timestamp could have been issued by a node.
 
-    The limit is a fixed distance ahead of `physical_ms`, so it rises with time. A client therefore cannot block later
-    writes of a key by sending the greatest possible timestamp.
+    A timestamp is plausible if it is at most a fixed distance ahead of `physical_ms`. Without this check, a client
+    could send the greatest possible timestamp and so block all later writes of a key. The limit rises with time, so a
+    later write can always exceed an accepted timestamp.
     """
     return timestamp <= timestamp_from_ms(physical_ms + _PLAUSIBLE_MS)
 
@@ -78,16 +84,16 @@ class HybridClock:
         self._far = 0
         """The greatest timestamp issued more than `max_offset_ms` ahead of physical time."""
         self._is_far = False
-        """Whether `writer` has the bit `_FAR`, which marks a timestamp far ahead of physical time.
+        """Whether the flag bit `_FAR` is set in `self.writer`. It is set if the last timestamp was in the far future.
 
-        It is cached, because testing a bit of a large int is slow.
+        This field duplicates the bit, because testing a bit of a large int is slow.
         """
 
     def issue(self, physical_ms: int, above: int = 0) -> int:
-        """Return a new timestamp greater than `above`, which must not exceed TIMESTAMP_MAX.
+        """Return a new timestamp that is greater than `above`. `above` must not exceed TIMESTAMP_MAX.
 
-        The timestamp is unique only together with the clock's id, `self.writer`. Read that id after the call, which may
-        change it.
+        Only the pair of the timestamp and the clock's id, `self.writer`, is unique. Read `self.writer` after this call,
+        because the call may change it.
         """
         horizon = timestamp_from_ms(physical_ms + self.max_offset_ms)
         if self._is_far:

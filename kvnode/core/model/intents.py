@@ -1,11 +1,12 @@
 """Per-key state of multi-key transactions (write intents and commit records), and its encoding.
 
-An *intent* is stored in a secondary's record, like a Percolator lock. It holds the value that the key gets if the
-transaction commits. A *commit record* is stored in the primary's record. It lists the secondaries of a committed
-transaction whose intents may be unresolved. `kvnode.core.txn.participant` changes both.
+One key of a transaction is its *primary*, and the other keys are *secondaries*. An *intent* is a lock on a secondary,
+as in Percolator. It holds the value that the key gets if the transaction commits. A *commit record* is stored at the
+primary of a committed transaction. It lists the secondaries, which may still hold intents.
+`kvnode.core.txn.participant` changes both kinds of state.
 
-This state is appended to the record's encoded deduplication table, whose entries have a fixed size. The state is padded
-so that the total length is never a multiple of that size. One modulo operation therefore shows whether a table has
+This state is appended to the key's encoded deduplication table, whose entries have a fixed size. The state is padded so
+that the total length is never a multiple of that size. One modulo operation therefore shows whether a table has
 transaction state.
 
 Source: protocol R53-R56.
@@ -34,7 +35,7 @@ _NIL: Final = 0xC0
 _KEYS_BYTES_MAX: Final = 8 << 20
 """Maximum bytes of a commit record's key list after decompression.
 
-For comparison, 4,096 of the longest keys take 4 MiB.
+The limit is generous: even 4,096 keys of the maximum length take only 4 MiB.
 """
 
 TxnId = tuple[bytes, int]
@@ -81,7 +82,10 @@ class Intent(ValueObject):
         self.series = series
         self.sequence = sequence
         self.run = run
-        """The number of the transaction's latest run (try) that has prewritten this intent (R54)."""
+        """The number of the latest run that has written this intent (R54).
+
+        A run is one try at committing the transaction.
+        """
         self.first_incomplete = first_incomplete
         self.issued_ms = issued_ms
         self.deadline_ms = deadline_ms
@@ -109,7 +113,10 @@ class Intent(ValueObject):
 
 
 class CommitRecord(ValueObject):
-    """A list of the other keys of a committed transaction, stored at its primary key until they are all unlocked."""
+    """A list of the secondary keys of a committed transaction.
+
+    It is stored at the transaction's primary key until all the secondary keys are unlocked.
+    """
 
     __slots__ = ("packed", "sequence", "series")
     __match_args__: ClassVar[tuple[str, ...]] = ("series", "sequence", "packed")
@@ -191,8 +198,8 @@ def split_txn_state(encoded: bytes) -> tuple[bytes, TxnState]:
 def intent_in(encoded: bytes) -> Intent | None:
     """Return the transaction intent that is stored in an encoded deduplication table, or None if there is no intent.
 
-    The table must end in valid transaction state. The case without an intent is fast, because it reads a marker byte
-    and decodes nothing.
+    The caller must have checked that the table has valid transaction state appended to it. If there is no intent, the
+    function reads one marker byte and decodes nothing.
     """
     start = len(encoded) - _LENGTH_BYTES - int.from_bytes(encoded[-_LENGTH_BYTES:], "big")
     return None if encoded[start + 1] == _NIL else split_txn_state(encoded)[1].intent

@@ -174,22 +174,27 @@ RESOLVE: Final = 1
 The round sends an Accept only if the promises do not already prove that the record is chosen (R32).
 """
 ACCEPT_AGAIN: Final = 2
-"""A kind of internal Paxos round that has a quorum accept the key's latest value again, at a new ballot (R12)."""
+"""A kind of internal Paxos round that proposes a key's latest value again, unchanged, at a new ballot (R12)."""
 ANCHOR: Final = 3
-"""A kind of internal Paxos round that starts the purge of a tombstone. All N replicas accept it at one ballot (R35).
+"""A kind of internal Paxos round that starts the purge of a deleted key (R35).
 
-If the key is not deleted, the round leaves it as it is.
+The round proposes the key's tombstone again, and all N replicas must accept it. A key that is not deleted stays
+unchanged.
 """
 EVICT: Final = 4
-"""Kind of internal Paxos round that evicts a key: it expires the value now, if its version is unchanged (R131)."""
+"""A kind of internal Paxos round that evicts a key by making its value expire immediately (R131).
+
+The round has no effect if the key has been written since it was selected for eviction.
+"""
 
 
 def identity_read(
     kind: int, min_replies: int, now_ms: int, timeout_s: float, callback: Callable[[Result], None]
 ) -> Operation:
-    """Return an internal read that forces a Paxos round of the given `kind` without changing the value.
+    """Return an internal read operation that forces a Paxos round on a key.
 
-    `min_replies` is the number of replicas that must accept; 0 means a quorum.
+    `kind` is the purpose of the round: RESOLVE, ACCEPT_AGAIN, ANCHOR or EVICT. `min_replies` is the number of replicas
+    that must accept, and 0 means a quorum.
     """
     operation = read_operation(now_ms, 1000 * round(timeout_s), callback, min_replies)
     operation.identity = kind
@@ -248,22 +253,25 @@ class Result(ValueObject):
         self.is_final = is_final
         self.explanation = explanation
         self.anchor = anchor
-        """The ballot at which all N replicas accepted a tombstone, if the round started its purge; else NO_BALLOT."""
+        """The ballot at which all N replicas accepted the key's tombstone, which is the first step of its purge.
+
+        It is NO_BALLOT unless the operation asked for that step (ANCHOR) and the step is complete.
+        """
         self.run = run
         self.text = text
         """For NOT_APPLIED, an error message that replaces the default one for `code`, or ""."""
         self.expires_at_ms = expires_at_ms
-        """The key's expiry time in Unix milliseconds, if the write left that time unchanged (R106).
+        """The key's expiry time in Unix milliseconds, for a write that kept the existing expiry time (R106).
 
-        The result reports it because the client cannot compute it.
+        The result includes this time because the client cannot compute it from its own request.
         """
 
     @property
     def version(self) -> Version:
         """The key's new version, for an APPLIED result.
 
-        It is invalid after an integer add, a CRDT operation or a transactional read, because `payload` may then hold
-        more than a version.
+        Do not use this after an integer add, a CRDT operation or a read in a transaction. The `payload` of those
+        results may hold more than a version.
         """
         return Version(self.payload)
 

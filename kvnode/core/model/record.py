@@ -33,7 +33,11 @@ NO_ENTRY: Final = Entry(b"")
 
 
 class Record(ValueObject):
-    """A value of the Paxos register: the body that readers see, and the encoded deduplication table (R23)."""
+    """A value that Paxos agrees on for one key. It consists of the key's encoded value and its deduplication table.
+
+    Readers see only the value, `body`. The table holds the results of recent operations, so that a retry is not applied
+    twice (R23).
+    """
 
     __slots__ = ("body", "dedup_table")
     __match_args__: ClassVar[tuple[str, ...]] = ("body", "dedup_table")
@@ -72,8 +76,8 @@ class Record(ValueObject):
 def expiry_ms(body: bytes, at: int = 0) -> int:
     """Return the expiry time in Unix milliseconds of the encoded value at offset `at`, or 0 if it has none.
 
-    This is a faster equivalent of the client's `body_expires_ms`. It uses the library `librt`, which the client does
-    not depend on.
+    This is a faster equivalent of `body_expires_ms` in `kvclient`. The two are separate because this one needs the
+    library `librt`, which is not a dependency of the client.
     """
     return read_u64(body, at + VERSION_BYTES) if body else 0
 

@@ -89,8 +89,9 @@ def ballot_text(ballot: Ballot) -> str:
 
 
 def ballot_greatest_at(timestamp: int) -> Ballot:
-    """Return the greatest ballot with the given HLC timestamp. Promising it covers every ballot up to
-    that time (R11).
+    """Return the greatest possible ballot with the given hybrid logical clock timestamp.
+
+    A promise of this ballot implies a promise of every ballot up to that time (R11).
     """
     return Ballot(timestamp.to_bytes(8, "big") + b"\xff" * (BALLOT_BYTES - 8))
 
@@ -115,9 +116,10 @@ class BallotIssuer:
         return ballot
 
     def follow(self, ballot: Ballot) -> Ballot:
-        """Return a new ballot just above `ballot`, which this issuer must have issued.
+        """Return a new ballot just above `ballot`. `ballot` must come from this issuer.
 
-        An Accept asks the replicas to promise the new ballot, so that the next round can skip its prepare (R16, R19).
+        A proposer sends the new ballot with its Accept, and the replicas promise it. The proposer's next round can then
+        skip its prepare phase (R16, R19).
         """
         return self._next(ballot_timestamp(ballot))
 
@@ -144,7 +146,11 @@ def version_strong(ballot: Ballot, index: int) -> Version:
 
 
 def version_eventual(base_ballot: Ballot, timestamp: int, writer: int) -> Version:
-    """Return the version of an eventual write that is based on the change chosen at `base_ballot` (R7)."""
+    """Return the version of an eventual write (R7).
+
+    `base_ballot` is the ballot of the strong write that the eventual write builds on. `timestamp` and `writer` come
+    from the writing node's hybrid logical clock.
+    """
     return _version(base_ballot or NO_BASE_BALLOT, timestamp, writer)
 
 
@@ -154,8 +160,9 @@ def version_successor(version: Version) -> Version:
     The result keeps the ballot and the timestamp. Every later write therefore supersedes it, even a write that the
     Paxos round has not seen.
 
-    Only the version's last field grows, by `_SUCCESSOR_STEP`. That field holds a writer id or an index within a round.
-    The step is large so that the result equals neither a real index nor the node's writer id after a restart.
+    The function adds `_SUCCESSOR_STEP` to the version's last field, which holds a writer id or an index within a Paxos
+    round. The step is large so that the result cannot collide with another write's version. A small step could produce
+    a real index, or the writer id that the node will have after a restart.
     """
     return Version((int.from_bytes(version, "big") + _SUCCESSOR_STEP).to_bytes(VERSION_BYTES, "big"))
 
@@ -163,11 +170,11 @@ def version_successor(version: Version) -> Version:
 def version_fold(base: Version, entry: Version) -> Version:
     """Return the version of a key's Paxos value after an eventual write is merged into it (R7).
 
-    `base` is the Paxos value's version, and `entry` is the eventual write's. The result is `entry` with the greater of
-    the two versions' ballots.
+    `base` is the version of the Paxos value, and `entry` is the version of the eventual write. Every version starts
+    with a ballot. The result is a copy of `entry` that starts with the greater of the two ballots.
 
-    The ballot in `entry` is greater only if the write was made on top of a tombstone that has since been purged. The
-    result keeps that ballot, because copies of the write at other replicas would otherwise outrank the merged value
+    The ballot in `entry` is the greater one only if the write was made on top of a tombstone that is now purged. The
+    result must keep that ballot, because other replicas' copies of the write would otherwise outrank the merged value
     forever.
     """
     return Version(max(base[:BALLOT_BYTES] or NO_BASE_BALLOT, entry[:BALLOT_BYTES]) + entry[BALLOT_BYTES:])
@@ -196,7 +203,10 @@ def version_base_ballot(version: Version) -> Ballot:
 
 
 def version_timestamp(version: Version) -> int:
-    """Return the HLC timestamp of an eventual write's version, or 0 for a strong write's or an empty one."""
+    """Return the hybrid logical clock timestamp in `version`.
+
+    Only the version of an eventual write has a timestamp. The result is 0 for a strong write or an empty version.
+    """
     return read_u64(version, BALLOT_BYTES) if len(version) >= VERSION_BYTES else 0
 
 
@@ -240,8 +250,8 @@ def entry_counts(entry: Entry, base: Version, base_is_absent: bool) -> bool:
 def entry_is_above(entry: Entry, base: Version) -> bool:
     """Return whether the eventual write `entry` builds on a strong write that is newer than the version `base` (R15).
 
-    If so, either the caller has missed that strong write, or that write has been purged. Call this only if
-    `entry_counts` is false, which means that the entry does not apply to `base`.
+    If so, either the caller has missed the strong write, or the strong write has been purged. Call this only after
+    `entry_counts` has found that `entry` does not apply to `base`.
     """
     return entry[1 : 1 + BALLOT_BYTES] > (base[:BALLOT_BYTES] or NO_BASE_BALLOT)
 

@@ -109,13 +109,13 @@ def apply(
 
 
 def bare_tombstone(ballot: Ballot, base: Record) -> Record:
-    """Return the tombstone `base` with an empty deduplication table, if all of the table's entries have expired.
+    """Return a copy of the tombstone `base` without its deduplication table, if all entries of that table have expired.
 
     Expiry is measured at the time of `ballot`. Return NO_RECORD if an entry remains, if the table holds transaction
     state, or if `base` is not a tombstone.
 
-    A purge has no operations to run, so it calls this function as a cheaper equivalent of `apply` (R149). A property
-    test checks that the two agree.
+    A round that purges a key has no operations to run, so it calls this function as a cheaper equivalent of `apply`
+    (R149). A property test checks that the two agree.
     """
     table = base.dedup_table
     if not base.is_tombstone or dedup.has_txn_state(table):
@@ -126,9 +126,9 @@ def bare_tombstone(ballot: Ballot, base: Record) -> Record:
 
 
 def _hide_settled(results: list[Result], tombstone: Record) -> None:
-    """Clear the value in each result that holds `tombstone`, so that the key reads as if it had never existed (R38).
+    """Remove the record `tombstone` from the `results`, so that the key reads as if it had never existed (R38).
 
-    The tombstone is ready to be purged, so other replicas may already have removed it.
+    The tombstone is hidden because it is ready to be purged, and other replicas may already have removed it.
     """
     for result in results:
         if result.body == tombstone.body:
@@ -139,9 +139,9 @@ def _hide_settled(results: list[Result], tombstone: Record) -> None:
 def _unrecorded(operation: Operation, result: Result) -> Result:
     """Return the result to report for an operation whose outcome cannot be stored, because its key is being purged.
 
-    A read or a first attempt gets `result`. A retry gets UNKNOWN, because the rejection of a retry is final only once
-    it is stored in the deduplication table (R23). The client gets a definite answer if it retries again after the
-    purge.
+    A read, or the first attempt of a write, gets `result` unchanged. A retried write gets UNKNOWN. Its rejection would
+    be final only if the deduplication table stored it, because an earlier attempt could still run (R23). The client
+    gets a definite answer if it retries again after the purge.
     """
     return result if operation.is_read or operation.is_first_try else Result(UNKNOWN, code=codes.IN_DOUBT)
 
@@ -225,8 +225,8 @@ def _repeat(key: WorkingState, known: Completed) -> Result:
 def _reject_late(key: WorkingState, operation: Operation) -> Result:
     """Return the result for an operation that is past its deadline, without running it (R24).
 
-    The result is NOT_APPLIED if no attempt has taken effect and this Paxos round prevents any from taking effect later.
-    Otherwise the result is UNKNOWN.
+    The result is NOT_APPLIED if it is certain that the operation never takes effect. That requires that no attempt has
+    run yet, and that this Paxos round prevents any from running later. Otherwise the result is UNKNOWN.
     """
     if operation.is_first_try:
         # mark: first-attempt-late
@@ -246,9 +246,9 @@ def _reject_late(key: WorkingState, operation: Operation) -> Result:
 
 
 def _reject_evicted(operation: Operation) -> Result:
-    """Reject an operation because the result of an earlier attempt may have been evicted (R24).
+    """Reject an operation because the deduplication table may have evicted its entry to make room (R24).
 
-    The operation is within its deadline, but the deduplication table can no longer show whether it already ran.
+    The table can then no longer show whether the operation has already run, although its deadline has not passed.
     """
     if operation.is_first_try:
         # mark: first-attempt-behind-eviction
@@ -260,11 +260,11 @@ def _reject_evicted(operation: Operation) -> Result:
 def _is_current(key: WorkingState, known: Version) -> bool:
     """Return whether a CRDT value is unchanged since the operation that produced the version `known`.
 
-    Only the last field of each version is compared. That field holds an operation count and a hash. The timestamps
-    cannot be compared, because `known` comes from the deduplication table, which does not store them (R23).
+    `known` comes from the deduplication table, which stores versions without their timestamps (R23). The function
+    therefore compares only the last field of the versions, which holds an operation count and a hash.
 
-    If the value has changed, the client gets `known` without a timestamp. That is harmless, because an outdated version
-    matches no ETag anyway.
+    If the value has changed, the client receives the incomplete version `known`. The missing timestamp is harmless,
+    because an outdated version fails every ETag check anyway.
     """
     return version_origin(key.version) == version_origin(known)
 
@@ -302,9 +302,9 @@ def _with_expiry(key: WorkingState, payload: bytes) -> Result:
 def _remember(key: WorkingState, operation: Operation, result: int, version: Version) -> None:
     """Record an operation's outcome in the deduplication table.
 
-    An operation that changed nothing is recorded only if it is a retry or the write to a transaction's primary key
-    (R55). A retry must be recorded, because a delayed earlier attempt could otherwise run after the client has its
-    reply (R17, R23).
+    An operation that changed nothing is normally not recorded, but there are two exceptions. One is the write to a
+    transaction's primary key (R55). The other is a retry, because a delayed earlier attempt could otherwise run after
+    the client has received its reply (R17, R23).
     """
     if result in (dedup.UNCHANGED, dedup.REFUSED) and operation.is_first_try and operation.part is None:
         return

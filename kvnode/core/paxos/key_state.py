@@ -60,7 +60,8 @@ class WorkingState:
     def do(self, op: crdt.CrdtOp) -> bool:
         """Apply a CRDT operation to the key's value, and return whether the value changed.
 
-        In the CRDT, all Paxos rounds of the key share one actor id, as if they were a single replica.
+        A CRDT attributes each operation to an actor, which is normally a replica. All Paxos rounds of the key share one
+        actor id.
         """
         timestamp = max(ballot_timestamp(self.ballot), version_timestamp(self.version) + 1)
         body = crdt.apply_op(self.body, op, crdt.Origin(0, 0, timestamp))
@@ -80,7 +81,8 @@ class WorkingState:
     def follow(self, content: bytes, expires_at_ms: int, created_at_ms: int) -> None:
         """Replace the key's content, and give it the version just above the current one (R109).
 
-        Expiry and TTL changes use this, because they must not supersede a concurrent eventual write.
+        Expiry and TTL changes use this small step, because their version must stay below that of any concurrent
+        eventual write.
         """
         if self.version.startswith(self.ballot):  # no eventual write can be based on this round yet
             # mark: successor-within-round
@@ -94,8 +96,11 @@ class WorkingState:
     def edit(self, steps: tuple[Edit, ...], created_at_ms: int) -> tuple[int, Version]:
         """Apply all steps of one operation, or none of them. Return a tuple of an outcome code and the new version.
 
-        The outcome code is `dedup.APPLIED`, UNCHANGED, REFUSED or ADDED. REFUSED means that a precondition failed.
-        ADDED is the outcome of an integer add, and the returned version then also carries the sum.
+        The outcome code is one of these constants from `dedup`:
+        - APPLIED: the key has changed.
+        - UNCHANGED: the steps changed nothing.
+        - REFUSED: a precondition failed.
+        - ADDED: an integer add succeeded. The returned version then also carries the sum.
         """
         if (op := steps[0].crdt_op) is not None:
             return self._merge(steps[0], op)
@@ -157,7 +162,10 @@ def _needs_value(step: Edit) -> bool:
 
 
 def _sum(content: bytes, amount: int, least: int, most: int) -> int | None:
-    """Return the integer in `content` plus `amount`, or None if it is not an integer or out of range (R72)."""
+    """Return the sum of `amount` and the integer that `content` encodes (R72).
+
+    Return None if `content` is not an integer, or if the sum is below `least` or above `most`.
+    """
     number = parse_integer(content)
     return None if number is None or not least <= number + amount <= most else number + amount
 
@@ -172,13 +180,14 @@ def _lowers(content: bytes, new_content: bytes) -> bool:
 
 
 def precondition_fails(steps: tuple[Edit, ...], body: bytes) -> bool:
-    """Return whether `steps` would be rejected if the key's current body were `body`."""
+    """Return whether a precondition in `steps` would fail on a key that holds the encoded value `body`."""
     return WorkingState(ballot_make(0, 0, 0, 0), Record(body, b""), 0).edit(steps, 0)[0] == dedup.REFUSED
 
 
 def merged_version(key: WorkingState, op: crdt.CrdtOp) -> Version:
-    """Return the bytes for the version field of the reply to a CRDT operation.
+    """Return what the reply to the CRDT operation `op` carries in its version field.
 
-    After a put, they are the key's new version. After any other operation, they are the whole encoded value.
+    For a put, that is the key's new version. For any other operation, the field carries the key's whole encoded value
+    instead.
     """
     return key.version if op.action == PUT else Version(key.body)

@@ -64,7 +64,10 @@ class ReplicaState(ValueObject):
 
     @property
     def greatest(self) -> tuple[Ballot, Record]:
-        """The greatest ballot and its record. An accepted record below the committed ballot is obsolete (R15)."""
+        """A tuple of the ballot and record that this replica has accepted or committed, whichever ballot is greater.
+
+        An accepted record with a ballot below the committed one is obsolete (R15).
+        """
         if self.accepted_ballot > self.committed_ballot:
             return self.accepted_ballot, self.accepted
         return self.committed_ballot, self.committed
@@ -83,9 +86,9 @@ class Next(IntEnum):
 class CachedPromise(ValueObject):
     """A quorum of promises for `ballot`, which lets a key's next Paxos round skip its prepare phase (R19).
 
-    Only one round may use it, and that round must use exactly `ballot`. The other fields describe the previous round,
-    which chose `record` at `record_ballot`. `overlay` is the latest eventual write that the acceptors reported in that
-    round.
+    Only one round may use these promises, and that round must have exactly `ballot`. The other fields describe the
+    previous round. It chose `record` at `record_ballot`, and `overlay` is the latest eventual write that its acceptors
+    reported.
     """
 
     __slots__ = ("ballot", "overlay", "record", "record_ballot", "size_bytes")
@@ -144,9 +147,9 @@ class Round:
         """
         self.record = NO_RECORD
         self.base_version = NO_VERSION
-        """If the round skipped its prepare, the version of the value that it built on; otherwise empty (R10).
+        """The version of the value that the round builds on, if the round skipped its prepare phase (R10).
 
-        Acceptors use it to detect an eventual write that the round has not seen.
+        It is empty otherwise. Acceptors use this version to detect an eventual write that the round has not seen.
         """
         self.results: list[Result] = []
         self.local = NO_ENTRY
@@ -168,7 +171,8 @@ class Round:
     def on_promise(self, replica: int, promise: ReplicaState, now_ms: int) -> Next:
         """Handle a promise. Once a prepare quorum (Q1) has promised, compute the round's results (R15-R17).
 
-        That selects the current record, merges any eventual write (overlay entry) into it, and applies the operations.
+        To compute them, the round selects the key's current record, merges any eventual write into it, and applies the
+        operations.
         """
         if self.sent or replica in self.promises:
             return Next.WAIT
@@ -201,8 +205,8 @@ class Round:
     def _has_evidence(self, ballot: Ballot) -> bool:
         """Return whether the promises prove that the current record is chosen, so that no accept is needed (R17).
 
-        A prepare quorum of promises without a record proves that the key is absent: it intersects the accept quorum of
-        every record chosen at a lower ballot, and no lower ballot can be chosen any more.
+        If no promise holds a record, the key is proved absent. The promises intersect every accept quorum, so they
+        would show any record chosen at a lower ballot. They also prevent a lower ballot from being chosen later.
         """
         if not ballot:
             return True
@@ -216,10 +220,10 @@ class Round:
     # -- Phase 2: accept
 
     def begin_cached(self, cached: CachedPromise, local: Entry, now_ms: int) -> Next:
-        """Start the round in phase 2 with a cached promise (R19).
+        """Start the round at its accept phase, using the promises `cached` from the key's previous round (R19).
 
-        `local` is the eventual write (overlay entry) at this node's own replica. Return PROPOSE, or RETRY if the
-        promise cannot be used, in which case nothing has been proposed.
+        `local` is the key's eventual write at this node's own replica. Return PROPOSE, or RETRY if the promises cannot
+        be used. After RETRY, nothing has been proposed.
         """
         assert cached.ballot == self.ballot > cached.record_ballot
         self.base_ballot, self.base = cached.record_ballot, cached.record
@@ -277,9 +281,10 @@ class Round:
         return self.sent and self.tally.won
 
     def cached_promise(self) -> CachedPromise:
-        """Return the promises that let the key's next round skip its prepare phase. This round must be chosen.
+        """Return the promises that let the key's next round skip its prepare phase.
 
-        Each acceptor promised `next_ballot` when it acknowledged this round's Accept.
+        Call this only after this round's value is chosen. Each acceptor promised the next round's ballot when it
+        acknowledged this round's Accept.
         """
         assert self.is_chosen
         return CachedPromise(self.next_ballot, self.record, self.ballot, self.overlay)
@@ -287,8 +292,8 @@ class Round:
     def anchor(self) -> Ballot:
         """Return this round's ballot if the round can start the purge of the key's tombstone, and otherwise NO_BALLOT.
 
-        The round must have proposed the existing tombstone again, with an empty deduplication table (R24). The purge
-        may begin once all N replicas have accepted that proposal (R35).
+        A round can start the purge if it has proposed the existing tombstone again, with an empty deduplication table
+        (R24). The purge may begin once all N replicas have accepted that proposal (R35).
         """
         record = self.record
         is_bare = record.is_tombstone and not record.dedup_table
@@ -303,9 +308,10 @@ class Round:
         return self.on_refused(replica)
 
     def on_refused(self, replica: int) -> Next:
-        """Handle a rejection that left the replica unchanged.
+        """Handle a replica's rejection of this round. Return RETRY once a quorum is impossible, and WAIT until then.
 
-        The cause is clock skew, a full disk, or an eventual write at the replica that this round has not seen.
+        The rejected request left the replica unchanged. The cause is clock skew, a full disk, or an eventual write that
+        this round has not seen.
         """
         self.tally.add_no(replica)
         if self.sent:
@@ -355,13 +361,15 @@ def entry_to_fold(
 ) -> tuple[Entry, Ballot]:
     """Select the eventual write that a Paxos round must merge into the current value `base` (R15).
 
-    Return a tuple of an entry and a ballot, either of which may be empty. The entry is the latest eventual write in
-    `promises` that applies to `base`. For a CRDT, it is the merge of all such writes. A non-empty ballot means that the
-    round is outdated and must retry above that ballot.
+    Return a tuple of an entry and a ballot. The entry is the latest eventual write in `promises` that applies to
+    `base`, or empty if there is none. For a CRDT, it is the merge of all such writes. The returned ballot is normally
+    empty. If it is not, this round is outdated and must retry above that ballot.
 
-    An eventual write may build on a strong write that is newer than `base`. The round is outdated if the ballot of that
-    strong write is at least `ballot`, and the greatest such ballot is returned. Otherwise the eventual write applies,
-    because either the strong write has been purged (P1) or this round cannot win anyway.
+    An eventual write may build on a strong write that is newer than `base`. There are then two cases:
+    - The strong write's ballot is at least this round's `ballot`. The round is outdated, and the greatest such ballot
+      is returned.
+    - The strong write's ballot is lower. The eventual write applies, because either the strong write has been purged
+      (P1) or this round cannot win anyway.
     """
     entry, stale, version = NO_ENTRY, NO_BALLOT, base.version
     for promise in promises.values():

@@ -1,13 +1,14 @@
 """Linearizable quorum reads in one round trip, without a prepare (R20, R37), and local session reads (R49).
 
-A *digest* is a replica's ballots and versions of a key, without the value. Take the digests of at least N-Q2+1 of the N
-replicas, where Q2 is the accept quorum, and let m be the greatest accepted or committed ballot among them. If one
-replica reports m as committed, or Q2 have accepted it, then m is chosen. The replies intersect the accept quorum of
-every ballot chosen before the read began, so m is not stale (P2). No clock is involved.
+A *digest* is a replica's ballots and versions of a key, without the value. A read collects digests from at least N-Q2+1
+of the N replicas, where Q2 is the size of an accept quorum. Let m be the greatest accepted or committed ballot in those
+digests. The value at m is chosen if one replica has committed it, or if Q2 replicas have accepted it. That value is not
+stale, because the replies intersect every accept quorum that formed before the read began (P2). No clock is involved.
 
-If a replica reports an eventual write on top of the value at m, the read needs a full Paxos round, because a quorum
-must accept that write before a strong read returns it (M8d). It also needs one if an eventual write builds on a strong
-write later than m, which proves that the replies missed a change.
+The read needs a full Paxos round in two cases:
+- A replica reports an eventual write on top of the value at m. A quorum must accept that write before a strong read
+  returns it (M8d).
+- An eventual write builds on a strong write later than m. This proves that the replies missed a change.
 
 `kvnode.server.coordinator.strong.reads` sends the requests, hedges them, and falls back to a round.
 """
@@ -31,7 +32,7 @@ class Evidence(IntEnum):
     PENDING = 0
     """There are too few replies, or they are inconclusive. Wait for more."""
     PROVED = 1
-    """The current record is the one at `FastRead.ballot`; NO_BALLOT means that the key is absent."""
+    """The replies prove that the record at `FastRead.ballot` is current. If that is NO_BALLOT, the key is absent."""
     UNPROVED = 2
     """All replicas have replied, but no value is proved chosen.
 
@@ -42,7 +43,11 @@ class Evidence(IntEnum):
 
 
 def is_chosen(ballot: Ballot, digests: Collection[Digest], q2: int) -> bool:
-    """Return whether digests from distinct replicas prove `ballot` chosen: one has committed it, or Q2 accepted it."""
+    """Return whether the replicas' `digests` prove that the value at `ballot` is chosen.
+
+    It is chosen if one replica has committed it, or if `q2` replicas have accepted it. Each digest must come from a
+    different replica.
+    """
     if any(digest.committed_ballot == ballot for digest in digests):
         return True
     return sum(digest.accepted_ballot == ballot for digest in digests) >= q2
@@ -93,8 +98,10 @@ class FastRead:
     """Collects the replicas' replies to one quorum read, and determines whether they prove a value to be chosen.
 
     Each reply is a digest, which holds the key's ballots and versions without the value. Set `needed` to wait for more
-    replies than a read quorum (R27). Set `is_second` for a retry that began after the first read had ended. Such a
-    retry skips the check for a tombstone that was purged between two replies (R20, R37).
+    replies than a read quorum (R27).
+
+    A read normally checks whether the key was deleted and purged between two replies. Set `is_second` to skip that
+    check in a repeated read, which must have begun after the first read ended (R20, R37).
     """
 
     __slots__ = ("_digests", "ballot", "is_second", "needed", "quorums")
@@ -146,7 +153,7 @@ class FastRead:
         return any(entry_counts(head, base, is_absent) or entry_is_above(head, base) for head in heads)
 
     def _base(self, ballot: Ballot) -> tuple[Version, bool]:
-        """Return the version of the value at `ballot`, and whether the key counts as absent at that ballot.
+        """Return a tuple of the version of the key's value at `ballot`, and whether the key counts as absent then.
 
         The result does not depend on the order in which the replies arrived.
         """

@@ -53,8 +53,8 @@ NO_HORIZON: Final = b"\xff" * 8
 ROUND_MS_MAX: Final = 60_000
 """The assumed maximum time between a Paxos round's Prepare and its Accept, in milliseconds.
 
-After a replica makes a promise, it delays the purge of the key's tombstone by up to this time, so that the round can
-finish (R35).
+A replica that has promised a ballot for a deleted key waits up to this long before it purges the tombstone. The wait
+lets the promised round finish first (R35).
 """
 
 
@@ -116,11 +116,12 @@ class Register:
         self.digest = b""
         """Cached result of `make_digest(durable)`, cleared whenever `durable` changes."""
         self.prepared_ms = 0
-        """When this replica last promised a ballot while the key's tombstone awaited its purge (Unix milliseconds)."""
-        self.pins = 0
-        """Number of this key's row writes that are not yet durable. The cache does not evict the register while there
-        are any.
+        """The Unix time in milliseconds of the latest promise that this replica made for a key awaiting its purge.
+
+        A recent promise delays the purge of the key's tombstone, so that the promised round can finish first.
         """
+        self.pins = 0
+        """The number of this key's disk writes that are in progress. While it is nonzero, the register stays cached."""
 
     # -- Current state
 
@@ -131,9 +132,10 @@ class Register:
 
     @property
     def promise(self) -> Ballot:
-        """The effective promise: the greater of the promised ballot and the committed ballot (R6).
+        """The ballot below which this replica rejects proposals for the key (R6).
 
-        For an absent key it is also at least the purge floor, the ballot that preserves the promises of purged keys.
+        It is the greater of the promised ballot and the committed ballot. For an absent key, it is also at least the
+        *purge floor*. The floor is a ballot that replaces the promises of all keys that the replica has purged.
         """
         promise = max(self.promised, self.latest.committed_ballot)  # `promised` is never below the accepted ballot.
         return max(promise, self.floor) if self.floor and self.is_absent else promise
@@ -177,10 +179,10 @@ class Register:
         If the proposer skipped the prepare phase, `base` is the version from which it computed `record` (R19).
         Otherwise `base` is empty.
 
-        `horizon` is an encoded timestamp that limits how far `next_ballot` may jump into the future. Without the limit,
-        a coordinator whose clock is an hour ahead could block the key for all others (R5). An Accept beyond the limit
-        gets SKEW and changes nothing. The replica cannot promise a smaller ballot instead, because the next round
-        relies on `next_ballot` to skip its prepare (R19).
+        `horizon` is an encoded timestamp that limits how far in the future `next_ballot` may be. Without the limit, a
+        coordinator with a fast clock could block the key for all other coordinators (R5). If `next_ballot` exceeds the
+        limit, the result is SKEW and nothing changes. The replica cannot promise a smaller ballot instead, because the
+        proposer's next round relies on a promise of exactly `next_ballot` (R19).
         """
         state = self.latest
         if ballot in (state.accepted_ballot, state.committed_ballot):
@@ -240,10 +242,10 @@ class Register:
         return Verdict.DONE
 
     def commit_settled(self, ballot: Ballot, record: Record, now_ms: int) -> Verdict:
-        """Commit a tombstone that another replica has marked as ready to purge, and mark it so here too (R42).
+        """Commit the tombstone `record` and mark it as ready to purge, as another replica has already done (R42).
 
-        The key's eventual write is kept even if its version is lower than the tombstone's, because it may have been
-        made at a replica that has already removed the tombstone.
+        The key's eventual write is kept, even if its version is lower than the tombstone's. A lower version does not
+        prove that the write is older, because the write may come from a replica that had already purged the tombstone.
         """
         state, durable = self.latest, self.durable
         verdict = self.commit(ballot, record)
@@ -257,8 +259,9 @@ class Register:
     def _may_be_purged(self) -> bool:
         """Return whether this replica may have removed the key's tombstone in a purge.
 
-        A purge is ruled out only if the replica still holds a committed record, or an accepted proposal at or below
-        `floor`. `floor` is the ballot up to which the replica has purged keys.
+        The result is False in only two cases. Either the replica still holds a committed record, or it holds an
+        accepted proposal with a ballot of at most `self.floor`. The floor is the ballot up to which the replica has
+        purged keys.
         """
         state = self.latest
         return not state.committed_ballot and not NO_BALLOT < state.accepted_ballot <= self.floor
@@ -291,7 +294,8 @@ class Register:
     def anchor(self, ballot: Ballot, now_ms: int) -> Verdict:
         """Start the grace period of the key's tombstone at `now_ms`. This is the first of the three purge steps.
 
-        All N replicas must have accepted the tombstone at `ballot`, and this replica must have committed it.
+        The tombstone can be purged only after that period. All N replicas must have accepted the tombstone at `ballot`,
+        and this replica must have committed it.
         """
         verdict = self._purgeable(ballot)
         if verdict is not Verdict.DONE:
@@ -305,9 +309,11 @@ class Register:
     def settle(self, ballot: Ballot, now_ms: int, grace_ms: int) -> Verdict:
         """Mark the key's tombstone as ready to remove, if its grace period of `grace_ms` is over.
 
-        This is the second of the three purge steps. The first step, `anchor`, starts the grace period. A recent promise
-        delays this step, because the promised round could write the tombstone again after another replica has removed
-        it. The caller must wait until the state is durable before it acknowledges.
+        This is the second of the three purge steps. The first step, `anchor`, starts the grace period. The caller must
+        wait until the new state is durable before it acknowledges.
+
+        The step is delayed if this replica has recently promised a ballot for the key. The round with that ballot could
+        otherwise write the tombstone again after another replica has removed it.
         """
         verdict = self._purgeable(ballot)
         if verdict is not Verdict.DONE:
@@ -345,8 +351,8 @@ class Register:
     def forget_promise(self, horizon: Ballot) -> Verdict:
         """Remove a key that holds nothing but a Paxos promise (R6).
 
-        The promise is merged into the *purge floor*, a ballot that all absent keys of the partition count as having
-        promised. Return TOO_EARLY if the floor would exceed `horizon`.
+        The promise is not lost, because it is merged into the partition's *purge floor*. The floor is a ballot that
+        serves as the promise of every absent key. Return TOO_EARLY if the floor would exceed `horizon`.
         """
         if not self.is_absent or self.latest.overlay or self.pins:
             # mark: promise-row-in-use
@@ -479,9 +485,10 @@ def _committed(state: KeyState, ballot: Ballot, record: Record) -> KeyState:
 
 
 def remaining_overlay(record: bytes, overlay: Entry) -> Entry:
-    """Return what remains of the eventual write `overlay` once the encoded value `record` is committed (R30).
+    """Return the part of the eventual write `overlay` that a replica must keep after it commits `record` (R30).
 
-    The result is NO_ENTRY if `record` supersedes the write, or contains all of the write's CRDT operations.
+    `record` is an encoded value. The result is NO_ENTRY if `record` supersedes the write, or already contains all of
+    the write's CRDT operations.
     """
     if entry_is_crdt(overlay):
         return crdt.merge_overlay(record, overlay)
@@ -502,8 +509,8 @@ def visible_body(state: KeyState) -> bytes:
 def exposed_body(state: KeyState) -> bytes:
     """Return the encoded value to show a client, or empty bytes for a tombstone that is ready to be purged (R38).
 
-    That tombstone is hidden because other replicas may have removed it and accepted new writes. Its version would
-    outrank those writes.
+    Such a tombstone is hidden because other replicas may have purged it and then accepted new writes. The tombstone's
+    version would wrongly appear newer than those writes.
     """
     body = visible_body(state)
     return b"" if state.settled and body == state.committed.body else body
@@ -517,7 +524,7 @@ _OVERLAY: Final = 4
 _SETTLED: Final = 8
 _FLOOR: Final = 16
 _ENTRY_SHIFT: Final = 5
-"""Bit position at which the flag byte of an encoded `Digest` holds the two flags of the key's eventual write."""
+"""The left shift that places an eventual write's two flag bits in the first byte of an encoded `Digest`."""
 _LOCKED: Final = 128
 
 
@@ -571,8 +578,10 @@ def make_digest(state: KeyState, floor: Ballot) -> bytes:
 def digests_agree(local: bytes, other: bytes) -> bool:
     """Return whether two replicas' encoded digests prove that the local value is current (R20).
 
-    Use this only if two replicas form a read quorum. The proof has three conditions. `local` shows only a committed
-    value. `other` shows only accepted or committed values. Both have the same greatest ballot.
+    Use this only if two replicas form a read quorum. The proof has three conditions:
+    - `local` shows a committed value and nothing else.
+    - `other` shows nothing but accepted or committed values.
+    - The greatest ballot is the same in both digests.
 
     This shortcut compares the bytes without parsing them, and is 4 times as fast as the general check in `FastRead`. A
     property test checks that the two agree.

@@ -12,9 +12,9 @@ implements the steps at each key. The caller passes in every result and acts on 
 
 A *run* is one try at committing the transaction. A run that is *fenced* at the primary can never commit.
 
-Invariant: "not applied" is reported only for runs that can never commit. Such a run is either fenced or part of the
-client's first attempt. A first attempt has only one coordinator, which knows the outcome of every CommitPrimary that it
-sent.
+Invariant: the coordinator reports "not applied" only for runs that can never commit. It knows this in two cases. In the
+first, the run is fenced. In the second, the run belongs to the client's first attempt. A first attempt has only one
+coordinator, so that coordinator can tell whether any CommitPrimary has succeeded.
 """
 
 from __future__ import annotations
@@ -40,8 +40,10 @@ class Next(IntEnum):
 
 
 class TxnStateMachine:
-    """A coordinator's two-phase commit state for one transaction. Position 0 is the primary; the rest
-    are secondaries.
+    """A coordinator's two-phase commit state for one transaction.
+
+    The transaction's keys are identified by their positions. Position 0 is the primary key, and the others are
+    secondary keys.
     """
 
     __slots__ = (
@@ -79,9 +81,10 @@ class TxnStateMachine:
 
     @property
     def lacks_versions(self) -> bool:
-        """True if some secondaries never acknowledged the prewrite, so their new versions must be queried.
+        """True if this coordinator does not know the new versions of some secondary keys, so it must query them.
 
-        Meaningful only after the transaction has ended as APPLIED.
+        A version is unknown if the coordinator has received no reply to that key's prewrite. Use this property only
+        after the transaction has ended as APPLIED.
         """
         return len(self._ready) < len(self.versions) - 1
 
@@ -125,7 +128,7 @@ class TxnStateMachine:
         return Next.CHECK_STATUS
 
     def on_status_result(self, result: Result) -> Next:
-        """Handle the result of CheckTxnStatus."""
+        """Handle the primary key's answer to whether the transaction has committed (`CheckTxnStatus`)."""
         assert not self._is_prewriting
         if result.kind is APPLIED:
             return self._on_applied(result)
@@ -162,10 +165,11 @@ class TxnStateMachine:
         return Next.CHECK_STATUS
 
     def _restart(self, fence: int) -> Next:
-        """Start the transaction again with a new run number, because a blocked request has aborted the current run.
+        """Start a new run of the transaction, because a request that waited for its locks has aborted the current run.
 
-        A run is one try at committing. `fence` is the highest aborted run number, and the new number is greater. If
-        `fence` belongs to a later attempt by the client, another coordinator has taken over, so the result is UNKNOWN.
+        A run is one try at committing. `fence` is the highest aborted run number, and the new run gets a greater
+        number. If `fence` shows that the client has retried meanwhile, another coordinator has taken over, so the
+        result is UNKNOWN.
         """
         run = 1 + (self.run if fence == RUN_MAX else max(self.run, fence))
         if run > last_run(self._attempt):

@@ -118,10 +118,10 @@ class Prewrite(ValueObject):
         return _ready(key, operation, new_body)
 
     def _renew(self, key: WorkingState, operation: Operation, intent: Intent) -> Result:
-        """Raise the run number in this transaction's existing intent to `self.run`.
+        """Handle a repeated prewrite of a key that the same transaction has already locked.
 
-        A run is one try at committing. After the update, a delayed abort of an earlier run no longer discards the
-        intent.
+        The lock (`intent`) stores the number of a run, which is one try at committing. This method raises that number
+        to `self.run`, so that a delayed abort of an earlier run cannot discard the lock.
         """
         if intent.digest != self.digest:
             return Result(NOT_APPLIED, code=codes.OPERATION_ID_REUSED)
@@ -133,7 +133,7 @@ class Prewrite(ValueObject):
 
 
 def _ready(key: WorkingState, operation: Operation, new_body: bytes) -> Result:
-    """Return the result of locking a key for a transaction (a prewrite).
+    """Return the APPLIED result for a key that a transaction has just locked in its prewrite phase.
 
     If the transaction only reads the key, the result holds the key's value. Otherwise it holds the key's new version.
     """
@@ -149,8 +149,8 @@ def _only_reads(operation: Operation) -> bool:
 def _locked_read(key: WorkingState) -> Result:
     """Return an APPLIED result with the key's current value, for a transaction that locked the key only to read it.
 
-    An absent key is reported as a tombstone, because the client interprets empty bytes as "the value is no longer
-    known".
+    An absent key is reported as a tombstone rather than as empty bytes. The client would take empty bytes to mean that
+    the value is no longer known.
     """
     return Result(APPLIED, key.body or body_pack(ABSENT_VERSION, 0, 0, TOMBSTONE))
 
@@ -186,10 +186,10 @@ class CommitPrimary(ValueObject):
         self.run = run
         self.since_ms = since_ms
         self.secondaries = secondaries
-        """The transaction's other keys, as storage keys. The coordinator has locked all of them in this `run`."""
+        """The storage keys of the transaction's secondary keys. The coordinator has already locked all of them."""
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
-        """Commit the transaction: write its primary key, and store the list of its other keys there.
+        """Commit the transaction by writing its primary key. The same write stores a list of the secondary keys.
 
         Return FENCED instead if a status check (`CheckTxnStatus`) has already aborted this try of the transaction.
         """
@@ -246,11 +246,13 @@ class CheckTxnStatus(ValueObject):
         """
 
     def do(self, key: WorkingState, operation: Operation) -> Result:
-        """Return APPLIED if the transaction committed. Otherwise abort its tries up to `run`, and return FENCED.
+        """Return APPLIED if the transaction has committed. Otherwise abort it and return FENCED.
 
-        FENCED with `is_final` means that the transaction never committed. FENCED without `is_final` means that the
-        outcome has expired from the deduplication table. The caller may discard the transaction's locks in both cases.
-        That is safe because a committed transaction keeps its commit record until all its locks are released.
+        The abort covers the transaction's commit tries up to the number `self.run`. If a FENCED result has `is_final`
+        set, the transaction never committed. If not, the outcome has expired from the deduplication table.
+
+        After any FENCED result, the caller may discard the transaction's locks. That is safe even for an expired
+        outcome, because a committed transaction keeps a separate commit record until all its locks are released.
         """
         table, name = key.dedup_table, operation.name
         known = table.find(*name)
@@ -280,7 +282,8 @@ class CheckTxnStatus(ValueObject):
     def _is_forgotten(self, key: WorkingState, operation: Operation) -> bool:
         """Return whether the deduplication table may have dropped the transaction's outcome.
 
-        If so, the table rejects every further try of the transaction anyway (R24).
+        A dropped outcome needs no new abort record, because the table already rejects every further try of such a
+        transaction (R24).
         """
         table, ballot_ms = key.dedup_table, key.ballot_ms
         return (
@@ -291,10 +294,10 @@ class CheckTxnStatus(ValueObject):
 
 
 class ResolveIntent(ValueObject):
-    """Phase 2 of two-phase commit: apply or discard a transaction's intent at a secondary (R55).
+    """Phase 2 of two-phase commit: apply or discard the write that a transaction has prepared on a secondary key (R55).
 
-    The step always needs an accept, even if it finds no intent, because an earlier proposal that resolved the intent
-    may not have been chosen.
+    The prepared write is called an intent. The step's Paxos round runs its accept phase even if it finds no intent,
+    because the intent may have been removed by an earlier proposal that is not chosen yet.
     """
 
     __slots__ = ("is_applied", "run")

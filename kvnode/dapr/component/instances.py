@@ -76,8 +76,8 @@ def select_properties(properties: Mapping[str, str]) -> dict[str, str]:
 def make_store(instance: str, used: Mapping[str, str]) -> DaprStore:
     """Build the settings of the Dapr state store named `instance` from `used`, the properties in its component file.
 
-    The cluster's store defaults to the same name. There is no key prefix, because the sidecar has already added it.
-    Raises ConfigError if a value is invalid.
+    Unless `used` names a store of the cluster, `instance` also serves as that name. The settings have no key prefix,
+    because the sidecar adds the prefix itself. Raises ConfigError if a value is invalid.
     """
     try:
         consistency = options.parse_consistency(used.get("consistency"))

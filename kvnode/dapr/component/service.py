@@ -56,12 +56,13 @@ INIT_TIMEOUT_S = 5.0
 _LENGTH_BYTES = 3
 """Extra bytes to reserve for each item of a bulk response, because the item's protobuf length prefix may grow.
 
-It grows when the item's short placeholder error is replaced with the value.
+Each item starts as a short placeholder error. Replacing that placeholder with the value can lengthen the prefix.
 """
 _ENCRYPTED = re.compile(rb"[A-Za-z0-9+/]{38,}+={0,2}\|\|")
-"""Matches the start of a value that a Dapr sidecar has encrypted. No JSON text starts in this way.
+"""A pattern that matches the start of a value encrypted by a Dapr sidecar. It never matches JSON text.
 
-The format is the nonce, ciphertext and tag (28 bytes or more) in base64, then `||` and the encryption key's name.
+An encrypted value is base64 text, followed by `||` and the name of the encryption key. The base64 text encodes the
+nonce, ciphertext and tag, which take at least 28 bytes.
 """
 _OUTBOX_MARKER = re.compile(r"outbox-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 """The key that a sidecar's outbox adds to a transaction, and reads to learn whether the transaction committed."""
@@ -284,9 +285,10 @@ def _default_consistency(
 ) -> str:
     """Return the consistency for a request that specifies none, or "" for the store's default.
 
-    Two kinds of request get "strong". Requests with a `partitionKey` come from Dapr's actors and workflows, which must
-    read their own writes. Requests for an outbox marker key tell the sidecar whether a transaction committed. A stale
-    read of that key could make the sidecar discard the message of a committed transaction.
+    The result is "strong" for two kinds of request:
+    - A request with a `partitionKey` comes from a Dapr actor or workflow, which must read its own writes.
+    - A request for an outbox marker key tells the sidecar whether a transaction committed. After a stale read, the
+      sidecar could discard the message that a committed transaction should publish.
     """
     is_marker = _OUTBOX_MARKER.fullmatch(request.key.rpartition(SEPARATOR)[2])
     return "strong" if is_marker or request.metadata.get("partitionKey") else ""
@@ -326,7 +328,10 @@ async def run(settings: ComponentSettings) -> None:
 
 
 async def serve(settings: ComponentSettings, stopped: asyncio.Event, announce: Callable[[Path], None]) -> None:
-    """Serve until `stopped` is set, then drain. Calls `announce` with the socket path once the cluster is connected."""
+    """Run the pluggable component until `stopped` is set, then finish the in-flight calls.
+
+    The callback `announce` receives the socket path once the component has connected to the cluster.
+    """
     path = (settings.socket or unix_socket.default_path(os.environ)).absolute()
     with closing(Instances(settings.directory)) as instances:
         component = Component(instances)

@@ -3,9 +3,12 @@
 The file name determines the component type: `kvnode.sock` is `state.kvnode`. A stale socket left by a crashed component
 is removed, but a socket with a listener, or any other kind of file, is not.
 
-A sidecar lists the folder once, at startup, and can hang on a socket that has no listener. The socket is therefore
-bound at a private path, linked to its public path once the server is running, and unlinked before the server stops.
-This also keeps the gRPC library, which deletes the path that it bound, from deleting a successor's socket.
+A sidecar lists the socket's folder once, at startup, and can hang on a socket that has no listener. The component
+therefore binds its socket at a private path. It links the socket to the public path once the server is running, and
+removes that link before the server stops.
+
+The private path has a second benefit. The gRPC library deletes the path that it bound when it stops, and the public
+path may by then belong to a new component process.
 """
 
 from __future__ import annotations

@@ -36,8 +36,8 @@ def parse_save(
 ) -> Save:
     """Convert a StateItem or a SetRequest to a `Save`. Raises StateError if it is invalid.
 
-    `content_type` and `consistency` are the defaults for an item that does not specify them. The content type of
-    an encrypted value describes its plaintext, so it is ignored.
+    `content_type` and `consistency` are the defaults for an item that does not specify them. With `is_encrypted`, the
+    content type is ignored, because it describes the plaintext and not the value to store.
     """
     metadata = get_metadata(item)
     value = options.parse_value(item.value, "" if is_encrypted else metadata.get("contentType", "") or content_type)

@@ -74,7 +74,10 @@ class Caller(NamedTuple):
     metadata: Mapping[str, str]
     """The call's gRPC metadata. If a name is repeated, the first value wins."""
     read_reservation: Reservation
-    """Counts the values that this call has read from the cluster against the process's limit on buffered bytes."""
+    """A memory reservation for the values that this call has read from the cluster.
+
+    It counts against the process's limit on buffered bytes.
+    """
     context: grpc.aio.ServicerContext[bytes, bytes]
     """gRPC's context object, through which a handler sends response headers and the messages of a stream."""
 

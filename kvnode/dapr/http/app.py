@@ -109,7 +109,7 @@ class Api:
         }
 
     def begin(self, states: States, quorums: QuorumHealth) -> None:
-        """Start serving state requests and reporting healthy."""
+        """Start serving state requests from `states`, and start answering health checks through `quorums`."""
         self._states, self._quorums = states, quorums
 
     def end(self) -> None:

@@ -247,7 +247,7 @@ class LimitedProtocol(HttpToolsProtocol):
         self._limiter.admission.bytes_held += self._unread_bytes
 
     def resume_writing(self) -> None:
-        """Stop the timeout and release the unread bytes, because the client has caught up."""
+        """Stop the timeout and release the memory reserved for unread data, because the client is reading again."""
         super().resume_writing()
         self._since_s = None
         self._release_unread()

@@ -42,8 +42,9 @@ show the last few minutes.
 POINTS_MAX = 300
 """Number of chart points kept, which covers more than the five minutes that the page draws."""
 STREAM_S = 300
-"""Seconds after which a stream ends and the browser reconnects. This frees the slot of a reader that has
-disappeared.
+"""Seconds after which the dashboard ends a page's event stream, so that the browser has to reconnect.
+
+The number of streams is limited, so a page that has silently disappeared must not keep its stream forever.
 """
 HOT_MAX = 8
 USAGE_ROWS_MAX = 20
@@ -54,7 +55,7 @@ _PRIVATE = {**PRIVATE, "x-accel-buffering": "no"}
 
 Stats = Mapping[str, Any]
 Buckets = Counter[tuple[float, float]]
-"""A latency histogram: (lower bound, upper bound) in seconds -> number of requests."""
+"""A latency histogram. It maps each bucket's (lower bound, upper bound) in seconds to its number of requests."""
 _log = logging.getLogger("kvnode.dapr")
 
 
@@ -66,7 +67,7 @@ class Console(Protocol):
 
     @property
     def is_open(self) -> bool:
-        """Whether `kvnode up` has started this gateway, and the nodes do not require clients to authenticate."""
+        """Whether the cluster is open to local clients: `kvnode up` started it, and it requires no authentication."""
 
     async def describe(self, kv: kvclient.Kv, nodes: Sequence[Stats]) -> Stats:
         """Summarize the nodes' status reports for the page. The result contains no key or store names."""
@@ -107,7 +108,7 @@ class Dashboard:
 
     @contextlib.asynccontextmanager
     async def watching(self, kv: kvclient.Kv) -> AsyncIterator[None]:
-        """Poll the cluster for the duration of the block. On exit, end all event streams."""
+        """A context manager that polls the cluster's state for the dashboard. On exit, it ends all event streams."""
         async with asyncio.TaskGroup() as group:
             self._kv = kv
             task = group.create_task(self._watch(kv))
@@ -210,7 +211,10 @@ class Dashboard:
         return JSONResponse(self._console.explain(redacted), headers=_PRIVATE)
 
     async def inject_fault(self, request: Request) -> Response:
-        """Inject the fault named in the path on the query's `node`. Raises StateError or kvclient.KvError."""
+        """Inject the fault that the request's path names, on the node in the query parameter `node`.
+
+        Raises StateError or kvclient.KvError.
+        """
         await self._console.inject_fault(
             self._connected(), request.path_params["what"], request.query_params.get("node", "")
         )
@@ -224,8 +228,9 @@ class Dashboard:
 
 
 def latency_delta(before: Stats, now: Stats) -> Buckets:
-    """Return a node's latency histogram for the interval between two status reports. It is empty if
-    either lacks one.
+    """Return a histogram of the latencies of a node's requests between the status reports `before` and `now`.
+
+    The result is empty if either report has no latency histogram.
     """
     pairs = zip(before.get("latency_buckets", ()), now.get("latency_buckets", ()), strict=False)
     return Counter({(low_s, high_s): count - old for (*_, old), (low_s, high_s, count) in pairs if count > old})

@@ -61,9 +61,10 @@ class Visibility:
         self.is_whole_cluster = is_open and is_local and not is_mapped
 
     def for_request(self, scope: Scope) -> Visibility:
-        """Return what the sender of this request may see: a request through a proxy never sees the whole cluster.
+        """Return the `Visibility` that applies to the HTTP request `scope`.
 
-        Call this first, because the other methods do not check for a proxy.
+        A request that came through a proxy never sees the whole cluster. Call this method before any other, because the
+        others do not check for a proxy.
         """
         return Visibility(self._settings, is_open=False) if self.is_whole_cluster and _is_proxied(scope) else self
 
@@ -97,7 +98,7 @@ class Visibility:
         return check_key(store.name, store.key_prefix, key, has_prefix=self.is_whole_cluster)
 
     def shown_as(self, store: str, key: str) -> tuple[str, str] | None:
-        """Convert a store and key of the cluster to their names on the dashboard, or to None if the key is hidden."""
+        """Return the (store, key) names under which the dashboard shows a cluster key, or None if it is hidden."""
         if self.is_whole_cluster:
             return store, key
         for name, served in self._settings.stores.items():

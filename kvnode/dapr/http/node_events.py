@@ -19,7 +19,10 @@ class NodeEvent(NamedTuple):
 
 
 def node_events(before: Statuses, now: Statuses, at_s: float) -> Iterator[NodeEvent]:
-    """Yield the events between two polls, given each node's status by name. The first poll has none."""
+    """Yield the events, such as a node going down, that happened between two polls of the cluster.
+
+    `before` and `now` map each node's name to its status at the two polls. An empty `before` yields no events.
+    """
     if not before:
         return
     was_degraded, degraded = degraded_nodes(before), degraded_nodes(now)

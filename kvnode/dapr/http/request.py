@@ -55,8 +55,8 @@ class Request:
     def etag(self) -> str:
         """Return the ETag in `If-Match`, which may be bare (as Dapr's users send it) or quoted (as HTTP specifies).
 
-        A missing or empty header gives "", which means no condition. A pair of empty quotes is returned unchanged: the
-        sender asked for a condition, so the result is an ETag that never matches.
+        A missing or empty header gives an empty string, which means no condition. A header of just two quote characters
+        is returned with its quotes. Its sender asked for a condition, so it must act as an ETag that never matches.
         """
         etag = self.header(b"if-match")
         return etag[1:-1] if len(etag) > 2 and etag[0] == etag[-1] == '"' else etag
@@ -64,7 +64,8 @@ class Request:
     def check_conditions(self, *, may_match: bool = False) -> None:
         """Raise StateError if a write request has an unsupported header, such as `If-None-Match`.
 
-        The header would otherwise be ignored silently. `If-Match` is supported only if `may_match` is true.
+        Without this check, the header would be ignored silently. `If-Match` counts as unsupported unless `may_match` is
+        true.
         """
         if b"if-none-match" in self.headers:
             raise errors.malformed("If-None-Match is not supported: use concurrency=first-write to create a key")
