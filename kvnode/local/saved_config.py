@@ -1,8 +1,8 @@
 """Read the copy of the configuration that `kvnode up` saves in a data directory.
 
-A copy saved by release 0.1 may be invalid today, for example if it has public node addresses and no [security] table.
-Users correct their own cluster file, not this copy. The copy must still be readable, because it records how the data
-was placed on the nodes.
+A copy that release 0.1 saved may be invalid today, for example if it has public node addresses and no [security] table.
+The copy stays invalid, because users correct only their own cluster file. The copy must still be readable, because it
+records how the data was placed on the nodes.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ def load(path: Path) -> Config:
 
     Raises ConfigError.
 
-    If release 0.1 saved it and it is no longer valid, the result has only the cluster's name, nodes, partitions and
-    quorums. Never start nodes with the result.
+    A configuration that release 0.1 saved may no longer be valid. The result then has only the cluster's name, nodes,
+    partitions and quorums. Never start nodes with the result.
     """
     try:
         return configuration.load(path)

@@ -93,7 +93,9 @@ class Supervisor:
         self._grace_s = config.limits.drain_timeout_s + STOP_GRACE_S
 
     async def run(self, on_started: Callable[[Supervisor], None], owner: int = 0) -> int:
-        """Start all nodes, call `on_started` once each is serving or has failed, and supervise them until stopped.
+        """Start all nodes, and supervise them until the cluster is stopped.
+
+        `on_started` is called once every node is serving or has failed.
 
         If `owner` is the parent's process id, the cluster stops when that process exits.
 
@@ -182,7 +184,10 @@ class Supervisor:
         files.replace(self.config_path, self.config.to_toml().encode())
 
     async def _add(self, name: str, like: str) -> Child:
-        """Add a node that is not in the ring yet to the configuration. `like` names the node it replaces, if any."""
+        """Add the new node `name` to the configuration, and return its `Child`, which is not started yet.
+
+        `like` names the node that the new one replaces, or is empty.
+        """
         if name == GATEWAY:
             raise LocalError(f'"{GATEWAY}" is reserved for the gateway; choose another node name')
         if like:
@@ -355,7 +360,10 @@ class Supervisor:
         return self.stats()
 
     def stats(self) -> dict[str, Any]:
-        """Return the status sent in every control reply, including the log tails of processes that are not serving."""
+        """Return the cluster's status, which is sent in every reply on the control socket.
+
+        The status includes the last log lines of each process that has not started serving.
+        """
         scheme = "https" if self.config.security.clients == "users" else "http"
         return {
             "metrics": {

@@ -235,7 +235,10 @@ class Batcher:
         self.release()
 
     def _flush(self) -> None:
-        """Send the collected batches, the local node's last, because its replies may arrive during the call."""
+        """Send the collected batches.
+
+        The local node's batches are sent last, because the local replica may reply before the send returns.
+        """
         batches, self._unsent = self._unsent, []
         self.flushes += 1
         local = self._peers.view.local
@@ -294,9 +297,9 @@ class Batcher:
             self._end_delivery(slot, batch)
 
     def on_reply(self, index: int, number: int, reply: m.Message) -> None:
-        """Deliver the reply of node `index` to one item, or its rejection of a whole batch.
+        """Deliver node `index`'s reply to one request of a batch, or the node's rejection of the whole batch.
 
-        Raises MessageError if the reply is malformed.
+        `number` identifies the request or the batch. Raises MessageError if the reply is malformed.
         """
         slot, position = -number >> _SLOT_BITS, (-number & _SLOT_MASK) - 1
         batch = self._open.get(slot)

@@ -13,9 +13,9 @@ that is ahead also does lasting harm, because its promises and timestamps persis
   are set back, time continues from there at `_PACE` times real speed until they catch up. Nodes exchange the majority
   time in heartbeats and store it on disk, so it also binds nodes that were down, and survives restarts. A node whose
   clock alone was ahead has not advanced the majority time, and goes back immediately.
-- **Without a majority, the earliest clock wins**, but never one before the majority time. With one of three nodes down
-  the other two must still agree, or each rejects the other's ballots; and a promise made at a time far ahead blocks its
-  key until that time.
+- **Without a majority, the earliest clock wins**, but never one before the majority time. With one of three nodes down,
+  the other two must still agree, or each rejects the other's ballots. The earlier clock is the safe choice, because a
+  promise with a time far ahead blocks its key until that time.
 
 Invariant: the monotonic clock is read before the wall clock. A process pause between the two readings then looks like a
 forward jump that ends with the next reading. In the opposite order, the wall clock would first look late, and then look
@@ -50,7 +50,8 @@ class ClusterClock:
     def __init__(self, clock: Clock, offset_ms_max: int, majority_time_ms: int = 0) -> None:
         """Create a cluster clock that is based on the machine's `clock`.
 
-        `majority_time_ms` is the latest time that a majority of clocks had reached, as stored before the last restart.
+        `offset_ms_max` is the allowed difference between two nodes' clocks. `majority_time_ms` is the latest time that
+        a majority of the clocks was known to have reached before this node restarted.
         """
         self._wall_ms = clock.wall_ms
         self.monotonic_s = clock.monotonic_s
@@ -65,7 +66,7 @@ class ClusterClock:
         """
         self._majority_s, self._majority_ms = self._anchor_s, float(majority_time_ms)
         self._from_ms = self._until_ms = 0
-        """The start of a range of wall clock readings that need no check for a jump. `_until_ms` is its end."""
+        """Wall clock readings from `_from_ms` up to `_until_ms` are used without a check for a clock jump."""
         self.ahead_ms = 0
         """How far cluster time is ahead of the wall clocks; normally 0.
 
@@ -136,13 +137,13 @@ class ClusterClock:
         self._evaluate()
 
     def _use_earliest(self, earliest_ms: int) -> None:
-        """Move cluster time back to the clock that is furthest behind, because no majority of the clocks agrees.
+        """Set cluster time back to the clock that is furthest behind. Call this if no majority of the clocks agrees.
 
-        `earliest_ms` is that clock's offset from this node's time. Nothing changes unless it lags by more than half the
-        maximum allowed offset.
+        `earliest_ms` is that clock's offset from this node's time. Nothing changes unless that clock lags by more than
+        half the maximum allowed offset.
 
-        Time never goes below the latest time that a majority of clocks is known to have reached. If no such time is
-        known, nothing changes, because a machine whose clock has no battery could set the time back to 1970.
+        The lower bound is the latest time that a majority of clocks is known to have reached. Nothing changes while
+        that bound is unknown, because a machine without a clock battery could set the time back to 1970.
         """
         now_s, now_ms = self.monotonic_s(), self.wall_ms()
         if earliest_ms < -self._near_ms and self._majority_ms and self._majority_at(now_s) < now_ms - 2 * self._near_ms:

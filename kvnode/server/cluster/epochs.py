@@ -1,9 +1,9 @@
 """Epoch transitions: how a node learns of a newer ring, stores it, adopts it and passes it on.
 
 A ring is used only once it is durable, and ring numbers only increase. Only a ring that Paxos has chosen is used or
-passed on. A node learns of it from the row in which it was chosen, or from a node that has it: immediately, or when
-heartbeats reveal that the two have different epochs. A node may skip epochs. `rebalance.reconfiguration` proposes new
-rings.
+passed on. A node learns of a ring from its own row of the Paxos decision, or from another node. Nodes send a new ring
+immediately, and again whenever heartbeats reveal different epochs. A node may skip epochs. `rebalance.reconfiguration`
+proposes new rings.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ def load_epoch(engine: RowReader) -> Epoch | None:
 def epoch_at_start(engine: RowReader, config: Config) -> Epoch | None:
     """Return the cluster membership (epoch) stored on disk, or None if there is none.
 
-    A cluster's first epoch is on disk only after a restore from a backup. Its node addresses are then replaced by those
-    in `config`.
+    The cluster's first epoch is normally not stored, except after a restore from a backup. In that case, the stored
+    node addresses are replaced by the addresses in `config`.
     """
     epoch = load_epoch(engine)
     if epoch is None or epoch.number != EPOCH:
@@ -109,7 +109,7 @@ class Epochs:
         return self._own.node_id in epoch.former or self._view.membership.member(self._own.name) is not None
 
     def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
-        """Adopt the next ring if this change to a local key commits the Paxos decision on that ring (R39)."""
+        """Switch to the next ring if the changed `key` now holds a committed Paxos decision on that ring (R39)."""
         if key.startswith(RING_PREFIX) and after.committed_ballot and not after.committed.is_tombstone:
             self.take(parse_decision(after.committed.body))
 
@@ -149,5 +149,8 @@ class Epochs:
         }
 
     def send_ring(self, link: Link) -> None:
-        """Send the current ring to a node with a different epoch, so that the node that is behind catches up."""
+        """Send the current ring to the node on `link`, which is in another epoch.
+
+        Whichever of the two nodes has the older ring then catches up.
+        """
         link.send(m.Ring(self._view.membership.pack()))

@@ -1,6 +1,7 @@
 """Follow the cluster file on disk, and report which of its edits need a reload or a restart (R123).
 
-Users and limits stay in each node's file. A node reports them, so that `kvnode status` can name one that differs.
+Users and limits are not shared through the cluster, so each node takes them from its own file. Each node reports them,
+so that `kvnode status` can name a node whose file differs.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ class FileWatch:
     ) -> None:
         """Start watching the cluster file. `started` is the configuration with which the node `node_id` started.
 
-        `read` parses the file, or raises ConfigError; it must return the same object while the file is unchanged.
-        `on_change` is called after each change.
+        The callback `read` parses the file, or raises ConfigError. It must return the same object while the file is
+        unchanged. `on_change` is called after each change.
         """
         self.config = started
         self._read = read
@@ -60,7 +61,11 @@ class FileWatch:
             self._on_change()
 
     def stats(self) -> SettingsStatus:
-        """Return the STATUS fields about this node's cluster file: its users, limits, and edits not yet in effect."""
+        """Return the STATUS fields about this node's cluster file.
+
+        They hold a digest of the users, the limits that differ from the defaults, and whether edits of the file need a
+        reload or a restart.
+        """
         limits, defaults = self._started.limits, Limits()
         restart_keys = self._started.restart_keys(self.config, self._node_id)
         names = [field.name for field in fields(Limits)]

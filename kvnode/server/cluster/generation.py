@@ -3,17 +3,17 @@
 Other nodes remember the highest generation that this node has reported, and reject a directory with a lower one (see
 `identity`). This detects a directory that was restored from a backup or a machine snapshot.
 
-The node's start count (incarnation) detects a backup only if the node was restarted after the backup was taken. A copy
-taken while the process was running has the current incarnation, but lacks what was promised and acknowledged
-afterwards. The generation therefore grows with every write that must not be lost: each row written before a reply, and
-each raise of the stored bound on Paxos promises.
+The node's start count (incarnation) is not enough for this. A backup of a running node has the current start count, but
+lacks the promises and acknowledged writes that followed. The generation therefore grows with the writes that must not
+be lost. These are the rows that are written before a reply, and the stored upper bound on Paxos promises.
 
 - The first row after an idle second is written in the same group commit as the next generation. The row is not
   acknowledged before that generation is durable, and the other nodes receive the generation with the acknowledgement.
 - Under continuous writes the generation grows once a second.
 
-A restore goes undetected if the directory changed for less than `PERIOD_S` after the backup (plus one tick, one sync,
-one message and the other node's sync), or if no running node learned of the changes that the restore lost.
+A restore goes undetected in two cases. In the first, no running node learned of the changes that the restore lost. In
+the second, the directory changed for less than `PERIOD_S` after the backup, plus the time to report a generation. That
+time is one tick, one sync, one message and the other node's sync.
 
 The generation is a counter and not a timestamp, because a timestamp stops advancing when the clocks do. The cluster
 time is stored alongside it (`on_put`).

@@ -2,9 +2,9 @@
 
 - Event loop: how late the node's periodic timer (its tick) fires.
 - Disk: how long the current write has taken. It is counted in ticks, so a lagging loop does not add to it.
-- Network: the round trip of a `HealthProbe`, which each peer gets four times a second, or once a second while this node
-  is idle and nothing is slow. An unanswered probe counts with its age, because a stalled peer reports nothing. This
-  node's own network delay is the time within which a majority answers.
+- Network: the round-trip time of a `HealthProbe`. Each peer is probed four times a second, or once a second while this
+  node is idle and nothing is slow. The age of an unanswered probe counts as its round-trip time, because a stalled peer
+  reports nothing. This node's own network delay is the time within which a majority answers.
 
 Nothing is measured per request. The findings go into the `HealthTable`, which orders the replicas (R102).
 """
@@ -27,7 +27,10 @@ from kvnode.server.storage.engine import Engine
 _IDLE_SLOTS: Final = 4
 """Number of sampling periods between two health probes of a peer while this node is idle."""
 _PROBES_PER_SLOT: Final = 16
-"""The intended number of health probes per sampling period. With more peers, fast ones are probed less often."""
+"""The intended total number of health probes per sampling period.
+
+If the node has more peers than this, it probes the fast peers less often.
+"""
 _NOTABLE_S: Final = LIMITS_S[SLOW_NETWORK] / 2
 """A delay of at least this length makes the node send health probes in every sampling period."""
 _CAUSE_CHARACTERS_MAX: Final = 40
@@ -58,7 +61,11 @@ class HealthMonitor:
     def __init__(
         self, peers: Peers, engine: Engine, statistics: Statistics, clock: Clock, on_change: Callable[[], None]
     ) -> None:
-        """Create the monitor. `on_change` is called when this node becomes degraded, recovers, or changes the cause."""
+        """Create the monitor.
+
+        `on_change` is called when this node becomes degraded or recovers, and when the cause of its degradation
+        changes.
+        """
         self._peers = peers
         self._health = peers.health
         self._engine = engine

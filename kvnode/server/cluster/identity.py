@@ -3,8 +3,8 @@
 A node presents its identity in every handshake: its name, the random id of its data directory, and its start count
 (incarnation). The other nodes store it on disk. The id must stay the same until the node is replaced, and the count
 must never decrease. Each node also reports a counter that grows with its writes (its `generation`), and the others
-store the highest value. That detects a backup taken since the node's last start, or a machine that was rolled back to a
-snapshot.
+store the highest value. The generation reveals a restored backup that was taken since the node's last start, or a
+machine that was rolled back to a snapshot.
 
 A node that is not in the ring is a *candidate*. It is rejected but remembered, and keeps retrying, so that an operator
 can admit it (R44). A node that presents a known name with a different id has a new data directory, and is also a
@@ -14,9 +14,10 @@ A node accepts a peer (with WELCOME) only after the peer's identity is on disk. 
 more than half of the other nodes have welcomed it. A node with an existing directory first gives every other node the
 chance to reject it: it serves once each has welcomed it or has been found unreachable.
 
-Two nodes have a connection in each direction, so generation reports can arrive out of order. Only two comparisons are
-therefore made. The generation that a new process found at startup is checked against the reports of earlier processes.
-The generation in a HELLO is checked against the reports on connections that its sender opened earlier.
+Two nodes have a connection in each direction, so generation reports can arrive out of order. A generation is therefore
+compared only with reports that are certainly older. The generation that a process found at startup is compared with the
+reports of the node's earlier processes. The generation in a HELLO message is compared with the reports on the sender's
+earlier connections.
 """
 
 from __future__ import annotations
@@ -87,7 +88,7 @@ class Identities:
         self._untried = set(self._others)
         self.is_new = is_new
         self.restored_from = (engine.load_meta(RESTORED_META) or b"").decode()
-        """A digest that identifies the backup and the settings used to restore this node, or "" if there is none."""
+        """A digest of the backup and the settings from which this node was restored, or "" if it was never restored."""
         self._bindings: dict[str, ProcessIdentity] = {}
         self._durable: dict[str, ProcessIdentity] = {}
         """The identity stored on disk for each node name. A new identity takes effect only once it is stored (R1)."""
@@ -140,10 +141,10 @@ class Identities:
 
     @property
     def may_serve(self) -> bool:
-        """Whether this node is a member and enough other nodes have accepted its identity.
+        """Whether this node may serve clients: it must be a member, and enough other nodes must accept its identity.
 
-        A new directory needs more than half of the other nodes. An existing directory needs each other node to have
-        accepted it or to be unreachable.
+        With a new data directory, more than half of the other nodes must have accepted it. With an existing directory,
+        every other node must have accepted it or be unreachable.
         """
         if self._view.membership.member(self.own.name) is None:
             return False
@@ -194,9 +195,9 @@ class Identities:
     def _placing(self) -> int:
         """Return a hash of the replica placement. Nodes in the same epoch compare it in their handshake.
 
-        In the first epoch after a restore, the hash also identifies the backup. Even release 0.4 therefore refuses a
-        node that was restored from another backup. Later epochs do not need this check, because they list their
-        members' ids, and a joining node gets its data from those members (R147).
+        In the first epoch after a restore, the hash also identifies the backup. A node that was restored from another
+        backup is therefore refused, even by nodes of release 0.4. Later epochs do not need this check, because they
+        list their members' ids, and a joining node gets its data from those members (R147).
         """
         if self.restored_from and self._view.membership.number == EPOCH:
             return self._view.digest ^ int(self.restored_from, 16)
@@ -268,7 +269,10 @@ class Identities:
         return None
 
     def _check_member(self, fields: dict[str, Any]) -> tuple[str, str] | None:
-        """Return the rejection for a node that is not a member or is no longer one (R44), or None."""
+        """Check whether the peer with the handshake `fields` may connect as a member of the cluster (R44).
+
+        Return None if it may. Otherwise return a tuple of an error code and a message.
+        """
         name, node_id, epoch = fields["name"], fields["node_id"], self._view.membership
         if node_id in epoch.dead:
             return codes.IDENTITY_REJECTED, (
@@ -352,9 +356,10 @@ class Identities:
             self._unsaved.add(name)
 
     def tick(self, now_s: float) -> None:
-        """Write to disk the latest change counters (generations) that other nodes have reported for their data.
+        """Store on disk the latest generation that each other node has reported.
 
-        This happens at most once per `_SAVE_S`, and does not wait for the sync. It is also called at shutdown.
+        A generation is the change counter of a node's data directory. The write happens at most once per `_SAVE_S`, and
+        does not wait for the sync. The node also calls this method at shutdown.
         """
         self._now_s = now_s
         if self._unsaved and now_s >= self._save_s:

@@ -97,7 +97,10 @@ class Measures(Protocol):
     """
 
     def offset_ms(self, index: int) -> tuple[int, int] | None:
-        """Return how far the node's clock was ahead of the local one when last measured, and the error."""
+        """Return a tuple of the last measured clock offset of node `index` and the error of that measurement.
+
+        The offset is how far that node's clock was ahead of the local one.
+        """
 
     def rtt_ms(self, index: int) -> float | None:
         """Return the last measured round-trip time to the node."""

@@ -1,11 +1,12 @@
-"""The promise ceiling: a ballot time on disk, below which Paxos promises need no disk sync (R11).
+"""The promise ceiling: a timestamp on disk that lets a node promise earlier ballots without a disk sync (R11).
 
 A promise at or below the ceiling is not written to disk, because after a restart every key is treated as having
 promised at least the ceiling.
 
 The ceiling is set ahead of the current time, by half of the allowed clock offset (`max_offset`). It is raised when this
-node issues a ballot close to it or promises one above it, as part of a group commit that is written anyway. This module
-therefore also issues the node's ballots; `core.model.version` explains what makes them unique.
+node issues a ballot close to the ceiling, or promises a ballot above it. The new ceiling joins a group commit that is
+written anyway. This module therefore also issues the node's ballots; `core.model.version` explains what makes them
+unique.
 """
 
 from __future__ import annotations
@@ -32,9 +33,10 @@ class Ceiling:
         self.durable = int.from_bytes(stored, "big") if stored else 0
         """The HLC timestamp, stored on disk, up to which ballots can be promised without a disk sync."""
         self.restart_promise = ballot_greatest_at(self.durable) if stored else Ballot(b"")
-        """The promised ballot that this node assumes for every key after a restart, or empty on a new node (R11).
+        """The ballot that every key is assumed to have promised after a restart, or empty on a new node (R11).
 
-        Promises are not always written to disk, so this ballot is at least as high as any that the restart lost.
+        A restart can lose promises, because not all are written to disk. This ballot is at least as high as any lost
+        promise.
         """
         self._engine = engine
         self._clock = clock
@@ -63,8 +65,8 @@ class Ceiling:
         The new ceiling is written with the current group commit. Nothing happens if such a write is in progress.
 
         `now_ms` is the time of a ballot that was just issued or promised. The ceiling is based on the earlier of
-        `now_ms` and the local clock, because either may be years ahead. After a restart, such a ceiling would block
-        every key.
+        `now_ms` and the local clock, because either may be years ahead. A ceiling that far ahead would block every key
+        after a restart.
         """
         ceiling = timestamp_from_ms(min(now_ms, self._clock.wall_ms()) + self._reserve_ms)
         if self._renewing or ceiling <= self.durable:

@@ -1,8 +1,8 @@
-"""The pace of repair on one node: a shared rate limit, and the share of time for transfers (R144).
+"""Limit the speed of repair on one node, with a shared rate limit and with pauses between batches (R144).
 
-Read repair, proposal resolution and purging are always limited by the rate. *Transfers* are streaming, hinted handoff
-and anti-entropy. They are limited by it only if it is configured. Otherwise they run at full speed on an idle node, and
-rest after each batch while the node has clients.
+The rate limit always applies to read repair, proposal resolution and purging. It applies to *transfers* (streaming,
+hinted handoff and anti-entropy) only if the operator has configured it. Otherwise transfers run at full speed on an
+idle node, and pause after each batch while the node has clients.
 
 This module connects the algorithm in `core.rate_limiter` to the node's clock and to the latency of client requests.
 """
@@ -23,8 +23,8 @@ OPERATIONS_PER_S: Final = 6000
 _REST_FACTOR_MAX: Final = 3.0
 """Maximum length of a bulk transfer's pause, as a multiple of the time that the preceding batch took.
 
-Transfers therefore get at least a quarter of the time, even if clients are slow. They must make progress because a
-replica is missing until they end.
+Transfers therefore get at least a quarter of the time, even if client latency is high. Transfers must make progress,
+because the data lacks a replica until they end.
 """
 _WORK_S_MAX: Final = 0.01
 """Upper limit on the measured duration of one batch of a bulk transfer.
@@ -108,8 +108,8 @@ class RepairBudget:
     def rest_after(self, began_s: float) -> None:
         """Pause bulk transfers after a batch of work, unless the node is idle.
 
-        `began_s` is the monotonic time at which the batch began. The pause limits transfers to half of the node's time.
-        That share falls to a quarter as client latency rises.
+        `began_s` is the monotonic time at which the batch began. The pause limits transfers to half of the node's time,
+        or to as little as a quarter when client latency rises.
         """
         if not self.is_idle:
             now_s = self._clock.monotonic_s()

@@ -10,7 +10,8 @@ An RPC is a generator that sends requests through its `Rpc` object and yields to
 
 Each addressed node produces exactly one reply: its message, or a `NoReply` in its place. Replies that arrive while the
 generator is running or sleeping are buffered. Sending a new request cancels the previous one, and late replies to that
-are dropped. Every request waits for replies, so that wait is a plain `yield`, which allocates no generator.
+are dropped. The wait for a reply is a plain `yield`, because it is frequent and `yield from` would allocate a
+generator.
 
 An RPC belongs to the epoch in which it began. After a membership change, other nodes reject its requests until it looks
 up its key again with `place` (R40).
@@ -158,9 +159,9 @@ class Rpc:
         return reached
 
     def renew(self, until_s: float) -> None:
-        """Start a new request with the deadline `until_s`, and drop replies to earlier ones.
+        """Prepare this RPC for a new request with the deadline `until_s`, and drop replies to earlier requests.
 
-        Sends nothing; see `send_some`.
+        This method sends nothing. Call `send_some` to send the request.
         """
         rpcs = self._rpcs
         if self.number:
@@ -322,7 +323,10 @@ class RpcTable:
         self.last_number = 0
 
     def begin(self, owner: ErrorOwner | None = None) -> Rpc:
-        """Return a new RPC, to be started with `run`. If its generator raises, `owner` fails instead of the node."""
+        """Return a new RPC, which the caller starts with `Rpc.run`.
+
+        If the RPC's generator raises an exception, only the request of `owner` fails. Without an owner, the node stops.
+        """
         return Rpc(self, owner)
 
     def pause(self, resume: Callable[[], None], delay_s: float) -> None:
@@ -355,7 +359,7 @@ class RpcTable:
     def tick(self, now_s: float) -> None:
         """Time out the RPCs whose deadline has passed.
 
-        An RPC that serves no client request keeps waiting while a large message delays its replies.
+        A background RPC, which serves no client, does not time out while a large message delays its replies.
         """
         for rpc in [late for late in self.open.values() if late.until_s < now_s]:
             if rpc.owner is not None or not self.peers.is_delayed_by_transfer(rpc.pending, now_s - rpc.until_s):

@@ -31,8 +31,8 @@ It does not include `commit_delay_s`, the delay before the commit notification i
 _COMMIT_DELAY_S_MAX: Final = 0.1
 """The largest value of `commit_delay_s` for which an eventual write waits for a delayed commit notification.
 
-The write needs to know whether a pending proposal on its key was chosen. If the setting is larger, the write asks the
-other replicas instead.
+An eventual write must know whether a pending proposal on its key was chosen. If `commit_delay_s` exceeds this value,
+the write asks the other replicas instead of waiting for the notification.
 """
 
 
@@ -45,9 +45,10 @@ def undecided_wait_s(limits: Limits) -> float:
 
 
 def undecided_query_s(limits: Limits) -> float:
-    """Return the age at which a replica asks in the background whether a proposal that it accepted was chosen.
+    """Return how many seconds a replica waits before it asks whether a proposal that it accepted was chosen.
 
-    The coordinator's commit message normally arrives well before that. The setting `resolve_after_s` caps the result.
+    The query runs in the background. It is rarely needed, because the coordinator's commit message normally arrives
+    much sooner. The setting `resolve_after_s` caps the result.
     """
     return min(limits.resolve_after_s, limits.commit_delay_s + 6 * _ROUND_S)
 
@@ -62,7 +63,7 @@ After this time, the replies of a quorum are enough.
 RECOVERY_S: Final = 1.0
 """How long a node waits for a quorum when it asks the other replicas for a key's chosen value (recovery).
 
-A watch or a peer's read waits equally long for the key to be recovered.
+The same limit applies when a watch, or another node's read, waits for a key's recovery.
 """
 
 assert RECOVERY_QUERY_S < RECOVERY_S / 2, "a silent replica must leave a waiting read time for a Paxos round"
@@ -93,18 +94,24 @@ def candidate_gone_s(limits: Limits) -> float:
 INTENT_GRACE_S: Final = 0.02
 """How long an operation waits for a transaction's lock (intent) before it queries that transaction's status.
 
-A status query aborts the transaction's current try, unless the transaction's own coordinator answers it. The wait
-therefore doubles each time the transaction restarts, so that a slow transaction is not aborted again and again.
+A status query aborts the transaction's current try, unless the query is answered by the node that coordinates the
+transaction. To avoid aborting a slow transaction again and again, the wait doubles each time the transaction restarts.
 """
 INTENT_DOUBLINGS_MAX: Final = 5
 INTENT_WAIT_S: Final = 1.0
 """Maximum time that an eventually consistent read or write waits for a transaction to release its lock on the key."""
 TXN_REPLY_S: Final = 0.5
-"""Timeout after which a transaction step is sent again, to the next replica if the first is unhealthy (R102)."""
+"""How long a coordinator waits for the reply to a transaction step before it sends the step again.
+
+If the replica has become unhealthy, the step goes to the next replica instead (R102).
+"""
 TXN_STATUS_S: Final = 2.0
 """Total time allowed for querying a transaction's status."""
 TXN_LAST_QUERY_MS: Final = 1000
-"""How long after a transaction's deadline a node may still ask its primary key whether it committed."""
+"""How long after a transaction's deadline a node may still ask whether the transaction committed.
+
+The query goes to the transaction's primary key, which records the outcome.
+"""
 
 assert INTENT_GRACE_S * 2**INTENT_DOUBLINGS_MAX < INTENT_WAIT_S, "an abandoned intent must be resolved within the wait"
 assert 2 * TXN_REPLY_S <= TXN_STATUS_S, "a query must be able to try a second replica"
@@ -113,7 +120,7 @@ assert TXN_LAST_QUERY_MS < KEEP_AFTER_DEADLINE_MS, "the primary must still have 
 # -- changes of membership and store settings
 
 REPORT_S: Final = 2.0
-"""How long the node that changes the membership or the store settings waits for the other nodes' reports."""
+"""How long a node waits for other nodes to report their state, for example during a membership change."""
 HURRIED_REPORT_S: Final = 0.4
 """How long a status query waits for the nodes' reports if any node is unhealthy.
 

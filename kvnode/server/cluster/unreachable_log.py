@@ -14,7 +14,10 @@ from typing import Final
 from kvnode.server.cluster.view import View
 
 FIRST_S: Final = 3.0
-"""Delay before the first warning. Nodes that are started together connect sooner than this."""
+"""Delay before the first warning about unreachable nodes.
+
+Nodes that are started together connect sooner than this, so a normal start logs no warning.
+"""
 PAUSE_S_MAX: Final = 600.0
 
 _log: Final = logging.getLogger("kvnode")

@@ -62,7 +62,7 @@ def check_entry(entry: bytes) -> None:
 
 
 def _check_state(body: bytes, at: int = 0) -> None:
-    """Raise MessageError unless `body` holds a valid CRDT state. The stored value begins at offset `at`."""
+    """Raise MessageError unless the stored value at offset `at` of `body` is a valid CRDT state."""
     try:
         decode(body_content(body, at))
     except ValueError as error:
@@ -102,8 +102,9 @@ def check_records(fields: list[bytes]) -> list[list[bytes]]:
 def promise_message(number: int, key_state: KeyState, floor: Ballot, before: Ballot) -> m.Promise:
     """Build the Paxos Promise message that reports `key_state`.
 
-    `before` is the ballot that the replica had promised before this request. `floor` is the ballot up to which the
-    replica has purged keys in this partition. The message includes `floor` only if the key is absent (R37).
+    `before` is the ballot that the replica had promised before this request. `floor` is a ballot that stands in for the
+    promises of the keys that the replica has purged from this partition. The message includes `floor` only if the
+    replica has no record of the key (R37).
     """
     accepted, committed = key_state.accepted, key_state.committed
     return m.Promise(

@@ -285,9 +285,10 @@ class View:
 
         There are two special cases:
 
-        - A row key gets no replicas if a change of its store's `hash_tags` has made its partition number outdated.
-        - Each epoch has an internal key on which Paxos chooses the next ring. The key of another epoch gets a
-          placement with that epoch's number, so every node rejects requests for it.
+        - A change of a store's `hash_tags` can make the partition number in a row key outdated. Such a key gets no
+          replicas.
+        - Each epoch has an internal key on which Paxos chooses the next ring. If that key belongs to another epoch, its
+          placement carries the other epoch's number, so every node rejects requests for it.
         """
         if not key.startswith(RING_PREFIX):
             placement = self.of(key[2:])
@@ -457,7 +458,7 @@ def ring_record(config: Config) -> RingRecord:
 
 
 def crdt_types(tables: Tables) -> dict[str, str]:
-    """Return the type of each store that does not hold plain values."""
+    """Return a map from store name to CRDT type. Stores of plain values are left out."""
     return {store: str(table["type"]) for store, table in tables.items() if table["type"] != StoreConfig.type}
 
 

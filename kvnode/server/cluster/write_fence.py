@@ -15,7 +15,10 @@ class StoreFenced(Exception):
 
 
 class OpenWrites:
-    """Counts the unfinished writes of one period. A new period begins whenever a store is closed to writes."""
+    """Counts the unfinished writes that were admitted in one period.
+
+    A new period begins whenever the writes to a store are blocked for a change of its settings.
+    """
 
     __slots__ = ("count",)
 

@@ -67,7 +67,7 @@ class Maintenance(Protocol):
     """The administrative operations that clients can request: repair, compaction and membership changes."""
 
     def repair(self, store: str) -> None:
-        """Start anti-entropy for `store`, or for all stores if it is empty, unless a repair is already running."""
+        """Start anti-entropy for `store`, unless a repair is already running. An empty `store` means all stores."""
 
     def repair_progress(self) -> dict[str, Any]:
         """Return the progress of the requested repair."""
@@ -83,7 +83,10 @@ class Maintenance(Protocol):
 
 
 class SkewedRequest(Exception):
-    """A request's timestamp is far from this node's time, so this node or the client's time source is wrong."""
+    """A request's issue time is far ahead of this node's clock.
+
+    Either this node's clock or the client's time source is wrong.
+    """
 
 
 class Admission:
@@ -151,7 +154,7 @@ class Admission:
 
     @property
     def is_refusing(self) -> bool:
-        """Whether overload makes this node reject all new requests of at least one user or connection."""
+        """Whether this node is so overloaded that it rejects all new requests from at least one user or connection."""
         return self._backlog.is_shedding
 
     def on_request(self, link: SocketLink | ClientLink, message: Any) -> None:
@@ -255,7 +258,10 @@ class Admission:
             self._queue_slow_request(request, message)
 
     def _fits_budget(self, request: Request, placement: Placement, message: Any) -> bool:
-        """Return whether the store's size limit lets a request run now. If not, it was refused or delayed (R130)."""
+        """Return whether the store's size limit lets a request run now (R130).
+
+        If the result is False, the request has been rejected, or it will be started again after a wait.
+        """
         timeout_s = _timeout_s(message, self._batcher.now_ms())
         return self._budgets.admit(request, placement, message, timeout_s, self.begin)
 
@@ -447,10 +453,9 @@ class Admission:
             raise BadField(f"timestamp must be {STAMP_BYTES} bytes long, got {len(timestamp)}")
 
     def _write_token_counter(self, request: Request, placement: Placement, message: m.Write) -> None:
-        """Run an eventual write to the counter that issues locks' fencing tokens as a strong write (R81).
+        """Convert an eventual write of a fencing token counter to a strong write, and run it (R81).
 
-        The write keeps the larger of the old and the new value, so that tokens never repeat.
-
+        The strong write keeps the larger of the old and the new value, so that locks' fencing tokens never repeat.
         Taking a maximum is idempotent, so a retry does not need the operation id of the first attempt.
         """
         if not placement.is_local:
@@ -492,9 +497,9 @@ class Admission:
         return EventualWrite(request, placement.prefix + name, placement, deadline_s, w, token)
 
     def _check_eventual(self, request: Request, placement: Placement, timeout_ms: int, w: int) -> tuple[float, int]:
-        """Validate an eventual write, and return its monotonic deadline and `w`, the acknowledgements that it needs.
+        """Validate an eventual write, and return a tuple of its monotonic deadline and `w`.
 
-        Raises BadField.
+        `w` is the number of acknowledgements that the write needs. Raises BadField.
         """
         self._check_timeout(timeout_ms)
         if placement.store.mix == "strong-only" and placement.store.name not in self._peers.view.newly_strong_only:
@@ -572,7 +577,7 @@ def _check_operation_id(series: bytes, sequence: int, attempt: int, first_incomp
 
 
 def _operation_label(message: Any) -> str:
-    """Return the operation label for the statistics of a request that is rejected or forwarded."""
+    """Return the operation name, such as "strong get", under which a rejected or forwarded request is counted."""
     return "strong get" if isinstance(message, m.Get) and message.strong else _KINDS[type(message)]
 
 
@@ -628,8 +633,8 @@ def _max_wait_s(message: Any, now_ms: int) -> float:
 def _is_only_attempt(message: Any) -> bool:
     """Return whether `message` is certainly the client's first attempt at its operation.
 
-    Only then does a rejection prove that the operation had no effect (R21). An earlier attempt may have been applied,
-    because limits differ between nodes and over time.
+    Only for a first attempt does a rejection prove that the operation had no effect (R21). If a later attempt is
+    rejected, an earlier one may still have been applied, because limits differ between nodes and over time.
 
     The result is False for a retry. It is also False for an eventual write, because the client may have sent that write
     before with the same timestamp.

@@ -47,9 +47,10 @@ _NAME_BYTES_MAX: Final = STORE_BYTES_MAX + 1 + KEY_BYTES_MAX
 A request with a longer key is invalid, but it is logged before it is validated.
 """
 _NEXT_TOKEN: Final = operand_pack(1, INTEGER_MIN)
-"""The encoded operand "add 1": the only change to a counter of fencing tokens that the COUNT permission allows.
+"""The encoded operand of an ADD request that increments a counter by 1.
 
-Any other amount, or a TTL on the counter, could make the fencing tokens of other users' locks repeat (R81).
+The COUNT permission allows only this change to the counter that issues fencing tokens. Any other amount, or a TTL on
+the counter, could make the fencing tokens of other users' locks repeat (R81).
 """
 
 

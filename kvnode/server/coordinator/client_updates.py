@@ -20,9 +20,10 @@ from kvnode.server.net.listener import Listener
 from kvnode.server.runtime import Runtime
 
 _STORES_UPDATE_S: Final = 0.005
-"""Seconds per connected client in the time window for announcing new store settings.
+"""Seconds that each client adds to the time window in which new store settings are announced.
 
-Each client is notified at a random time in the window. The window is at most `RING_UPDATE_JITTER_S` long.
+Each client is notified at a random time in the window, which spreads the load. The window is at most
+`RING_UPDATE_JITTER_S` long.
 """
 _PRIVATE: Final = ("incarnation", "process", "found", "age", "ring", "placing")
 """The handshake fields about a node's identity that only other nodes may see (R1).
@@ -32,7 +33,7 @@ Clients get 0 for each, because older clients require the fields to be present.
 
 
 class ClientUpdates:
-    """The routing table that clients get, and the clients that lack its latest version."""
+    """Builds the routing table for clients, and sends it to each client whose copy is out of date."""
 
     def __init__(
         self, config: Config, peers: Peers, listener: Listener, runtime: Runtime, welcome: Callable[[], dict[str, Any]]

@@ -2,8 +2,8 @@
 
 A client with a zone normally uses the replica in its zone as the coordinator (R126). Several coordinators of one key
 preempt each other's Paxos rounds, whereas a single coordinator runs the operations of all clients in shared rounds. A
-node therefore marks a key as *contended* when it detects another coordinator. It reports this with every reply for the
-key, and the clients then use the key's first replica.
+node therefore marks a key as *contended* when it detects another coordinator. Every reply for a contended key tells the
+client so, and the client then uses the key's first replica.
 
 This affects only speed. Nothing is recorded while no client with a zone is connected.
 """
@@ -29,7 +29,7 @@ KEYS_MAX: Final = 4096
 
 
 class Contention:
-    """The contended keys of one node, and the zones of its clients."""
+    """Tracks the keys for which several coordinators compete, and advises clients to use one coordinator for each."""
 
     def __init__(self, peers: Peers, clock: Clock) -> None:
         self._peers, self._clock = peers, clock
@@ -48,7 +48,10 @@ class Contention:
         self._zones: dict[int, str] = {}
 
     def handlers(self) -> dict[type[m.Message], Callable[[Any, Any], None]]:
-        """Return the handler for `Contended`, by which another node reports competition for a transaction's key."""
+        """Return the message handlers, by message type.
+
+        The only message is `Contended`. Another node sends it when coordinators compete for a key of a transaction.
+        """
         return {m.Contended: self._on_contended}
 
     def _on_contended(self, link: Link, notice: m.Contended) -> None:
@@ -72,7 +75,7 @@ class Contention:
         return key in self._keys and self._keys[key][0] > self._clock.monotonic_s()
 
     def advising(self, link: Link, key: bytes, callback: Callback) -> Callback:
-        """Wrap `callback` so that the client on `link` is first told whether `key` is contended."""
+        """Wrap `callback` so that it first tells the client on `link` when coordinators are competing for `key`."""
         return partial(self._advise_and_call, link, key, callback)
 
     def _advise_and_call(self, link: Link, key: bytes, callback: Callback, result: Result) -> None:

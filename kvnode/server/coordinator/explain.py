@@ -112,8 +112,8 @@ class Explanations:
 def _transactions(request: Request, states: dict[int, ReplicaState], now_ms: int) -> dict[str, Any]:
     """Return the EXPLAIN fields for multi-key transactions that involve the key (R54, R55).
 
-    "held_by" describes the transaction that locks the key. "owes" concerns transactions that have committed at this
-    key: it lists their other keys, on which the commit still has to be applied.
+    The field "held_by" describes the transaction that locks the key. The field "owes" is present if transactions have
+    committed at this key, but still have to apply their commit to other keys. It lists those keys.
     """
     _, record = max((state.greatest for state in states.values()), key=itemgetter(0), default=(NO_BALLOT, NO_RECORD))
     dedup_table, report = DedupTable.decode(record.dedup_table), dict[str, Any]()
@@ -187,7 +187,10 @@ def _operations(body: bytes) -> dict[str, int]:
 
 
 def _describe_join(states: Iterable[ReplicaState]) -> dict[str, Any] | None:
-    """Describe the value that merging the replicas' CRDT states gives (R87), or return None if it is no CRDT."""
+    """Merge the replicas' CRDT states, and return the EXPLAIN fields that describe the merged value (R87).
+
+    Return None if the key holds no CRDT.
+    """
     bodies = [visible_body(to_key_state(state)) for state in states]
     return _part(NO_BALLOT, reduce(join, bodies)) if any(map(is_crdt, bodies)) else None
 

@@ -1,7 +1,7 @@
 """Builds one page of a scan: a k-way merge of the rows that this node has in the scan's partitions (R161).
 
-Each partition costs a disk seek, so a cheaper test first excludes the partitions that have no row in the range. A short
-range within one partition is read directly into a list, which is faster than merging generators.
+Reading a partition costs a disk seek, so a cheaper test first skips the partitions that have no row in the scanned key
+range. A short range within one partition is read directly into a list, which is faster than merging generators.
 """
 
 from __future__ import annotations
@@ -127,8 +127,9 @@ class PageReader:
     def _body(self, row_key: bytes, stored: KeyState) -> bytes | None:
         """Return the key's value, metadata or size, whichever the scan requests, or None to omit the key.
 
-        A key is *undecided* if a newer write may be in progress. If the scan asks for undecided keys, the result for
-        such a key is empty bytes. With SCAN_MARKS, it is UNDECIDED_MARK followed by the usual result.
+        A key is *undecided* if a newer write may be in progress. If the scan asks for undecided keys, such a key yields
+        empty bytes. If the scan also has the option SCAN_MARKS, the key yields UNDECIDED_MARK followed by the usual
+        result.
         """
         is_undecided = self._with_undecided and self._scans.may_hide(row_key, stored)
         if is_undecided and not self._with_marks:

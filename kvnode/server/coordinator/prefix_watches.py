@@ -40,7 +40,8 @@ With keys of the maximum length, a reply has about 540 KiB, which is within ever
 _NODE_KEYS_MAX: Final = 65_536
 """Maximum number of changed keys that all subscriptions on a node may buffer until their clients poll.
 
-At this limit, a subscription overflows on its next change, unless it holds fewer than `_RESERVED_KEYS` keys.
+At this limit, a subscription that gets another change reports an overflow to its client. Subscriptions that hold fewer
+than `_RESERVED_KEYS` keys are exempt.
 """
 _RESERVED_KEYS: Final = 64
 _SWEEP_S: Final = 0.5
@@ -125,7 +126,10 @@ class PrefixWatches:
                 self._answer(subscription)
 
     def on_read_versions(self, request: Request, message: m.ReadVersions) -> None:
-        """Reply with the versions of keys under a prefix, once their pending writes are durable. Raises BadName."""
+        """Reply with the versions of the keys in `message`, once their pending writes are durable.
+
+        Every key must start with the prefix in `message`. Raises BadField or BadName.
+        """
         view, start = self._peers.view, len(_parse_store(message.name)) + 1
         names = [message.name[:start] + key.encode() for key in message.keys]
         if not all(name.startswith(message.name) for name in names):  # the permission covers only the prefix (S6)
@@ -173,7 +177,10 @@ class PrefixWatches:
         self._registers.when_written(partial(self._answer, subscription))
 
     def _hold(self, subscription: _Subscription, request: Request, wait_s: float) -> None:
-        """Let a request wait. It does not count as in flight meanwhile, so a shutdown does not wait for it."""
+        """Keep the long poll `request` waiting on `subscription` for up to `wait_s` seconds.
+
+        A waiting poll does not count as a request in flight, so it does not delay a shutdown.
+        """
         subscription.poll, subscription.until_s = request, request.started_s + wait_s
         statistics = request.statistics
         statistics.in_flight -= 1
@@ -255,7 +262,10 @@ class PrefixWatches:
     # -- ending subscriptions
 
     def tick(self, now_s: float) -> None:
-        """Answer the polls whose time is up, and end the subscriptions that are abandoned or have no quorum."""
+        """Answer the long polls that have timed out, and end the subscriptions that cannot continue.
+
+        A subscription ends if its client has disconnected or stopped polling, or if its store has no quorum.
+        """
         if now_s < self._sweep_s:
             return
         self._sweep_s = now_s + _SWEEP_S

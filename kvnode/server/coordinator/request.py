@@ -262,7 +262,7 @@ def make_reply(
 
 
 def parse_reply(reply: Message) -> Result:
-    """Convert another node's reply to a transaction request back to a result."""
+    """Convert another node's reply to a transaction step into a `Result`."""
     if isinstance(reply, m.Applied):
         return Result(op.APPLIED, reply.payload)
     if isinstance(reply, m.Conflict):

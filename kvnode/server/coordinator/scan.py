@@ -3,10 +3,10 @@
 A page reflects the current state of the local replica. The client sends each partition's scan to that partition's first
 replica, and merges the pages. Long runs of deleted keys are skipped without being read (R96).
 
-There is no catalogue of stores that could become stale, so a store disappears as soon as its last key is deleted or
-expires. Rows are ordered by partition, store and key, so a seek past the last possible key of a store finds the next
-store. Listing stores therefore costs one seek of about 40 us per partition and store.
-A few seeks run in each event-loop iteration, for one request at a time.
+Store names are derived from the rows, because a separate catalogue could become stale. A store therefore disappears as
+soon as its last key is deleted or expires. Rows are ordered by partition, store and key, so a seek past the last
+possible key of a store finds the next store. Listing stores therefore costs one seek of about 40 us per partition and
+store. A few seeks run in each event-loop iteration, for one request at a time.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Runtime
 
 _CAUGHT_UP_PART: Final = 0.25
-"""Maximum fraction of its timeout that a scan waits for this node to receive the writes that it missed.
+"""Maximum fraction of a scan's timeout that is spent waiting for this node to receive the writes that it missed.
 
-A scan waits at most equally long for other replicas to confirm that this node's ring is current.
+The same limit applies to the wait for other replicas to confirm that this node's ring is current.
 """
 _NOT_CONFIRMED: Final = (
     "no quorum: a complete scan needs more replicas to confirm that this node is up to date; start the"
@@ -66,9 +66,9 @@ class Scans:
         self, rpcs: RpcTable, registers: Registers, recovery: Recovery, backlog: Backlog,
         runtime: Runtime, limits: Limits, send_ring: Callable[[Link], bool], eventual: Eventual,
     ) -> None:  # fmt: skip
-        """Connect the collaborators.
+        """Create the handler for SCAN requests.
 
-        `send_ring` sends a client the current ring unless it has it already, and returns False if that fails.
+        The callback `send_ring` sends the current ring to a client that lacks it. It returns False if sending fails.
         """
         self._send_ring = send_ring
         self._eventual = eventual
@@ -86,9 +86,9 @@ class Scans:
     def scan(self, request: Request, scan: m.Scan) -> None:
         """Reply with one sorted page of keys from the requested partitions. If `scan.store` is empty, list store names.
 
-        A page ends when it reaches the work limit, even if it is still empty. It then carries the last examined key as
-        a cursor. Without the option SCAN_STEPS, the node replies only once it finds a key or the scan ends. A restarted
-        node first waits to receive the writes that it missed (R65).
+        The work for one page is limited. With the option SCAN_STEPS, a page that reaches the limit is sent even if it
+        is empty, and carries the last examined key as a cursor. Without that option, the node continues until it finds
+        a key or the scan ends. A restarted node first waits to receive the writes that it missed (R65).
         """
         if scan.partitions and not 0 <= min(scan.partitions) <= max(scan.partitions) < self._view.partitions:
             request.fail(codes.INVALID_REQUEST, f"partition numbers must be 0 to {self._view.partitions - 1}")
@@ -181,8 +181,9 @@ class Scans:
     def _make_page(self, request: Request, scan: m.Scan, attempted: frozenset[bytes]) -> None:
         """Build a page and reply with it.
 
-        If the local state of some keys may be stale, as after a restart, check them with the other replicas and build
-        the page again. The keys in `attempted` have already been checked, and are not retried (R65).
+        The local state of some keys may be stale, for example after a restart. Those keys are checked with the other
+        replicas, and the page is then built again. The keys in `attempted` have already been checked, and are not
+        retried (R65).
         """
         if not self._check_serves(request, scan):
             return

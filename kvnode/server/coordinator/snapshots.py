@@ -1,10 +1,11 @@
 """The node's side of a snapshot backup: pause, take a snapshot of the rows, and serve it in pages (R115, R116).
 
-During the pause no group commit completes, so the node acknowledges no write (R6), as if a sync took that long. It
-rejects nothing and keeps serving reads. `kvnode.tools.bulk.snapshot` pauses the nodes together and merges their rows.
+During the pause no group commit completes, so the node acknowledges no write (R6). To clients, the pause looks like a
+slow disk sync: the node rejects nothing and keeps serving reads. `kvnode.tools.bulk.snapshot` pauses the nodes together
+and merges their rows.
 
-A snapshot belongs to one client connection, and no other can read it. The pause ends at the client's request or at its
-time limit. The snapshot is closed with its connection, when its lease ends, or when the disk is full.
+A snapshot belongs to one client connection, and no other connection can read it. The pause ends at the client's request
+or at its time limit. The snapshot is closed with its connection, when its lease ends, or when the disk is full.
 """
 
 from __future__ import annotations
@@ -67,8 +68,8 @@ class Snapshots:
     def on_request(self, request: Request, message: m.TakeSnapshot | m.KeepSnapshot | m.ReadSnapshot) -> None:
         """Handle a backup tool's request to take, keep or read a snapshot.
 
-        A request to read waits in the request queue. The other two run at once, because they begin and end a pause in
-        which the node acknowledges no writes.
+        A request to read waits in the queue of slow requests. Requests to take or keep a snapshot run at once, because
+        they begin and end a pause in which the node acknowledges no writes.
         """
         if isinstance(message, m.TakeSnapshot):
             self._take(request, message)
@@ -80,7 +81,10 @@ class Snapshots:
             self._backlog.take_slow(request, partial(self._read, request, message))
 
     def tick(self, now_s: float) -> None:
-        """Close each snapshot whose client has disconnected or whose lease has ended, and all if the disk is full."""
+        """Close each snapshot whose client has disconnected or whose lease has ended.
+
+        If the disk is full, close all snapshots.
+        """
         for link, lease in list(self._leases.items()):
             if not link.is_open:
                 self._close(link)

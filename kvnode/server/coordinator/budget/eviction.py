@@ -4,9 +4,10 @@ A replica must not drop a row by itself: it would forget a promise, and another 
 An eviction is therefore an early expiry: a Paxos round that replaces one version of a value with a tombstone. Garbage
 collection removes the tombstone later.
 
-One replica of each partition, its *leader*, evicts the partition's keys. The leaders report their oldest keys to each
-other. A leader evicts its next key only if evicting the older keys of the other leaders would not free enough, which
-approximates one LRU list for the whole store. The leader with the oldest key always proceeds, so there is no deadlock.
+Only one replica of each partition evicts the partition's keys, and is called its *leader*. The leaders report their
+oldest keys to each other. A leader evicts its next key only if the other leaders' older keys would not free enough
+space. This approximates one LRU list for the whole store. The leader with the oldest key always proceeds, so there is
+no deadlock.
 
 At most `_RUNNING_MAX` rounds of a store run at once, and those that start together share their messages (R97). They do
 not count as repair traffic, because they must keep up with the clients' writes.
@@ -42,7 +43,7 @@ _CHECKED_MAX: Final = 256
 _SCANNED_MAX: Final = 2048
 """Maximum number of rows read per tick to find old keys that are missing from the in-memory LRU list.
 
-Once it is reached, keys from the list are evicted instead.
+Once this limit is reached, keys from the LRU list are evicted instead.
 """
 _RESCAN_S: Final = 10.0
 """Minimum time between two scans of a store that is over its budget, but has no known key to evict."""
@@ -56,7 +57,8 @@ The other nodes then evict their keys instead.
 class Evictor:
     """Evicts the least recently used keys of one store.
 
-    Each partition has one replica that evicts its keys. This object covers the partitions where that is this node.
+    Only one replica of each partition evicts that partition's keys. This object handles the partitions for which this
+    node is the evicting replica.
     """
 
     def __init__(
@@ -93,7 +95,7 @@ class Evictor:
         self._clock = clock
 
     def on_read(self, key: bytes) -> None:
-        """Note that a client reads a row key. Raises DamagedRow."""
+        """Mark the row key `key` as recently used, because a client is reading it. Raises DamagedRow."""
         if partition_of(key) in self._led:
             self.recency.on_read(key, self._clock.monotonic_s())
 
@@ -113,7 +115,10 @@ class Evictor:
         self._latest = b""
 
     def tick(self, now_s: float) -> None:
-        """Adopt any change in the partitions that this node evicts from, and evict if the store is over its limit."""
+        """Evict keys if the store is over its size limit.
+
+        The LRU list is updated first if this node has become responsible for other partitions.
+        """
         if self._led is not self.gauge.led:
             self.recency.follow(self._led, self.gauge.led)
             self._led = self.gauge.led
@@ -139,11 +144,17 @@ class Evictor:
         return max(0, self.gauge.own_bytes - self.recency.listed_bytes - self._running_bytes)
 
     def _is_behind(self) -> bool:
-        """Return whether this node may have missed deletes or evictions, and so overestimates the store (R159)."""
+        """Return whether this node may overestimate the store's size, because it may have missed deletes (R159).
+
+        Evictions count as deletes.
+        """
         return self.gauge.state == m.BUDGET_BEHIND or bool(self._registers.awaited)
 
     def evict(self) -> bool:
-        """Start evicting this node's share of the bytes over budget. Return False if it has no key left to evict."""
+        """Start evicting keys if the store is over its size limit.
+
+        This node evicts only its own share of the excess. Return False if it should evict more, but has no key left.
+        """
         excess_bytes, recency, now_ms = self.gauge.excess_bytes(), self.recency, self._clock.wall_ms()
         recency.expire(now_ms)
         if excess_bytes <= 0 or self.gauge.awaits_reports or self._is_behind():
@@ -184,8 +195,8 @@ class Evictor:
     def _begin(self, key: bytes) -> bool:
         """Try to start the Paxos round that evicts `key`. Return False if the key must be kept for now.
 
-        A key is kept if it is busy or is the store's most recently written key. It then counts as the most recently
-        used key. A key that has no value or belongs to a lock is skipped, and the result is True.
+        A key is kept if it is busy, or if it is the store's most recently written key. A kept key becomes the most
+        recently used one. If the key has no value or belongs to a lock, no round starts, but the result is True.
         """
         placement = self._rpcs.peers.view.of_key(key)
         if partition_of(key) not in self._led or not placement.is_local or is_lock_internal(key[2:]):

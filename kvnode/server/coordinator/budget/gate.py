@@ -3,9 +3,9 @@
 The setting `when_full` decides what happens to a write that would take a store over `bytes_max`. With "refuse", it is
 rejected. With "evict", it is admitted, and other keys are then evicted to make room.
 
-Writes in flight are not in a store's size yet, and eviction can fall behind. A write therefore waits while either could
-take the store well over its budget, or while deletes in flight could make room for it. It waits at most `_WAIT_S`, and
-`requests_in_flight_max` bounds the number of such writes.
+Writes in flight are not in a store's size yet, and eviction can fall behind. A write therefore waits while either delay
+could take the store well over its budget. It also waits while deletes in flight could make room for it. A write waits
+at most `_WAIT_S`, and `requests_in_flight_max` bounds the number of such writes.
 """
 
 from __future__ import annotations
@@ -166,9 +166,10 @@ class Budgets:
             evictor.on_change(key, before, after)
 
     def admit(self, request: Request, placement: Placement, message: Any, timeout_s: float, resume: Resume) -> bool:
-        """Return whether a request may run now. If not, it was refused, or will be passed to `resume` after a wait.
+        """Return whether the stores' size limits let a request run now.
 
-        Raises BadField or BadName.
+        If the result is False, the request has been rejected, or it will be passed to the callback `resume` after a
+        wait. Raises BadField or BadName.
         """
         self._follow_settings()
         if not isinstance(message, m.Mutate | m.Write | m.Merge):
@@ -234,7 +235,7 @@ class Budgets:
         return demands
 
     def _remedy(self, budget: StoreBudget, size_bytes: int, demand: _Demand) -> str:
-        """Return advice for the error message if a write must be refused for lack of room, and otherwise "".
+        """Return the advice for the error message if the store has no room for a write, or "" if the write may proceed.
 
         `size_bytes` is the store's current size, and `demand` is the space that the write needs.
         """

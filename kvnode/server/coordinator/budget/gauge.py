@@ -1,10 +1,12 @@
 """Track the size of a store that has a size limit, as the sum of its partitions' sizes (R157).
 
-Each partition's size is reported by its *leader*: its first replica that is sending reports and has not missed writes.
-A node counts the partitions that it leads itself, and takes the other sizes from the latest reports, so no request
-waits for another node. A partition whose replicas are all unavailable keeps its last size.
+Each partition has a *leader*, which reports the partition's size. The leader is the first replica that is sending
+reports and has not missed writes. A node measures the partitions that it leads, and takes the other sizes from the
+latest reports. No request therefore waits for another node. A partition whose replicas are all unavailable keeps its
+last size.
 
-Nodes of release 0.4 do not report. A partition that only they replicate is assumed to have the average size.
+Nodes of release 0.4 do not report. If all replicas of a partition run that release, the partition is assumed to have
+the average size.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from kvnode.server.cluster.peers import Peers
 from kvnode.server.replica.usage import StoreUsage, Usage
 
 REFRESH_S: Final = 0.5
-"""Maximum interval at which a node reports the sizes of its partitions to the other nodes."""
+"""Maximum time between two reports in which a node sends its partitions' sizes to the other nodes."""
 _SILENCE_S: Final = 4 * REFRESH_S
 """If a node sends no report of its partitions' sizes for this long, other replicas take over reporting them."""
 _NUMBER_MAX: Final = 1 << 56
@@ -51,7 +53,10 @@ class Gauge:
         self.led: set[int] = set()
         """The partitions that this node leads. It reports their sizes and evicts their keys."""
         self.own_bytes = 0
-        """The total size of the partitions that this node counts from its own rows, as of the last `size_bytes`."""
+        """The total size of the partitions that this node measures itself, instead of using other nodes' reports.
+
+        The value dates from the latest measurement, which a call of `size_bytes` may refresh.
+        """
         self.reports: list[Received] = []
         """The latest budget reports of the other nodes, as of the last tick.
 
@@ -116,9 +121,9 @@ class Gauge:
         return is_new
 
     def tick(self, now_s: float, *, is_behind: bool) -> None:
-        """Determine which available replica reports the size of each partition, and read the local sizes.
+        """Choose the replica that reports each partition's size to the cluster, and update the local partitions' sizes.
 
-        `is_behind` is true if this node may have missed writes, in which case it reports no partition.
+        `is_behind` is true if this node may have missed writes. It then reports no partition.
         """
         peers, partitions = self._peers, self._usage.partitions
         self._has_counted = self._has_counted or all(partitions[at] is not None for at in self._local)
@@ -178,9 +183,9 @@ class Gauge:
         self._sizes[at] = size_bytes
 
     def on_change(self, at: int, grown_bytes: int) -> None:
-        """Add `grown_bytes` to the size of partition `at` if that partition is being recounted.
+        """Add `grown_bytes` to the size of partition number `at`, but only while its rows are being recounted.
 
-        Without this, the size would stay fixed until the recount ends, and evictions would seem to free nothing.
+        Otherwise the size would stay fixed during a recount, and evictions would seem to free nothing.
         """
         if self._usage.partitions[at] is None:
             grown_bytes = max(grown_bytes, -self._sizes[at])

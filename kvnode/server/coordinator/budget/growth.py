@@ -16,7 +16,7 @@ from kvnode.server.replica.register_cache import Registers
 
 
 class Step(NamedTuple):
-    """What a write does to one key, as far as its size is concerned."""
+    """Describes how a write affects the size of one key."""
 
     name: bytes
     action: int

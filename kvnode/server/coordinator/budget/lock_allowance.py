@@ -24,7 +24,7 @@ _BYTES_MAX: Final = 64 * 1024
 
 
 class LockAllowance:
-    """The locks of one store that this node has admitted although the store was full."""
+    """Tracks the locks that this node has admitted to one full store, and limits their total size."""
 
     def __init__(self, registers: Registers) -> None:
         self._registers = registers

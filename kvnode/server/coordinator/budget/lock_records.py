@@ -1,6 +1,6 @@
 """Recognize the keys and values with which clients implement locks (R81).
 
-A store's size limit must not cause them to be evicted, or their renewal to be refused (R130).
+A store's size limit must neither evict a lock nor prevent its renewal (R130).
 """
 
 from __future__ import annotations

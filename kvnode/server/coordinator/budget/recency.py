@@ -1,9 +1,9 @@
 """Choose the least recently used (LRU) keys of a store, with bounded memory and without writes (R131, R158).
 
-Each node evicts from some of the partitions, and keeps their most recently used keys in an in-memory LRU list. Listed
-keys that have expired are evicted first. Keys that are not in the list come next, and are found by scanning the rows:
-they were last used before all listed keys, or before this node took over their partition. The listed keys come last.
-The order is therefore exact while the list has room for all keys.
+Each node evicts from some of the partitions, and keeps their most recently used keys in an in-memory LRU list. Expired
+keys in the list are evicted first. Keys outside the list come second, and are found by scanning the rows. Their last
+use was before that of every listed key, or before this node took over their partition. The unexpired keys in the list
+come last. The order is therefore exact while the list has room for all keys.
 
 `Recency.oldest` summarizes the oldest keys for the other nodes, and `bytes_used_before` reads that summary.
 """
@@ -139,7 +139,10 @@ class Recency:
 
     @property
     def next_used_s(self) -> float | None:
-        """When the next key to evict was last used. None if that key is not in the LRU list, or there is none."""
+        """The monotonic time at which the next key to evict was last used.
+
+        It is None if there is no key to evict, or if that key is not in the LRU list.
+        """
         return None if self._found or not self._listed else self._listed[next(iter(self._listed))].at_s
 
     def scan(self, now_ms: int) -> int:

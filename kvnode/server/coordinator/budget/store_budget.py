@@ -1,8 +1,8 @@
 """Enforce one store's size limit, or *budget*, on one node (R157).
 
 A node counts its writes in flight, and reports them to the other nodes together with the sizes of its partitions. It
-sends a report every `REFRESH_S`, or sooner after a large change. When the store is nearly full, the unreported changes
-of all nodes together stay below the budget divided by `_PRECISION`.
+sends a report every `REFRESH_S`, or sooner after a large change. When the store is nearly full, the cluster's
+unreported changes total less than `1 / _PRECISION` of the budget.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _log: Final = logging.getLogger("kvnode")
 
 
 class _InFlight:
-    """A running total of the bytes that admitted writes add or free, each counted until the write is answered."""
+    """A running total of the bytes that writes in flight add or free. A write counts from admission until its reply."""
 
     def __init__(self) -> None:
         self._writes: deque[tuple[Request, int]] = deque()
@@ -92,10 +92,10 @@ class StoreBudget:
         self._send = send
         self._growing, self._shrinking = _InFlight(), _InFlight()
         self._backlog_bytes = -1
-        """The number of bytes by which the store may exceed its size limit without delaying writes.
+        """The extra bytes by which the store may exceed its size limit before writes wait, or -1 if not measured yet.
 
-        It is the smallest excess measured since the settings changed, or -1 before the first measurement. Writes
-        therefore do not wait while the store shrinks to a lowered limit.
+        This allowance keeps writes from waiting while the store shrinks to a lowered limit. It is the smallest excess
+        that was measured since the settings changed.
         """
         self._sent = m.BudgetReport(gauge.store.name, m.BUDGET_BEHIND, [], 0, 0, 0, 0, [])
         self._sent_bytes = 0
@@ -127,19 +127,19 @@ class StoreBudget:
     def _growing_bytes(self) -> int:
         """Return the bytes that this node's writes in flight add to the store.
 
-        If the store refuses writes when it is full, a write also counts for a short time after its reply. This covers
-        the delay until the size reports include the write, because such a store cannot evict to undo an excess.
+        If the store refuses writes when it is full, a write also counts for a short time after its reply, until the
+        size reports include it. Such a store needs the extra caution because it cannot evict keys to undo an excess.
         """
         return self._growing.recent_bytes() if self.evictor is None else self._growing.open_bytes()
 
     def must_wait(self, size_bytes: int, growth_bytes: int) -> bool:
-        """Return whether a write must wait, because the writes in flight decide whether the store has room for it.
+        """Return whether a write must wait for other writes to finish, because their outcome decides whether it fits.
 
-        `size_bytes` is the store's size, and `growth_bytes` is what the write adds. A store that evicts ignores
-        `growth_bytes`, because eviction makes room only after the write.
+        `size_bytes` is the store's size, and `growth_bytes` is what the write adds. `growth_bytes` is ignored if the
+        store evicts, because eviction makes room only after the write.
 
-        Reports from other nodes lag. Those nodes are therefore assumed to have, on average, at least as many bytes in
-        flight as this one.
+        Other nodes report their writes in flight with a delay. Each is therefore assumed to have, on average, at least
+        as many bytes in flight as this node.
         """
         reports = self.gauge.reports
         if self.evictor is None:
@@ -152,7 +152,7 @@ class StoreBudget:
         return size_bytes + own_bytes + others_bytes > self.ceiling_bytes
 
     def on_admitted(self, request: Request, growth_bytes: int) -> None:
-        """Count the growth of an admitted write, which may be negative, until it is answered."""
+        """Count an admitted write as in flight until it is answered. `growth_bytes` is negative if it frees space."""
         if growth_bytes > 0:
             self._growing.add(request, growth_bytes)
         elif self.evictor is None:
@@ -160,7 +160,7 @@ class StoreBudget:
         self.wake()
 
     def on_refused(self, growth_bytes: int) -> None:
-        """Note that the store had no room for a write."""
+        """Record for STATUS that a write of `growth_bytes` was refused because the store was full."""
         self._refused_bytes, self._refused_s = growth_bytes, self._clock.monotonic_s()
 
     # -- reports and eviction

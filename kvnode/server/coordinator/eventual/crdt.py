@@ -31,7 +31,10 @@ from kvnode.server.runtime import Runtime
 
 
 class _CrdtWrite(PendingWrite):
-    """An eventual write of a CRDT's new state. The client is sent the new value, and must not retry the operation."""
+    """An eventual write that replicates the state of a CRDT after an operation.
+
+    The reply gives the client the new value. The client must not retry, because the operation could apply twice.
+    """
 
     __slots__ = ()
 
@@ -59,8 +62,8 @@ class CrdtWrites:
     ) -> None:
         """Create the coordinator for eventual CRDT operations.
 
-        `since` identifies this node's first start after its last unclean shutdown, by node id and start count. No
-        operation that the node has issued since that start has been lost (R85).
+        `since` identifies this node's first start after its last unclean shutdown, and combines the node id and the
+        start count. The local replica still has every operation that the node has issued since that start (R85).
         """
         self._rpcs = rpcs
         self._peers = rpcs.peers

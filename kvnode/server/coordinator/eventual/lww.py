@@ -1,12 +1,12 @@
 """Eventual reads and writes: Dynamo-style R and W quorums with last-write-wins and read repair (R27, R29, R31).
 
 A replica stores a key's latest eventual write beside the key's Paxos state (see `core.paxos.register`). The write's
-version has two parts: its *base*, which is the ballot of the latest strong write that it has seen, and a hybrid logical
-clock timestamp. An eventual write therefore never overrides a strong write that it has not seen (R7).
+version has two parts: a *base* and a hybrid logical clock timestamp. The base is the ballot of the latest strong write
+that the eventual write has seen. An eventual write therefore never overrides a strong write that it has not seen (R7).
 
-A write gets its timestamp once, at a replica (R25); sent twice with two timestamps, it would be two writes (C2). The
-base must have been chosen by Paxos. A write therefore waits briefly for any undecided proposal of its key, and a
-version that a client supplies is used only once its base is known to be chosen (R7).
+A write gets its timestamp only once, at a replica (R25), because a resend with another timestamp would be a second
+write (C2). The base must have been chosen by Paxos, so a write waits briefly for any undecided proposal of its key. For
+the same reason, a client-supplied version is used only once its base is known to be chosen (R7).
 
 `replication` sends a write once it has its version.
 """
@@ -85,10 +85,10 @@ class EventualWrite(PendingWrite):
         self.ttl_ms = 0
 
     def assign(self, version: Version, is_absent: bool) -> None:
-        """Give the write its version, and encode it in the form that replicas store.
+        """Give the write its version, and store the encoded write in `entry`, ready to send to the replicas.
 
-        `version` builds on the key's latest strong write. `is_absent` is true if there is no such write, or if it left
-        the key without a value.
+        `version` contains the ballot of the key's latest strong write. `is_absent` is true if the key has had no strong
+        write, or if the latest one left it without a value.
         """
         created_ms = timestamp_to_ms(version_timestamp(version))
         expires_ms = created_ms + self.ttl_ms if self.ttl_ms and self.content else 0
@@ -195,8 +195,8 @@ class Eventual:
     def _is_clear(self, key: bytes, token: Version) -> bool:
         """Return whether an eventual write to `key` can be given its version now.
 
-        The version builds on the key's latest strong write. The local replica must therefore know that the strong write
-        was chosen, and no transaction may be about to replace it (R7, R56).
+        The version contains the ballot of the key's latest strong write. The local replica must therefore know that
+        this strong write was chosen. In addition, no transaction may hold a tentative write on the key (R7, R56).
         """
         register = self._registers.get(key)
         latest = register.latest
@@ -280,7 +280,10 @@ class Eventual:
             write.request.fail(result.code, error_text(result, is_write=True))
 
     def _is_in_range(self, write: EventualWrite, version: Version) -> bool:
-        """Return whether a node could have issued the client-supplied `version` recently; if not, fail the request."""
+        """Return whether the timestamp of the client-supplied `version` is plausible. If it is not, fail the request.
+
+        The timestamp must be neither older than the store's `gc_grace` nor too far in the future.
+        """
         request, timestamp, now_ms = write.request, version_timestamp(version), self._batcher.now_ms()
         if now_ms - timestamp_to_ms(timestamp) > 1000 * write.placement.store.gc_grace_s:
             request.fail(codes.INVALID_REQUEST, "timestamp is older than gc_grace; the key may have been purged since")
@@ -344,7 +347,11 @@ class Eventual:
     # -- reads
 
     def try_local_read(self, request: Request, key: bytes, seen: Version) -> str:
-        """Serve a session read locally and return "", or return the reason why it needs a strong read (R49)."""
+        """Try to serve a session read from the local replica (R49).
+
+        `seen` is the newest version that the client has seen. Return "" if the read was served. Otherwise return the
+        reason why a strong read is needed.
+        """
         key_state = self._registers.get(key).durable
         if self._registers.awaited:
             return "it is still receiving the writes that it missed while it was down"
@@ -369,8 +376,8 @@ class Eventual:
     def _compare_digests(self, request: Request, key: bytes, placement: Placement, r: int, deadline_s: float) -> None:
         """Start an eventual read by comparing the other replicas' digests with the local one.
 
-        Read their full states instead if the local value may be out of date even when they agree, for example because
-        the key has an undecided proposal.
+        Matching digests do not always prove that the local value is current, for example if the key has an undecided
+        proposal. In such a case, read the replicas' full states instead.
         """
         register, view = self._registers.get(key), self._peers.view
         key_state = register.durable

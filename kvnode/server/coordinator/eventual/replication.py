@@ -1,8 +1,9 @@
-"""Replicate eventual writes that have their version, in batches, and reply once W replicas have them (R29, R99).
+"""Replicate eventual writes in batches, and reply to each client once W replicas have its write (R29, R99).
 
-Writes that arrive together and have the same replicas and W form a batch, with one message to each replica, one reply
-from each and one deadline. A batch that cannot get its acknowledgements is split, and each write continues alone with
-its own deadline and placement. Resending is always safe, because the same version is the same write (R25).
+Each write already has its version. Writes form a batch if they arrive together and have the same replicas and W. A
+batch has one deadline, and needs one message and one reply for each replica. A batch that cannot get its
+acknowledgements is split, and each write continues alone with its own deadline and placement. Resending is always safe,
+because the same version is the same write (R25).
 
 A write of more than `BATCH_BYTES_MAX` bytes travels alone, so that small ones never queue as a large message (R103).
 
@@ -190,7 +191,10 @@ class Replication:
         self._send_to_others(rpc, batch)
 
     def complete(self, rpc: Rpc, batch: Batch) -> Steps:
-        """After `store_locally`, send the batch to the other replicas and reply to each of its writes."""
+        """Send the batch to the other replicas, collect their acknowledgements, and reply to each write's client.
+
+        Call `store_locally` first.
+        """
         self._send_to_others(rpc, batch)
         self._waiting[rpc] = None
         try:

@@ -1,12 +1,13 @@
 """Preserve read-your-writes when a coordinator acknowledges an eventual write before its own disk has it (R29).
 
 A replica exposes only durable state (R6), so until its disk catches up it would answer a read of such a key with the
-previous value. The read is therefore forwarded to a replica that acknowledged the write. If none replies, or if the
-read was itself forwarded, it waits for the local disk until its deadline.
+previous value. The read is therefore forwarded to a replica that acknowledged the write. The read instead waits for the
+local disk, until its deadline, if no such replica replies or if another node has already forwarded it.
 
-A disk that hangs for long enough fills its backlog, and the replica then rejects writes. A CRDT operation needs a
-replica that accepts it (R88), so it is forwarded too. A rejected write reaches this replica as a hint, some time after
-the disk has caught up. Reads are still forwarded until then, but they do not wait if no other replica replies.
+If the local disk hangs for long enough, its backlog fills up and the local replica rejects writes. A CRDT operation is
+then forwarded too, because it needs a replica that accepts it (R88). Each rejected write returns to this replica as a
+hint, some time after the disk has caught up. Until the hint arrives, reads of the key are still forwarded, but they do
+not wait if no other replica replies.
 
 At most `KEYS_MAX` keys are tracked while they wait for the disk, and as many while they wait for hints. Beyond that,
 the key that was written longest ago is read locally again.
@@ -31,9 +32,9 @@ from kvnode.server.runtime import Clock
 
 KEYS_MAX: Final = 65_536
 _REPLY_S: Final = 1.0
-"""How long a read that was forwarded to a replica waits for the reply.
+"""How long this node waits for the reply after it forwards a read to another replica.
 
-It then tries the next replica, or the local copy if the local disk has caught up.
+The node then tries the next replica. If the local disk has the write by then, the node reads locally instead.
 """
 _POLL_S: Final = 0.02
 _HINTS_S: Final = 60.0
@@ -67,14 +68,17 @@ class UnsyncedWrites:
         One barrier is in progress whenever `keys` is not empty.
         """
         self._passed: OrderedDict[bytes, _Unsynced] = OrderedDict()
-        """The keys of acknowledged writes for which the wait for the local disk has ended.
+        """The keys of acknowledged writes that no longer wait for the local disk, but may still be missing locally.
 
-        Such a write may still be missing locally. If the local replica rejected it, it arrives later as a hint.
+        A write is missing if the local replica rejected it. It then arrives later as a hint.
         """
         self._passed_until_s = 0.0
 
     def add(self, key: bytes, version: Version, holders: int) -> None:
-        """Record that the replicas in the bitmask `holders` have `version` of `key` on disk, and this one may not."""
+        """Record an acknowledged write of `version` to `key` that may not be on the local disk yet.
+
+        `holders` is the bitmask of the replicas that have the write on disk.
+        """
         keys = self.keys
         earlier = keys.get(key)
         if earlier is not None and earlier.version > version:

@@ -1,9 +1,9 @@
 """Watches: long-polling reads that wait for a key to change (R80).
 
 A watch fires once reads of the local replica can see a newer version. For an eventual write, that is when the write is
-on disk (R6). While any watch waits, a change to an unwatched key costs one dictionary lookup. If many watches wait for
-one key, they are completed over several event-loop iterations. A watch is removed at once if it is cancelled or its
-client disconnects.
+on disk (R6). A change to an unwatched key costs one dictionary lookup, or nothing if the node has no watches. If many
+watches wait for one key, they are completed over several event-loop iterations. A watch is removed at once if it is
+cancelled or its client disconnects.
 
 The replica may have an older version than the client has seen. Either the replica lags, or it has purged the key, in
 which case the key's next version may be smaller. The replica cannot tell which, so it ends the wait early, and the
@@ -58,16 +58,16 @@ class Watches:
         self._unwritten: set[bytes] = set()
         """Keys to check again once their pending writes are on disk."""
         self._behind: set[int] = set()
-        """The numbers of the watches whose client has seen a newer version than this replica has.
+        """The ids of the watches whose client has seen a newer version of the key than this replica has.
 
-        A timer ends each of them after `_BEHIND_S`, unless the replica has caught up.
+        A timer ends each of these watches after `_BEHIND_S`, unless the replica has caught up.
         """
         self._listener = self._on_change
 
     def add(self, request: Request, key: bytes, seen: Version, wait_s: float, callback: Callable[[], None]) -> None:
-        """Call `callback` once the key has a visible version above `seen`, or after `wait_s` seconds.
+        """Call `callback` once reads of `key` can see a version newer than `seen`, or after `wait_s` seconds.
 
-        If the watch is cancelled first, `request` is answered instead. Raises DamagedRow.
+        If the watch is cancelled first, `request` gets a reply and `callback` is not called. Raises DamagedRow.
         """
         self._last = number = self._last + 1
         timer = self._timers.call_later(wait_s, partial(self._end, key, number))

@@ -69,10 +69,10 @@ _KEYS_PER_TICK: Final = 256
 The same limit applies to the number of hints that one tick expires.
 """
 _REFUSED_S: Final = 0.25
-"""Minimum interval at which hints are created for nodes that rejected a write because they use another ring.
+"""Minimum interval between two rounds of creating hints for nodes that rejected a write because their ring differs.
 
-The hints must exist before such a node replies to the next heartbeat, so the interval must be short. That reply would
-make the rejected keys count as delivered.
+The interval must be short, because the hints must exist before such a node replies to the next heartbeat. After that
+reply, the rejected keys would count as delivered.
 """
 _LATER_S: Final = 1.0
 """Pause before the next batch of hints, after the target has replied that it cannot apply some hint yet."""
@@ -117,10 +117,10 @@ class Hints:
         self._delivering: set[int] = set()
         """Nodes to which hints are being delivered."""
         self._marks: dict[int, int] = {}
-        """Maps each target node to its count of purged tombstones, as it last reported in this epoch.
+        """Maps each target node to the number of purged tombstones that it last reported in this epoch.
 
-        The count is sent back to the target with the hints. If it is still current, the target has purged no key since
-        the hints were read, so it may accept a record with an old ballot (R145).
+        The number is sent back with each batch of hints. If it still matches the target's own count, the target has
+        purged no key since the hints were read. The target may then accept a record with an old ballot (R145).
         """
         self._available = 0
         if self.is_on:

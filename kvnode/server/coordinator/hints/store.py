@@ -25,7 +25,7 @@ Rows = Generator[tuple[str, bytes], None, None]
 
 
 def keeps_entries(engine: RowReader, store: str) -> bool:
-    """Return whether this node holds hinted w="any" writes for `store`."""
+    """Return whether any hint on this node's disk contains a w="any" write to `store`."""
     rows = engine.scan_meta(PREFIX)
     return any(len(row) > _TIME_BYTES and name.split("/", 3)[3].startswith(f"{store}\0") for name, row in rows)
 
@@ -71,7 +71,10 @@ class HintStore:
         self._engine.remove_meta(self._name(target, key), sync=False, callback=None)
 
     def entry(self, target: int, key: bytes) -> Entry:
-        """Return the eventual write stored in a hint; empty if it has none or its row has not been written yet."""
+        """Return the eventual write that is stored in the hint of `key` for node `target`.
+
+        The result is empty if the hint holds no write, or if the hint's row has not been written yet.
+        """
         row = self._engine.load_meta(self._name(target, key))
         return Entry(row[_TIME_BYTES:]) if row else NO_ENTRY
 

@@ -1,11 +1,12 @@
 """Track recently sent keys until a heartbeat acknowledges them, so that lost updates can be turned into hints.
 
 Eventual writes and commit notifications are sent without waiting for a reply. A link delivers in order, so a heartbeat
-reply proves that everything sent before the heartbeat was received. It is assumed to be on disk a second later;
-anti-entropy covers slower disks. Keys are therefore grouped into periods of about a second, and a request costs one
-dictionary operation.
+reply proves that everything sent before the heartbeat was received. Received data is assumed to be on disk a second
+later, and anti-entropy covers slower disks. Keys are grouped into periods of about a second, so tracking a request
+costs only one dictionary operation.
 
-At most `keys_max` keys are tracked. Beyond that, the oldest period is dropped early and counted.
+At most `keys_max` keys are tracked. Beyond that, the keys of the oldest period are dropped early, and counted as
+forgotten.
 """
 
 from __future__ import annotations
@@ -34,16 +35,17 @@ class UnackedKeys:
         self._closed: deque[tuple[float, dict[bytes, int]]] = deque()
         """A tuple of (end time, sent keys) for each finished period of about a second, oldest first."""
         self._acked_s: defaultdict[int, float] = defaultdict(float)
-        """By node index, the time up to which everything sent to the node counts as stored."""
+        """Maps a node's index to a monotonic time. Everything sent to that node before then counts as stored."""
 
     def acknowledge(self, index: int, sent_s: float) -> None:
         """Record that node `index` has replied to the heartbeat sent at `sent_s`."""
         self._acked_s[index] = max(self._acked_s[index], sent_s - _SYNC_S)
 
     def tick(self, now_s: float, up: int) -> None:
-        """Start a new group of sent keys about once a second, and drop groups that all connected nodes acknowledged.
+        """Start a new group of sent keys about once a second, and drop the groups that are fully acknowledged.
 
-        `up` is the bitmask of the other nodes that are connected; no other node can acknowledge anything.
+        `up` is the bitmask of the connected nodes. Only their acknowledgements are needed, because a disconnected node
+        cannot send any.
         """
         if now_s - self._since_s >= PERIOD_S:
             self.close(now_s)

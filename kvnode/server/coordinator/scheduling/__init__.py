@@ -8,13 +8,13 @@ A request passes these stages in order. On a node that is not busy, it waits at 
    towards `requests_in_flight_max`, which bounds every later stage.
 3. `Backlog` serves the tenants in turn, separately for each cost class (R135). A request for a key waits while the node
    is busy, and is rejected if it would wait too long (R67). A slow request, such as a scan, waits for its turn, and
-   skips the remaining stages. EXPLAIN names a key and is slow, so it passes both classes in that order.
+   skips the remaining stages. EXPLAIN is both: it waits first as a request for a key, and then as a slow request.
 4. The budget gate (`budget.gate`) holds a write while it could take a store well over its budget (R130).
 5. The write fence (`cluster.write_fence`) holds a write while the type or `hash_tags` of its store changes (R121). Once
    the cluster has decided such a change, the fence holds reads too, and comes before the budget gate (R163).
 6. A strong operation waits in the `KeyQueue` of its key for the next round (R14).
 
-Stages 4 and 5 hold a request for at most half of its timeout, and then check both conditions again. They run at a
-replica of the key: another node forwards the request after stage 3, and the replica starts at stage 2. Messages between
-nodes pass none of the stages.
+Stages 4 and 5 hold a request for at most half of its timeout, and then check both conditions again. They run only at a
+replica of the key. Any other node forwards the request after stage 3, and the replica continues from stage 2. Messages
+between nodes pass none of the stages.
 """

@@ -5,17 +5,17 @@ user, or a connection without one), so a request never waits behind one of the o
 nodes are never delayed, because they belong to work that has already started.
 
 *Slow* requests (SCAN, STATUS, EXPLAIN, repair) run one per event-loop iteration, or immediately if their class is idle.
-While others are waiting, each is followed by a pause as long as it took, which leaves half of the time for other work.
-Those that are usually short, such as the scan of one partition, run back to back until they have used `_SLICE_S`. If
-they really were short, the next ones start in the next iteration, without a pause. Slow requests are never rejected to
-shed load.
+While other requests are waiting, each slow request is followed by a pause of its own duration. That leaves half of the
+time for other work. Some slow requests are usually short, such as the scan of one partition. These run back to back for
+up to `_SLICE_S`. If they really were short, the next ones start in the next iteration, without a pause. Slow requests
+are never rejected to shed load.
 
-*Quick* requests, those for one key, start in limited numbers per iteration, and those that start together share Paxos
-rounds (R14). A quick request is rejected (NOT_APPLIED, nothing was sent) if its expected wait exceeds half of its
-timeout. Once the queue has been non-empty for a whole second, it is also rejected if its expected wait exceeds
-`WAIT_S_MAX`.
+*Quick* requests are the requests for one key. A limited number of them start in each iteration, and those that start
+together share Paxos rounds (R14). A quick request is rejected (NOT_APPLIED, nothing was sent) if its expected wait
+exceeds half of its timeout. Once the queue has been non-empty for a whole second, it is also rejected if its expected
+wait exceeds `WAIT_S_MAX`.
 
-A burst is therefore worked off however long it takes, while under sustained overload admitted requests finish in time
+A burst is therefore worked off however long it takes. Under sustained overload, the admitted requests finish in time
 and the others are rejected immediately. The expected wait is that of the tenant's own queue, so the busy tenant bears
 the delay and the rejections. At its limit on requests, a node rejects the newest request of the longest queue.
 
@@ -51,9 +51,9 @@ SHARE_MIN: Final = 8.0
 SHARE_MAX: Final = 64.0
 """Maximum number of queued requests that start in one event-loop iteration.
 
-Completing a request costs about ten times as much as starting it, so the number drops towards `SHARE_MIN` when Paxos
-rounds take much longer than usual. It also drops while requests are being rejected, because rejections are sent once
-per iteration. At `SHARE_MIN`, an iteration is roughly half as long, and throughput is 4 to 20% lower.
+The actual number drops towards `SHARE_MIN` when Paxos rounds take much longer than usual, because completing a request
+costs about ten times as much as starting it. It also drops while requests are being rejected, because rejections are
+sent only once per iteration. At `SHARE_MIN`, an iteration is roughly half as long, and throughput is 4 to 20% lower.
 """
 PERSISTENT_S: Final = 1.0
 WAIT_S_MAX: Final = 1.0
@@ -71,7 +71,7 @@ TEXT: Final = "this node is overloaded; retry later and reduce the request rate"
 _SMOOTHING: Final = 0.1
 _SLICE_S: Final = 0.001
 _SLICE_REQUESTS_MAX: Final = 32
-"""Maximum number of short scans and similar requests that run back to back, without a pause."""
+"""Maximum number of slow requests, such as scans, that run back to back before other work gets a turn."""
 
 Work = Callable[[], None]
 
@@ -86,7 +86,7 @@ class Rounds(Protocol):
     """
 
     def start_ready(self) -> None:
-        """Start rounds for the requests submitted so far; no more will be submitted in this batch."""
+        """Start the Paxos rounds for the requests submitted so far. Call this after the last request of a batch."""
 
 
 class Backlog:
@@ -176,10 +176,11 @@ class Backlog:
         return True
 
     def take(self, request: Request, message: Message, timeout_s: float) -> None:
-        """Start, queue or reject a request for a single key, after the time slice for immediate starts has ended.
+        """Start, queue or reject a request for a single key. Call this if the request arrives after `until_s`.
 
-        If the queue is idle, the request starts at once and opens a new slice. It is rejected if its expected wait
-        exceeds half of `timeout_s`, or exceeds `WAIT_S_MAX` under sustained overload.
+        Requests that arrive before `until_s` bypass the queue. If the queue is idle, this request starts at once too,
+        and `until_s` is extended. Otherwise the request is rejected if its expected wait exceeds half of `timeout_s`,
+        or exceeds `WAIT_S_MAX` under sustained overload.
         """
         now_s = request.started_s
         if self.open(request):
@@ -246,10 +247,11 @@ class Backlog:
             self._begun /= 2
 
     def _update_persistence(self, now_s: float, waited_s: float) -> None:
-        """Update the flag that says whether the node is under sustained load.
+        """Update `_is_persistent`, the flag that says whether the node is under sustained load.
 
         `waited_s` is how long the oldest queued request has waited. The flag is set once that wait has stayed above
-        `WAIT_S / 5` for `PERSISTENT_S` seconds. It is cleared once the wait has stayed below that for as long.
+        `WAIT_S / 5` for `PERSISTENT_S` seconds. It is cleared once the wait has stayed below that threshold for
+        `PERSISTENT_S` seconds.
         """
         if (waited_s > WAIT_S / 5) is self._is_persistent:
             self._since_s = now_s

@@ -5,8 +5,8 @@ an equal share of each later iteration; their sockets are not read meanwhile. A 
 replies is not served until it reads them. Traffic between nodes never waits.
 
 In the common case, a frame of requests is within the limit, and the check costs one subtraction and three comparisons.
-The count of handled requests is reset only after it has reached half of the limit, whether that takes one iteration or
-a hundred.
+To save work, the count of handled requests is not reset in every iteration, but only once it has reached half of the
+limit.
 """
 
 from __future__ import annotations
@@ -63,7 +63,11 @@ class FairQueue:
     def __init__(
         self, serve: Callable[[SocketLink, Batch], int], call_soon: Callable[[Callable[[], None]], object]
     ) -> None:
-        """Create a queue. `serve` handles a link's requests until the link is full, and returns how many it handled."""
+        """Create an empty queue.
+
+        The callback `serve` handles a batch of one client's requests, and returns how many it handled. It stops early
+        if the client's link is full of unsent replies.
+        """
         self.count = 0
         """Number of queued requests of all clients."""
         self._serve = serve

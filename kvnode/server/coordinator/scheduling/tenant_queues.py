@@ -86,9 +86,10 @@ class TenantQueues(Generic[T]):
     def displace(self, link: Link) -> Request | None:
         """Remove and return the newest request of the longest queue, to make room for a new request on `link`.
 
-        Return None if that would be unfair to the owner of the longest queue. After the removal, that queue must be at
-        least as long as the queue that the new request joins. Its length must also be at least the number of requests
-        in flight on `link`, including scans and started requests. Both comparisons count the new request.
+        Return None if the removal would be unfair to the tenant with the longest queue. It is unfair if that queue
+        would end up shorter than the queue that the new request joins. It is also unfair if that queue would end up
+        shorter than the number of requests in flight on `link`, including scans and started requests. Both comparisons
+        count the new request.
         """
         own = self._queues.get(tenant_of(link))
         queued = 0 if own is None else len(own.waiting)

@@ -73,10 +73,10 @@ class Commits:
         self._send(len(self._pending))
 
     def repair(self, index: int, key: bytes, ballot: Ballot, record: Record, overlay: bytes = b"") -> bool:
-        """Send replica `index` a chosen record, an eventual write or both, without waiting for a reply (R12, R20, R31).
+        """Send replica `index` a key's chosen `record`, its eventual write (`overlay`), or both (R12, R20, R31).
 
-        Returns whether the repair was sent. If the repair budget is spent or the link is full, the replica is left to a
-        later read or to background repair.
+        Return whether the repair was sent. No reply is awaited. Nothing is sent if the rate limit for repair is reached
+        or the link is full. A later read or background repair then updates the replica.
         """
         peer = self._peers.nodes[index]
         size_bytes = len(key) + len(record.body) + len(record.dedup_table) + len(overlay)

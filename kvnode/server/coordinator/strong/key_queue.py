@@ -1,10 +1,10 @@
 """The queue of strong operations for one key at its coordinator: batching, and ordering around transactions.
 
-Queued operations share the next Paxos round or read (R14). While a transaction's *intent* (its tentative write) locks
-the key (R54), only that transaction and the steps that end a transaction may run. Of the transactions that wait to lock
-the key, the oldest goes first, after the plain operations of the same batch.
+Queued operations share the next Paxos round or read (R14). A transaction locks the key with an *intent*, which is its
+tentative write (R54). Meanwhile, only that transaction and the steps that end a transaction may run. If several
+transactions wait to lock the key, the oldest goes first. Within a batch, it follows the single-key operations.
 
-A queue begins in the state READY, and makes only these transitions, each of which asserts the state that it leaves:
+A queue begins in the state READY. Only these methods change the state, and each asserts the old state:
 
     start         READY, PAUSED               -> SELECTING
     begin_read    SELECTING                   -> READING
@@ -106,7 +106,10 @@ class KeyQueue(KeyRpc):
         self.state = State.READY
         self.waiting: list[Operation] = []
         self.prewrites = _NO_PREWRITES
-        """The prewrite of each transaction that waits to lock the key; only that of its latest try is kept."""
+        """Maps each transaction that waits to lock the key to its prewrite (lock request).
+
+        If a transaction has restarted, only the newest prewrite is kept.
+        """
         self.endings = _NO_ENDINGS
         """The queued operations that end a multi-key transaction: status checks, commits and rollbacks.
 
@@ -274,7 +277,8 @@ class KeyQueue(KeyRpc):
     def requeue(self, operations: list[Operation]) -> None:
         """Put `operations` back into the queue.
 
-        Single-key operations go to the front. Steps of multi-key transactions are queued again with `add_part`.
+        Single-key operations go to the front. A step of a multi-key transaction is queued as if it had just arrived
+        (see `add_part`).
         """
         plain = [operation for operation in operations if operation.part is None]
         if len(plain) < len(operations):
@@ -299,10 +303,10 @@ class KeyQueue(KeyRpc):
             self.batch.append(self.prewrites.pop(min(self.prewrites, key=lambda name: _priority(self.prewrites[name]))))
 
     def take_while_locked(self, intent: Intent) -> None:
-        """Move into `batch` the operations that may run although a transaction has locked the key with `intent`.
+        """Move into `batch` the queued operations that may run while a transaction holds the key's lock, `intent`.
 
-        If that transaction has a new prewrite (lock request) waiting, it runs alone. Otherwise reads may run, provided
-        that the transaction only checks the key and does not write it.
+        If the lock holder has queued a new prewrite (lock request), that prewrite runs alone. Otherwise reads may run,
+        but only if the lock holder merely checks the key and does not write it.
         """
         own = self.prewrites.pop(intent.name, None)
         self.batch = [own] if own is not None else []
@@ -360,8 +364,8 @@ def _priority(operation: Operation) -> tuple[int, bytes, int]:
 def fail(operation: Operation, code: str, *, is_final: bool = False, result: Result | None = None) -> None:
     """Complete an operation with a failure (R21).
 
-    If it is a write whose proposal may still be chosen, the outcome is "unknown". Otherwise the outcome is `result`,
-    which defaults to "not applied" with the error `code`.
+    If the operation is a write whose proposal may still be chosen, the outcome is "unknown". Otherwise the outcome is
+    `result`. Without a `result`, it is "not applied" with the error `code`.
     """
     if operation.may_be_chosen and not operation.is_read:
         # mark: operation-fails-in-doubt

@@ -5,9 +5,10 @@ longer than the observed p95, or if the digests disagree. A node that has caused
 while (`core.health_table`). A dead or slow replica therefore costs an occasional hedge, but does not determine the
 latency. Only reads are hedged, because they have no side effects.
 
-Reads that are queued together for a key share one quorum read. A read never joins one whose requests were already sent.
-Reads that arrive in one network frame query the same replicas, so that their requests share a message (R97).
-`core.paxos.quorum_read` evaluates the digests, and `rounds` passes in the replies and acts on the returned `Found`.
+Reads that are queued together for a key share one quorum read. A new read never joins a quorum read whose requests were
+already sent. Reads that arrive in one network frame query the same replicas, so that their requests share a message
+(R97). `core.paxos.quorum_read` evaluates the digests, and `rounds` passes in the replies and acts on the returned
+`Found`.
 """
 
 from __future__ import annotations
@@ -245,9 +246,9 @@ class StrongReads:
     # -- evaluating replies
 
     def on_digest(self, reading: Reading, index: int, digest: bytes) -> Found:
-        """Handle a replica's digest.
+        """Advance a strong read with the `digest` that replica `index` has sent.
 
-        If two replies form a read quorum and the digest matches the local one, the read ends without parsing it.
+        As a fast path, the read ends at once if the quorum size is two and `digest` matches the local digest.
         """
         if self._hedges_caused:
             self._hedges_caused.pop(index, None)
@@ -331,10 +332,11 @@ class StrongReads:
         return WAIT
 
     def _on_state(self, reading: Reading, state: ReplicaState) -> Found:
-        """Handle the full state that a replica sent because this node lacks the key's chosen record.
+        """Handle a replica's full `state` of the key, which this node requested because it lacks the chosen record.
 
-        If the state has that record or a later committed one, commit it locally and return its value. The local replica
-        may refuse a ballot older than the tombstones that it has purged; the read then needs a Paxos round (R12).
+        If `state` has the chosen record or a later committed one, commit that record locally and return its value. The
+        local replica may refuse the commit if it has purged tombstones with higher ballots. The read then needs a Paxos
+        round (R12).
         """
         missing = reading.missing
         if state.committed_ballot >= missing:
@@ -402,7 +404,8 @@ class StrongReads:
     def _check_hedges(self) -> None:
         """Hedge the reads that are older than the hedge delay, oldest first.
 
-        Hedged reads that have a quorum of replies but still depend on a silent replica fall back to a Paxos round.
+        A hedged read falls back to a Paxos round if a quorum has replied, but the read still waits for a silent
+        replica.
         """
         now_s = self._clock.monotonic_s()
         self._batcher.hold()

@@ -1,17 +1,18 @@
 """Recovery after a restart: query the other replicas for the outcome of undecided proposals, in batches (R65).
 
-Commits are kept in memory for a while (R12), so a node that was killed holds accepted proposals without knowing that
-they were chosen, although it may have served them. A key with such a proposal *needs recovery* from the moment its row
-is loaded, until the other replicas' digests or a commit notification reveal the chosen value. No eventual operation
-reads or builds on the key before that. All keys requested in one event-loop iteration are queried together, hundreds
-per message. If the digests prove nothing (see `core.paxos.quorum_read`), a Paxos round decides.
+Commits are kept only in memory for a while (R12). A node that was killed may therefore hold an accepted proposal
+without knowing that it was chosen, even if the node has served that value. A key with such a proposal *needs recovery*
+as soon as its row is loaded. Recovery ends when the other replicas' digests or a commit notification reveal the chosen
+value. Until then, no eventual operation reads or builds on the key. All keys requested in one event-loop iteration are
+queried together, hundreds per message. If the digests prove nothing (see `core.paxos.quorum_read`), a Paxos round
+decides.
 
 A node that was down, cut off or frozen has also missed writes, which the other nodes replay from their hints. Until it
 has caught up (`repair.catch_up`), every key needs recovery on first use, and the scans of a starting node wait.
 
-Recovery needs a quorum. For `STARTUP_GRACE_S` after startup a node expects the others to come up, and a request for a
-key with an undecided proposal waits for up to 90% of its timeout. Other requests, and all requests after that period,
-are served immediately from the state that is known to be chosen.
+Recovery needs a quorum. For `STARTUP_GRACE_S` after startup, a node expects the others to come up. During that period,
+a request for a key with an undecided proposal waits for up to 90% of its timeout. Other requests, and all requests
+after that period, are served immediately from the state that is known to be chosen.
 
 Waiting requests count against the limit on requests in flight. Background queries, which come from
 `repair.proposal_resolver`, are limited to `KEYS_MAX` keys at a time.
@@ -196,8 +197,9 @@ class Recovery:
     ) -> None:
         """Finish the recovery of the keys in `left` for which the replicas' digests are now sufficient.
 
-        A key is finished, and removed from `left`, if `replies` prove which value is chosen and this node holds that
-        value. A key is added to `lacking` if another replica has a newer chosen record or eventual write.
+        `left` maps each unfinished key to the position of its digest in every reply. A key is finished, and removed
+        from `left`, if `replies` prove which value is chosen and this node holds that value. A key is added to
+        `lacking` if another replica has a newer chosen record or eventual write.
 
         `may_have_hints` is a bitmask of replicas that have not replied yet. Each may hold the only copy of an eventual
         write.
@@ -242,11 +244,12 @@ class Recovery:
     def _decide(self, key: bytes, copies: int) -> None:
         """Recover a key with a Paxos round or a strong read, if a request is still waiting for it.
 
-        If `copies` is 0, no other replica has newer data. A round at a new ballot then decides the local proposal. This
-        is necessary because an undecided proposal could be chosen later and undo a write made now.
+        `copies` is 0 if no other replica has newer data. A round at a new ballot then decides the local replica's
+        undecided proposal. Without that round, the proposal could be chosen later and undo a write made now.
 
-        Otherwise, `copies` is the number of replicas that replied, and a strong read of that many fetches the newer
-        data. A quorum would not be enough, because an eventual write may exist on only one replica.
+        Otherwise, `copies` is the number of replicas that replied to the recovery query. A strong read of that many
+        replicas then fetches the newer data. A quorum would not be enough, because an eventual write may exist on only
+        one replica.
         """
         remaining_ms = int(1000 * (self._until_s(key) - self._clock.monotonic_s()))
         if remaining_ms <= 0:
