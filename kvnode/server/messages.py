@@ -38,7 +38,10 @@ from kvclient.wire.values import Ballot, Version
 MIN_VERSION_PEER: Final = 7
 """The oldest protocol version that a node accepts from another node. It is the version of release 0.4 (R137)."""
 MIN_VERSION_START_QUERY: Final = 8
-"""First version in which nodes send `BacklogQuery` after a start, and do not wait for `PendingHints` (R113)."""
+"""First protocol version in which a restarted node asks its peers for their hints with `BacklogQuery` (R113).
+
+A node of an older version waits until its peers send `PendingHints` unasked.
+"""
 MIN_VERSION_BUDGETS: Final = 8
 """First version in which nodes exchange `BudgetReport` (R157)."""
 MIN_VERSION_TRANSFER: Final = 8
@@ -72,8 +75,8 @@ All but the key may be empty.
 NODE_FIELDS: Final = {**IDENTITY_FIELDS, "found": int, "age": int}
 """The fields that a node adds to `Hello`, with their types.
 
-`found` and `age` give the *generation* of the node's data directory, at process start and now. The generation is a
-durable counter that grows as the directory changes, so that peers can detect a rollback (R1).
+`found` is the *generation* of the node's data directory when the process started, and `age` is the current generation.
+The generation is a durable counter that grows as the directory changes, so that peers can detect a rollback (R1).
 """
 
 
@@ -87,7 +90,7 @@ class HealthReply(Message, tag=122):
     degraded: str
     """The cause for which the responder is degraded, or "" if it is healthy."""
     delay_us: int
-    """How slow the responder has recently been, as a delay in microseconds, whatever the cause.
+    """The responder's own measure of how slow it has recently been, in microseconds. It covers delays of any cause.
 
     Each node compares its own delay with those of its peers.
     """
@@ -126,7 +129,10 @@ class PrepareInReserve(Message, tag=100):
 
 
 class Promise(Message, tag=31):
-    """The reply to a prepare or a `Read`: the replica's durable state of the key, and its previous promise."""
+    """The reply to a Paxos prepare or a `Read`.
+
+    It holds the replica's durable state of the key, and the ballot that the replica had promised before the request.
+    """
 
     number: int
     accepted_ballot: Ballot
@@ -151,7 +157,10 @@ class Accept(Message, tag=32):
     body: bytes
     dedup_table: bytes
     base: Version
-    """The version from which the proposed value was computed; empty if the round began with a prepare."""
+    """The version of the key from which the proposer computed the new value.
+
+    It is set only if the round skipped its prepare, and is otherwise empty.
+    """
     next_ballot: Ballot
     """The ballot to promise along with this accept, so that the next round can skip its prepare."""
     commit: Ballot
@@ -178,9 +187,10 @@ class UnseenOverlay(Message, tag=35):
 
     number: int
     overlay: bytes
-    """Always empty. The rejected proposer learns the conflicting eventual write from its next prepare instead.
+    """An unused field that is always empty.
 
-    The write is not sent here because it may not be durable yet.
+    It could carry the eventual write that caused the rejection, but that write may not be durable yet. The proposer
+    learns the write from its next prepare instead.
     """
 
 
@@ -202,10 +212,10 @@ class UnknownBallot(Message, tag=37):
 
 
 class BelowFloor(Message, tag=38):
-    """A replica rejected a commit because it may already have purged a later tombstone of the key (R12).
+    """Reports that a replica rejected the commit of `key`, because the commit could bring back a purged key (R12).
 
-    `floor` is the ballot up to which the partition's tombstones may have been purged. The value must be proposed again
-    above it.
+    The replica may have purged tombstones with ballots up to `floor` in the key's partition. The receiver must
+    therefore propose the value again at a ballot above `floor`.
     """
 
     key: bytes
@@ -234,10 +244,10 @@ class Read(Message, tag=40):
 
 
 class Digest(Message, tag=41):
-    """The reply to a `CheckCommits` that asks whether a replica has a batch of rows (R143).
+    """Tells the sender of a `CheckCommits` whether this replica already has a batch of rows (R143).
 
-    If the replica has the rows, the reply repeats the batch's digest. Otherwise it holds the concatenated hashes of the
-    replica's own keys in that batch.
+    If the replica has the rows, `digest` repeats the digest in the request. Otherwise `digest` concatenates one hash
+    for each key that the replica has in that batch.
     """
 
     number: int
@@ -348,14 +358,17 @@ class BudgetReport(Struct, array_like=True, forbid_unknown_fields=True, gc=False
     growing_bytes: int
     """The number of bytes by which the sender's unfinished writes will grow the store."""
     shrinking_bytes: int
-    """The number of bytes that the sender's pending and just completed writes free.
+    """The number of bytes by which the sender's pending and recently completed writes shrink the store.
 
     It is counted only for a store that refuses writes when it is full.
     """
     leaving_bytes: int
     """The total size of the keys that have expired or are being evicted, in the partitions that the sender reports."""
     unlisted_bytes: int
-    """The total size of the keys whose last use is unknown, in the partitions that the sender reports."""
+    """The total size of the keys that are missing from the sender's LRU list, so that their last use is unknown.
+
+    Only the partitions that the sender reports on are counted.
+    """
     oldest: Annotated[list[tuple[int, int]], Meta(max_length=257)]
     """A summary of the sender's LRU list, as pairs of (idle milliseconds, cumulative bytes), oldest keys first.
 
@@ -402,13 +415,17 @@ class BacklogQuery(Message, tag=140):
     """Asks a peer how many hints it still holds for the sender, which is catching up (R113). Reply: `BacklogReport`."""
 
     outage: int
-    """The number of outages that the sender has had since its start."""
+    """The sequence number of the sender's latest outage, or 0 if it has had none since it started.
+
+    An outage is a period in which the sender was cut off or frozen. The reply repeats the number.
+    """
 
 
 class BacklogReport(Message, tag=141):
     """The reply to `BacklogQuery`: how many hints the sender still holds for the receiver.
 
-    It uses the connection that carries the sender's writes, so it arrives after those that were sent earlier.
+    The report travels on the same connection as the sender's writes, so it arrives after every write that was sent
+    before it.
     """
 
     outage: int
@@ -424,9 +441,9 @@ class BacklogReport(Message, tag=141):
 class PrepareBatch(Message, tag=104):
     """Paxos phase 1 for one or more keys. Reply: `BatchReply`.
 
-    An item is the key, the ballot to promise, and the ballot that the sender has committed for the key, if any. A
-    replica that holds exactly that committed state and nothing else acknowledges the item with empty bytes. Otherwise
-    it sends a separate `Promise` or `Nack` for the item.
+    Each item is a tuple of the key, the ballot to promise, and the sender's committed ballot for the key, if any. A
+    replica acknowledges an item with empty bytes if it has committed that same ballot and has no other state for the
+    key. Otherwise it answers the item with a separate `Promise` or `Nack`.
     """
 
     number: int
@@ -435,10 +452,11 @@ class PrepareBatch(Message, tag=104):
 
 
 class AcceptBatch(Message, tag=105):
-    """`Accept` for several keys. Reply: `BatchReply`.
+    """Paxos phase 2 for several keys. Reply: `BatchReply`.
 
-    An item has the fields of `Accept`, starting with `key`. A replica normally acknowledges an accepted item with empty
-    bytes. If it has a newer eventual write to report, it sends a full `Accepted` instead.
+    Each item has the fields of an `Accept`, from `key` onwards. A replica normally acknowledges an accepted item with
+    empty bytes. It sends a full `Accepted` message instead if it must report an eventual write that is newer than the
+    item.
     """
 
     number: int
@@ -508,10 +526,12 @@ class Prewrite(TxnRequest, tag=51):
 
 
 class CheckTxnStatus(TxnRequest, tag=52):
-    """Query a transaction's outcome at its primary key. Reply: `Applied`, `Fenced`, or `Failed` if it is in progress.
+    """Query a transaction's outcome at its primary key.
 
-    Each try at committing the transaction has a run number. If the transaction is undecided and not in progress, the
-    query *fences* it: no try with a number up to `run` can commit afterwards.
+    Reply: `Applied` if the transaction has committed, `Failed` if it is still in progress, or `Fenced`.
+
+    The query *fences* a transaction that is undecided and no longer in progress. Each try at committing has a run
+    number, and no try with a number up to `run` can commit after the fence.
     """
 
     is_older: int
@@ -542,10 +562,10 @@ after that period. PURGE_REMOVE deletes it.
 
 
 class PurgeBatch(Message, tag=177):
-    """One step of tombstone removal for several keys, each with its tombstone's ballot (R149). Reply: `BatchReply`.
+    """Requests one step of tombstone removal for several keys (R149). Reply: `BatchReply`.
 
-    Each item's acknowledgement holds the step's outcome and the time since the replica performed the first step; see
-    `replica.tombstones`.
+    Each item is a tuple of a key and its tombstone's ballot. An item's acknowledgement holds the step's outcome and the
+    time since the replica started the tombstone's grace period. See `replica.tombstones`.
     """
 
     number: int
@@ -586,7 +606,10 @@ class PurgeReply(Message, tag=63):
     outcome: int
     """PURGE_DONE, PURGE_SOON (too early), PURGE_GONE (already removed) or PURGE_OTHER (the key has changed)."""
     age_ms: int
-    """Milliseconds since the responder started the tombstone's grace period, which is purge step 1 (`Anchor`)."""
+    """Milliseconds since the responder started the tombstone's grace period.
+
+    The first step of the purge (`Anchor`) starts that period.
+    """
 
 
 # -- hinted handoff
@@ -653,7 +676,11 @@ class TreeDiff(Message, tag=81):
 
 
 class TreeNodes(Message, tag=82):
-    """Truncated hashes of the descendants of some Merkle tree nodes at `level`. Reply: `TreeDiff`."""
+    """Asks a replica to compare part of a Merkle tree with its own. Reply: `TreeDiff`.
+
+    `numbers` names some tree nodes at depth `level`. `shortened` has the truncated hashes of their descendants at depth
+    `below`.
+    """
 
     number: int
     epoch: int

@@ -1,12 +1,14 @@
 """Sends large messages between nodes in acknowledged chunks, so that small messages can pass them (R103).
 
-Bytes that a socket has accepted cannot be overtaken, so the sender keeps only a window of chunks unacknowledged. As in
-TCP Vegas, the window grows while acknowledgements arrive about as fast as the fastest one did, and shrinks when they
-are late. A small message therefore waits about `_QUEUEING_S`, or for the smallest window on a very slow link.
+Bytes that a socket has accepted cannot be overtaken, so the sender limits the unacknowledged chunks to a window. The
+window adapts as in TCP Vegas: it grows while round trips stay close to the shortest one, and shrinks when they get
+longer. A small message therefore waits about `_QUEUEING_S`. On a very slow link, it waits as long as the smallest
+window takes to send.
 
 Invariants:
 - Large messages arrive in the order in which they were sent.
-- A small message never passes a waiting message for the same key. The types in `_IN_ORDER` never pass a waiting one.
+- A small message never passes a waiting message for the same key. The types in `_IN_ORDER` never pass any waiting
+  message.
 - The receiver holds at most one incomplete message, of at most the frame limit.
 """
 
@@ -34,8 +36,8 @@ _IN_ORDER: Final = frozenset[type[m.Message]](
 )  # fmt: skip
 """Message types that must not overtake a large message that is waiting to be sent.
 
-These messages assume that all earlier ones have arrived. They refer to earlier messages, report that those were sent,
-or purge tombstones. A `Records` message that is a read repair is exempt, because it concerns only one key.
+Each of these messages assumes that all earlier messages have arrived: it refers to them, reports that they were sent,
+or purges tombstones. A `Records` message for a read repair is exempt, because it concerns only one key.
 """
 _RECORDS: Final = (m.Records, m.EARLIER_SHAPES[m.Records])
 _ARRAY_OF_ONE: Final = b"\x91"
@@ -68,9 +70,9 @@ class ChunkSender:
     def __init__(self) -> None:
         self.waiting_bytes = 0
         self.pings_ns: deque[int] = deque()
-        """One PING time per large message that is not fully acknowledged: that of the last PING before it was queued.
+        """For each large message that is not fully acknowledged, the send time of the last PING that preceded it.
 
-        Later PINGs may overtake the message, so their replies do not prove that it has arrived.
+        A later PING may overtake the message, so the reply to it does not prove that the message has arrived.
         """
         self.stalled_s = 0.0
         """Seconds spent waiting for the next acknowledgement of a chunk. The link's `tick` increases it."""

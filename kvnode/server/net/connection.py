@@ -296,10 +296,10 @@ class SocketLink(asyncio.Protocol):
         return is_queued
 
     def _outbox_grew(self) -> bool:
-        """Flush an outbox that has reached `BATCH_BYTES`, unless its last message is too large for a frame.
+        """Flush the outbox after it has reached `BATCH_BYTES`, and return True.
 
-        In that case, drop the message and return False. The flush is immediate because it reveals whether the peer is
-        reading.
+        If the last message is too large for a frame, drop that message and return False instead. The outbox is flushed
+        immediately, because writing to the socket reveals whether the peer is still reading.
         """
         if not self._fits(self._outbox[-1]):
             self._outbox_bytes -= len(self._outbox.pop())
@@ -513,7 +513,10 @@ class SocketLink(asyncio.Protocol):
         return length < len(data) // 8 and not self._decoder.is_mid_frame
 
     def guard(self, work: Callable[[], None]) -> None:
-        """Call `work`. Close the link on a protocol error; on any other exception, abort it and report the error."""
+        """Call `work`, and end the link if it raises an exception.
+
+        A protocol error closes the link. Any other exception aborts the link and goes to the loop's exception handler.
+        """
         try:
             work()
         except Exception as error:
@@ -562,9 +565,10 @@ class SocketLink(asyncio.Protocol):
             self._update_reading()
 
     def _update_reading(self) -> None:
-        """Pause or resume reading.
+        """Pause or resume reading from the socket, according to the link's state.
 
-        An inbound link is paused while it is full or has queued requests. An ended link is read in order to detect EOF.
+        Reading pauses on an inbound link while its replies are backed up or its requests are queued. A link that has
+        ended is always read, in order to detect EOF.
         """
         is_reading = not self.is_open or self.is_dialled or not (self.is_full or self.is_waiting)
         if is_reading != self._is_reading:

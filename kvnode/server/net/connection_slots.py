@@ -1,14 +1,14 @@
-"""Admission control for client connections: which one is admitted, and which one makes room for it (R128, S11).
+"""Decides which client connections are admitted, and which are closed to make room for new ones (R128, S11).
 
-A client needs one *main* connection to each node, and can do without its *extra* ones. The same rules apply to all
-clients together, with the limit `connections_max`, and to the clients of each user, with a lower limit:
+A client needs one *main* connection to each node, and can do without its *extra* ones. The limit `connections_max`
+applies to all clients together, and a lower limit applies to each user's clients. Both limits follow these rules:
 
 - An extra connection is admitted only below the limit.
 - A main connection is rejected only if main connections alone fill the limit. Otherwise it replaces an extra one.
 - A main connection is never closed for another, unless it has been silent for `SILENT_S`. A running client pings more
   often than that, so clients cannot evict each other.
-- An operator's commands may exceed the limit by `SPARE_CONNECTIONS`. Replaced extra connections have an allowance of
-  the same size, so that they can finish their requests.
+- An operator's commands may exceed the limit by `SPARE_CONNECTIONS`. As many replaced extra connections may also stay
+  open beyond the limit, so that they can finish their requests.
 
 Links between nodes are not counted, because a node that cannot reach its peers cannot serve. The cost of an admission
 does not grow with the number of clients, except for one search for silent connections per tick while a limit is full.
@@ -34,7 +34,7 @@ class _Group:
     def __init__(self, limit: int, description: str) -> None:
         self.limit = limit
         self.description = description
-        """The reason for a rejection at this limit."""
+        """The text that tells a client why it was rejected when this group's connection limit is reached."""
         self.main: dict[SocketLink, None] = {}
         self.extra: dict[SocketLink, None] = {}
         self.silent: list[SocketLink] | None = None
@@ -99,7 +99,10 @@ class ConnectionSlots:
             group.extra.pop(link, None)
 
     def tick(self) -> None:
-        """Close the replaced connections that have become idle. Call it after the links have ticked."""
+        """Close the extra connections that exceed a limit and have finished their requests.
+
+        Call this after the links have ticked.
+        """
         self._users = {name: group for name, group in self._users.items() if group.main or group.extra}
         for group in (*self._users.values(), self._all):
             group.silent = None

@@ -90,7 +90,7 @@ class _Peer:
         self.samples_ms: deque[float] = deque(maxlen=_SAMPLES)
         """Recent samples of the peer's wall clock minus the local monotonic clock."""
         self.median_ms = 0.0
-        """The median of `samples_ms`, which every tick needs."""
+        """The median of the peer's recent clock samples (`samples_ms`). It is cached because every tick reads it."""
         self.rough_ms: deque[tuple[float, float]] = deque(maxlen=_SAMPLES)
         """Imprecise samples of the peer's clock, as (offset, error bound), from heartbeats with a long round trip.
 
@@ -101,8 +101,8 @@ class _Peer:
         self.connection: SocketLink | None = None
         """The only active connection to the peer.
 
-        An abandoned connection attempt can still succeed, typically after the process was paused. It must not replace
-        this link, because the peer would then close the unused link and so trigger another reconnection.
+        An abandoned connection attempt can still succeed, typically after the process was paused. The late connection
+        is closed and does not replace this one, because a replacement would trigger another reconnection.
         """
         self.timer: TimerHandle | None = None
         self.certificate: Mapping[str, Any] = {}
@@ -196,10 +196,11 @@ class Dialer:
         await self._stack.aclose()
 
     def offset_ms(self, index: int) -> tuple[int, int] | None:
-        """Return a tuple of how far the clock of node `index` is ahead and an error bound, or None if it is unmeasured.
+        """Return the clock offset of node `index` as a tuple of (offset, error bound), or None if it is unmeasured.
 
-        The offset is the median of the recent samples with a short round trip, unless a later sample with a long round
-        trip contradicts it. The error of such a slow sample is at most half its round trip.
+        A positive offset means that the peer's clock is ahead. The offset is normally the median of the recent samples
+        that had a short round trip. A later sample with a long round trip is used instead if it contradicts that
+        median. The error of such a sample is at most half its round trip.
         """
         peer, clock = self._peers[index], self._runtime.clock
         ahead_ms, error_ms = (peer.median_ms, 0.0) if peer.samples_ms else (0.0, math.inf)
@@ -387,10 +388,10 @@ class Dialer:
             peer.successor = self._attempt(peer)
 
     def _drop_successor(self, peer: _Peer) -> None:
-        """Close the link that was opened to replace the peer's current link after a certificate change.
+        """Close the peer's successor link, which was opened to replace its current link after a certificate change.
 
-        The replacement is kept if it is still connecting and the current link still exists, because it will use the
-        latest certificates anyway.
+        A successor that is still connecting is kept, because it will use the latest certificates anyway. It is kept
+        only as long as the peer has a current link.
         """
         if peer.successor is not None and (peer.successor.is_open or peer.connection is None):
             peer.successor.close(codes.SHUTDOWN, "replaced by another connection")

@@ -58,7 +58,7 @@ class ClientQueue(Protocol):
         """Handle or queue the requests of one frame. Raises MessageError for malformed content."""
 
     def on_writable(self, link: SocketLink) -> None:
-        """Resume a client that has read its replies."""
+        """Resume handling a client's requests, because its link can take more replies again."""
 
     def forget(self, link: SocketLink) -> None:
         """Drop the queued requests of a link that has ended."""

@@ -13,7 +13,10 @@ _POLL_S: Final = 0.01
 
 
 class LinkTicker:
-    """Tracks links in connection order. Every `period_s`, it calls each link's `tick` and then `on_tick`."""
+    """A timer that drives the timeouts of a set of links.
+
+    Every `period_s` seconds, it calls each link's `tick` method, oldest link first. It then calls `on_tick`.
+    """
 
     def __init__(self, runtime: Runtime, period_s: float, on_tick: Callable[[], None]) -> None:
         self.links: dict[SocketLink, None] = {}

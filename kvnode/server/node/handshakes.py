@@ -109,9 +109,9 @@ class Handshakes:
 
         Returns whether the placement has changed. Only a node that is still joining may call this.
 
-        Clusters created by an earlier release ignore hosts, and a node with a new data directory cannot tell that from
-        the cluster file. A node that has served or was restored from a backup never switches, because its rows are
-        already placed.
+        Clusters created by an earlier release ignore hosts. The cluster file does not show this, so a node with a new
+        data directory must learn it from a peer. A node never switches if it has served or was restored from a backup,
+        because its rows are already placed.
         """
         view, labelled = self._view, self._view.membership
         is_undecided = self._identities.is_new and labelled.ring.has_hosts and not self._identities.restored_from

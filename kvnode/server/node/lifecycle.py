@@ -3,9 +3,9 @@
     JOINING --> SERVING --> LEAVING --> LEFT        any state --> DRAINING --> STOPPED
 
 To start, the node listens and dials its peers. With a new data directory, it waits until enough peers have recorded its
-identity. With a known directory, it waits until no reachable peer rejects it (R1). Once all connected peers have also
-reported their time (R4), it votes and serves. If the ring does not contain the node and it has never been a member, it
-returns to JOINING.
+identity. With a directory that its peers already know, it waits until no reachable peer rejects it (R1). Once all
+connected peers have also reported their time (R4), it votes and serves. A node that has never been a member returns to
+JOINING if it learns of a ring that does not contain it.
 
 To stop, the node rejects new requests, finishes those in flight, flushes pending commits and writes, closes its links,
 and syncs.
@@ -87,7 +87,7 @@ class ProcessHooks:
 
 
 class Lifecycle:
-    """Holds a node's state, and makes every transition."""
+    """Starts and stops a node, and moves it between its states, such as joining, serving, leaving and draining."""
 
     def __init__(
         self,
@@ -188,7 +188,10 @@ class Lifecycle:
         self._handlers.update(dict.fromkeys(_VOTES, refuse))
 
     def _stop_waiting(self) -> None:
-        """Stop waiting for peers that have not confirmed this node's identity yet, because they may be down."""
+        """Stop waiting for further peers to confirm this node's identity, and start serving if that is allowed.
+
+        The wait is limited because the remaining peers may be down.
+        """
         self._identities.stop_waiting()
         self.serve_if_allowed()
 
@@ -268,7 +271,10 @@ class Lifecycle:
 
     @property
     def reported_state(self) -> str:
-        """The state in STATUS, which is "waiting" for a joining node that an operator must admit."""
+        """The node's state as STATUS reports it.
+
+        A joining node is reported as "waiting" if an operator must admit it first.
+        """
         return "waiting" if self.state is NodeState.JOINING and self.waiting_reason else self.state.value
 
     def why_not_ready(self) -> str:

@@ -108,10 +108,12 @@ class Node:
     ) -> None:
         """Build the node's components. Nothing runs until `start` is called.
 
-        `is_new` is true if no peer has recorded this data directory yet. `since` is the first incarnation from which
-        the node has lost no state (R85); 0 means the current one. `dialled` returns addresses that override those of
-        some peers. `first` is the epoch to use until the node learns of a membership change; None means the ring of the
-        configuration. `file` is the cluster file as it was read, if the process has adjusted `config`.
+        - `is_new` is true if no peer has recorded this data directory yet.
+        - `since` is the first incarnation (process start) since which the node has lost no state (R85). The value 0
+          means the current incarnation.
+        - `dialled` is a callback that returns overrides for the addresses of some peers.
+        - `first` is the epoch to use until the node learns of a membership change. None means the ring in `config`.
+        - `file` is the cluster file as it was read. It is needed if the process has adjusted `config`.
         """
         saved = load_saved(engine)
         self.view = View(
@@ -379,8 +381,8 @@ class Node:
     def _persist_time(self) -> None:
         """Save the cluster time, which is the latest time that a majority of the nodes' clocks has reached.
 
-        The saved time must be no older than the data on disk (R24). This is therefore called on each increment of the
-        data directory's generation, a counter that grows as the directory changes.
+        The saved time must be no older than the data on disk (R24). The node therefore calls this method whenever it
+        increments the data directory's generation, which is a counter of the directory's changes.
         """
         self.engine.put_meta(_TIME, self.clock.majority_time_ms().to_bytes(8, "big"), sync=True, callback=None)
 

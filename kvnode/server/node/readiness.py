@@ -4,9 +4,9 @@ In a rolling restart, an orchestrator stops the next node once all are ready. A 
 running node cannot count on its vote. Readiness never depends on a node that is down, or on another node's readiness,
 because either would block every restart.
 
-A peer counts as connected once it has sent `GenerationUpdate`, its first message on a connection that it uses. To find
-out whether a node without any connection is running, this node asks its other peers with `Progress`. Nodes of release
-0.4 do not report that.
+A peer counts as connected once it has sent `GenerationUpdate`, which is its first message on every connection that it
+uses. A node with no connection to this one may still be running. To find out, this node sends `Progress` to its other
+peers, which reply with the running nodes. Peers of release 0.4 omit that information.
 """
 
 from __future__ import annotations
@@ -40,12 +40,16 @@ class _Survey(NamedTuple):
     are_most_full: bool = False
     """Whether most of the surveyed nodes have a full disk.
 
-    These are the peers that replied and this node, which always counts as full.
+    The surveyed nodes are this node and the peers that replied. This node is always counted as full, because the result
+    matters only while its own disk is full.
     """
 
 
 class Readiness:
-    """Decides whether this node is ready, by tracking which peers can use it, and gives the reason if it is not."""
+    """Decides whether this node is ready, which means that every running peer can count on its vote.
+
+    It also explains why the node is not ready.
+    """
 
     def __init__(
         self,
@@ -126,8 +130,9 @@ class Readiness:
     def _awaits_data(self) -> bool:
         """Return whether this node must report itself as not ready while a membership change copies data to it.
 
-        A joining node must. If existing members take over a dead node's data, only the first of them must. That is
-        enough to make an orchestrator wait, and the other members stay available to load balancers.
+        A joining node is not ready during the change. If existing members take over a dead node's data, only the first
+        of those members is not ready. One unready node is enough to make an orchestrator wait, and the others stay
+        available to load balancers.
         """
         view, epoch = self._view, self._view.membership
         if not epoch.is_joint:

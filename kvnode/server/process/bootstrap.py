@@ -1,12 +1,13 @@
 """Open a node's data directory, and choose the ring that the node uses until it learns of a membership change (R39).
 
-Key placement depends on the nodes (names, zones and weights) and the partition count, and replication on each store's
-N, Q1 and Q2 (R26, R27). The cluster file defines these only until a node first serves. The node then saves a snapshot
-of the ring in its data directory, and that snapshot takes precedence. Editing the file therefore cannot hide data: a
-node that is added to it waits until it is admitted.
+Key placement depends on the nodes (names, zones and weights) and the partition count. Replication depends on each
+store's N, Q1 and Q2 (R26, R27). The cluster file defines these only until a node first serves. The node then saves a
+snapshot of the ring in its data directory, and that snapshot takes precedence. Editing the file therefore cannot hide
+data: a node that is added to it waits until it is admitted.
 
-A node with a new directory has no snapshot, and prefers those of other nodes in the same `data_dir` to the file.
-Otherwise renaming all nodes at once would start a second, empty cluster next to the acknowledged data.
+A node with a new directory has no snapshot. It uses another node's snapshot from the same `data_dir` if there is one,
+and the file only as a last resort. Otherwise renaming all nodes at once would start a second, empty cluster next to the
+acknowledged data.
 """
 
 from __future__ import annotations
@@ -94,7 +95,7 @@ def open_storage(
 def make_snapshot(epoch: Epoch, tagged: Sequence[str] = ()) -> Snapshot:
     """Return a JSON-compatible snapshot of the ring. During a membership change it lists the nodes of both rings.
 
-    `tagged` are the stores with hash tags.
+    `tagged` names the stores that have `hash_tags` enabled.
     """
     nodes = {node.id: node for ring in (epoch.ring, epoch.next or epoch.ring) for node in ring.nodes}
     snapshot: Snapshot = {
@@ -113,8 +114,8 @@ def make_snapshot(epoch: Epoch, tagged: Sequence[str] = ()) -> Snapshot:
 def latest_snapshot(data_dir: Path, cluster: str, started_with: Config | None = None) -> Snapshot | None:
     """Return the newest ring snapshot that any node of `cluster` saved under `data_dir`, or None if none has served.
 
-    Older versions saved no snapshot. For their directories, the ring is taken from `started_with`, the configuration
-    that the cluster was last started with, if it is given.
+    A directory written by an older release has no snapshot. Its ring is then taken from `started_with`, if that is
+    given. `started_with` is the configuration with which the cluster was last started.
     """
     paths = sorted(path.parent for path in data_dir.glob(f"*/{directory.IDENTITY_FILE}"))
     snapshots = [snapshot for path in paths if (snapshot := _read_snapshot(path, cluster, started_with)) is not None]

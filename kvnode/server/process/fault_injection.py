@@ -147,7 +147,7 @@ class FaultyDatabase:
         return getattr(self._database, name)
 
     def flush(self) -> None:
-        """Flush the database once the fault is cleared."""
+        """Block while the injected fault stalls flushes, and then flush the database."""
         while self._engine.faults.is_flush_stalled:
             time.sleep(POLL_S)
         self._database.flush()

@@ -1,7 +1,7 @@
 """Raise the limit on open file descriptors at startup, and divide it between the process and its clients.
 
-Descriptors are reserved for the process itself, so that clients cannot take those that the storage engine needs for its
-next log: a node that cannot open a file exits. `kvnode.server.net.connection_slots` and
+Some descriptors are reserved for the process itself. Otherwise clients could use them all, and the node would exit when
+its storage engine failed to open the next log file. `kvnode.server.net.connection_slots` and
 `kvnode.dapr.http.connection_limits` enforce the resulting connection limits.
 """
 

@@ -1,8 +1,8 @@
 """Run a node as an operating-system process: open its data directory, handle signals, and shut down.
 
 The process locks the directory and increments the incarnation (R1), opens the storage engine, serves until SIGTERM or
-SIGINT, drains, and marks the directory as cleanly closed. A start that fails, as when its port is taken, closes the
-directory in the same way, so that it can be rolled back.
+SIGINT, drains, and marks the directory as cleanly closed. If the start fails, for example because the port is taken,
+the directory is also closed cleanly. An older release can then still open it.
 
 A damaged row, a failed sync, a broken invariant or any other exception that reaches the event loop terminates the
 process immediately. The reason is logged and the directory is not marked clean, because a node whose state may be wrong
@@ -168,7 +168,7 @@ async def run(
 
 
 async def _close_unused(directory: DataDirectory, engine: Engine, node: Node | None) -> None:
-    """Close the storage of a node that failed to start, and leave it in a format that older releases open (R93)."""
+    """Close the storage of a node that failed to start, so that an older release can still open it (R93)."""
     if node is not None:
         await node.lifecycle.stop()
     else:
@@ -299,8 +299,8 @@ async def _serve(
 ) -> None:
     """Start the node, and serve until `stopped` is set.
 
-    `followed` is the initial content of the cluster file, or None. If it is given, the node reloads whenever the file
-    changes.
+    To reload the node whenever the cluster file changes, pass the file's initial content as `followed`. None disables
+    that.
     """
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)

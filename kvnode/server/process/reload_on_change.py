@@ -20,7 +20,7 @@ class ReloadOnChange:
         self._reload = reload
 
     def check(self) -> None:
-        """Read the file, and reload if it differs from the previous check or the start."""
+        """Read the cluster file, and call the reload callback if the content has changed since it was last read."""
         try:
             content: Config | str = self._read()
         except ConfigError as error:

@@ -6,7 +6,7 @@ send. It caches a summary of the batch, and reads the rows again only if the dig
 Invariants:
 - No tombstone is purged during a membership change, so a replica that has held a batch's state still holds it, or a
   later one.
-- A summary is cached only if its rows were read after all writes from before the change were on disk (J8). It is not
+- A summary is cached only if all writes from before the change were on disk when its rows were read (J8). It is not
   cached if the rows include an undecided proposal (J14).
 
 At most `_REMEMBERED_MAX` summaries and as many digests are kept, which covers about 25 million small keys. Beyond that
@@ -117,8 +117,8 @@ class Batches:
     def on_epoch(self) -> None:
         """Clear the cached batch summaries and digests for a new epoch.
 
-        The digests are kept when a membership change has just ended. Former replicas then use them to check that the
-        current replicas have their data, before they drop it (R43).
+        The digests are kept if a membership change has just ended. Before a former replica drops its data, it uses the
+        digests to check that the current replicas have that data (R43).
         """
         epoch = self._view.membership
         if epoch.is_joint or epoch.number != self._joint_number + 1:
@@ -162,7 +162,10 @@ class Batches:
         return self._summaries.get((start, selection))
 
     def remember(self, start: bytes, selection: Selection, batch: Batch) -> Summary:
-        """Summarize a batch that was read in the current epoch, and remember the result."""
+        """Compute and return the summary of a batch of rows, and cache it if that is safe.
+
+        The batch must have been read in the current epoch.
+        """
         summary = batch.summarize()
         self.note_held(summary.digest)
         if self.is_flushed and not batch.undecided:
@@ -183,6 +186,9 @@ class Batches:
 
 
 def digest_of_records(fields: list[bytes]) -> bytes:
-    """Return the digest of the records in a `Records` message. None of them may be a tombstone marked as final."""
+    """Return the digest of the records in the `fields` of a `Records` message.
+
+    The caller must ensure that no record is a tombstone marked as final, because the digest ignores that mark.
+    """
     starts = range(0, len(fields), m.RECORD_FIELDS)
     return batch_digest([fingerprint(fields[at], fields[at + 1], fields[at + 4], False) for at in starts])

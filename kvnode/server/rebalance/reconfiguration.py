@@ -1,10 +1,11 @@
 """Validate, propose, drive and complete membership changes (R39, R43).
 
-The ring that follows epoch e is decided once, by an ordinary linearizable create-if-absent of a key that belongs to e.
-Concurrent proposers therefore agree on one ring, and later ones learn it.
+The ring that follows epoch e is decided once, by an ordinary linearizable create-if-absent of a key reserved for e.
+Concurrent proposers therefore agree on one ring, and later proposers learn that ring.
 
-The driver of a change keeps no state: each step follows from the ring and the nodes' progress reports. The driver is
-the first live node in name order. Another node takes over as soon as it fails, and two concurrent drivers are harmless.
+One node, the *driver*, completes or aborts a change. It is the first live node in name order. It keeps no state,
+because each step follows from the ring and the nodes' progress reports. Another node can therefore take over as soon as
+the driver fails, and two concurrent drivers are harmless.
 
 See also `kvnode.core.membership`, which computes the new ring, `streaming`, which moves the data, and
 `kvnode.server.cluster.epochs`, which adopts rings.
@@ -39,7 +40,10 @@ _PROPOSE_MS: Final = 5000
 _WITHOUT_QUORUM_S: Final = 30.0
 """A change is aborted automatically after it has left some key without a quorum for this long."""
 _SHOWN: Final = ("epoch", "have", "wanted", "leaving", "bytes", "keys", "received_bytes", "filled", "to_fill")
-"""The fields of a node's progress report that are passed on to the CLI. Release 0.4 does not report the last four."""
+"""The fields of a node's progress report that are passed on to the CLI.
+
+Nodes of release 0.4 omit the last four fields, which are then shown as 0.
+"""
 
 Reports = dict[str, dict[str, Any]]
 
@@ -70,7 +74,10 @@ class Reconfiguration:
         self._next_s = 0.0
         self._is_driving = False
         self._served_s = 0.0
-        """The last monotonic time at which no key lacked a quorum because of the membership change."""
+        """The monotonic time at which the membership change was last seen to leave every key's quorum intact.
+
+        The change is aborted once this is more than `_WITHOUT_QUORUM_S` ago.
+        """
 
     # -- progress reports
 
@@ -167,9 +174,9 @@ class Reconfiguration:
             )
 
     def bind(self, epoch: Epoch, reports: Reports) -> Epoch:
-        """Return `epoch` with the nodes' current ids and addresses, from which to build the next epoch (R44).
+        """Return `epoch` with the nodes' ids and addresses filled in, as the basis for the next epoch (R44).
 
-        Raises ChangeRejected.
+        Raises ChangeRejected if a node's id is unknown because the node has never connected.
         """
         return membership.bind_node_ids(epoch, self._ids(reports))._replace(addresses=self._addresses(epoch))
 
@@ -210,9 +217,10 @@ class Reconfiguration:
         raise ChangeRejected(f"unknown membership change {change.what!r}")
 
     def _begin_apply(self, epoch: Epoch, target: RingRecord, waiting: dict[str, Candidate]) -> Epoch:
-        """Return the epoch that starts the change to `target`, the ring in a cluster file. It contains both rings.
+        """Return the epoch that starts a membership change to the ring `target`, which comes from a cluster file.
 
-        The cluster begins to spread replicas over hosts only once every node's release supports that (R124).
+        The epoch contains both the old and the new ring. If the old ring ignores hosts, the new ring spreads replicas
+        over hosts only if every node's release supports that (R124).
         """
         unready = [] if epoch.ring.has_hosts else self._unready_for_hosts(epoch)
         if unready and not epoch.ring.difference(target) and not placement.is_spread(epoch.ring, epoch.addresses):
@@ -236,10 +244,11 @@ class Reconfiguration:
         return {**epoch.addresses, self._identities.own.name: self._identities.address}
 
     def _ids(self, reports: Reports) -> dict[str, int]:
-        """Return the id of each node by name, or 0 if it is unknown.
+        """Return a dictionary that maps each node's name to its id, or to 0 if the id is unknown.
 
-        A node's own report takes precedence. Otherwise a majority of the other nodes must agree, because a single node
-        may have seen only a wiped data directory (R44).
+        The id that a node reports for itself takes precedence. Otherwise a majority of the other nodes must report the
+        same id. One peer's report is not enough, because that peer may know only the id of a wiped data directory
+        (R44).
         """
         names = [node.id for node in self._view.membership.ring.nodes]
         found = {}

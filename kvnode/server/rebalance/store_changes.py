@@ -56,7 +56,10 @@ class StoreHasData(ChangeRejected):
 
 
 class NoRecordYet(ChangeRejected):
-    """The cluster cannot agree on shared store settings yet, so each node keeps using its own."""
+    """A change of store settings was rejected because the cluster cannot agree on its first shared settings yet.
+
+    Each node keeps using its own settings meanwhile.
+    """
 
 
 class Report(NamedTuple):
@@ -65,7 +68,10 @@ class Report(NamedTuple):
     epoch: int
     ids: dict[str, int]
     is_drained: bool
-    """Whether the node had no write to a blocked store in progress when it checked for data."""
+    """Whether the node had finished all its writes to the blocked stores before it checked those stores for data.
+
+    A store is blocked for new writes while its type or `hash_tags` is being changed.
+    """
     holds: list[str]
     """The names of the queried stores that have data on the node."""
     tables: Tables
@@ -258,9 +264,10 @@ class StoreChanges:
         return bool(names) and all(name in reports and reports[name].tables == tables for name in names)
 
     def _check_ready(self, epoch: Epoch, reports: Reports, retyped: list[str]) -> Epoch:
-        """Check that the store settings can change now, and return `epoch` updated with the nodes' current ids (R44).
+        """Check that the store settings can change now. Raises ChangeRejected if not, as when too few nodes are up.
 
-        The caller builds the next epoch from the result. Raises ChangeRejected, for example if too few nodes are up.
+        Returns `epoch` with the nodes' ids and addresses filled in (R44), as the basis for the next epoch. `retyped`
+        names the stores whose type or `hash_tags` would change.
         """
         if not epoch.stores.tables and (outdated := self._outdated(m.MIN_VERSION_STORES)):
             raise NoRecordYet(
@@ -349,9 +356,9 @@ class StoreChanges:
         return following
 
     def _lift(self, rpc: Rpc, epoch: Epoch) -> Steps:
-        """Try to allow writes again to the stores that `epoch` blocks, leaving their settings unchanged.
+        """Propose a new epoch that unblocks writes to the stores that `epoch` blocks. Their settings do not change.
 
-        If that fails, `tick` retries.
+        If the proposal fails, `tick` tries again later.
         """
         try:
             yield from self._advance(rpc, epoch, epoch.stores._replace(fenced=()))

@@ -1,12 +1,12 @@
 """Apply edits of the store settings in this node's cluster file to the whole cluster (R122).
 
-At a start or reload, a three-way merge (`core.store_record`) finds the settings that the file has changed and the
-cluster has not. The node proposes these edits until the cluster accepts or refuses them, and uses the cluster's
-settings meanwhile. It then saves the file's settings as the base of the next merge. A crash before that only repeats
-the merge.
+At a start or reload, a three-way merge (`core.store_record`) finds the file's edits. An edit is a setting that has
+changed in the file but not in the cluster. The node proposes the edits until the cluster accepts or refuses them, and
+uses the cluster's settings meanwhile. It then saves the file's settings as the base of the next merge. If it crashes
+before saving them, it repeats the merge.
 
-Until the cluster first agrees on settings, each node saves those that it uses on its own disk. Release 0.3 ignores both
-the merge base and these saved settings.
+Until the cluster first agrees on settings, each node also saves its current settings on its own disk. Release 0.3
+ignores both the merge base and these saved settings.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ _META: Final = "store-file"
 _RETRY_S_MIN: Final = 0.1
 _RETRY_S_MAX: Final = 2.0
 _ANNOUNCE_S: Final = 5.0
-"""Maximum time for which a starting node delays announcing that it serves.
+"""Maximum time for which a starting node delays reporting to its process that it has begun to serve.
 
-During that time, it waits for the cluster to decide on the edits in its cluster file.
+The node delays the report until the cluster has accepted or refused the store settings edited in its cluster file.
 """
 _LISTED_MAX: Final = 8
 
@@ -49,7 +49,11 @@ _log: Final = logging.getLogger("kvnode")
 
 
 class Saved(NamedTuple):
-    """A node's local state for store settings, saved on disk: its cluster file's merge base, and its own settings."""
+    """The state that a node saves on its own disk to track the store settings.
+
+    `memory` is the node's earlier view of its cluster file, against which it detects edits. `own` has the settings that
+    the node uses until the cluster agrees on shared ones.
+    """
 
     memory: FileMemory
     own: Tables
@@ -115,8 +119,8 @@ class StoreFile:
     def observe(self, file: Tables) -> None:
         """Record the cluster file's current store settings, without proposing them to the cluster.
 
-        A later reload uses the record to recognize which settings were edited. Call this when the file or the cluster's
-        settings have changed.
+        A later reload compares the file with this record to find the edited settings. Call this method whenever the
+        file or the cluster's settings change.
         """
         self._on_disk = file
         if self._saved is not None:
@@ -127,7 +131,10 @@ class StoreFile:
         self._fence(self._wanted())
 
     def when_decided(self, announce: Callable[[], None]) -> None:
-        """Call `announce` once the file's edits are decided or refused, or after `_ANNOUNCE_S`."""
+        """Call `announce` once the cluster has accepted or refused the cluster file's edits of store settings.
+
+        If that takes longer than `_ANNOUNCE_S` seconds, `announce` is called anyway.
+        """
         now_s = self._clock.monotonic_s()
         self._announce, self._announce_s = announce, now_s + _ANNOUNCE_S
         if self._wanted() == self._view.store_tables:
@@ -204,7 +211,10 @@ class StoreFile:
             self._is_proposing = False
 
     def _use(self, tables: Tables) -> None:
-        """Switch this node alone to the store settings `tables`, unless the cluster has already agreed on settings."""
+        """Make this node use the store settings `tables`, without a decision by the cluster.
+
+        Does nothing if the cluster has already agreed on settings.
+        """
         view = self._view
         if self._saved is not None and view.is_active and view.membership.stores == store_record.NO_RECORD:
             view.use_own_stores(tables)
@@ -214,9 +224,9 @@ class StoreFile:
     def on_handshake(self, fields: dict[str, Any]) -> None:
         """Switch to the store types in this node's cluster file, if a peer's handshake shows that the peer uses them.
 
-        The switch is needed because the peer rejects nodes with other types, so this node could never propose the
-        change. The case arises only before the cluster has agreed on settings: the peer either runs release 0.3, or
-        took the types from its own file at an upgrade.
+        The peer rejects nodes with other store types, so without the switch this node could never connect and propose
+        the change. This happens only before the cluster has agreed on settings. Until then, a peer can take the types
+        from its own file, either during an upgrade or because it runs release 0.3.
         """
         view = self._view
         if self._loaded is None or fields["epoch"] != view.membership.number or fields.get("placing") == view.digest:

@@ -3,9 +3,9 @@
 The order affects only the cost of the change. Each old replica sorts the partitions by its own position in their
 preference lists, so that the senders share the work.
 
-A partition goes to its new replicas first, and then to the replicas that already had it. The rows that were read for
-the new replicas then also supply the digests for the others. This causes no delay, because the change cannot end
-without the new replicas.
+A partition goes to its new replicas first, and then to the replicas that already had it. The existing replicas mostly
+need only digests, which the sender computes while it reads the rows for the new replicas. This order does not delay the
+change, because the change must wait for the new replicas anyway.
 """
 
 from __future__ import annotations
@@ -51,10 +51,10 @@ class StreamOrder:
                 self.ready[index].append(partition)
 
     def release(self, partition: int, index: int) -> list[int]:
-        """Record that streaming `partition` to its new replica `index` has finished or been postponed.
+        """Record that the stream of `partition` to the new replica `index` has finished or been postponed.
 
-        If that was the last new replica, queue the partition for its existing replicas and return their indexes.
-        Otherwise return an empty list.
+        Once no new replica is waiting for the partition, it is queued for streaming to its existing replicas. Returns
+        the indexes of the replicas for which this call queued it, which may be none.
         """
         if left := self._empty.pop(partition, 0) & ~(1 << index):
             self._empty[partition] = left

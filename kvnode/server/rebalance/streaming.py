@@ -1,14 +1,14 @@
 """Stream data to a key's new replicas during a membership change, and drop it from former replicas (R42, R43).
 
 While the old and the new ring are both in effect, each old replica scans the partitions that move and brings every new
-replica up to its own state. It sends the digest of a batch first (see `batches`), and then the records in which the
-receiver differs, with their ballots. A proposal that is not known to be chosen is never copied; a Paxos round with
-quorums in both rings decides it first. Writes from before the ring was adopted must be on disk when the scan starts
-(R6). After each partition, the new replica durably records that it has everything from this sender.
+replica up to its own state. It first sends the digest of a batch (see `batches`). It then sends the records that differ
+on the receiver, with their ballots. An undecided proposal is never copied. A Paxos round with quorums in both rings
+decides it first. Writes from before the ring was adopted must be on disk when the scan starts (R6). After each
+partition, the new replica durably records that it has everything from this sender.
 
-A node removes the rows that it no longer replicates in batches. An eventual write may exist only here, so it is first
-sent to the current replicas that lack it. A node that gains a range starts by dropping any rows left from an earlier
-ring, because those keys may have been deleted since.
+After the change, a former replica removes its rows in batches. It may hold the only copy of an eventual write, so it
+first sends each such write to the current replicas that lack it. A node that gains a range starts by dropping any rows
+left from an earlier ring, because those keys may have been deleted since.
 
 `reconfiguration` decides when the next ring takes effect.
 """
@@ -55,7 +55,7 @@ NO_EPOCH: Final = 0
 """Epoch number of a node that is not participating in any ring."""
 _ROWS: Final = 128
 _BYTES: Final = 1 << 20
-"""A scan pauses after this many bytes, or after `_ROWS` rows."""
+"""Maximum number of bytes that a scan of rows reads before it pauses. `_ROWS` limits the number of rows."""
 _PAUSE_S: Final = 0.002
 _BUSY: Final = "busy"
 _BUSY_S: Final = 0.05
@@ -74,7 +74,10 @@ Without their replies, it sends them all of those writes.
 """
 _UNDECIDED_S: Final = 0.02
 _STAGGER_S: Final = 0.2
-"""Delay between the turns of a key's replicas at deciding an undecided Paxos proposal, in preference list order."""
+"""Delay between the attempts of a key's replicas to decide one undecided Paxos proposal.
+
+The replicas take turns in the order of the preference list, so that their rounds do not preempt each other.
+"""
 
 
 class _Outcome(Enum):
@@ -111,7 +114,10 @@ class Streaming:
         self._clock = clock
         self._batches = Batches(self._view, registers)
         self._filling: dict[int, tuple[int, float]] = {}
-        """Maps each new partition to (its current sender, the monotonic time until which other senders wait)."""
+        """Maps each partition that this node is receiving to a tuple of its sender's index and a monotonic time.
+
+        Other senders of that partition must wait until that time.
+        """
         self._new: set[int] = set()
         """The partitions in which this node becomes a replica of some keys."""
         self._keys = self._bytes = 0
@@ -130,7 +136,10 @@ class Streaming:
         Maps a partition to a dictionary from each sender's name to that sender's highest promised ballot.
         """
         self._promised = NO_BALLOT
-        """An upper bound on the ballots that this node promised in earlier rings but does not store in any row."""
+        """An upper bound on the ballots that this node promised in earlier rings and that no row records.
+
+        These promises were kept only in memory, or were for keys that have been purged.
+        """
         self.leaving: list[int] = []
         """Partitions that still have rows to be dropped."""
         self._unclaimed: deque[int] = deque()
@@ -160,8 +169,8 @@ class Streaming:
     def enter(self, callback: Callable[[], None]) -> None:
         """Invoke the callback once this node may participate in the current ring.
 
-        A node that becomes a replica of some keys must first durably remove any rows of them that are left from an
-        earlier ring, because those keys may have been deleted since (R42). It answers no request until then.
+        A new replica of some keys may still have rows for them from an earlier ring. It must first durably remove those
+        rows, because the keys may have been deleted since (R42). It answers no request until then.
         """
         view, number, ring_number = self._view, self._view.membership.number, self._ring_number
         is_new = any(self._is_new_to_some(partition) for partition in range(view.partitions))
@@ -250,7 +259,8 @@ class Streaming:
         """Stream partitions to one node, until no more are ready for it or the ring changes.
 
         The first retries are quick, because a node needs only a moment to adopt a new ring and to connect. A partition
-        that keeps failing goes to the back of the queue. It may then be streamed to its other replicas before this one.
+        that keeps failing goes to the back of the receiver's queue, so that it does not hold up the streams to the
+        partition's other replicas.
         """
         index, partitions, retry_s = delivery.index, order.ready[delivery.index], _FIRST_RETRY_S
         yield from sleep(0.0)  # a stream that starts another must not run it
@@ -321,7 +331,7 @@ class Streaming:
         return self._rpcs.peers.nodes[index].losses != losses
 
     def _selection(self, partition: int, sender: int, receiver: int) -> Selection:
-        """Return which keys of a partition node `sender` must send to node `receiver`.
+        """Select the keys of `partition` that the node `sender` must send to the node `receiver`.
 
         During a membership change, these are the keys that `sender` replicates in the old ring and `receiver`
         replicates in the new ring. Afterwards, they are the keys that `receiver` replicates and `sender` does not.
@@ -349,9 +359,9 @@ class Streaming:
     def _send(self, delivery: Delivery, batch: Batch, held: set[bytes], *, has_digests: bool) -> Waiting[bool]:
         """Send the records of `batch` that the receiver lacks. Returns False if that fails.
 
-        `held` has a hash for each record that the receiver holds. A receiver that holds only a few gets the whole
-        batch, so that it can compute the batch's digest from the message. That saves it from reading the rows when the
-        next sender offers them.
+        `held` has a hash for each record that the receiver holds. If the receiver holds only a few, it gets the whole
+        batch. It can then compute the batch's digest from the message, and need not read the rows when another sender
+        offers the same batch.
         """
         if len(held) * _MOSTLY_LACKING < len(batch.fingerprints):
             held = set()
@@ -363,10 +373,11 @@ class Streaming:
         return (yield from self._responder.stream(delivery, records, are_settled=False))
 
     def _decide(self, rpc: Rpc, undecided: dict[bytes, Ballot]) -> Waiting[bool]:
-        """Wait until the given proposals are decided. Returns False if the ring changes first.
+        """Wait until the Paxos proposals in `undecided` are decided. Returns False if the ring changes first.
 
-        Usually their coordinators finish them. Otherwise the replicas run a Paxos round, with staggered starts:
-        simultaneous rounds would preempt each other and any writer of the key.
+        `undecided` maps each key to its proposal's ballot. A proposal's coordinator usually finishes it. Otherwise the
+        key's replicas take turns to run a round, because simultaneous rounds would preempt each other and the key's
+        writers.
         """
         left, since_s = dict(undecided), self._clock.monotonic_s()
         results: Inbox[Result] = Inbox(rpc)
@@ -496,10 +507,11 @@ class Streaming:
         self._new = set(filter(self._is_new_to_some, lacking))
 
     def transferred(self) -> dict[str, int]:
-        """Return counters for the latest membership change: keys and bytes received, and new and filled partitions.
+        """Return this node's counters of the data that it has received in the latest membership change.
 
-        A new partition is *filled* once one old replica has streamed it here, because the other replicas then send
-        little more than digests.
+        `keys` and `received_bytes` measure the data. `to_fill` counts the partitions that are new to this node.
+        `filled` counts the new partitions that at least one old replica has streamed completely. One is enough, because
+        the other replicas then send little more than digests.
         """
         filled = len(self._new & self._durable.keys())
         return {"keys": self._keys, "received_bytes": self._bytes, "filled": filled, "to_fill": len(self._new)}
@@ -581,7 +593,10 @@ class Streaming:
                         yield from sleep(_RETRY_S)
 
     def _find_held(self, rpc: Rpc, start: bytes, batch: Batch, entries: dict[bytes, Entry]) -> Waiting[list[bytes]]:
-        """Return the keys of `entries` that need not be sent, because most of their replicas match this node (R143)."""
+        """Return the keys of the eventual writes in `entries` that need not be handed over to their replicas (R143).
+
+        A write need not be handed over if a majority of its replicas report the same state of the key as this node.
+        """
         placement, peers = rpc.place(next(iter(entries))), self._rpcs.peers
         asked = tuple(index for index in placement.others if peers.nodes[index].version >= m.MIN_VERSION_TRANSFER)
         majority, digest = len(placement.owners) // 2 + 1, batch.summarize().digest

@@ -6,11 +6,11 @@ key with the other replicas before an eventual operation uses it (R65).
 
 How long the node waits for a peer depends on why it missed writes:
 
-- After a restart, it waits for `STARTUP_GRACE_S`, and then for as long as the two are connected. If it still lacks a
-  quorum after the grace period, that counts as an outage.
+- After a restart, it waits for `STARTUP_GRACE_S`, and then for as long as the two are connected. If the node still
+  lacks a quorum after the grace period, that counts as an outage.
 - After an outage (being cut off or frozen), it also reports itself as degraded, and must not stay so forever. It
-  therefore gives up once the backlog has not shrunk for `reconnect_max_s + heartbeat_s`. That covers a dead peer, and
-  hints that cannot be delivered, such as those of a key that is written all the time.
+  therefore gives up once the backlog has not shrunk for `reconnect_max_s + heartbeat_s`. The backlog stops shrinking if
+  the peer is dead, or if some hints cannot be delivered, for example because their key is written all the time.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ class _Progress:
 
 
 class CatchUp:
-    """Detects this node's outages, and tracks whether it has received the writes that it missed.
+    """Tracks whether this node has received the writes that it missed while it was down, cut off or frozen.
 
-    This also covers the writes that it missed before it started.
+    It also detects when the node is cut off or frozen.
     """
 
     def __init__(
@@ -213,10 +213,10 @@ class CatchUp:
                 self._notified[index] = peer.losses
 
     def _on_pending(self, link: Link, pending: m.PendingHints) -> None:
-        """Handle a report of pending hints from a peer of release 0.4. If it has none, stop waiting for that peer.
+        """Handle a `PendingHints` report, in which a peer of release 0.4 says how many hints it holds for this node.
 
-        This applies to the wait after this node's restart. The report is needed because a peer with hints disabled
-        sends no other reply that would end the wait.
+        After a restart, this node waits for each peer's hints. A report of zero ends the wait for that peer. The report
+        is needed because a peer with hints disabled sends nothing else that would end the wait.
         """
         if not pending.hints:
             self._after_start.discard(link.index)

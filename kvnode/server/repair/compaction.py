@@ -1,13 +1,14 @@
 """Decide when to compact the node's files, and pace the compaction (R95).
 
 RocksDB compacts only when a level has grown. Deletes add almost nothing to a level, so they would never free any space.
-This module compares the size of the files with the size of the live data, and rewrites the files once a third of them
-is garbage. A run therefore writes at most twice as much as it frees. On a full disk, any noticeable garbage starts a
-run.
+This module compares the size of the files with the size of the live data, and rewrites the files once a third of their
+content is garbage. A run therefore writes at most twice as much as it frees. On a full disk, any noticeable garbage
+starts a run.
 
-A run makes passes over all partitions, in steps of bounded size. Only blob files need several passes, because RocksDB
-rewrites the oldest quarter of them in each pass. If there are fewer than four blob files, only a requested run rewrites
-any. After each step, an automatic run pauses as long as the step took.
+A run makes passes over all partitions, in steps of bounded size. Several passes are needed only for RocksDB's blob
+files, because each pass rewrites only the oldest quarter of them. If there are fewer than four blob files, they are
+rewritten only in a run that an operator has requested. After each step, an automatic run pauses as long as the step
+took.
 """
 
 from __future__ import annotations
@@ -26,11 +27,13 @@ from kvnode.server.storage.engine import Engine
 _CHECK_S: Final = 1.0
 _REST_S: Final = 10.0
 _REST_FACTOR: Final = 4.0
-"""The pause between two compactions, as a multiple of the first one's working time. It lasts at least `_REST_S`.
+"""The minimum pause after a compaction, as a multiple of that compaction's working time.
 
-The factor is ignored if little live data is left, because the next compaction is then cheap. If the disk is full, the
-pause is at most the working time. The same limit applies if a store evicts, because a busy cache can replace all its
-values in seconds.
+The pause normally lasts at least `_REST_S`. There are two exceptions:
+
+- If little live data is left, the pause is just `_REST_S`, because the next compaction is cheap.
+- If the disk is full or a store evicts keys, the pause is the shorter of `_REST_S` and the working time. Eviction needs
+  this because a busy cache can replace all its values in seconds.
 """
 _PASSES_MAX: Final = 8
 _DEAD_BLOB_PART: Final = 0.1
@@ -59,7 +62,10 @@ class Compaction:
         self._error = ""
 
     def request(self) -> None:
-        """Start a compaction without pauses. If one is running, another follows, to cover the latest deletes."""
+        """Request a compaction that runs at full speed, without pauses.
+
+        If a compaction is already running, a second one follows it, so that the latest deletes are covered too.
+        """
         self._is_requested = self._is_hurried = True
         self._check_s, self._error = -inf, ""
 
@@ -99,7 +105,7 @@ class Compaction:
     def _observe(self) -> bool:
         """Update the estimate of garbage on disk with the current size of the live data.
 
-        Return False if that is unknown.
+        Returns False if the size of the live data is not known yet.
         """
         usage = self._trees.usage()
         if usage is not None:
@@ -141,7 +147,7 @@ class Compaction:
     def _lacks_room(self) -> str:
         """Return an error message if the disk has too little free space for a compaction, and otherwise "".
 
-        Space can be too short only if files that do not belong to the node fill the disk.
+        The space can run short only if files that do not belong to the node fill the disk.
         """
         footprint = self._engine.footprint()
         needs_bytes = min(footprint.compaction_bytes, self._garbage.kept_bytes_max)

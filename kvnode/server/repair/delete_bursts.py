@@ -16,9 +16,9 @@ DELETES_MIN: Final = 200
 PAUSE_S_MAX: Final = 60.0
 """The longest time for which a burst of deletes can pause the purge. Longer bursts count as normal load."""
 REFILL: Final = 0.25
-"""The rate at which the purge's allowance for pausing refills between bursts of deletes, in seconds per second.
+"""Seconds of pause that the tombstone purge earns for each second without a burst of deletes.
 
-At this rate, the purge runs at least 80% of the time.
+The purge spends this allowance by pausing during bursts. At this rate, it runs at least 80% of the time.
 """
 
 

@@ -47,7 +47,7 @@ _ROUND_BYTES = 1024
 _BELOW_MAX = 1024
 """Maximum number of keys queued to be proposed again because a replica rejected their commit.
 
-A replica does so if the ballot is older than tombstones that it has purged, because the commit could bring back a
+A replica rejects a commit whose ballot is older than its purged tombstones, because that commit could bring back a
 deleted key.
 """
 _BELOW_TOGETHER = 32
@@ -158,9 +158,9 @@ class Resolver:
     def _decide(self, key: bytes, now_s: float) -> None:
         """Run a Paxos round that changes no value, to decide a key's accepted proposal.
 
-        A quorum of other replicas may complete the round without seeing the proposal. The proposal can then never be
-        chosen, but it stays accepted on this node. A retry therefore proposes the current value again, which replaces
-        the stale proposal here.
+        The round may leave the proposal undecided here, because a quorum of other replicas can complete it without
+        seeing the proposal. Later attempts therefore propose the key's current value again, which replaces the stale
+        proposal on this node.
         """
         self._running += 1
         kind = ACCEPT_AGAIN if self._tries[key] else RESOLVE
@@ -183,10 +183,10 @@ class Resolver:
     def on_below_floor(self, link: Link, below: m.BelowFloor) -> None:
         """Propose a key's record again at a higher ballot, because a replica rejected its commit (R12).
 
-        The ballot was older than tombstones that the replica has purged, so it could have brought back a deleted key.
+        The replica rejected the commit because its ballot was older than the replica's purged tombstones.
 
-        Nothing is done if the key was purged meanwhile. If the repair budget is exhausted, the key is queued. It is not
-        dropped, because sending the rejected record often exhausts the budget, so a later attempt would be dropped too.
+        Nothing is done if the key was purged meanwhile. If the repair budget is exhausted, the key is queued. Dropping
+        it could prevent the repair forever, because resending the rejected record often exhausts the budget again.
         Beyond `_BELOW_MAX` queued keys, the repair is left to the next read or anti-entropy session.
         """
         key = below.key

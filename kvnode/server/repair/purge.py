@@ -3,9 +3,9 @@
 This module finds the keys and decides when each is due. `kvnode.server.repair.purge_steps` sends the steps, and
 `kvnode.server.replica.tombstones` performs them.
 
-Only a key's first replica, its primary, starts a purge. This saves work but is not needed for safety: two coordinators
-would preempt each other, and the loser's steps would find a different ballot. A tombstone waits as long as it stores
-operation outcomes that a client's retry may need (R23).
+Only a key's first replica (its *primary*) starts a purge. This saves work but is not needed for safety: of two
+coordinators, one would preempt the other, whose steps would then be rejected for their outdated ballot. A tombstone is
+not purged while it stores operation outcomes that a client's retry may need (R23).
 
 A key that has expired (R63) or was deleted by an eventual write may still store a value. An ordinary Paxos round first
 replaces that value with a tombstone. This frees space and needs only a quorum, so these keys have their own queue,
@@ -13,8 +13,8 @@ which has priority. The queue of tombstones and the scan of rows pause during a 
 (`kvnode.server.repair.delete_bursts`), unless the disk is full. The queue of tombstones also pauses while many values
 expire at once.
 
-Expired values count against a store's size limit, if it has one (R130). In that case, the next replica removes them
-while the primary is unavailable, and their removal continues during a membership change.
+Expired values count against a store's size limit, if it has one (R130). In such a store, the next replica removes them
+while the primary is unavailable. Their removal also continues during a membership change.
 
 At most `purge_keys_max` keys are tracked, and at most half of them are tombstones. A background scan of the rows
 (`row_walker`) finds the untracked keys when they are due, and finds all keys again after a restart. A new purge starts
@@ -76,7 +76,7 @@ _STEP_BYTES: Final = 600
 
 
 def _holds_value(key_state: KeyState) -> bool:
-    """Return whether a deleted or expiring key still stores a value, which a round can remove."""
+    """Return whether a deleted or expiring key still stores a value that a Paxos round must remove before the purge."""
     return not (body_is_absent(key_state.committed.body) and body_is_absent(key_state.overlay, ENTRY_BODY_AT))
 
 
@@ -133,15 +133,18 @@ class Purge:
         version.
         """
         self._settled: dict[bytes, Ballot] = {}
-        """Maps a key to its tombstone's ballot, if a Paxos round found the tombstone marked as final on some replica.
+        """Maps a key to its tombstone's ballot, once a Paxos round has found that some replica marked it as final.
 
-        The purge must remember this, because a replica that joined later may not have performed the first purge step
-        (R42).
+        The purge must remember this finding, because a replica that joined later may never have started the tombstone's
+        grace period (R42).
         """
         self._blocked: dict[bytes, int] = {}
         """Maps each key with a blocked purge to the index of the unavailable replica that blocks it."""
         self._followed = (0, 0)
-        """A tuple of the epoch and the bitmask of responsive nodes, as of the last check for unavailable primaries."""
+        """A tuple of the epoch number and the bitmask of responsive nodes that `_follow_peers` last saw.
+
+        That method looks for unavailable primary replicas again only when one of the two has changed.
+        """
         self._has_budgets = False
         self.purged = 0
         self.overflowed = 0
@@ -257,7 +260,10 @@ class Purge:
         self._go_on(now_s)
 
     def _is_paused(self, now_s: float) -> bool:
-        """Return whether the purge yields to a bulk delete. On a full disk it does not, because it frees space."""
+        """Return whether the purge should pause because a bulk delete is in progress.
+
+        The purge never pauses while the disk is full, because purging frees space.
+        """
         return self._bursts.should_pause(now_s) and self._engine.writable
 
     def _on_free(self) -> None:
@@ -339,9 +345,10 @@ class Purge:
         heapq.heappush(self._due, (ceil(due_s / _GATHER_S) * _GATHER_S, key))
 
     def _schedule(self, key: bytes, wait_s: float, *, holds_value: bool) -> None:
-        """Check a key again after `wait_s`.
+        """Schedule the next check of `key` in `wait_s` seconds.
 
-        If too many keys are tracked, a background scan of the rows finds it instead.
+        If the wait is long or too many keys are tracked, the key is dropped from memory. A background scan of the rows
+        then finds it again.
         """
         due_s, wait_ms = self._clock.monotonic_s() + wait_s, wait_s * 1000
         queued = len(self._due_values if holds_value else self._due)

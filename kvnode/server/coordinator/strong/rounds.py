@@ -65,7 +65,10 @@ from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Runtime
 
 _LATE_ROUNDS: Final = 4
-"""Number of rounds that a retry may use after its deadline to determine the operation's outcome (R24)."""
+"""Maximum number of Paxos rounds for a retried operation whose deadline has passed (R24).
+
+A client may retry long after the deadline, and these rounds determine the outcome of its earlier attempts.
+"""
 _LAST_REFUSAL_S: Final = 0.1
 """How long to wait for the remaining replies after replicas with full disks have rejected an Accept.
 
@@ -256,8 +259,9 @@ class Strong(QueueOwner):
     ) -> bool:
         """Run a background Paxos round on `key`, which decides any accepted proposal without changing the value.
 
-        `identity` selects the kind of round. With EVICT, the round also deletes the value if it still has `version`.
-        Returns False, and does nothing, if the key is busy or the node has too many active keys.
+        `identity` is the kind of round: RESOLVE, ACCEPT_AGAIN, ANCHOR or EVICT. An EVICT round also deletes the value
+        if its version is still `version`. Returns False, and does nothing, if the key is busy or the node has too many
+        active keys.
         """
         queue = self._queues.get(key)
         if queue is None and len(self._queues) < self._queues_max // 2:
@@ -510,7 +514,10 @@ class Strong(QueueOwner):
         return False
 
     def _on_step(self, queue: KeyQueue, round_: Round, step: Next) -> bool:
-        """Take the step that the round asks for after a reply."""
+        """Carry out a Paxos round's next `step`: wait, propose, retry or finish.
+
+        Returns whether the caller may start the key's next batch at once.
+        """
         if step is _WAIT:
             return False
         if step is _PROPOSE:
@@ -684,8 +691,8 @@ class Strong(QueueOwner):
     def _back_off(self, queue: KeyQueue, round_: Round, backoff_s: float, left_s: float) -> bool:
         """Pause for `backoff_s` before retrying a failed Paxos round (R18).
 
-        `left_s` is the time until the earliest deadline of the round's operations. If the pause would take more than
-        half of that time, the node checks at the halfway point whether the rest of the pause is still needed.
+        `left_s` is the time until the earliest deadline of the round's operations. If the pause would outlast half of
+        `left_s`, the node checks at that point whether it can retry early.
         """
         half_s = left_s / 2
         if self._limits.backoff_min_s < half_s < backoff_s:
@@ -737,8 +744,8 @@ class Strong(QueueOwner):
     def _give_up(self, queue: KeyQueue, code: str, *, is_quorum_read: bool = False) -> bool:
         """Fail every operation of the queue's current batch with the error `code`.
 
-        The outcome is "unknown" if a proposal with the operation may still be chosen, and otherwise "not applied"
-        (R21).
+        An operation's outcome is "unknown" if a proposal that contains it may still be chosen, and otherwise "not
+        applied" (R21). Returns whether the caller may continue with the queue at once.
         """
         result = None
         if code == codes.QUORUM_UNREACHABLE and queue.batch:

@@ -38,7 +38,10 @@ from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Runtime
 
 _POLL_S: Final = 0.005
-"""Interval at which a blocked node checks whether the intent is gone. Usually another node resolves it."""
+"""Interval at which a node checks whether a transaction's lock (intent) still blocks a key.
+
+The node waits and polls at first, because the transaction's coordinator usually removes the lock.
+"""
 _AT_ONCE_MAX: Final = 256
 """Maximum number of concurrent participant requests of one transaction."""
 

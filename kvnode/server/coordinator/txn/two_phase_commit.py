@@ -54,12 +54,15 @@ from kvnode.server.runtime import Runtime
 
 _SETTING: Final = (m.PUT, m.DELETE)
 _PAUSE_S: Final = 0.004
-"""Maximum random pause before the first restarts of a transaction, so that a conflicting one has time to finish."""
+"""Upper bound of the random pause before a transaction restarts.
+
+The pause gives a conflicting transaction time to finish. The bound begins to double after `_RESTARTS_AT_ONCE` restarts.
+"""
 _RESTARTS_AT_ONCE: Final = 4
 """Number of times that a transaction restarts before the pause between restarts begins to double.
 
-The backoff is needed when two callers use the same operation id, because two nodes then coordinate the same
-transaction. Without it, they would keep aborting each other for as long as one of the keys is locked.
+The doubling is needed if two callers use the same operation id, because two nodes then coordinate the same transaction.
+With a constant pause, the two nodes would keep aborting each other while one of the transaction's keys is locked.
 """
 _DOUBLINGS_MAX: Final = 5
 _CLEANUP_S: Final = 2.0
@@ -99,9 +102,9 @@ class _Work:
         self.deadline_s = deadline_s
         """The deadline on the monotonic clock."""
         self.keys: list[bytes] = []
-        """The storage keys of all keys in the transaction.
+        """The storage keys that the transaction touches.
 
-        The first is the primary, which records whether it committed.
+        The first key is the primary, which records whether the transaction committed.
         """
         self.first_incompletes: list[int] = []
         self.packed: list[bytes] = []
@@ -230,10 +233,11 @@ class Transactions:
         return self._clock.monotonic_s()
 
     def _sure_conflict(self, rpc: Rpc, work: _Work) -> Waiting[bytes | None]:
-        """Check the precondition on a transaction's primary key early. Return the key's body if it fails, or else None.
+        """Check the precondition on a transaction's primary key before the transaction starts.
 
-        This avoids prewriting the other keys of a transaction that cannot commit. The local replica is checked first,
-        and a failure there is confirmed with a strong read.
+        Returns the key's current body if the precondition certainly fails, and otherwise None. The check avoids
+        prewriting the other keys of a transaction that cannot commit. It uses the local replica, and confirms a failure
+        with a strong read.
         """
         key = work.keys[0]
         if not precondition_fails(work.steps, visible_body(self._registers.get(key).durable)):
@@ -288,7 +292,8 @@ class Transactions:
     ) -> Steps:
         """Commit a transaction's intents on `secondaries`, then schedule the removal of its commit record from `key`.
 
-        `versions` is an output list. Unless it is empty, it receives the new version of each secondary key.
+        `versions` is either empty or has one slot for each secondary key. Each slot is overwritten with that key's new
+        version.
         """
         results: Inbox[tuple[int, Result]] = Inbox(rpc)
         calls = _resolve_calls(secondaries, name, 0, lambda at, result: results.put((at, result)))

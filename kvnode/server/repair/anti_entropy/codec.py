@@ -106,8 +106,8 @@ def _check(packed: bytes, size: int) -> None:
 def version_times(key_state: KeyState) -> tuple[int, int]:
     """Return two HLC timestamps that roughly order the versions of a key.
 
-    The first is that of the strong write that the visible version builds on. The second is that of the eventual write
-    on top of it, or 0.
+    The first is the timestamp of the strong write on which the key's visible version is based. The second is the
+    timestamp of an eventual write made after that strong write, or 0 if there is none.
     """
     version = max(key_state.committed.version, entry_version(key_state.overlay))
     return ballot_timestamp(version_base_ballot(version)), version_timestamp(version)

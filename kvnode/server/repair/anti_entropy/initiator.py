@@ -1,8 +1,10 @@
 """The initiating side of Merkle-tree anti-entropy, in which two replicas exchange the records that differ (R32).
 
-Of each pair of nodes, the one whose name sorts first initiates: every `repair_interval_s`, soon after the peer
-reconnects, and on an operator's request. A node whose disk was full initiates with all peers once it has space again,
-because no peer has hints for the writes that it coordinated meanwhile. A node runs one session at a time:
+In each pair of nodes, the node whose name sorts first initiates the sessions. It starts one every `repair_interval_s`,
+soon after the peer reconnects, and on an operator's request. A node also initiates with all peers after its disk was
+full, because no peer has hints for the writes that it coordinated during that time.
+
+A node runs one session at a time, in these steps:
 
 1. Send the Merkle roots of all shared ranges (a partition's keys with one replication factor) in one message. If none
    differ, the session is complete.
@@ -13,9 +15,9 @@ because no peer has hints for the writes that it coordinated meanwhile. A node r
    that it lacks, which this node then sends.
 5. Repeat for the ranges that were listed, until none differ or no progress is made.
 
-A leaf that changes in every pause holds a busy key, which might hide another key that differs. Only *thorough* sessions
-list such a leaf. A session is thorough if it is manual, starts early or makes up for dropped hints. One in
-`_THOROUGH_EVERY` regular sessions is thorough too.
+A leaf that keeps changing holds a frequently written key, but it might also hold another key that really differs. Only
+*thorough* sessions list the keys of such a leaf. A session is thorough if it is manual, starts early or makes up for
+dropped hints. One in `_THOROUGH_EVERY` regular sessions is thorough too.
 
 Hinted handoff is cheaper, so a session with a reconnected peer waits a limited time for its hints to be delivered. See
 `responder` for the other side. The receiver of a record applies it only if it is newer than its own (R12, R29).
@@ -514,8 +516,8 @@ class Partner:
     def __init__(self, every_s: float) -> None:
         """Create a schedule with a session every `every_s` seconds.
 
-        Pass NEVER_S if the peer initiates the regular sessions. This node then starts a session only after a call to
-        `soon`.
+        `every_s` is NEVER_S if the peer initiates the regular sessions. In that case, only a call to `soon` schedules a
+        session.
         """
         self._every_s = every_s
         self._failures = 0
@@ -530,7 +532,10 @@ class Partner:
 
     @property
     def is_thorough_due(self) -> bool:
-        """Whether the next session must also compare the keys that are written constantly, which most sessions skip."""
+        """Whether the next anti-entropy session must be thorough.
+
+        A thorough session also compares the keys that are written constantly. Other sessions skip those keys.
+        """
         return not self._quick
 
     def soon(self, now_s: float) -> None:
@@ -559,7 +564,7 @@ class Partner:
 class ManualRepair:
     """The progress of a repair that an operator requested.
 
-    Scheduled anti-entropy sessions also count into an instance of this class, which is then discarded.
+    A scheduled anti-entropy session records its progress in a throwaway instance, so that it can use the same code.
     """
 
     def __init__(self, store: str = "", partners: Iterable[int] = (), *, is_running: bool = False) -> None:

@@ -4,10 +4,10 @@ Records are sent in batches. Each is acknowledged before the next is sent, so a 
 flight. The receiver delays the acknowledgement while its rate limit for repair is exhausted or its disk is behind, so
 it is never overrun.
 
-Before a batch, the sender sends only its keys and committed ballots, as commit notifications. These are often enough
-after a crash, because the receiver has durably accepted most of the records and has only forgotten that they were
-chosen (R12). The receiver replies with a list of the records that it lacks, and only those are sent. If it lacks most
-of them, the next few batches skip the notifications.
+Before each batch, the sender sends commit notifications, which hold only the keys and their committed ballots. The
+receiver replies with a list of the records that it lacks, and only those are sent. After a crash it usually lacks few,
+because it has durably accepted most records and has only forgotten that they were chosen (R12). If it lacks most of a
+batch, the next few batches skip the notifications.
 
 Invariants:
 - Only committed records and eventual writes are sent (R13), and only once they are visible (R6).
@@ -89,9 +89,10 @@ class Delivery:
         self.skip_commits = 0
         """Number of upcoming batches whose records are sent without first asking which ones the peer lacks."""
         self.skip_commits_next = 1
-        """Number of batches to send without commit notifications the next time that the peer lacks most of a batch.
+        """Number of batches that will be sent directly the next time that the peer turns out to lack most of a batch.
 
-        It grows exponentially while the peer keeps lacking the records.
+        Such a batch is sent without first asking which records the peer lacks. The number grows exponentially while the
+        peer keeps lacking the records.
         """
 
 
@@ -121,7 +122,10 @@ class Responder:
         """Indexes of the nodes whose key lists are being processed."""
         self._initiator = -1
         self._initiator_until_s = 0.0
-        """Until this time only the current initiator may repair this node, because two would send the same records."""
+        """The monotonic time until which no other peer may start an anti-entropy repair of this node.
+
+        Only one peer repairs the node at a time, because two would send the same records.
+        """
         self.sent = 0
         """Number of records delivered to peers, including those for which a commit notification was enough."""
         self.commits_sent = 0
@@ -436,11 +440,11 @@ class Responder:
         return True
 
     def _known_as_unsettled(self, link: Link, message: m.Records, records: list[list[bytes]]) -> list[list[bytes]]:
-        """Return the streamed records, except for any that may be tombstones marked as final (*settled*).
+        """Return the streamed records that are certainly not tombstones marked as final (*settled*).
 
-        This node may commit the returned records even if they are older than tombstones that it has purged. That is
-        safe because nothing is purged during a membership change (R145). Release 0.4 does not say which tombstones are
-        settled, so all possible ones from such a sender are left out.
+        This node may commit the returned records even if they are older than its purged tombstones. That is safe
+        because nothing is purged during a membership change (R145). A sender of release 0.4 does not say which
+        tombstones are settled, so every record from it that could be one is left out.
         """
         if message.settled or link.index < 0:
             return []

@@ -4,10 +4,10 @@ Each tree covers a *range*: one partition of all stores with the same replicatio
 all of it or none. A node keeps trees only for its own ranges. `kvnode.core.merkle` defines the tree itself. The builds
 and updates also maintain the counts of `kvnode.server.replica.usage`.
 
-Updates are lazy where that saves work (R98). When a write replaces one value with another, only the new version is
-noted, so a key that is written repeatedly is hashed once. A tree catches up before it is read or rebuilt, and while
-the node is idle. The counts of keys do not change in such a write, and the size is updated at once. Beyond
-`LAGGING_MAX` noted keys, changes of further keys are applied immediately.
+Some updates are deferred, so that a key that is written repeatedly is hashed only once (R98). This applies when a write
+replaces one value with another. Such a write leaves the key counts unchanged, and the size count is updated at once.
+Deferred updates are applied before a tree is read or rebuilt, and while the node is idle. Once `LAGGING_MAX` keys have
+deferred updates, changes to further keys are applied immediately.
 
 A build reads a partition in slices, one per loop iteration, with pauses between them. It uses a key's cached state if
 there is one, and otherwise its row. It first waits for all earlier writes to reach the disk, because it would otherwise
@@ -57,8 +57,8 @@ SLICE_BYTES: Final = 1 << 20
 PAUSE_S: Final = 0.002
 """Pause between two batches of rows read for anti-entropy. At this pace, a million rows take 20 seconds.
 
-The pause is longer while client latency is high or this node is receiving hints. Otherwise it is skipped if the node
-has no client requests.
+The pause is lengthened while client latency is high or this node is receiving hints. If neither applies and the node
+has no client requests, the pause is skipped.
 """
 LAGGING_MAX: Final = 16_384
 """Maximum number of keys whose latest change is not in a tree yet. Each takes about 250 bytes."""
@@ -67,7 +67,10 @@ _IDLE_CATCH_UP: Final = 512
 _BARRIER_S: Final = 0.005
 _CHANGES_MAX: Final = 65_536
 _OCCUPIED_MAX: Final = 16
-"""The search for empty partitions stops after this many non-empty ones, because checking one may read from disk."""
+"""Number of non-empty partitions after which the search for empty partitions gives up.
+
+The search lets a node create Merkle trees without a scan. It is limited because each check may read from disk.
+"""
 _BARRIER_META: Final = "trees/barrier"
 
 
@@ -160,9 +163,11 @@ class Trees:
     def on_epoch(self) -> None:
         """Discard the Merkle trees and key counts that a new ring or new store settings have made invalid.
 
-        A partition is affected if this node now replicates a different set of its keys. A change of any store's
-        replication factor affects all partitions. A newly declared store needs its own counts, so it affects the
-        partitions that count several stores under one total.
+        A partition's trees and counts are discarded in three cases:
+
+        - This node now replicates a different set of the partition's keys.
+        - The replication factor of any store has changed.
+        - A store was newly declared, and the partition counts undeclared stores under one shared total.
         """
         self._catch_up_all()  # while the replication factors are those under which the changes were noted
         view, before, default_before = self._view, self._copies, self._copies_default
