@@ -118,7 +118,10 @@ class Faults(ABC):
 
     @abstractmethod
     def _act(self, action: Action, node: str) -> None:
-        """Apply `action` to a node. "restart" requires it to be down; the other actions ignore a node that is down."""
+        """Apply the process fault `action` to one node.
+
+        The node must be down for "restart". The other actions do nothing if the node is down.
+        """
 
     @abstractmethod
     def _cut(self, links: set[Pair]) -> None:
@@ -126,4 +129,4 @@ class Faults(ABC):
 
     @abstractmethod
     def _delay(self, links: set[Pair], delay_s: float) -> None:
-        """Delay exactly these directed links between nodes, and remove the delay from all others."""
+        """Delay the directed `links` between nodes by `delay_s`, and remove the delay from all other links."""

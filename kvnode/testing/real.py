@@ -40,7 +40,10 @@ class Cluster:
 
 
 class Processes:
-    """Runs a cluster on free ports under `directory`, from the first call of `fresh` until `close`."""
+    """Runs a test cluster of real node processes on free ports, with its data under `directory`.
+
+    The first call of `fresh` starts the cluster, and `close` stops it.
+    """
 
     def __init__(self, config: Config, directory: Path) -> None:
         self._config = plan.on_free_ports(config)

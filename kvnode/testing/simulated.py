@@ -34,10 +34,10 @@ A pause lasts from less than one client call to hundreds of calls.
 FAULT_S = (0.1, 30.0)
 """Shortest and longest duration of a random fault, in seconds.
 
-Short faults go unnoticed by the client's caller, and long ones outlast several timeouts.
+The program under test does not notice the short faults, whereas the long ones outlast several timeouts.
 """
 RECOVERY_S = 5.0
-"""Time allowed after `chaos` for reconnecting and delivering hints."""
+"""How long `Simulation.chaos` waits after its faults end, so that clients reconnect and nodes deliver hints."""
 
 
 class SimulatedFaults(Faults):

@@ -1,6 +1,6 @@
 """Send the messages that remove a tombstone from all replicas (R35), batched over many keys (R149).
 
-The sequence for one key is:
+A purge of one key has three steps, which use these messages:
 
     PREPARE, ACCEPT   All N replicas accept the tombstone at one ballot g, in an identity round.    (step 1)
     ANCHOR            All N commit g, and each reports how long ago it did so.                      (step 1)
@@ -61,7 +61,7 @@ def _single(kind: type[m.PurgeStep]) -> RequestKind:
 
 _BATCHED: Final = [_batched(step) for step in range(len(m.PURGE_STEPS))]
 _SINGLE: Final = [_single(kind) for kind in m.PURGE_STEPS]
-"""The request kind for each purge step in the single-key form, which nodes of release 0.4 need."""
+"""The RPC request kind for each purge step, with one key per message. Nodes of release 0.4 need this form."""
 
 
 class Ending(IntEnum):
@@ -104,9 +104,9 @@ class Attempt(KeyRpc):
         self.record = NO_RECORD
         self.was_found_settled = False
         self.age_ms = _INFINITE_MS
-        """Milliseconds since every replica completed the first step of this purge, which starts the grace period.
+        """How much of the tombstone's grace period has passed, in milliseconds.
 
-        It is the lowest age that any replica has reported.
+        Each replica reports how long ago it completed the first step of the purge. This is the lowest of those reports.
         """
         self.wait_ms = 0
         self.blocker = -1
@@ -116,7 +116,10 @@ class Attempt(KeyRpc):
         self._steps.on_ack(self, index, ack)
 
     def on_reply(self, index: int, reply: m.Message | NoReply) -> None:
-        """Handle a reply of node `index` that came outside a `BatchReply`, or the reason why there is none."""
+        """Handle an individual reply from node `index`, as opposed to an acknowledgement in a `BatchReply`.
+
+        If the node did not reply, `reply` is a `NoReply` with the reason.
+        """
         self._steps.on_reply(self, index, reply)
 
     def on_internal_error(self) -> None:
@@ -170,8 +173,9 @@ class PurgeSteps:
     ) -> None:
         """Start the remaining purge steps for a tombstone that all replicas have accepted at `ballot`.
 
-        `is_settled` is true if this node has already marked the tombstone as final, so that the first step is skipped.
-        `was_found_settled` is true if a Paxos round found the tombstone marked as final on some replica.
+        `is_settled` is true if this node has marked the tombstone as final (*settled*). The purge then skips the step
+        that starts the grace period. `was_found_settled` is true if a Paxos round found the tombstone settled on some
+        replica.
         """
         attempt = self._attempts[key] = Attempt(self, key, placement, ballot)
         attempt.was_found_settled = was_found_settled
@@ -194,7 +198,10 @@ class PurgeSteps:
     # -- replies
 
     def on_ack(self, attempt: Attempt, index: int, ack: bytes) -> None:
-        """Handle a batched acknowledgement of replica `index`: a promise, an accept or a step's outcome (R97)."""
+        """Handle the acknowledgement for one key in a batch reply from replica `index` (R97).
+
+        Depending on the attempt's stage, `ack` confirms a Prepare or an Accept, or holds the outcome of a purge step.
+        """
         if attempt.stage < _ANCHOR:
             if not attempt.pending:
                 self._advance(attempt)
@@ -207,7 +214,10 @@ class PurgeSteps:
             self.end(attempt, Ending.BLOCKED)
 
     def on_reply(self, attempt: Attempt, index: int, reply: m.Message | NoReply) -> None:
-        """Handle a reply of replica `index` that came outside a `BatchReply`, or the reason why there is none."""
+        """Handle an individual reply from replica `index`, as opposed to an acknowledgement in a `BatchReply`.
+
+        If the replica did not reply, `reply` is a `NoReply` with the reason.
+        """
         if attempt.stage < _ANCHOR:
             if self._is_usual(attempt, reply):
                 self.on_ack(attempt, index, b"")
@@ -222,8 +232,9 @@ class PurgeSteps:
     def _is_usual(self, attempt: Attempt, reply: m.Message | NoReply) -> bool:
         """Return whether `reply` is the expected one in the Paxos round that begins a purge.
 
-        It must be an `Accepted`, or a `Promise` that reports only the expected tombstone. The next purge step checks
-        again that the key has no later eventual write.
+        The expected reply to an Accept is `Accepted`. The expected reply to a Prepare is a `Promise` that reports the
+        tombstone and nothing else. An eventual write could still arrive later, so the next purge step checks for one
+        again.
         """
         if attempt.stage == _ACCEPT:
             return isinstance(reply, m.Accepted)
@@ -252,8 +263,8 @@ class PurgeSteps:
     def _has_settled(self, attempt: Attempt) -> bool:
         """Return whether some replica is known to have marked the tombstone as final, which is step 2 of a purge.
 
-        If so, a replica that lacks the tombstone must have removed it in step 3 of an earlier attempt. Step 3 starts
-        only after all N replicas have completed step 2.
+        If so, a replica that lacks the tombstone must have removed it in step 3 of an earlier attempt. That also shows
+        that all N replicas have completed step 2, because step 3 starts only then.
         """
         key_state = self._registers.get(attempt.key).latest
         return (key_state.settled or attempt.was_found_settled) and key_state.committed_ballot == attempt.ballot

@@ -1,14 +1,15 @@
 """Scan this node's rows slowly in the background, to find work that is not tracked in memory.
 
-Components such as the tombstone purge register as *listeners*, and are passed the rows. The walker reads small batches,
-each from a fresh snapshot. It reads all rows for all listeners soon after the start, and again `scan_pause_s` after
-each pass.
+Components such as the tombstone purge register as *listeners*. The walker passes all rows to all listeners soon after
+the node starts, and repeats that pass after each pause of `scan_pause_s`. It reads small batches, each from a fresh
+snapshot.
 
-A listener can also request a range of keys. A listener that is full gets its rows later in the same way, so it does not
-delay the others. The walker also reads recently deleted keys and records the runs of tombstones among them, so that
-even a client's first scan can skip those runs (R96).
+A listener can also request a range of keys. Requests for one partition are merged into one range, so any number of keys
+costs constant memory. A full listener does not delay the others: the walker skips it, and passes it the missed rows
+later.
 
-The requests for one partition are merged into one range, so any number of keys costs constant memory.
+The walker also reads around recently deleted keys to find runs of consecutive tombstones. It records those runs, so
+that even a client's first scan can skip them (R96).
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ REST_S: Final = 0.2
 The pause limits the background scan to 1,280 rows a second, which takes 0.5% of a core.
 """
 INTERVAL_S: Final = 10.0
-"""Minimum time between two scans of the same partition that one listener, such as the purge, has requested."""
+"""Minimum time between two scans of a partition that are requested by the same listener, such as the purge."""
 _ROWS_PER_TICK: Final = 4 * ROWS
 _YIELD_MIN: Final = 1 / 16
 _ROWS_PER_DELETE: Final = 4
@@ -43,10 +44,10 @@ _ROWS_PER_DELETE: Final = 4
 Scattered deletes in a large store therefore cause little reading.
 """
 _ROWS_MIN: Final = RUN_MIN * _ROWS_PER_DELETE
-"""Minimum row allowance that a range of deleted keys needs before it is read.
+"""Minimum row allowance for which the walker searches a key range for runs of tombstones.
 
-Each delete adds `_ROWS_PER_DELETE` rows to the allowance. Below this minimum, the deletes are too few to form a run of
-tombstones that scans would skip.
+Each delete in the range allows the walker to read `_ROWS_PER_DELETE` more rows. Below this minimum, there are too few
+deletes to form a run that scans would skip.
 """
 _GATHER_S: Final = 2.0
 _FIRST_S: Final = 2.0
@@ -55,7 +56,7 @@ _END: Final = b"\xff\xff"
 
 
 class RowListener(Protocol):
-    """A background task that looks for work in the rows."""
+    """The interface of a background task that is passed this node's rows as they are scanned."""
 
     @property
     def has_room(self) -> bool:
@@ -90,7 +91,7 @@ class _Walk:
         self._order: list[tuple[float, bytes]] = []
         """The schedule of the waiting ranges, as sorted (due time, partition prefix) pairs.
 
-        A range is listed only once it may read at least `_ROWS_MIN` rows.
+        A range is listed only once its allowance of rows to read has reached `_ROWS_MIN`.
         """
         self._earliest_s: dict[bytes, float] = {}
 
@@ -109,7 +110,7 @@ class _Walk:
             insort(self._order, (known.due_s, prefix))
 
     def due(self, now_s: float) -> _Range | None:
-        """Return the range of rows to read now, or None."""
+        """Return the key range that the background scan should read now, or None if it should wait."""
         if now_s < self.rests_until_s or (self.current is None and not self._waiting):
             return None
         if self.listeners and not any(each.has_room for each in self.listeners):
@@ -144,7 +145,10 @@ class RowWalker:
         self._turns.append(self._requested[listener])
 
     def request(self, listener: RowListener, start: bytes, end: bytes, due_s: float) -> None:
-        """Pass the rows of one partition with start <= key < end to `listener`, at about `due_s` or earlier."""
+        """Schedule a background scan that passes the rows with start <= key < end to `listener`.
+
+        The range must lie within one partition. The scan starts at about the monotonic time `due_s`, or earlier.
+        """
         self._requested[listener].add(start, end, due_s, _ALL)
 
     def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:

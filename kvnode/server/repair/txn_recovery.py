@@ -23,9 +23,12 @@ from kvnode.server.coordinator.txn.two_phase_commit import Transactions
 from kvnode.server.replica.register_cache import Registers
 
 _AFTER_S: Final = 1.0
-"""Grace period before a transaction is checked. Most finish within a few milliseconds."""
+"""Time that a transaction gets to finish before recovery checks it. Most need only a few milliseconds."""
 _STAGGER_S: Final = 2.0
-"""Delay between the turns of a key's replicas to recover a transaction, so that they do not all act at once."""
+"""Delay between one replica's turn to recover an abandoned transaction and the next replica's turn.
+
+The replicas take turns so that they do not all act at once.
+"""
 _KEYS_MAX: Final = 65_536
 _CHECKED_MAX: Final = 64
 """Maximum number of keys checked per tick."""
@@ -55,13 +58,13 @@ class TxnRecovery:
 
     @property
     def has_room(self) -> bool:
-        """Whether more keys can be tracked. If not, the background scan holds back its rows."""
+        """Whether more keys can be tracked. If not, the background scan passes its rows to this object later."""
         return len(self._known) < _KEYS_MAX
 
     def on_row(self, key: bytes, key_state: KeyState) -> bool:
         """Start tracking a scanned key if it holds state of a multi-key transaction.
 
-        Always return False, so that the background scan does not speed up.
+        The result is always False, because True would ask the background scan of the rows to speed up.
         """
         if has_txn_state(key_state.committed.dedup_table) and self.has_room:
             self._known.setdefault(key, (self._now_s, self._now_s, frozenset()))
@@ -86,11 +89,11 @@ class TxnRecovery:
                 self._end(key, tail, still)
 
     def _turn(self, key: bytes, placement: Placement) -> int:
-        """Return this node's place in the order in which the replicas of `key` try to finish its transaction.
+        """Return this node's turn (0 is first) among the replicas that may finish an abandoned transaction on `key`.
 
-        The node that wrote the key's record goes first (0), even if it is not the first replica (R126). That is because
-        it may be about to finish the transaction anyway, and another node's Paxos round would invalidate its cached
-        promise. The other replicas follow by their position among the replicas, starting at 1.
+        The node that wrote the key's record has turn 0, because it may be about to finish the transaction anyway
+        (R126). Another node's Paxos round would also invalidate the writer's cached promise. Every other node's turn is
+        its position in the list of replicas, but at least 1.
         """
         if ballot_node_id(self._registers.known(key).committed_ballot) == self._node_id:
             return 0
@@ -105,6 +108,6 @@ class TxnRecovery:
                 self._transactions.resolve_secondaries(key, tail.commit_records[name])
 
     def stats(self) -> TransactionStatus:
-        """Return the transaction recovery fields of STATUS."""
+        """Return the statistics of transaction recovery for the node's STATUS reply."""
         oldest_s = min((since_s for _, since_s, _ in self._known.values()), default=self._now_s)
         return {"open": len(self._known), "oldest_s": round(self._now_s - oldest_s, 1), "ended": self.ended}

@@ -121,7 +121,7 @@ class Acceptor:
         self._generation = generation
         """A durable counter with which other nodes can detect that this data directory was restored from a backup.
 
-        Its `note` method advances it. Call that method before any write for which a reply will be sent.
+        Call its `note` method to advance it before any write that will be acknowledged.
         """
         self._budget = budget
         self._clock = clock
@@ -130,8 +130,8 @@ class Acceptor:
         self._horizon = b""
         """The highest ballot timestamp that an Accept may ask this replica to promise.
 
-        The limit is the current time plus `max_offset`. It is cached in encoded form, and is recomputed only when an
-        Accept exceeds it.
+        The limit is the current time plus `max_offset`. It is cached here as bytes, and is recomputed only when an
+        Accept exceeds the cached value.
         """
         self.superseded = 0
         """Number of eventual writes that arrived when this replica already had a newer value (decision 0002)."""
@@ -185,8 +185,9 @@ class Acceptor:
 
         This node keeps an upper bound of its promises on disk, so a promise below that bound needs no disk sync (R11).
 
-        In a batch, `known` is the ballot of the value that the sender already has. If this replica holds only that
-        value, it adds a short acknowledgement to `acks` instead of sending the state.
+        `acks` and `known` are given for a Prepare that is part of a batch. `known` is the ballot of the value that the
+        sender already has. If this replica holds only that value, it adds a short acknowledgement to `acks` instead of
+        sending the state.
         """
         check_ballot(key, ballot)
         if epoch != self._view.epoch or (
@@ -393,9 +394,10 @@ class Acceptor:
     def store_entries(self, link: Link, message: m.Entries, is_standing_in: bool) -> None:
         """Store a batch of eventual writes, and acknowledge them together once they are durable (R99).
 
-        The caller must have checked `takes_entries`. `is_standing_in` means that the caller has just queued hints of
-        these writes for the other replicas. The acknowledgement must then wait until the hints are synced too, so even
-        unchanged rows are written.
+        The caller must first check with `takes_entries` that the writes are allowed.
+
+        `is_standing_in` means that the caller has just queued these writes as hints for the other replicas. In that
+        case even unchanged rows are written, so that the acknowledgement also waits until the hints are synced.
         """
         keys, entries = message.keys, message.entries
         if len(keys) != len(entries):
@@ -459,12 +461,14 @@ class Acceptor:
         `records` come from `make_repair_record`. Return a tuple of the HINT_* status bytes (one per record) and the
         number of records that changed the local state. Raises MessageError for a malformed key.
 
-        `mark` is this node's count of purged keys, which it gave to the sender earlier. It reveals whether this node
-        purged a key after the sender had read the key (R145).
+        `mark` is this node's count of purged keys at a time before the sender read the records. This node uses it to
+        detect whether it has purged one of the keys since then (R145).
 
-        With `is_hint`, the sender discards each record once it is acknowledged, so the records are made durable. An
-        eventual write older than the tombstone retention time (gc_grace) is then rejected, because a later delete may
-        have been purged (R37). Without `is_hint`, keys that this node does not replicate are skipped.
+        With `is_hint`, the records are made durable, because the sender discards them once they are acknowledged. A
+        hint is rejected if it is an eventual write older than the tombstone retention time (gc_grace), because a later
+        delete may have been purged (R37).
+
+        Without `is_hint`, keys that this node does not replicate are skipped.
         """
         if records and not is_hint:
             self._registers.begin_inserts(records[0][0], records[-1][0])
@@ -523,8 +527,8 @@ class Acceptor:
         normally rejected, because it could revive a deleted key. There are two exemptions:
 
         - This node is a new replica of the key, so its floor dates from an earlier ring (R42).
-        - The sender is a replica, and this node has not purged the key since `mark` (R145). `mark` is this node's count
-          of purged keys, which it gave to the sender earlier.
+        - The sender is a replica, and this node has not purged the key since the sender read it (R145). To check that,
+          `mark` gives this node's count of purged keys at a time before that read.
         """
         if not self._registers.floors:
             return False
@@ -595,8 +599,8 @@ class Acceptor:
     def takes_entries(self, link: Link, number: int, epoch: int, keys: list[bytes], entries: list[bytes]) -> bool:
         """Return whether a request with the eventual writes `entries` can be served now. If not, send a rejection.
 
-        It is rejected if its epoch differs from this node's, or if the disk is full or too slow. A full disk still
-        accepts it if all writes are deletes and at least one of their keys is stored.
+        The request is rejected if `epoch` is not this node's membership epoch, or if the disk is full or too slow. As
+        an exception, a full disk accepts a request that only deletes, if this node stores at least one of its keys.
         """
         frees_space = (
             self.disk.is_write_stalled
@@ -609,9 +613,9 @@ class Acceptor:
         return self.disk.may_delete(self._registers.get(key).latest, body)
 
     def _is_delete(self, record: list[bytes]) -> bool:
-        """Return whether `record`, a key's state sent by another replica, only deletes a key that is stored here.
+        """Return whether `record` only deletes a key that this node stores, and the disk has room for deletes.
 
-        The result is False if the disk cannot accept even deletes.
+        `record` is a key's state that another replica has sent.
         """
         key, _, body, _, entry = record
         return body_is_absent(entry, ENTRY_BODY_AT) and self._may_delete(key, body)
@@ -629,7 +633,7 @@ class Acceptor:
             link.send(reply)
 
     def refuse(self, link: Link, number: int, epoch: int) -> None:
-        """Reject a request because of its epoch or a stalled disk.
+        """Reject a request because `epoch` is not this node's membership epoch, or the disk is full or too slow.
 
         The rejection guarantees to the sender that the request had no effect and will have none later.
         """

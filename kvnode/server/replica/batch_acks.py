@@ -43,7 +43,10 @@ class BatchAcks:
         self._is_closed = False
 
     def next_item(self) -> int:
-        """Move on to the batch's next request, and return the number to use if that request needs a separate reply."""
+        """Start handling the batch's next request, and return its request number.
+
+        The caller needs the number only if it sends a separate reply to that request.
+        """
         self._acks.append(None)
         return item_number(self._number, len(self._acks) - 1)
 

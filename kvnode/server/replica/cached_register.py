@@ -1,4 +1,4 @@
-"""An entry of the register cache, and the estimate of its size in memory."""
+"""The cache entry that holds one key's Paxos state (its *register*), and an estimate of the entry's size in memory."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from kvnode.server.replica.row_traits import held_bytes
 from kvnode.server.storage.row_delta import SHARED_BYTES_MIN
 
 MISSED: Final = Ballot(b"\xff" * BALLOT_BYTES)
-"""A sentinel ballot above all others. It marks a key whose writes this node may have missed while down or cut off."""
+"""A placeholder ballot for a key whose writes this node may have missed while it was down or cut off.
+
+It compares higher than every real ballot.
+"""
 _ROW_OVERHEAD_BYTES: Final = 600
 """Memory overhead of one decoded row, measured with `sys.getsizeof` for an accepted and a committed record."""
 LARGE_ROW_BYTES: Final = _ROW_OVERHEAD_BYTES + SHARED_BYTES_MIN
@@ -40,7 +43,7 @@ class CachedRegister(Register):
         """The ballot of a chosen value that this node may have missed, or empty if there is none (R65).
 
         While it is set, the node must ask other replicas for the key. A commit at this ballot or a higher one clears
-        it. It is one of the following:
+        it. The ballot is one of the following:
 
         - `MISSED`, while the node catches up.
         - The ballot of a commit that was rejected because the key might have been purged.

@@ -23,14 +23,14 @@ _COUNT_MAX: Final = 16_384
 _BYTES_MIN: Final = 4 << 20
 _BYTES_MAX: Final = 128 << 20
 _FREE_PART: Final = 4
-"""Divisor of the free disk space that limits the total size of the rows with a delta (a separately stored change).
+"""Rows that have a delta (a separately stored change) may total 1/`_FREE_PART` of the free disk space.
 
 The limit exists because a clean stop needs room to rewrite those rows.
 """
 _LINGER_S: Final = 10.0
 """Age after which a delta (a separately stored change) may be merged into its row, to make room for new deltas.
 
-A delta gets that old only if it holds a promise, or a delete that is still waiting for a quorum.
+Most deltas are replaced much sooner. The exceptions hold a Paxos promise, or a delete that still waits for a quorum.
 """
 
 

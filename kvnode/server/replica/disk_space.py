@@ -1,4 +1,6 @@
-"""Disk backpressure: determine whether the replica accepts all writes, only deletes and the like, or none (R68).
+"""Disk backpressure: determine which writes the replica's disk can accept (R68).
+
+Depending on its free space and its speed, a disk accepts all writes, only those that help to free space, or none.
 
 `kvnode.core.full_disk` decides which writes a nearly full disk still accepts.
 """
@@ -13,9 +15,9 @@ from kvnode.core.model.record import KeyState, Record
 from kvnode.server.storage.engine import Engine
 
 _ROUNDS_MAX: Final = 4096
-"""Maximum number of Paxos rounds for which this node remembers a permission to write to a nearly full disk.
+"""Maximum number of Paxos rounds that this node remembers as allowed to write to a nearly full disk.
 
-At the limit, the oldest permissions are forgotten, so the Accepts of those rounds may be rejected.
+At the limit, the oldest rounds are forgotten, so their Accepts may be rejected.
 """
 
 

@@ -26,9 +26,9 @@ GAPS_MAX: Final = 32_768
 def is_deleted(state: KeyState) -> bool:
     """Return whether a key is certainly deleted on this replica, so that scans may skip it (R71).
 
-    The result is False if the key may hide an acknowledged write in a transaction's lock, in an empty CRDT, or behind a
-    pending proposal. That includes a proposed delete, because it may have replaced an acknowledged proposal. The
-    exception is a proposal that only repeats the visible tombstone, as a purge does.
+    The result is False if an acknowledged write may be hidden in a transaction's lock, an empty CRDT or a pending
+    proposal. Even a proposed delete gives False, because it may have replaced an acknowledged proposal. A proposal is
+    ignored only if it repeats the visible tombstone, as the proposal of a purge does.
 
     An expired value does not count as deleted, because expiry depends on a clock (R63).
     """

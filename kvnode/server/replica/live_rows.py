@@ -18,8 +18,8 @@ _NO_GAPS: Final = RangeSet()
 class LiveRows:
     """One scan of rows, which skips known runs of tombstones and records new ones.
 
-    Create it, read, close the generators and call `finish`, all in one event-loop iteration. A write in between could
-    put a value into a range that has already been found empty.
+    The whole scan must happen in one event-loop iteration: create this object, read the rows, close the generators, and
+    call `finish`. Otherwise a write could put a value into a range that the scan has found to hold only tombstones.
     """
 
     def __init__(self, registers: Registers) -> None:
@@ -29,8 +29,8 @@ class LiveRows:
     def rows(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
         """Yield the rows of one partition with start <= key < end, skipping known runs of consecutive tombstones.
 
-        Tombstones outside those runs are yielded, and so is one tombstone before each skip. This lets the caller count
-        and limit the work.
+        Tombstones outside those runs are yielded. One tombstone is also yielded before each skip, so that the caller
+        can count and limit the work.
         """
         gaps = self._registers.gaps.partitions.get(start[:2], _NO_GAPS)
         run_start, run_end, run_rows = start, start, 0

@@ -4,13 +4,14 @@ The cache holds at most `registers_max` rows and `register_bytes_max` bytes. Evi
 algorithm, and skips registers with writes in flight. Two kinds of state exist only in memory, and eviction loses
 neither:
 
-- Commits are written lazily and without a sync (R12): with the key's next write, before its eviction, or after
-  `_UNWRITTEN_S`. Beyond `_UNWRITTEN_MAX` unwritten commits, the oldest are written in batches, so that writers bear the
-  cost and not the next reader. Each such write repeats the value, so it waits while the disk is full (R68). If a crash
-  loses a commit, the node asks the other replicas for the key (R65).
-- Promises that are not on disk are merged at eviction into one ballot per partition (`promise_base`), which every key
-  loaded later counts as having promised. Promising more than was requested is safe, because it can only cause
-  rejections (R11).
+- Commits are written lazily and without a sync (R12). A commit reaches the disk with the key's next write, before the
+  key's eviction, or after `_UNWRITTEN_S`. If more than `_UNWRITTEN_MAX` commits are unwritten, a new commit writes a
+  batch of the oldest. This puts the cost on writers instead of readers. Writing a commit stores the value again, so it
+  is postponed while the disk is full (R68). If a crash loses a commit, the node asks the other replicas for the key
+  (R65).
+- A promise that is not on disk is merged at eviction into one ballot per partition (`promise_base`). That ballot is the
+  minimum promise of every key that is loaded later. Promising more than was requested is safe, because it can only
+  cause rejections (R11).
 
 Bulk repair bypasses the cache for keys that are new to this node (R142). Their state is kept aside as *arriving* until
 it is durable, and a lookup in that time moves it into the cache.
@@ -48,11 +49,12 @@ _NOTHING: Final = "nothing"
 Removing it changes nothing, so the removal serves as a barrier that completes after all earlier writes.
 """
 _EVICT_STEPS_MAX: Final = 8
-"""Maximum number of eviction candidates examined per load. The cache may briefly exceed its limits, but no request
-incurs a full pass.
+"""Maximum number of cache entries that are examined for eviction when one key is loaded.
+
+The limit keeps a request from scanning the whole cache. As a result, the cache may briefly exceed its size limits.
 """
 _ADMIT_EVERY: Final = 8
-"""Sampling rate for admission to a full cache: when other nodes read uncached keys, one in this many is cached.
+"""A full cache admits only one in this many of the uncached keys that other nodes read.
 
 A key that is read often still enters the cache soon, and a key that is read once rarely evicts another.
 """
@@ -63,8 +65,8 @@ _UNWRITTEN_S: Final = 2.0
 _WRITES_PER_TICK: Final = 16
 """Maximum number of in-memory commits that one periodic tick writes to disk. `_BYTES_PER_TICK` limits their size.
 
-That is about 300 writes a second at 20 us of CPU time each, which is negligible on a busy node. They are worthwhile
-because each commit that a crash loses costs one query to the other replicas.
+The limit allows about 300 writes a second at 20 us of CPU time each, which is negligible on a busy node. The writes are
+worthwhile because a commit that is lost in a crash costs a query to the other replicas.
 """
 _BYTES_PER_TICK: Final = 256 * 1024
 _WRITTEN_TOGETHER: Final = 64
@@ -131,7 +133,8 @@ class Registers:
         self._dirty: dict[bytes, CachedRegister] = {}
         """The write-back list: cached keys that may have a commit that is not on disk yet, oldest first.
 
-        A key stays listed even if another write has stored its commit, because the next commit usually follows at once.
+        A key stays listed even after its commit has reached the disk with another write. Removing it would be wasted
+        work, because the key's next commit usually follows at once.
         """
         self._restart_promise = restart_promise
         self.promise_base: dict[bytes, Ballot] = {}
@@ -155,7 +158,10 @@ class Registers:
         self.awaited = 0
         """Bitmask of the nodes that may hold writes that this node missed while down, cut off or frozen (R113)."""
         self.has_missed = False
-        """True if this node has dropped an update that no other node will resend, as it does on a full disk."""
+        """True if this node has dropped an update that no other node will resend, for example on a full disk.
+
+        The node then catches up with the other replicas once its disk accepts writes.
+        """
         self.undecided = Undecided(limits.undecided_max)
         self.deltas = Deltas(engine)
         self.gaps = Gaps()
@@ -197,7 +203,10 @@ class Registers:
         return register.latest if register is not None else self._stored(key)
 
     def durable(self, key: bytes) -> KeyState:
-        """Return the key's durable state, which this node may expose (R6), without caching it. Raises DamagedRow."""
+        """Return the key's latest durable state, without adding the key to the cache. Raises DamagedRow.
+
+        A node may reveal only durable state in its replies (R6).
+        """
         register = self.peek(key)
         return register.durable if register is not None else self._stored(key)
 
@@ -239,8 +248,8 @@ class Registers:
     def begin_inserts(self, first: bytes, last: bytes) -> None:
         """Prepare to insert many new keys: check with one seek whether the range `first` to `last` is empty on disk.
 
-        If so, `blank` skips its disk lookup for those keys. The caller must call `end_inserts` before it returns to the
-        event loop, where queued writes could fill the range.
+        If the range is empty, the method `blank` need not look up each key on disk. The caller must call `end_inserts`
+        before it returns to the event loop, because queued writes could then fill the range.
         """
         if first < last and first[:2] == last[:2] and not self._engine.may_have_rows(first, last + b"\0"):
             self._vacant_first, self._vacant_last = first, last
@@ -281,12 +290,14 @@ class Registers:
 
         Normally only memory changes, and the commit reaches the disk later, for example with the key's next write.
 
-        If this replica had not accepted the value, it is written immediately without a sync, because scans read from
-        disk and a repair should persist. If the node also no longer replicates the key, the value is ignored, because
-        nothing would ever remove it (R43).
+        If this replica had not accepted the value, it does one of the following instead:
 
-        A value that could revive a purged key is rejected with `Verdict.FLOOR`. Because it may still be the current
-        value, the key is then marked to be fetched from the other replicas (R65).
+        - If the node still replicates the key, it writes the value immediately without a sync. Scans read from disk,
+          and a repair should persist.
+        - Otherwise it ignores the value, because nothing would ever remove it (R43).
+
+        A value that could revive a purged key is rejected with `Verdict.FLOOR`. It may still be the current value, so
+        the key is marked to be fetched from the other replicas (R65).
         """
         register = self.get(key)
         key, before = register.key, register.latest  # dictionaries find the identical object faster
@@ -317,7 +328,10 @@ class Registers:
         return register, verdict
 
     def commit_settled(self, key: bytes, ballot: Ballot, record: Record, now_ms: int) -> None:
-        """Store a ready-to-purge tombstone that another node streamed to this new replica, without a sync (R42)."""
+        """Store a *settled* tombstone, which is one that is ready to be purged (R42).
+
+        When this node becomes a replica of a key, another node streams it the tombstone. The write is not synced.
+        """
         register = self.get(key)
         before, register.floor = register.latest, NO_BALLOT
         if register.commit_settled(ballot, record, now_ms) is Verdict.DONE:
@@ -351,7 +365,10 @@ class Registers:
         return self.digest(self.get(key))
 
     def on_put(self, register: CachedRegister) -> None:
-        """Record the start of a row write: prevent the register's eviction, mark it clean and update the cache size."""
+        """Update the cache when a write of the register's row starts.
+
+        The register is pinned against eviction and is no longer dirty, and its size is recalculated.
+        """
         register.pins += 1
         if self.deltas.held:
             self.deltas.supersede(register.key)
@@ -365,8 +382,8 @@ class Registers:
     def put_delta(self, register: CachedRegister, sync: bool, callback: Callable[[], None]) -> bool:
         """Write only the change to a key's state, without the large values that are already on disk (R95).
 
-        This replaces both `on_put` and the engine's `put`. Return False, and write nothing, if the whole row must be
-        written.
+        Return False, and write nothing, if the whole row must be written. After a result of True, the caller must not
+        call `on_put` or the engine's `put` for this change.
         """
         key, row_bytes = register.key, held_bytes(register.latest)
         if row_bytes < SHARED_BYTES_MIN or (register.pins and key not in self.deltas.held):
@@ -383,10 +400,10 @@ class Registers:
         self.deltas.supersede(key)
 
     def await_backlog(self, awaited: int) -> None:
-        """Record which nodes may hold writes that this node missed while it was down, cut off or frozen.
+        """Record which nodes may still have to send this node the writes that it missed.
 
-        `awaited` is a bitmask of those nodes. While it is not 0, each key must be checked with the other replicas on
-        its first use, even if the key is cached.
+        `awaited` is a bitmask of those nodes. A node misses writes while it is down, cut off or frozen. Until the mask
+        is 0, each key must be checked with the other replicas on its first use, even if the key is cached.
         """
         before, self.awaited = self.awaited, awaited
         if awaited and not before:
@@ -404,12 +421,15 @@ class Registers:
             register.promised = max(register.promised, base)
 
     def promised(self) -> Ballot:
-        """Return an upper bound on the ballots that this node has promised in memory only, or for purged keys."""
+        """Return an upper bound on the Paxos promises of this node that are not stored in a key's row.
+
+        These are the promises that were made only in memory, and the promises for keys that have been purged.
+        """
         cached = max([register.promised for register in self._cache.values()], default=NO_BALLOT)
         return max(self._restart_promise, cached, *self.promise_base.values(), *self.floors.values())
 
     def drop(self, key: bytes) -> None:
-        """Remove a key that this node no longer replicates from the cache and from disk."""
+        """Remove `key` from the cache and from disk, because this node no longer replicates it."""
         register, self._recent = self._cache.pop(key, None), None
         if register is not None:
             self._total_bytes -= register.size_bytes
@@ -427,8 +447,9 @@ class Registers:
     def remove(self, register: CachedRegister, callback: Callable[[], None]) -> None:
         """Remove the row of a purged key, and call `callback` once that is durable.
 
-        The row's promise must survive, so it is first written as the partition's purge floor, the ballot that absent
-        keys count as having promised. No crash can then lose both (R36).
+        The key's Paxos promise must survive the removal. It is therefore first merged into the partition's purge floor,
+        a ballot that acts as the promise of all absent keys. Because the floor is written first, no crash can lose the
+        promise (R36).
         """
         self.removals.note(register.key)
         prefix = register.key[:2]
@@ -443,7 +464,10 @@ class Registers:
         self._engine.remove(register.key, sync=True, callback=on_durable)
 
     def tick(self, now_s: float) -> None:
-        """Write some commits that have been unwritten for over `_UNWRITTEN_S`, so that they survive a crash."""
+        """Write to disk a few of the commits that are only in memory, so that they survive a crash.
+
+        Only commits older than `_UNWRITTEN_S` are written.
+        """
         self.scans.tick()
         for key in self.deltas.tick(now_s):
             self._merge_delta(key)

@@ -1,11 +1,13 @@
 """Tracks the keys that this replica has recently purged, so that repair can safely give it old values (R145).
 
-A replica normally rejects a value for an absent key if the value's ballot is at or below the *purge floor*, the highest
-ballot of the keys that it has purged. The floor cannot tell a purged key from one that never arrived.
+The *purge floor* is the highest ballot of the keys that a replica has purged. The replica normally rejects a value for
+an absent key at or below that ballot, because the value could revive a deleted key. But this also rejects old values
+that the replica has simply never received.
 
-Repair gets around this with a *mark*, which is the receiver's count of purged keys. The receiver gives the sender a
-mark before the sender reads a value. Unless the sender's copy is ready to purge, no replica has purged the value at
-that time (R35). The receiver therefore accepts the value if it has not purged the key since the mark.
+Repair tells the two cases apart with a *mark*, which is the receiver's count of purged keys. The receiver sends its
+mark, and only then does the sender read the value. No replica has purged the value at that time, unless the sender's
+copy is ready to be purged (R35). The receiver can therefore accept the value if it has not purged the key since the
+mark.
 
 At most `KEYS_MAX` keys are remembered. Beyond that, all are forgotten, and earlier marks become invalid.
 """
@@ -21,8 +23,8 @@ _COUNT_BITS: Final = 38
 class Removals:
     """Counts and remembers the keys that this process has purged.
 
-    A value of the count is called a *mark*, and callers can ask whether a key was purged after a given mark. Each
-    restart starts the count from a higher base, so marks of an earlier process are never taken as valid.
+    A caller can save the current count as a *mark*, and later ask whether a key has been purged since that mark. After
+    a restart, the count begins at a higher number, so marks from an earlier process are recognized as invalid.
     """
 
     def __init__(self, incarnation: int) -> None:
@@ -40,5 +42,8 @@ class Removals:
         self._numbers[key] = self.mark
 
     def has_spared(self, key: bytes, mark: int) -> bool:
-        """Return whether `key` has certainly not been purged since the count of purged keys was `mark`."""
+        """Return whether it is certain that `key` has not been purged since `mark`.
+
+        `mark` is an earlier value of this node's count of purged keys.
+        """
         return self._oldest <= mark <= self.mark and self._numbers.get(key, 0) <= mark

@@ -74,7 +74,7 @@ class RowScans:
             scan.close()
 
     def unwritten(self) -> list[bytes] | None:
-        """Return the keys whose latest rows a scan may not see yet, or None if there are too many to list."""
+        """Return the keys with pending disk writes, which a scan may not see yet. Return None if there are too many."""
         groups = self._engine.groups
         return groups.pending_keys() if groups.backlog_bytes <= _LISTED_BYTES_MAX else None
 
@@ -112,11 +112,11 @@ class RowScans:
         return body
 
     def occupied(self, prefixes: list[bytes], start: bytes, end: bytes) -> list[bytes]:
-        """Return the prefixes of the partitions that may have a key with start <= key < end.
+        """Return the prefixes of the partitions that a scan of the range start <= key < end has to read.
 
-        `start` and `end` do not include the prefix. A scan can skip the other partitions. Testing a partition costs
-        about a third as much as scanning it, so once most tests have found a key, the remaining prefixes are returned
-        untested.
+        `start` and `end` do not include a partition prefix. A partition is left out if a quick test finds the range
+        empty there. A test costs about a third as much as a scan. Testing therefore stops if most tests find a key, and
+        all remaining prefixes are then included.
         """
         found: list[bytes] = []
         for at, prefix in enumerate(prefixes):
@@ -149,11 +149,13 @@ class RowScans:
     def some_rows(
         self, start: bytes, end: bytes, rows_max: int, bytes_max: int, *, durable_only: bool = False
     ) -> tuple[list[tuple[bytes, KeyState]], bool]:
-        """Return a tuple of the first rows with start <= key < end, and whether they reach the end of that range.
+        """Return a tuple of the first rows with start <= key < end, and a flag that is True if the range is exhausted.
 
         The list ends after `rows_max` rows, or once the size of their values exceeds `bytes_max`. Keys without a row on
-        disk are not included. For a cached key, the latest state in memory replaces the row. With `durable_only`, the
-        key's durable state is used instead (R6). Raises DamagedRow.
+        disk are not included.
+
+        For a cached key, the state comes from the cache. It is the latest state, or the latest durable state if
+        `durable_only` is set (R6). Raises DamagedRow.
         """
         rows: list[tuple[bytes, KeyState]] = []
         size_bytes = 0
@@ -169,7 +171,7 @@ class RowScans:
         return rows, True
 
     def tick(self) -> None:
-        """Stop tracking the newly committed keys in `rowless` whose first row has now reached the disk."""
+        """Update `rowless`, the new keys that are committed only in memory, by removing those now on disk."""
         for partition, keys in list(self.rowless.items()):
             keys -= {key for key in keys if (register := self._cache.get(key)) is None or not register.pins}
             if not keys:

@@ -1,12 +1,13 @@
 """The replica's side of tombstone purging (R35).
 
-A purge has three steps, each durable before it is acknowledged. *Anchor* starts the tombstone's grace period, *settle*
-marks it as ready to remove, and *remove* deletes its row. `repair.purge_steps` drives the steps, and
-`core.paxos.register` holds their rules. The keys of a batch are independent, and share only their reply (R149).
+A purge removes a tombstone in three steps. *Anchor* starts the tombstone's grace period, *settle* marks it as ready to
+remove, and *remove* deletes its row. Each step is durable before it is acknowledged. `repair.purge_steps` drives the
+steps, and `core.paxos.register` holds their rules. One message can carry a step for many keys, and each key succeeds or
+fails independently (R149).
 
 A removed key's Paxos promise must survive, so it is merged into the partition's *floor*. The floor is a ballot that
-acts as the promise of all absent keys. The floor is written before the row is deleted, so a crash cannot lose both
-(R36). Rows that hold nothing but a promise are removed in the same way (R6).
+acts as the promise of all absent keys. It is written before the row is deleted, so a crash cannot lose both (R36). Rows
+that hold nothing but a promise are removed in the same way (R6).
 """
 
 from __future__ import annotations
@@ -178,9 +179,10 @@ class Tombstones:
         return self._acceptor.takes(link, number, epoch, frees_space=True)
 
     def _horizon(self, now_ms: int) -> Ballot:
-        """Return the highest ballot that a purge may store as the Paxos promise of all absent keys (R36).
+        """Return the highest ballot that a tombstone purge may leave behind (R36).
 
-        Its timestamp is `now_ms` plus `max_offset`, because a higher promise would block writes of new keys.
+        A purge leaves a ballot that acts as the Paxos promise of all absent keys. The limit is `now_ms` plus
+        `max_offset`, because a higher promise would block writes of new keys.
         """
         return ballot_greatest_at(timestamp_from_ms(now_ms + self._view.max_offset_ms))
 

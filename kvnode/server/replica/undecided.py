@@ -1,4 +1,7 @@
-"""Tracks the proposals that this replica has accepted, so that those that stay undecided are resolved soon."""
+"""Tracks the Paxos proposals that this replica has accepted but does not know to be chosen.
+
+A proposal that stays undecided can then be found and resolved quickly.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +59,10 @@ class Undecided:
             del self._since_s[key]
 
     def oldest(self, before_s: float, count: int) -> list[bytes]:
-        """Of the first `count` tracked keys, remove and return those whose proposal was accepted before `before_s`."""
+        """Return the keys whose proposals were accepted before the time `before_s`, and stop tracking them.
+
+        Only the first `count` tracked keys are examined.
+        """
         if not self._since_s:
             return []
         first = list(islice(self._since_s.items(), count))

@@ -1,12 +1,13 @@
 """Counts the live keys, live bytes and tombstones of each store on this node (R133).
 
-The Merkle trees already read every row at startup and see every change, so they feed these counts. A partition is
-counted when its trees are built, and its counts are dropped with its trees when the ring changes. Nothing is stored on
-disk. An expired value counts as live until its tombstone is committed (R63), and a tombstone counts until it is ready
-to be purged.
+The counts come from the code that maintains the Merkle trees, because it already reads every row at startup and sees
+every change. A partition is counted when its trees are built. Its counts are dropped with its trees when the ring
+changes. Nothing is stored on disk. An expired value counts as live until its tombstone is committed (R63), and a
+tombstone counts until it is ready to be purged.
 
-Every *declared* store, one that the configuration lists, has its own counts. So do a limited number of other stores in
-each partition. Any further ones are counted together under `OTHERS`, until the partition is counted again.
+A store is *declared* if the configuration lists it. Every declared store has its own counts. Each partition also has
+separate counts for a limited number of undeclared stores. Any further stores share the counts named `OTHERS`, until the
+partition is counted again.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ if TYPE_CHECKING:
     from mypy_extensions import i64
 
 OTHERS: Final = ""
-"""The name under which stores that the configuration does not list are counted together. No store can have it."""
+"""The placeholder store name for usage that is not counted separately for each store.
+
+It applies only to stores that the configuration does not list. It is not a valid name for a real store.
+"""
 UNDECLARED_MAX: Final = 65_536
 """Maximum number of separate counters for stores that the configuration does not list.
 
@@ -28,7 +32,7 @@ They are divided equally among the partitions. Each takes about 250 bytes.
 
 
 class Usage(NamedTuple):
-    """The live keys, live bytes and tombstones that a set of partitions holds."""
+    """The number of live keys, their size, and the number of tombstones in a set of partitions."""
 
     keys: int = 0
     live_bytes: int = 0
@@ -60,13 +64,16 @@ class Counts:
 
 
 class PartitionUsage:
-    """The counts of one partition, by store name."""
+    """The counts of live keys, live bytes and tombstones that each store has in one partition."""
 
     def __init__(self, view: View, copies: list[int]) -> None:
         self._view = view
         self._room = UNDECLARED_MAX // view.partitions
         self.copies = copies
-        """The distinct replication factors of the stores for which this node is a replica of the partition."""
+        """The distinct replication factors (numbers of copies) at which this node is a replica of the partition.
+
+        Stores can have different replication factors, so the node may replicate the partition for only some stores.
+        """
         self.stores: dict[bytes, Counts] = {}
         self.totals: dict[str, Counts] | None = None
         """The node's totals by store, or None until this partition is included in them."""
@@ -140,8 +147,8 @@ class StoreUsage:
     def share(self, store: str) -> float:
         """Return the fraction of all partitions in which this node has counted the usage of `store`.
 
-        After a start or a ring change, the fraction grows from 0 while the node counts its rows. If keys are spread
-        evenly, this node's counts are about that fraction of the whole store.
+        This node's counts cover about that fraction of the whole store, if keys are spread evenly. After a start or a
+        ring change, the fraction grows from 0 while the node counts its rows.
         """
         return self._counted.get(self._view.of_partition(store, 0).store.replicas, 0) / len(self.partitions)
 

@@ -46,7 +46,10 @@ _RENEW_FRACTION: Final = 1 / 3
 _CLIENT_AUTH, _SERVER_AUTH = ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH
 _USES: Final = {"node": [_CLIENT_AUTH, _SERVER_AUTH], "user": [_CLIENT_AUTH], "gateway": [_SERVER_AUTH]}
 _SIGNS_CERTIFICATES: Final = x509.KeyUsage(False, False, False, False, False, True, False, False, False)
-"""Key usage of a CA. Strict verifiers (the default from Python 3.13) require it, along with key identifiers."""
+"""The X.509 Key Usage extension of a CA certificate.
+
+Strict verification, which is the default from Python 3.13, requires this extension and the key identifiers.
+"""
 
 Key = ec.EllipticCurvePrivateKey
 
@@ -62,9 +65,9 @@ class _Subject(NamedTuple):
 def make(config: Config, days: int = DAYS, users: Iterable[str] = ()) -> list[str]:
     """Create the CA if it is missing, and issue every certificate that is missing or needs renewal.
 
-    This covers the nodes, users and gateway of the cluster file, plus the extra `users`. A certificate is due if it is
-    missing, close to expiry, signed by another CA or issued for other hosts. Names whose certificate or
-    key the operator supplied are skipped.
+    This covers the nodes, users and gateway of the cluster file, plus the extra `users`. A certificate needs renewal if
+    it is close to expiry, was signed by another CA, or was issued for other hosts. A node or user is skipped if the
+    operator supplied its certificate or key.
 
     Returns:
         The names for which certificates were issued.
@@ -104,7 +107,8 @@ def is_supplied(config: Config, name: str) -> bool:
 def check_supplied(config: Config, users: Iterable[str] = ()) -> dict[str, str]:
     """Check the certificates and keys that the operator supplied, as opposed to those that kvnode generated.
 
-    Return a map from the name of each node or user with supplied files to their problem, or to "" if none was found.
+    Return a dictionary with an entry for each node or user that has supplied files. It maps the name to the first
+    problem with those files, or to "" if there is none.
     """
     problems = {}
     for role, name, _ in _subjects(config, users):
@@ -190,7 +194,7 @@ def _load_ca(config: Config, missing: Iterable[str] = ()) -> tuple[Key, x509.Cer
 
 
 def create_ca(config: Config) -> None:
-    """Create a CA with a unique name. Existing CAs remain trusted, and follow the new one in the CA file.
+    """Create a CA with a unique name, and put it first in the CA file. The existing CAs remain trusted.
 
     Raises ConfigError if the operator supplied the current CA.
     """
@@ -257,9 +261,13 @@ def _signed_by(ca: x509.Certificate, path: Path) -> x509.Certificate | None:
 def _is_due(cert: Path, key: Path, owner: _Subject, ca: x509.Certificate) -> bool:
     """Return whether a certificate must be issued or reissued.
 
-    That is the case if it is missing, is not signed by `ca`, has other names than `owner`, or is close to expiry. It is
-    also the case if the key file does not match it, which a crash in `make` can cause. A missing key file is accepted,
-    because the key may have been moved to its host.
+    It is due in any of these cases:
+
+    - It is missing, is not signed by `ca`, or is close to expiry.
+    - Its names differ from those of `owner`.
+    - The key file exists but does not match it, as can happen after a crash in `make`.
+
+    A missing key file is accepted, because the operator may have moved the key to its host.
     """
     found = _signed_by(ca, cert)
     if found is None or (key.exists() and not provenance.is_key_of(found, read_bytes(key))):

@@ -25,7 +25,7 @@ from kvnode.server.net.tls_detection import HandshakeLimiter, TlsDetector
 from kvnode.util import files
 
 _FLIGHTS: Final = 3
-"""Number of times that each side must be advanced to complete an in-memory TLS handshake."""
+"""Number of `do_handshake` calls that each side needs to complete an in-memory TLS handshake."""
 
 
 class Credentials:

@@ -1,7 +1,9 @@
-"""Recognize a damaged blob file, and make a stand-in for it that RocksDB can open.
+"""Detect damage in a RocksDB blob file, and write a substitute file that RocksDB can open.
 
-RocksDB keeps large rows in blob files, and its errors about them name no file. Sizes are in bytes, integers are
-little-endian, and CRCs are masked (`wal_check.masked`). Source: db/blob/blob_log_format.h of RocksDB.
+RocksDB keeps large rows in blob files. When one is damaged, RocksDB's error message does not name the file.
+
+The layout below is from db/blob/blob_log_format.h of RocksDB. Sizes are in bytes, integers are little-endian, and CRCs
+are masked (`wal_check.masked`).
 
     file     header | records | footer
     header   magic 4 | version 4 | 22 bytes, which are zero for the default column family without compression or expiry

@@ -45,12 +45,13 @@ _PROGRESS_FIELDS = ("generation", "salt", "sequence")
 FORMAT = 2
 """Version of the directory layout. Increase it for any change that an older release would misread or fail to maintain.
 
-Format 1 had no `since` field in `identity.json`, and its releases would not update that field after a crash.
+For example, format 2 added the field `since` to `identity.json`. A release that knows only format 1 would not update
+that field after a crash.
 """
 CHANGED_FORMAT = 3
 """Format number of a data directory whose node has seen a membership change.
 
-Older releases refuse to open it. Otherwise they would use the outdated ring from the cluster file (R39).
+Older releases refuse to open this format, because they would use the outdated ring from the cluster file (R39).
 """
 HOSTS_FORMAT = 6
 """Format number of a data directory whose node has used a ring with host labels or store settings.
@@ -73,9 +74,9 @@ lack the backup (R147, R148). The number is the same whether or not the write-ah
 _LOGGED_FORMATS = {
     FORMAT: 4, CHANGED_FORMAT: 5, HOSTS_FORMAT: 7, TAGS_FORMAT: TAGS_FORMAT, RESTORED_FORMAT: RESTORED_FORMAT,
 }  # fmt: skip
-"""Maps each directory format number to a second number, which is stored while the write-ahead log may hold rows.
+"""Maps each format number of a data directory to the number that replaces it while the write-ahead log is in use.
 
-Old releases refuse to open a directory with the second number. Otherwise they would ignore the log (R93).
+Old releases would ignore the rows in that log. The replacement number makes them refuse to open the directory (R93).
 """
 _CLOSED_FORMATS = {logged: closed for closed, logged in _LOGGED_FORMATS.items()}
 NODE_ID_BITS = 64
@@ -93,9 +94,9 @@ class DirectoryIdentity:
     incarnation: int
     """How many times a node process has started on this directory, including the latest start (R1)."""
     since: int
-    """The number (incarnation) of the node's first start after its latest unclean shutdown.
+    """The start count (incarnation) at which the node first ran after its latest unclean shutdown.
 
-    Earlier processes may have lost operations that they had already sent to other nodes (R85).
+    Processes with a lower incarnation may have sent CRDT operations to other nodes and then lost them locally (R85).
     """
     boot_id: str
     """The kernel boot id under which the last process ran; empty if it is unavailable."""
@@ -106,8 +107,9 @@ class DirectoryIdentity:
     has_rows: bool
     """True once the engine has created its files. From then on, an empty `rows` directory means data loss (R44)."""
     is_bound: bool
-    """True once more than half of the other nodes have stored this node's name, id and incarnation. A new directory
-    must not serve before that (R1).
+    """True once more than half of the other nodes have stored this node's name, id and start count (incarnation).
+
+    A node with a new data directory must not serve until then (R1).
     """
 
 
@@ -122,7 +124,7 @@ class LastRun:
     """True if an earlier run created the database, so that a missing database means data loss (R44)."""
     is_clean: bool = False
     may_have_lost: bool = False
-    """True if the operator has accepted the loss of unsynced writes (R48)."""
+    """True if the previous run may have lost unsynced writes, and the operator has accepted that loss (R48)."""
     reached: Checkpoint = NO_CHECKPOINT
     """A position in the write-ahead log up to which the database is known to have stored all rows (R118)."""
 
@@ -133,7 +135,7 @@ class DataDirectory:
     def __init__(self, path: Path, identity: DirectoryIdentity, lock: IO[bytes], *, may_have_lost: bool) -> None:
         self.path = path
         self.may_have_lost = may_have_lost
-        """True if acknowledged writes may be missing, but `accept_data_loss` allowed the node to start (R48)."""
+        """True if the node may have lost acknowledged writes, and started only because of `accept_data_loss` (R48)."""
         self.identity = identity
         self._lock = lock
 
@@ -150,11 +152,11 @@ class DataDirectory:
         boot_id: str | None = None,
         check: Callable[[Path, LastRun], None] = lambda rows_path, last: None,
     ) -> DataDirectory:
-        """Lock the directory, verify its identity, and durably increment its count of starts (incarnation).
+        """Open a node's data directory: lock it, verify its identity, and durably count this start (incarnation).
 
         `path` is created if necessary. `volatile` says whether any store acknowledges writes before they are synced.
-        `boot_id` defaults to the kernel's. `check` is called with the engine's directory before anything is written,
-        and may refuse the start.
+        `boot_id` defaults to the kernel's boot id. The callback `check` receives the storage engine's directory before
+        anything is written, and may raise to refuse the start.
 
         Raises StorageError, with the problem and the remedy, if the directory cannot be used. It is then unchanged.
         """
@@ -205,7 +207,10 @@ class DataDirectory:
             raise StorageError(f"the data directory {self.path} cannot be emptied: {error.strerror}") from error
 
     def finish_restore(self, digest: str) -> None:
-        """Durably record that the directory holds all rows of the restore with `digest`. They must be durable."""
+        """Durably record that the restore from a backup is complete. `digest` identifies the backup and its settings.
+
+        All restored rows must already be durable.
+        """
         _write(self.path, RESTORED_FILE, {"digest": digest})
         self._replace(has_rows=True)
 
@@ -318,10 +323,10 @@ def cluster_served(path: Path) -> str | None:
 
 
 def served_without_hosts(path: Path) -> bool:
-    """Return whether the node of the data directory `path` is a cluster member that has never placed replicas by host.
+    """Return whether the data directory `path` belongs to a cluster member that has never used host labels.
 
-    The result is also False if the node has used any other feature that release 0.3 cannot read. Raises StorageError if
-    `identity.json` cannot be read.
+    Host labels change on which nodes the replicas of a key are placed. The result is also False if the node has used
+    any other feature that release 0.3 cannot read. Raises StorageError if `identity.json` cannot be read.
     """
     found = read_identity(path)
     return found is not None and found.is_bound and _CLOSED_FORMATS.get(found.format, found.format) < HOSTS_FORMAT

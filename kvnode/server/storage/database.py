@@ -34,7 +34,10 @@ from kvnode.server.storage.views import views_of
 from kvnode.util import files
 
 _INCOMPLETE = "Result incomplete"
-"""RocksDB's name for the status of a write that would have to wait. rocksdict passes on a status only as text."""
+"""The text in RocksDB's error message when it rejects a write that would have to wait.
+
+The message has to be matched, because rocksdict provides no error codes.
+"""
 
 
 class Database:

@@ -4,7 +4,7 @@ REPLACE_NODE_ADVICE = (
     "move the data directory aside, start the node with an empty one, and run `kvnode replace` to rebuild it from the"
     " other replicas"
 )
-"""The remedy, for error messages, when a node has lost data (R44)."""
+"""The advice that error messages give when a node has lost data and must be replaced (R44)."""
 
 
 class StorageError(Exception):

@@ -56,7 +56,10 @@ class Group:
 
 
 class GroupCommitter:
-    """Batches rows into groups and passes them to the engine one at a time. Use it only on the event loop's thread."""
+    """Batches rows into groups, and passes one group at a time to the storage engine for writing.
+
+    Use it only on the event loop's thread.
+    """
 
     def __init__(
         self,
@@ -89,7 +92,7 @@ class GroupCommitter:
         self.is_paused = False
         """True between `pause` and `resume`."""
         self._is_withheld = False
-        """True if a batch of rows reached the disk after `pause`, so that its callbacks must wait for `resume`."""
+        """True if a group commit has finished while the committer is paused. Its callbacks then wait for `resume`."""
         self._idle: asyncio.Future[None] | None = None
         """Resolved when no write is pending; `close` waits for it."""
         self._is_closed = False

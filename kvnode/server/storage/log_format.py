@@ -10,10 +10,12 @@ Sizes are in bytes, and all integers are big-endian:
 
 Every start of the node begins a new *cycle* of the log, whose records are numbered from 1.
 
-`synced` is the last sequence number that was durable before the record was written. The header has its own checksum,
-so that it proves this even if its payload is torn. The salt is random, so that a stored value cannot imitate a record.
-The only format so far is the letter "l". A release that changes the layout must choose another, and must also give the
-data directory a new format, because release 0.3 would take its log for an empty one.
+`synced` is the sequence number of the last record that was durable when this record was written. The header has its own
+checksum, so `synced` can be trusted even if the payload is torn. The salt is random, so that a stored value cannot
+imitate a record.
+
+The `format` byte is always the letter "l" so far. A release that changes the layout must choose another letter. It must
+also give the data directory a new format number, because release 0.3 would treat the new log as empty.
 """
 
 from __future__ import annotations
@@ -154,9 +156,9 @@ def record_at(data: bytes, at: int) -> Record | None:
 
 
 def find_records(data: bytes, cycle: int, salt: int) -> Iterator[Record]:
-    """Yield the records of the log file `data` that have the given `cycle` and `salt`, skipping any damage.
+    """Yield the records that one run of the node wrote to a log file, skipping any damage.
 
-    The two numbers identify the log records written since one start of the node.
+    `data` is the file's content. `cycle` and `salt` identify the run, and are stored in each record's header.
     """
     at = 0
     while at < len(data):

@@ -5,9 +5,9 @@ replays records in sequence order from the checkpoint, and stops at the first on
 header says how far the log was synced when the record was written. If any header shows that the bad record had been
 synced, the log is damaged. Otherwise that record was never durable, and is dropped.
 
-A log that is wiped entirely has no header left to show the damage. The node therefore saves each checkpoint in a
-separate file, but only after it has synced the first record that follows the checkpoint. If the file has the checkpoint
-and the log lacks that record, the log is damaged (R118).
+A completely wiped log has no header left to show the damage, so there is a second check. The node saves each checkpoint
+in a separate file, after it has synced the first record that follows the checkpoint. If the log lacks that record for
+the saved checkpoint, the log is damaged (R118).
 """
 
 from __future__ import annotations
@@ -48,9 +48,10 @@ class _Contents:
 def recover(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, manifest: str) -> Rows:
     """Replay the write-ahead log from the position `checkpoint`, and return each key's latest row.
 
-    `checkpoint` is the position that the database now records, and `reached` is one that it recorded earlier. Raises
-    DamagedRow if `checkpoint` is behind `reached`, or if a synced record is missing. `manifest` is the path of
-    RocksDB's manifest, and is used only in error messages.
+    `checkpoint` is the position that the database records now. `reached` is a position that the database is known to
+    have recorded earlier. `manifest` is the path of RocksDB's manifest, and is used only in error messages.
+
+    Raises DamagedRow if `checkpoint` is behind `reached`, or if a synced record is missing.
     """
     files = _read(folder)
     if checkpoint.precedes(reached):

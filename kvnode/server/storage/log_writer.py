@@ -87,9 +87,9 @@ class LogWriter:
             self._synced = self._sequence - 1
 
     def switch_segment(self) -> None:
-        """Switch to the other of the log's two files, and overwrite it from the start.
+        """Continue the write-ahead log in the other of its two files, overwriting that file from the start.
 
-        The rows that it holds must already be durable in the database.
+        The rows in that file must already be durable in the database.
         """
         self.sync()
         self._segment, self._spare = self._spare, self._segment

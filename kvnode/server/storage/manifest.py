@@ -30,7 +30,10 @@ _CURRENT: Final = re.compile(rb"(MANIFEST-\d+)\n")
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """A RocksDB manifest, which lists a database's files. Its content is cut off at the first damaged record."""
+    """A RocksDB manifest, which lists a database's files.
+
+    If the manifest file is damaged, `content` holds only the records before the damage.
+    """
 
     path: Path
     content: bytes
@@ -64,11 +67,13 @@ class Manifest:
     def of_files(cls, rows: Path, tables: Mapping[str, int], blobs: Iterable[str], sequence: int) -> Manifest:
         """Return a manifest that lists the given files, for a database whose own manifest is lost.
 
-        `tables` has the size of each table file by name. Rows with a sequence number above `sequence` stay hidden.
+        `tables` maps the name of each table file to its size. Rows with a sequence number above `sequence` stay hidden.
 
-        All tables are put into level 0, with a range that covers every key. An iterator then merges them by sequence
-        number, and is correct. A point lookup takes the first table that has the key, and must not be used. RocksDB's
-        own repair does much the same, but loses the blob files.
+        Read the resulting database only with iterators. The manifest puts all tables into level 0, each with a range
+        that covers every key. An iterator merges them correctly by sequence number, but a point lookup would stop at
+        the first table that has the key.
+
+        RocksDB's own repair builds a similar manifest, but it loses the blob files.
         """
         blob_numbers = sorted(map(file_number, blobs))
         following = max([0, *blob_numbers, *map(file_number, tables)]) + 1

@@ -14,9 +14,9 @@ once, and damaged ones are replaced in the view:
 The intact records of the node's own log are read into memory, and take precedence over the database.
 
 A RocksDB iterator stops at a corrupt block, although other table files may hold many intact rows in that block's key
-range. The reader therefore bisects for the next key at which an iterator works, and reads the range up to it without
-block checksums (`unverified`). If that fails too, it reads the range without the damaged table. No corrupt row gets
-through, because every row has its own checksum (R46).
+range. The reader therefore uses bisection to find the next key at which an iterator works. It reads the skipped range
+with block checksums turned off (see `unverified`). If that fails too, it reads the range without the damaged table. No
+corrupt row gets through, because every row has its own checksum (R46).
 """
 
 from __future__ import annotations
@@ -61,9 +61,9 @@ class Damage:
     """The corrupt or missing data that the scans of one data directory have skipped."""
 
     rows: int = 0
-    """Rows that fail their checksum, and writes or records that are missing from a write-ahead log."""
+    """The number of rows that fail their checksum, plus the writes or records missing from a write-ahead log."""
     regions: int = 0
-    """Unreadable blocks and files, which held an unknown number of rows."""
+    """The number of unreadable blocks and files. It is not known how many rows they held."""
     files: list[str] = field(default_factory=list, compare=False)
     """The names of the damaged files, as far as they are known."""
 
@@ -71,7 +71,7 @@ class Damage:
         return bool(self.rows or self.regions)
 
     def add(self, *files: str, rows: int = 0, regions: int = 0) -> None:
-        """Count damage in `files`."""
+        """Add `rows` lost rows and `regions` unreadable blocks or files to the totals, and list `files` as damaged."""
         self.rows += rows
         self.regions += regions
         self.files = sorted({*self.files, *files})
@@ -292,9 +292,11 @@ def _omits_only_leftovers(views: Views, manifest: Manifest, database: Rdict, las
     """Return whether the table files that `manifest` does not list are mere leftovers, which must be ignored.
 
     A crash during a flush, a compaction or a backup leaves such files, and reading them could bring back deleted rows.
-    The files are leftovers if the database passes the start-up check without them. A failed check may have another
-    cause, so the files are then searched for writes that `database` lacks. `database` must have been opened with
-    `manifest`.
+
+    The files are leftovers if the database passes the start-up check without them. If that check fails, the files may
+    not be the cause. They then still count as leftovers if no listed file is missing and they hold no newer writes.
+
+    `database` must have been opened with `manifest`.
     """
     try:
         check_view(views, manifest, Limits(), last)
@@ -315,7 +317,10 @@ def _copy_rocksdb_logs(views: Views, flushed: int, damage: Damage) -> None:
 
 
 def _checkpoint(database: Rdict) -> Checkpoint:
-    """Return the log position up to which `database` holds all rows, or `NO_CHECKPOINT` if missing or unreadable."""
+    """Return the log position up to which `database` holds all rows.
+
+    Return `NO_CHECKPOINT` if the stored position is missing or unreadable.
+    """
     with suppress(DamagedRow), closing(read_range(database, CHECKPOINT_KEY, AFTER_ALL_KEYS)) as rows:
         for _, row in islice(rows, 1):
             return Checkpoint.decode(row)

@@ -20,9 +20,9 @@ _UNSORTED_MAX: Final = 4096
 _INSERTED_MAX: Final = 128
 """Up to this many new keys are inserted into the sorted key list one by one, which is cheaper than sorting it again."""
 _RUNS_MAX: Final = 32
-"""Maximum number of places at which new keys are inserted into the sorted key list in one merge.
+"""Maximum number of insertions with which new keys are merged into the sorted key list.
 
-If many keys remain after that, the whole list is sorted again instead.
+One insertion adds a run of consecutive keys. If many keys remain at the limit, the whole list is sorted again instead.
 """
 
 Item = tuple[bytes, bytes | None]
@@ -56,7 +56,8 @@ class Snapshot:
 class PendingRows:
     """The rows that are in the write-ahead log but not yet in RocksDB, by key.
 
-    Rows are first collected with `update`. Later, `first` and `drop` move them out in key order; no update may follow.
+    It is used in two phases. First, `update` collects rows. Then `first` and `drop` take them out in key order, and
+    `update` must not be called again.
     """
 
     def __init__(self) -> None:

@@ -45,7 +45,7 @@ Scan = Generator[tuple[bytes, KeyState], None, None]
 def segment_bytes(limits: Limits) -> int:
     """Return the size of each of the two write-ahead log files: half of RocksDB's write buffer, up to a limit.
 
-    A log file may exceed this size by half under load, and one write buffer can still hold all of its rows.
+    Under load, a log file may grow to 1.5 times this size. Its rows then still fit into one write buffer.
     """
     return min(limits.write_buffer_bytes // 2, _SEGMENT_BYTES_MAX)
 
@@ -91,8 +91,10 @@ class RocksEngine:
     ) -> Self:
         """Open or create the database in the directory `path`, blocking while its write-ahead log is replayed.
 
-        `fatal` is called at most once, on the loop, when a write or sync fails; the process must then exit. `recovery`
-        is the result of `check_rows`. Without it, the check runs here and knows nothing about the previous process.
+        `fatal` is called at most once, on the loop, when a write or sync fails; the process must then exit.
+
+        `recovery` is the result of the start-up check, `check_rows`. If it is None, this method runs that check,
+        without any information about the node's previous run.
 
         Raises DamagedRow, naming the file, if the data is corrupt, and StorageError for other failures.
         """

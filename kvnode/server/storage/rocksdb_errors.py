@@ -19,11 +19,10 @@ _UNREADABLE: Final = re.compile(r"No such file|read.*: (?:Input/output error|Bad
 def storage_error(reason: str, problem: str, path: Path, find_damaged: Callable[[], str | None]) -> StorageError:
     """Convert the RocksDB error text `reason` into an exception, and return it.
 
-    The exception is DamagedRow, with the name of the file, if data is corrupt or unreadable. Otherwise it is
-    StorageError.
+    The exception is a DamagedRow that names the file if data is corrupt or unreadable. Otherwise it is a StorageError.
 
-    The callback `find_damaged` supplies the name if `reason` names no data file. That is necessary because RocksDB
-    names no file for a corrupt blob or corrupt table properties, and blames the manifest for any failure to open.
+    If `reason` names no data file, the callback `find_damaged` is called to search for the damaged one. RocksDB names
+    no file for a corrupt blob or corrupt table properties, and it names the manifest for any failure to open.
     """
     if "Corruption" not in reason and not _UNREADABLE.search(reason):
         hint = "; another process has it open" if _LOCKED.search(reason) else ""

@@ -33,13 +33,17 @@ from kvnode.server.storage.errors import DamagedRow
 ROW_FORMAT: Final = 1
 META_FORMAT: Final = 2
 META_PREFIX: Final[bytes] = b"\xff\xff"
-"""Key prefix of metadata values, which share the key space with rows. A row key starts with its partition number, which
-is always smaller.
+"""Key prefix of metadata values, which share the key space with rows.
+
+No row key has this prefix, because a row key starts with its partition number, which is always smaller.
 """
 
 _crc32c: Final = crc32c
 _JOINED_BYTES_MAX: Final = 4096
-"""Up to this row size, key and row are concatenated and checksummed in one call, which is cheaper than two."""
+"""Maximum size of a row that is concatenated with its key to compute their checksum.
+
+Up to this size, the copy and one CRC call are cheaper than two CRC calls.
+"""
 _HEAD: Final = struct.Struct(">BB5I")
 _CRC: Final = struct.Struct(">I")
 _HEAD_BYTES: Final = 22
@@ -70,7 +74,7 @@ def encode_committed(key: bytes, ballot: Ballot, body: bytes) -> bytes:
 
 
 def with_checksum(key: bytes, unchecked: bytes) -> bytes:
-    """Append its checksum, which also covers `key`, to an encoded row or metadata value."""
+    """Return the encoded row or metadata value `unchecked` with a checksum appended. The checksum also covers `key`."""
     crc = BytesWriter()
     write_u32(crc, _checksum(key, unchecked))
     return unchecked + crc.getvalue()

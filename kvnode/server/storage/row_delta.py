@@ -25,9 +25,9 @@ PREFIX: Final = "delta/"
 The row's key follows in hexadecimal.
 """
 SHARED_BYTES_MIN: Final = 512
-"""Minimum size of a value that a delta refers to instead of repeating it.
+"""Minimum size of a value for which a delta (a separately stored change) is used to avoid rewriting the value.
 
-Writing a smaller value again costs less than writing a delta and removing it later.
+Rewriting a smaller value costs less than writing a delta and removing it later.
 """
 
 _CONTENT_AT: Final = (BODY_HEADER_BYTES, BODY_HEADER_BYTES, ENTRY_BODY_AT + BODY_HEADER_BYTES)
@@ -49,7 +49,7 @@ def name_of(key: bytes) -> str:
 
 
 def key_of(name: str) -> bytes:
-    """Return the row key that the metadata name `name` belongs to."""
+    """Return the row key of a delta (a separately stored change), given the delta's metadata name."""
     return bytes.fromhex(name[len(PREFIX) :])
 
 
@@ -111,9 +111,9 @@ def _contents(state: KeyState) -> list[bytes]:
 
 
 def _fingerprint(state: KeyState) -> list[bytes]:
-    """Return the three ballots of a key's state and the version of its eventual write.
+    """Return a list that identifies a key's state: its three Paxos ballots and the version of its eventual write.
 
-    A delta (a separately stored change) uses them to identify the row that it applies to. They suffice, because each
-    ballot and each version belongs to only one value.
+    A delta (a separately stored change) stores this list to identify the row that it applies to. The values themselves
+    are not needed, because each ballot and each version belongs to only one value.
     """
     return [state.promised, state.accepted_ballot, state.committed_ballot, entry_version(state.overlay)]

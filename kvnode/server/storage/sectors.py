@@ -1,7 +1,8 @@
-"""Read a file past the sectors that the disk cannot read.
+"""Read a file even if some of its sectors are unreadable.
 
-A worn drive fails single sectors, and btrfs and ZFS report every checksum mismatch in the same way. Such sectors are
-returned as zeros, so the checksums in the file decide whether anything was lost.
+A worn drive fails reads of single sectors, and btrfs and ZFS report a checksum mismatch as the same kind of error.
+Unreadable sectors are returned as zeros. The caller can then use the file's own checksums to find out whether data was
+lost.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ Other errors, such as a missing permission, do not count as damage, because the 
 """
 _CHUNK_BYTES: Final = 1 << 20
 _PAGE_BYTES: Final = 4096
-"""Size of the reads that are retried around a bad sector. Smaller ones would not help: the kernel reads whole pages."""
+"""Size of each read when a file is read again in pieces after a disk error.
+
+Smaller reads would recover no more data, because the kernel reads whole pages.
+"""
 
 
 def is_damage(error: OSError) -> bool:

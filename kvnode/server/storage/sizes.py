@@ -24,7 +24,7 @@ Each RocksDB level is ten times as large as the one above, so a compaction norma
 the next level.
 """
 _OTHER_FILES_BYTES: Final = 4 * MIB
-"""Room for a new manifest, the options and RocksDB's own log messages."""
+"""Disk space to reserve for RocksDB's small files: a new manifest, its options and its log messages."""
 
 
 def fit_to_disk(limits: Limits, path: Path) -> Limits:

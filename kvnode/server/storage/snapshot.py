@@ -12,10 +12,10 @@ from kvnode.core.model.record import KeyState
 from kvnode.server.storage import row_codec, row_delta
 
 FrozenRows = Callable[[bytes], Iterator[tuple[bytes, bytes | None]]]
-"""A function that takes a start key, and yields a snapshot's (key, encoded row) pairs from there in key order.
+"""A function that iterates over a snapshot of the rows, beginning at the key that it is given.
 
-A row of None means that the key was removed. Each call invalidates the previous call's iterator. The snapshot is
-released with the last reference to the function.
+It yields tuples of a key and its encoded row, in key order. The row is None if the key was removed. Each call
+invalidates the previous call's iterator. The snapshot is released when the function is no longer referenced.
 """
 
 

@@ -32,10 +32,10 @@ _MEASURE_S: Final = 1.0
 _MEASURE_TIGHT_S: Final = 0.1
 """Interval between measurements while the disk is nearly full."""
 _AMPLE_BYTES: Final = 1 << 30
-"""Amount of spare disk space above which writes skip the check of the free space.
+"""Amount of spare disk space above which a write does not check the free space.
 
-That much space lasts until the next periodic measurement. Skipping saves time because the check is a system call that
-releases the GIL. Reacquiring the GIL costs the writing thread and the event loop about 20 us each.
+Writes cannot use up that much space before the next periodic measurement. The check is worth skipping because it is a
+system call that releases the GIL. Reacquiring the GIL costs the writing thread and the event loop about 20 us each.
 """
 _UNLIMITED_BYTES: Final = 1 << 60
 """The free space that is assumed for a file system that reports no size.
@@ -82,14 +82,15 @@ class SpaceMonitor:
 
     @property
     def working_bytes(self) -> int:
-        """The free space below which deletes are rejected too."""
+        """The free space that is kept for flushes and compactions. Below it, all writes are rejected, even deletes."""
         return max(self.configured_bytes // 2, self._needs_bytes)
 
     @property
     def writable(self) -> bool:
         """False while the disk is too full for normal writes.
 
-        Space is checked during writes, and on every access while the value is False.
+        While the disk is full, reading this property measures the free space again. Otherwise the space is checked
+        during writes.
         """
         groups = self._groups
         if not groups.has_space:
@@ -102,7 +103,10 @@ class SpaceMonitor:
         return self._groups.has_space or self._usable_bytes() >= self.working_bytes
 
     def check(self) -> None:
-        """Check the free space, unless there is plenty. The sync thread calls this for each write."""
+        """Mark the disk as full if its free space has run low. The log-writing thread calls this before each write.
+
+        The check is skipped if the last measurement found plenty of space.
+        """
         if self._groups.has_space and (self._spare_bytes < _AMPLE_BYTES or self.appears_full):
             self._groups.has_space = self._has_space()
 

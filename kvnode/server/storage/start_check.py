@@ -4,15 +4,18 @@ RocksDB mishandles two faults in its manifest, the list of its table files. It m
 write, falls back to an earlier state, and deletes the newer table files. Conversely, it refuses to open after a
 harmless power failure that left one sector of the manifest unwritten.
 
-The two cases look alike, so this module opens the database read-only with the intact part of the manifest, and accepts
-that state if no data is missing from it:
+The two faults look alike. This module therefore opens the database read-only, using only the intact part of the
+manifest. It accepts that state if these checks show that no data is missing:
 
 - All listed table files exist.
 - The database's position in the write-ahead log (its checkpoint) is not behind the one saved in `progress.json`.
 - The write-ahead log holds every synced record from that checkpoint on.
-- If the node left no log, as after a clean stop or a run of release 0.1 or 0.2, then either RocksDB's own log continues
-  where the manifest ends, or no unlisted table file holds newer writes. This covers the releases that record no
-  checkpoint.
+
+A node leaves no write-ahead log after a clean stop, or after a run of release 0.1 or 0.2. Some releases also record no
+checkpoint. Without a log, at least one of these must be true:
+
+- RocksDB's own log continues where the manifest ends.
+- The table files that the manifest omits hold no newer writes.
 """
 
 from __future__ import annotations
@@ -67,7 +70,9 @@ class Recovery:
 
 
 def check_rows(path: Path, limits: Limits, last: LastRun) -> Recovery:
-    """Check the database in the directory `path` without changing it. It need not exist unless `last.has_rows`.
+    """Check that the database in the directory `path` has lost no rows, and return what recovery must do.
+
+    The database is not changed. A missing database is an error only if `last.has_rows` is true.
 
     Raises DamagedRow, naming the file, if rows may be missing, and StorageError for other failures.
     """

@@ -1,8 +1,11 @@
-"""Read a range of a database without block checksums, in a child process.
+"""Salvage rows from corrupt RocksDB blocks, by reading them in a child process with block checksums turned off.
 
-A table block that fails its checksum often differs in one row only, and every row has a checksum of its own (R46).
-RocksDB can crash or hang on a corrupt block that it has not verified, so a child process reads it. The child runs this
-file as a script. It does not import kvnode, because that import would take ten times as long as the rest of its work.
+A block that fails its checksum often has only one damaged row. The caller can identify that row, because every row has
+a checksum of its own (R46).
+
+A child process is used because RocksDB can crash or hang on a corrupt block that it has not verified. The child runs
+this file as a script. It does not import kvnode, because that import would take ten times as long as the rest of its
+work.
 """
 
 from __future__ import annotations
@@ -27,7 +30,10 @@ _SIZES: Final = struct.Struct(">II")
 
 
 def open_read_only(folder: str, options: Options | None = None) -> Rdict:
-    """Open the RocksDB database in `folder` read-only. With the default options, it opens despite damaged tables."""
+    """Open the RocksDB database in `folder` read-only.
+
+    If `options` is None, the database opens even if table files are damaged.
+    """
     if options is None:
         options = Options(raw_mode=True)
         options.set_paranoid_checks(False)

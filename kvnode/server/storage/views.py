@@ -27,7 +27,10 @@ from kvnode.server.storage.wal_check import numbered_files
 AFTER_ALL_KEYS: Final = CHECKPOINT_KEY + b"\0"
 _PREFIX: Final = "kvnode-view-"
 _SEARCH_S: Final = 10.0
-"""Time limit of the search for the damaged file, which a node names in its error message before it stops."""
+"""Time limit for finding out which file of a corrupt database is damaged.
+
+The node runs this search before it stops, so that its error message can name the file.
+"""
 
 
 class Stuck(NamedTuple):
@@ -127,7 +130,7 @@ class Views:
         return [name for name in self.names(".sst") if name not in listed and self.is_usable(name)]
 
     def hides_rows(self, database: Rdict) -> bool:
-        """Return whether any table file outside the manifest of `database` holds writes that `database` lacks.
+        """Return whether `database` lacks writes because its manifest omits a table file that holds them.
 
         Files left over from a compaction do not count, because they hold nothing newer than the manifest's last
         sequence number.
@@ -193,7 +196,7 @@ def read_range(
 
 
 def seek_error(database: Rdict, key: bytes, end: bytes) -> Stuck | None:
-    """Return the error from reading the first row in the range [`key`, `end`), or None if there is no error."""
+    """Try to read the first row with a key in [`key`, `end`). Return the error as a `Stuck`, or None on success."""
     with closing(read_range(database, key, end)) as rows:
         try:
             next(rows)

@@ -1,9 +1,9 @@
 """Detect corruption in RocksDB's write-ahead logs that RocksDB's own recovery would ignore (R46).
 
-Releases 0.1 and 0.2 wrote these logs, and they hold rows if such a node was killed before the upgrade.
+Only releases 0.1 and 0.2 wrote these logs. A log still holds rows if its node was killed before the upgrade.
 
-RocksDB verifies each record's CRC only once it is changing the directory, and it silently drops acknowledged rows in
-three cases:
+RocksDB checks the records' CRCs only after it has begun to modify the directory. It also silently drops acknowledged
+rows in three cases:
 
 - A header reads as zeros, because a page was lost or wiped. RocksDB treats the rest of the block as padding.
 - An older log is truncated. RocksDB still replays the newer one.
@@ -111,7 +111,7 @@ def is_record(log: bytes, at: int) -> bool:
 
 
 def checksum(kind: int, payload: bytes) -> int:
-    """Return the CRC that the header of a record stores."""
+    """Return the masked CRC of a RocksDB log record that has the type `kind` and the given `payload`."""
     return masked(crc32c(payload, crc32c(bytes((kind,)))))
 
 
@@ -119,7 +119,8 @@ def _is_complete(data: bytes, at: int) -> bool:
     """Return whether the record at offset `at` is complete, without trusting its length field.
 
     The record is complete if its CRC matches some prefix of the data that follows its header. A torn record matches by
-    chance about once in 100,000 cases, which only makes the node refuse to start.
+    chance about once in 100,000 cases. Such a mistake is safe, because its only effect is that the node refuses to
+    start.
     """
     stored, _, kind = HEADER.unpack_from(data, at)
     crc = crc32c(bytes((kind,)))
@@ -131,7 +132,7 @@ def _is_complete(data: bytes, at: int) -> bool:
 
 
 def masked(crc: int) -> int:
-    """Return a CRC in the form that a record's header stores."""
+    """Return `crc` rotated and offset by a constant, which is the form in which RocksDB stores CRCs."""
     return (((crc >> 15) | ((crc << 17) & 0xFFFFFFFF)) + _CRC_MASK_DELTA) & 0xFFFFFFFF
 
 

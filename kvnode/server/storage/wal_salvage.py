@@ -1,4 +1,6 @@
-"""Copy the intact batches of RocksDB's log, which releases 0.1 and 0.2 used, and find its torn tail.
+"""Salvage the intact write batches of a damaged RocksDB log, and detect a last write that a crash cut short.
+
+Only releases 0.1 and 0.2 used RocksDB's own log.
 
 RocksDB's own recovery drops the rest of a 32 KiB block after a corrupt record, and does not report how much it dropped.
 This module resumes at the next record with a valid CRC, and counts lost writes by the gaps in the sequence numbers.
@@ -74,11 +76,13 @@ class LogCopier:
 def torn_tail(folder: Path, *, may_have_lost: bool) -> dict[Path, int]:
     """Check whether a power failure tore the end of RocksDB's newest log in `folder` (R46).
 
-    Return a map from the log's path to its intact size if so, and an empty map otherwise.
+    If it did, return a dictionary that maps the log's path to the size of its intact part. Otherwise return an empty
+    dictionary.
 
-    A sector that was never written reads as zeros, which makes RocksDB reject the log. Damage can look the same, and
-    the log does not record what was synced. Zeros therefore count as a torn end only if no complete write batch follows
-    them, or if the operator has accepted the loss of unsynced writes (`may_have_lost`, R48).
+    A sector that was never written reads as zeros, which makes RocksDB reject the log. Damage to synced data can look
+    the same, and the log does not record what was synced. Zeros therefore count as a torn end only if no complete write
+    batch follows them. That condition is waived with `may_have_lost`, which means that the operator has accepted the
+    loss of unsynced writes (R48).
     """
     logs = [log for log in numbered_files(folder, ".log") if log.stat().st_size]
     if not logs:
@@ -94,7 +98,7 @@ def torn_tail(folder: Path, *, may_have_lost: bool) -> dict[Path, int]:
 
 
 def intact_bytes(log: bytes) -> int:
-    """Return the offset of the first record that is not intact, or of the log's end."""
+    """Return the length of the undamaged prefix of the RocksDB log `log`."""
     at = 0
     while at + HEADER.size <= len(log):
         if (left := BLOCK_BYTES - at % BLOCK_BYTES) < HEADER.size:
@@ -107,7 +111,7 @@ def intact_bytes(log: bytes) -> int:
 
 
 def batches(log: bytes, at: int = 0) -> Iterator[bytes | None]:
-    """Yield each complete batch from offset `at` on, and None for each damaged region."""
+    """Yield each complete write batch of a RocksDB log from offset `at` on, and None for each damaged region."""
     fragments: list[bytes] = []
     while at + HEADER.size <= len(log):
         if (left := BLOCK_BYTES - at % BLOCK_BYTES) < HEADER.size:

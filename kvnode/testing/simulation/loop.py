@@ -9,9 +9,12 @@
 - A killed process is not notified and never runs again. Its callbacks are dropped and its coroutines stay suspended
   until `dispose`, so that no `finally` block runs, as with SIGKILL.
 
-Invariant: the same seed gives the same run in every interpreter. No order may therefore depend on memory addresses or
-string hashes (a task hashes to its number, because task groups keep tasks in sets), and no object may be finalized at
-an arbitrary time (during `run`, garbage is collected only after a fixed number of callbacks).
+Invariant: the same seed gives the same run in every interpreter. This has two consequences:
+
+- No order may depend on memory addresses or string hashes. A task therefore hashes to its sequence number, because task
+  groups keep their tasks in sets.
+- No object may be finalized at an arbitrary time. During `run`, garbage is therefore collected only at fixed intervals,
+  counted in callbacks.
 
 Threads, signals, sockets and subprocesses raise NotImplementedError, as in `asyncio.AbstractEventLoop`.
 """

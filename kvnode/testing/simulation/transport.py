@@ -26,7 +26,7 @@ from kvnode.testing.simulation.processes import SimProcess
 
 RETRANSMIT_S, RETRANSMIT_S_MAX = 0.2, 5.0
 PIECES_MAX = 64
-"""Approximate limit on the packets that one write is split into, so that a large value cannot make a run very slow."""
+"""Approximate maximum number of packets for one write. It keeps a large value from making a simulation very slow."""
 
 OnBytes = Callable[[str, str, int, bytes], None]
 
@@ -125,7 +125,11 @@ class Flow:
         self.sender: SimTransport
         self.receiver: SimTransport
         self.queue: deque[tuple[float, float, bytes]] = deque()
-        """The packets in flight, as (arrival time, arrival time at unlimited bandwidth, data). Empty data is EOF."""
+        """The packets in flight, oldest first.
+
+        Each is a tuple of its arrival time, the time at which it would arrive with unlimited bandwidth, and its data.
+        Empty data means EOF.
+        """
         self.queued_bytes = 0
         self.due_s = 0.0
         self.reset_s = self.armed_s = inf

@@ -91,7 +91,7 @@ class SimHost:
         """A number that identifies this host's disk within the simulation. A replacement disk gets a new number."""
         self.disk = SimDisk(index, world.stream(f"disk {self.name}"))
         self.has_run = self.has_left = False
-        """`has_run` is true once the node has started, and `has_left` once it has left the cluster and exited."""
+        """`has_run` is true once the node has started. `has_left` is true once it has left the cluster and exited."""
         self.node_id = self.rng.getrandbits(64) or 1
         self.incarnation = 0
         self.is_bound = False
@@ -349,7 +349,7 @@ class SimWorld:
             SimHost(self, index, config if index < len(config.nodes) else whole) for index in range(len(whole.nodes))
         ]
         self.replicas = len(self.hosts)
-        """Number of disks created so far, including replaced ones."""
+        """Number of simulated disks created so far, including replaced ones. It is the next disk's `replica` number."""
         self.clients: dict[str, SimProcess] = {}
         self.on_disk_lost: Callable[[int], None] | None = None
         """Called when a disk is permanently lost, with the number that identifies it (`SimHost.replica`)."""
@@ -552,5 +552,5 @@ class SimWorld:
 
 
 def _reraise(error: Exception) -> None:
-    """Raise `error`. As a node's hook for internal errors, this fails the simulation where a real node would go on."""
+    """Raise `error`, so that a node's internal error fails the simulation. A real node would keep running."""
     raise error
