@@ -65,8 +65,9 @@ def _unsafe_file_error(path: Path, problem: str) -> OSError:
 
 
 def replace(path: Path, data: bytes) -> None:
-    """Replace a file atomically and durably: readers see the old or the new content, even after a crash. Raises
-    OSError.
+    """Replace a file's content atomically and durably. Raises OSError.
+
+    Readers see either the old or the new content, even after a crash.
     """
     temporary = path.with_name(path.name + ".new")
     temporary.unlink(missing_ok=True)

@@ -90,7 +90,10 @@ def configure(name: str, level: str, *, as_json: bool, is_kept: bool) -> None:
 
 
 def is_kept() -> bool:
-    """Return whether the log is saved for later reading, in which case a fatal error must be logged too."""
+    """Return whether this process's stderr is saved as a log for later reading.
+
+    If it is, the caller must also write a fatal error as a log record.
+    """
     return any(isinstance(one.formatter, _Text) and one.formatter.is_kept for one in logging.getLogger().handlers)
 
 

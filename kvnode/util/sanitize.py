@@ -20,5 +20,5 @@ def sanitize(text: str) -> str:
 
 
 def sanitize_line(text: str) -> str:
-    """Like `sanitize`, but also escape line feeds, for output with one entry per line."""
+    """Escape control characters, bidirectional characters and line feeds, so that `text` prints as one line."""
     return sanitize(text).replace("\n", "\\n")

@@ -59,7 +59,10 @@ async def _usage(kv: Kv) -> dict[str, Any]:
 
 
 def warn_about_budgets(directory: Path) -> None:
-    """Warn about each store of a local cluster that exceeds its size limit, once the nodes have measured it."""
+    """Print a warning for each store of a local cluster that exceeds its size limit.
+
+    The call first waits for the nodes to measure the stores. `directory` is the cluster's data directory.
+    """
     found = target.find(data_dir=directory)
     stores = found.config.stores if found.config else {}
     if budgets := {name: store.bytes_max for name, store in stores.items() if store.bytes_max}:

@@ -36,7 +36,11 @@ def with_new_budget(changes: Iterable[Change], tables: Tables) -> list[str]:
 
 
 def of_settings(changes: Sequence[Change], tables: Tables, sizes: Sizes, *, refuses_undeclared: bool) -> list[str]:
-    """Return a warning for each consequence of `changes` to the store settings. `tables` are the new settings."""
+    """Return a warning for each consequence of the given `changes` to the store settings, such as evicted data.
+
+    `tables` holds the settings after the changes. `refuses_undeclared` means that the cluster refuses requests for
+    stores that have no settings.
+    """
     found = [(store, text) for store in with_new_budget(changes, tables) for text in _budget(store, tables, sizes)]
     for change in changes:
         if change.key == DECLARED and not change.now:

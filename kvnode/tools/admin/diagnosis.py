@@ -17,7 +17,10 @@ from kvnode.tools.admin.advice import START_HINT
 from kvnode.tools.admin.output import counted, duration, size
 
 CLOCK_OFF_MS = 250
-"""Clock offset that is reported as a problem: half of the default `max_offset_ms`."""
+"""A node's clock is reported as a problem if it is off by more than this many milliseconds.
+
+The value is half of the default of the setting `max_offset_ms`.
+"""
 _NAMED_MAX = 8
 """Maximum number of nodes listed by name in a message. A longer list would obscure the problem."""
 CONNECTIONS_WARN_FRACTION = 0.95
@@ -93,8 +96,8 @@ def has_quorums(table: Table, nodes: Sequence[NodeStatus]) -> bool:
 def is_settled(table: Table | None, nodes: Sequence[NodeStatus]) -> bool:
     """Return whether a rolling restart may stop the next node.
 
-    All nodes must be ready and connected, and have no hinted writes left to deliver. In addition, no node may still be
-    proposing edited store settings to the cluster, unless it has reported why its proposal cannot succeed.
+    All nodes must be ready and connected, and have no hinted writes left to deliver. A node that is still proposing new
+    store settings to the cluster also delays the restart, unless it reports that the proposal cannot succeed.
     """
     if any(
         each.get("is_proposing") and not each.get("reason") for each in (node.get("settings", {}) for node in nodes)
@@ -214,7 +217,8 @@ def _disk(node: NodeStatus) -> Iterator[str]:
 def budget_problems(nodes: Sequence[NodeStatus]) -> Iterator[str]:
     """Yield a message for each store that has a problem with its size limit.
 
-    Either the store is full and refuses writes, or it is evicting keys because it got a limit far below its size.
+    There are two such problems. A store may be full and refuse writes. Or it may be evicting keys because it was given
+    a limit far below its size.
     """
     views: dict[str, list[BudgetStatus]] = {}
     for node in nodes:

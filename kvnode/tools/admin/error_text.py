@@ -9,7 +9,7 @@ _OPTIONS = {"create": "--create", "etag": "--etag", "r": "-r", "w": "-w", "ttl":
 
 
 def format_error(error: KvError) -> str:
-    """Return the message for an error, in terms of command-line options where the error refers to an argument."""
+    """Return an error's message for the command line. A client argument in it is replaced by the matching option."""
     if isinstance(error, InvalidRequest) and error.argument in _OPTIONS:
         return f"{_OPTIONS[error.argument]} {error.detail}"
     if isinstance(error, OutcomeUnknown) and error.reason:  # commands cannot retry with an operation id

@@ -15,9 +15,9 @@ Reports = Mapping[str, SettingsStatus]
 _LISTED_MAX = 3
 """Maximum number of differing settings that one message lists."""
 _RELOAD_OBSTACLES = frozenset(("[cluster] name", "[security] clients"))
-"""The settings that change only on restart and also block a reload.
+"""The settings that make a node refuse to reload its cluster file if they have been edited.
 
-A node refuses to reload its configuration file if one of these settings has been edited.
+They can be changed only by a restart.
 """
 
 
@@ -60,7 +60,10 @@ def _files(reports: Reports) -> Iterator[str]:
 
 
 def of_source(source: Config, running: Config) -> Iterator[str]:
-    """Yield a message for each kind of edit in the user's configuration `source` that is not in effect in `running`."""
+    """Yield a message for each kind of edit in the user's cluster file that is not in effect yet.
+
+    `source` is the content of that file, and `running` is the configuration that the cluster uses.
+    """
     if keys := running.restart_keys(source):
         yield f"the cluster file has edits that need a restart ({_some(keys)}): run `kvnode down` and `kvnode up`"
     if source.users != running.users and _RELOAD_OBSTACLES.isdisjoint(keys):
@@ -95,9 +98,9 @@ def _own_stores(reports: Reports) -> Iterator[str]:
 
 
 def _groups(reports: Reports, key: Callable[[SettingsStatus], Any]) -> list[tuple[str, SettingsStatus]]:
-    """Group the nodes for whose reports `key` returns the same value.
+    """Group the nodes by the result of `key(report)`, and return one tuple for each group, largest group first.
 
-    Return, largest group first, each group's comma-separated node names and one of its reports.
+    A tuple holds the group's node names, separated by commas, and the report of one of these nodes.
     """
     groups: list[tuple[list[str], SettingsStatus]] = []
     for name, report in reports.items():

@@ -25,7 +25,7 @@ class _Prefix:
     keys: int = 0
     size_bytes: int = 0
     parts: int = 0
-    """Number of keys and longer prefixes directly under this prefix, like the entries of a directory."""
+    """Number of direct children of this prefix, which are keys or longer prefixes, like the entries of a directory."""
 
 
 class Largest:

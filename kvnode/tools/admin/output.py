@@ -249,10 +249,10 @@ Advance = Callable[[int, str], None]
 
 @contextmanager
 def progress(title: str, total: int | None, done: int = 0) -> Iterator[Advance]:
-    """Show a progress bar on stderr while the block runs. Shows nothing if stderr is not a terminal.
+    """A context manager that shows a progress bar on stderr, if stderr is a terminal.
 
-    The block gets a callback that takes the completed count and a status text. If `total` is None, the text directly
-    follows the count, so 768 and "of 768 ranges" are shown as "768 of 768 ranges".
+    It yields a callback that takes the completed count and a status text. If `total` is None, the bar shows the text
+    directly after the count. For example, 768 and "of 768 ranges" appear as "768 of 768 ranges".
     """
     if not is_terminal(sys.stderr):
         yield lambda done, words: None

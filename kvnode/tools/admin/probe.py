@@ -73,12 +73,18 @@ async def table(addresses: Iterable[tuple[str, int]], cluster: str = "") -> Tabl
 
 
 async def repair(host: str, port: int, cluster: str, begin: int, store: str, timeout_s: float = TIMEOUT_S) -> Stats:
-    """Return a node's anti-entropy progress, after starting a repair if `begin` is 1. Raises ProbeError."""
+    """Return a node's progress in anti-entropy repair. Raises ProbeError.
+
+    With `begin=1`, the node first starts a repair. With `begin=0`, it only reports.
+    """
     return dict((await request(host, port, cluster, m.AntiEntropyRequest(1, begin, store), timeout_s)).message.stats)
 
 
 async def compact(host: str, port: int, cluster: str, begin: int, timeout_s: float = TIMEOUT_S) -> Stats:
-    """Return the progress of a node's compaction, after starting one if `begin` is 1. Raises ProbeError."""
+    """Return a node's progress in compacting its files. Raises ProbeError.
+
+    With `begin=1`, the node first starts a compaction. With `begin=0`, it only reports.
+    """
     if begin and (await welcome(host, port, cluster, timeout_s)).get("version", 1) < m.MIN_VERSION_SPACE:
         raise ProbeError(f"the node at {host}:{port} runs a release without compaction; upgrade it")
     return dict((await request(host, port, cluster, m.CompactionRequest(1, begin), timeout_s)).message.stats)

@@ -26,9 +26,9 @@ class Outcome(NamedTuple):
     is_outdated: bool = False
     """Whether the request was rejected only because the cluster's configuration changed after the dry run (R155)."""
     epoch: int = 0
-    """The version number (epoch) of the cluster's configuration against which a dry run computed the changes."""
+    """The version number (epoch) that the cluster's configuration had when a dry run computed these changes."""
     has_record: bool = True
-    """False if the nodes have never agreed on store settings by consensus, so that each still uses its own (R120)."""
+    """Whether the nodes have ever agreed on store settings by consensus. If not, each node uses its own (R120)."""
 
     def to_json(self) -> list[dict[str, Any]]:
         """Return the changes for `--json`."""

@@ -17,9 +17,9 @@ _LISTED_MAX = 8
 _PLAIN = re.compile(r"[\w.-]+")
 
 Critical = Mapping[str, Sequence[str]]
-"""Maps "zone", "host" and "node" to the names of the critical zones, hosts and nodes.
+"""Lists a cluster's single points of failure: it maps "zone", "host" and "node" to the names of that kind.
 
-One of them is critical if its loss would leave some key without a quorum.
+A zone, host or node is listed if its loss would leave some key without a quorum.
 """
 
 
@@ -38,7 +38,10 @@ def critical_now(table: Table, nodes: Sequence[NodeStatus]) -> Critical:
 
 
 def survives(critical: Critical) -> dict[str, bool]:
-    """Return a flag for each of "zone", "host" and "node": whether the cluster is known to survive losing any one."""
+    """Return a dictionary that maps "zone", "host" and "node" to whether the cluster survives the loss of any one.
+
+    A value is False if that is not known.
+    """
     return {kind: kind in critical and not critical[kind] for kind in Location._fields}
 
 

@@ -87,7 +87,10 @@ def selected_url(addresses: tuple[str, ...], config: Path | None, data_dir: Path
 
 
 def _from_url(url: Url) -> Target:
-    """Return the cluster at `url`, and move its credentials to the environment, where every connection finds them."""
+    """Return the cluster that `url` describes, and move the URL's credentials into environment variables.
+
+    Every connection of this process reads its credentials from those variables.
+    """
     options = dict(url.options)
     if options.keys() & {"cert", "key", "token"}:  # the URL's identity replaces that of the environment
         for name in VARIABLES[1:]:

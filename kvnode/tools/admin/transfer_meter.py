@@ -1,4 +1,4 @@
-"""The keys, bytes, rate and remaining time of a membership change, from the nodes' progress reports."""
+"""Compute the progress of a membership change from the nodes' reports: keys, bytes, rate and remaining time."""
 
 from __future__ import annotations
 

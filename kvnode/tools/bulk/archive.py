@@ -58,7 +58,10 @@ It is valid after a sync flush of the compressor.
 """
 _SLICE_BYTES = 1 << 20
 _TOKEN_DIGITS_MAX = 18
-"""Maximum digits of a store's fencing token counter. A restore increases it, so more could overflow 64 bits."""
+"""Maximum number of digits in a store's fencing token counter.
+
+A restore increases the counter, so a longer number could overflow 64 bits.
+"""
 
 
 class Tally(msgspec.Struct):
@@ -120,7 +123,7 @@ class Summary(msgspec.Struct, omit_defaults=True):
     until: datetime
     stores: dict[str, Tally]
     sha256: str
-    """Checksum of all preceding lines."""
+    """The SHA-256 checksum of all lines of the backup before this summary line."""
     salvaged: bool = False
     """True if `kvnode salvage` wrote the backup."""
     snapshot_at: datetime | None = None
@@ -167,9 +170,9 @@ class Writer:
         self._gzip = _compressor(_LEVEL, wbits=16 + zlib.MAX_WBITS)
         self._checksum = hashlib.sha256()
         self._excess_bytes = 0
-        """Number of uncompressed bytes by which the output so far exceeds the maximum compression ratio.
+        """Number of uncompressed bytes written beyond what the maximum compression ratio allows for the file's size.
 
-        The writer pads the compressed file to bring this number down.
+        When this number grows too large, the writer adds padding to the compressed file, which lowers the ratio.
         """
         self._write(_FIRST_LINE)
 

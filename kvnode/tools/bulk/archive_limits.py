@@ -47,14 +47,16 @@ _INPUT_BYTES_MAX = 8 * _PIECE_BYTES
 This stops a stream of endless gzip headers or padding, which yields no output at all.
 """
 _SINGLE_BYTE_COST = 16
-"""A one-byte read of the compressed input counts as this many bytes against the limit `_INPUT_BYTES_MAX`.
+"""Number of bytes that each one-byte read of a compressed backup counts towards the limit `_INPUT_BYTES_MAX`.
 
-`gzip` reads file names and padding byte by byte, which is slow, so a hostile file must reach the limit sooner.
+`gzip` reads file names and padding byte by byte, which is slow. The higher count makes a hostile file that is full of
+them reach the limit sooner.
 """
 _RECENT_LINES_MAX = 65_536
-"""Number of backup lines whose hashes are kept to detect a duplicate line, a sign of a decompression bomb.
+"""Number of recent backup lines whose hashes are kept in order to detect duplicate lines.
 
-Duplicates that are further apart do not improve compression.
+A duplicate line is a sign of a decompression bomb. Older lines need no check, because repeating a distant line does not
+improve compression.
 """
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{}'))
 _STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
@@ -88,7 +90,7 @@ class _Nesting:
         self._escape = b""
 
     def deepest(self, piece: bytes) -> int:
-        """Consume the next piece, and return the greatest depth within it."""
+        """Scan the next piece of the JSON line, and return the greatest nesting depth reached in that piece."""
         piece = self._escape + piece
         if b"\\" in piece:
             piece = piece.replace(b"\\\\", b"").replace(b'\\"', b"")

@@ -142,10 +142,10 @@ class Backup:
 
 
 class _SnapshotReader:
-    """Reads the items of a cluster snapshot.
+    """Reads the items of a cluster snapshot for a backup.
 
-    The snapshot becomes unreadable if too many nodes lose their part of it. With `may_scan`, the reader then takes the
-    remaining keys from the live data.
+    The snapshot becomes unreadable if too many nodes lose their part of it. If that happens and `may_scan` is set, the
+    reader scans the live data for the remaining keys.
     """
 
     def __init__(self, kv: Kv, taken: ClusterSnapshot, *, may_scan: bool) -> None:
@@ -177,7 +177,10 @@ class _SnapshotReader:
                 yield {store: [item for item in found if prefix + f"{store}\0{item.key}".encode() >= start]}
 
     async def locked_items(self) -> Items:
-        """Return the items of the keys that transactions had locked. Call it after reading all partitions."""
+        """Return the items that `pages` held back because a transaction had locked their keys.
+
+        Call this method only after all partitions have been read.
+        """
         if self.lost is None:
             return self._merge.finish()
         items: Items = {}
@@ -189,7 +192,10 @@ class _SnapshotReader:
 
 @contextmanager
 def _needing_admin(reason: NoSnapshot) -> Iterator[None]:
-    """A context manager that rewords AccessDenied to say that a backup without a snapshot needs an admin (S16)."""
+    """A context manager that rewords an AccessDenied error from its block (S16).
+
+    The new message says that no snapshot is possible for `reason`, and that only an admin may back up without one.
+    """
     try:
         yield
     except AccessDenied as denied:

@@ -44,8 +44,10 @@ def undeclared(kv: Kv, summary: Summary, names: Iterable[str]) -> Tables:
 def missing_tables(declared: Tables, summary: Summary, names: Iterable[str]) -> Tables:
     """Return the backup's settings for each store in `names` that must be added to a cluster.
 
-    `declared` holds the stores that the cluster already has. An older or salvaged backup records only each store's
-    type, so its CRDT stores get their other settings from the cluster's store "default".
+    `declared` holds the stores that the cluster already has.
+
+    An older or salvaged backup records the type of each store, but not its other settings. A CRDT store from such a
+    backup takes them from the cluster's store "default".
     """
     found = {}
     for name in names:
@@ -68,7 +70,8 @@ def note_differences(declared: Tables, summary: Summary) -> None:
 async def declare(kv: Kv, target: Target, summary: Summary, tables: Tables, *, dry_run: bool = False) -> list[str]:
     """Add the stores in `tables` to the cluster, wait until `kv` knows them, and return the names that were added.
 
-    If the cluster refuses, the result depends on the store. A *special* store has a CRDT type or hash tags.
+    If the cluster refuses to add a store, the result depends on whether the store is *special*, which means that it has
+    a CRDT type or hash tags. Any other store is *plain*.
 
     - A special store with keys in the backup raises InvalidRequest, because those settings must precede the keys.
     - An empty special store causes only a warning, because it cannot be added while any node is down.
@@ -101,9 +104,9 @@ async def declare(kv: Kv, target: Target, summary: Summary, tables: Tables, *, d
 
 
 async def set_budgets(kv: Kv, target: Target, summary: Summary, names: Iterable[str]) -> None:
-    """Restore the size limit (`bytes_max`, `when_full`) from the backup for each store in `names` that has none.
+    """Give the stores in `names` the size limits (`bytes_max`, `when_full`) that the backup records for them.
 
-    If that fails, print a warning.
+    A store that already has a size limit keeps it. If the cluster cannot be updated, the function prints a warning.
     """
     known = Partitions(kv).table
     tables = store_tables.from_welcome(known.store_fields)
@@ -126,7 +129,7 @@ async def set_budgets(kv: Kv, target: Target, summary: Summary, names: Iterable[
 
 
 def saved_budget(summary: Summary, name: str) -> dict[str, Any]:
-    """Return the budget settings that the store `name` has in the backup."""
+    """Return the size limit settings (`bytes_max`, `when_full`) that the backup records for the store `name`."""
     return {key: summary.settings.get(name, {}).get(key, default) for key, default in NO_BUDGET.items()}
 
 

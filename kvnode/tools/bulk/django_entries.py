@@ -110,7 +110,8 @@ def _guessed(data: bytes, backend: str, note: Callable[[str], None]) -> bytes | 
 def _repickled(data: bytes, loads: Callable[[bytes], object]) -> bytes | None:
     """Decode `data` with `loads` and return the result as a pickle, or None if it cannot be decoded.
 
-    A pickle can also hold NaN and Infinity, which Python's `json` writes although they are not valid JSON.
+    The result is a pickle and not JSON, because the value may contain NaN or Infinity. Python's `json` module writes
+    these numbers, but they are not valid JSON.
     """
     with suppress(ValueError, RecursionError):
         return pickle.dumps(loads(data), 4)

@@ -28,7 +28,7 @@ from kvnode.util import destination
 
 FORMAT = 2
 RESUME_S = 600.0
-"""Maximum seconds since an interrupted export's last line for the export to be resumed.
+"""Seconds for which an interrupted export can be resumed, counted from when it wrote its last line.
 
 The limit keeps one file from mixing values that were read far apart in time.
 """
@@ -52,7 +52,7 @@ class Exported:
     """The result of an export."""
 
     before: int = 0
-    """Number of lines kept from the interrupted run that this one resumed."""
+    """Number of lines that an interrupted run had already written when this export resumed it."""
     stores: dict[str, int] = field(default_factory=dict)
     """Number of lines written, by store."""
     invalid_json: int = 0
@@ -63,7 +63,7 @@ class Exported:
     It is counted only in an export that reads without a quorum.
     """
     outdated_nodes: list[str] = field(default_factory=list)
-    """The nodes that are too old to report which keys have a write that is not known to be committed."""
+    """The names of the nodes older than release 0.2, which do not report writes whose outcome is undecided."""
 
     @property
     def lines(self) -> int:

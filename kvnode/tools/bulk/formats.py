@@ -31,9 +31,9 @@ _JSON_FORMATS: dict[str, tuple[str, Callable[[JsonReader], Iterator[Entry]]]] = 
 }
 _MARKERS = {jsonl.BEGIN, jsonl.END, jsonl.INCOMPLETE}
 _FIELDS_MAX = 16
-"""Maximum number of members for format detection to treat a JSON object as a single key-value entry.
+"""Maximum number of members in a JSON object that format detection takes for one key-value entry.
 
-A larger object is not treated as one, even if it has a member named "key".
+An object with more members is never taken for an entry, even if it has a member named "key".
 """
 
 
@@ -63,12 +63,15 @@ class Input(NamedTuple):
     is_plain: bool = True
     """True if the file needed no decompression or re-encoding, so that line numbers refer to the file itself."""
     pending: Callable[[], Awaitable[object] | None] | None = None
-    """A callback for Redis input, to be called before taking each entry.
+    """A callback that says whether the next entry has to be awaited. Only input from Redis has one.
 
-    It returns an awaitable if the caller must wait for the entry, and otherwise None.
+    Call it before taking each entry. It returns an awaitable if the entry has not arrived yet, and otherwise None.
     """
     doubts: Sequence[str] = ()
-    """Warnings that the source might have data that this input lacks, although nothing is known to be missing."""
+    """Warnings that this input might be incomplete, for example because it comes from a Redis replica.
+
+    They describe only a risk. Entries that are known to be missing are reported in `gaps`.
+    """
     gaps: Sequence[str] = ()
     """Messages about entries that are known to be missing. The list can grow until `entries` is exhausted."""
     can_pause: bool = False
@@ -83,7 +86,7 @@ class Input(NamedTuple):
 
 
 def backup_lines(file: IO[bytes], bytes_max: int) -> Input:
-    """Read the JSON Lines of a backup, whose sizes have been checked already."""
+    """Return the decompressed lines of a backup as an `Input`. The caller must already have checked their sizes."""
     lines = enumerate(iter(partial(file.readline, bytes_max), b""), 1)
     return Input(Entry(number, number, partial(jsonl.parse, raw)) for number, raw in lines)
 
@@ -156,7 +159,11 @@ def _detect(head: str, suffix: str, columns: Columns) -> str:
 
 
 def _detect_object(start: str, suffix: str) -> str:
-    """Return the format of a file that begins with a JSON object, given its first text and its file extension."""
+    """Return the name of the import format of a file that begins with a JSON object.
+
+    `start` is the beginning of the file's text, and `suffix` is its extension. Raises InvalidRequest if the format is
+    ambiguous.
+    """
     members, lines, is_followed = _members(start)
     if members.keys() <= {"header", "kvs", "count", "more"} and re.search(
         r'"(?:cluster_id|raft_term|revision|mod_revision)"', members.get("header", "") + members.get("kvs", "")
@@ -192,7 +199,8 @@ def _detect_object(start: str, suffix: str) -> str:
 def _members(start: str) -> tuple[dict[str, str], int, bool]:
     """Inspect the JSON object at the beginning of `start`, which may be cut off or invalid.
 
-    Return the text of its members by name, the number of lines that they span, and whether another object follows.
+    Return a tuple of three things: a dictionary from each member's name to its JSON text, the number of lines that were
+    read, and whether another object follows this one.
     """
     json, members = JsonStream(io.StringIO(start, newline=""), len(start)), {}
     with suppress(InvalidRequest):

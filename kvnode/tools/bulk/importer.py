@@ -72,14 +72,20 @@ DIGEST_BYTES_MAX = 32 << 20
 A larger file is also identified by its size and modification time.
 """
 RESUMED_LINES_MIN = 1000
-"""Minimum number of finished lines for an import to keep its checkpoint file when an invalid line stops it."""
+"""Minimum number of imported lines that make it worth keeping the checkpoint file after an invalid line.
+
+If an invalid line stops an import earlier than that, the next run starts from the beginning.
+"""
 PROBLEMS_SHOWN_MAX = 20
 STORES_MAX = 1024
-"""Number of store handles to cache, because a file may name any number of stores."""
+"""Maximum number of `Store` objects that an import caches. An input file may name any number of stores."""
 KEYS_REMEMBERED_MAX = 250_000
 """Maximum number of keys that an import remembers in order to count duplicates. Their hashes take about 20 MB."""
 SAMPLE_LINES = 1024
-"""Number of initial lines whose mean value size decides whether an import sends its writes to only a few nodes."""
+"""Number of lines at the start of an import that are sampled to find the mean value size.
+
+If the values are small, the import batches its writes by sending them to only a few nodes.
+"""
 SMALL_VALUE_BYTES = 2048
 """Maximum mean value size for an import to batch its writes by sending them to only a few nodes.
 
@@ -354,9 +360,10 @@ class Importer:
         self._is_redis = source.format == "redis"
         self._last_read = progress.done
         self._finished: dict[int, int] = {}
-        """Lines that finished while an earlier line was still in flight, so the checkpoint does not cover them yet.
+        """The lines that finished while an earlier line was still in flight. The checkpoint does not cover them yet.
 
-        Each finished line's number is stored under the number of the line before it, because numbers may have gaps.
+        The dictionary maps the number of the preceding line to the number of the finished line. That link is needed
+        because line numbers may have gaps.
         """
         self._remedy = ""
         """The advice to show the user for the first invalid line, whose number is `_bad_at`."""
@@ -429,7 +436,10 @@ class Importer:
                 self._mark_done(previous, entry.number)
 
     def _next(self) -> Entry | None:
-        """Return the next entry after the checkpoint. If the input cannot be read further, stop the import."""
+        """Return the next entry that still has to be imported, or None if there is none.
+
+        If the rest of the input cannot be read, report the problem, stop the import and return None.
+        """
         try:
             for entry in self._entries:
                 if entry.number > self._last_read:
@@ -532,9 +542,9 @@ class Importer:
     async def _try(self, store: Store, line: jsonl.Line, shared_id: OperationId | str | None, left_s: float) -> bool:
         """Make one attempt to write a line's values. Return False if the line has expired.
 
-        `shared_id`, if given, is an operation id that all attempts for this line share, so that the write is applied
-        only once. An id that comes from an earlier attempt's error is a string. That form is used only for a line
-        without an expiry time.
+        `shared_id`, if given, is the operation id for all attempts to write this line, so that the write is applied
+        only once. It is a string if it was taken from the error of an earlier attempt. A string is passed only for a
+        line without an expiry time.
         """
         for number, value in enumerate((*line.older, line.value)):
             operation_id = shared_id or self._kv.new_operation_id(timeout=left_s)

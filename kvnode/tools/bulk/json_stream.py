@@ -38,9 +38,10 @@ def entry_bytes_max(value_bytes_max: int) -> int:
 def check_size(entry: str | bytes, value_bytes_max: int) -> None:
     """Raise InvalidRequest if the value in a JSON entry is certainly too large, without parsing the entry.
 
-    The check must precede parsing, because many small JSON elements take twenty times their size in memory. An entry's
-    text may exceed the value limit only if the value is one string, because a string shrinks when its escapes or base64
-    are decoded.
+    The check must precede parsing, because many small JSON elements take twenty times their size in memory once parsed.
+
+    A value that is a single string may have a longer text than `value_bytes_max`, because decoding its escapes or its
+    base64 makes it smaller. Other values get no such allowance.
     """
     bytes_max = max(value_bytes_max, _SIBLINGS_BYTES_MAX) + _WRAPPER_BYTES_MAX
     if len(entry) <= bytes_max:
@@ -62,8 +63,8 @@ def check_size(entry: str | bytes, value_bytes_max: int) -> None:
 def check_line_size(raw: bytes, value_bytes_max: int) -> None:
     """Raise InvalidRequest if the value in one line of JSON Lines is certainly too large, without parsing the line.
 
-    If the line has a "value" field, its length is checked exactly, because that text is stored verbatim. For other
-    encodings of the value, such as base64, `check_size` estimates the size.
+    If the line has a "value" field, the size check is exact, because the text of that field is stored verbatim. For
+    other encodings of the value, such as base64, `check_size` estimates the size.
     """
     if len(raw) > max(value_bytes_max, _SIBLINGS_BYTES_MAX) and (before := _BEFORE_VALUE.match(raw)):
         tail = raw[-_WRAPPER_BYTES_MAX:]
@@ -142,7 +143,7 @@ class JsonStream:
         self._text = ""
         self._at = 0
         self.line = 1
-        """The line of the cursor."""
+        """The number of the line that the cursor is in, counted from 1."""
 
     def peek(self) -> str:
         """Skip whitespace and return the next character, or "" at the end of the input."""
@@ -237,7 +238,11 @@ class JsonStream:
 
     @staticmethod
     def _ends_in(first: str, chunk: str, outline: _Outline) -> bool:
-        """Return whether the value that starts with the character `first` ends in `chunk`."""
+        """Return whether a JSON value ends within `chunk`, the next piece of its text.
+
+        `first` is the value's first character. `outline` tracks the open quotes and brackets from one chunk to the
+        next.
+        """
         if first in "[{":
             return outline.feed(chunk)
         if first == '"':

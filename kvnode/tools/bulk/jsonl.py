@@ -40,7 +40,7 @@ INCOMPLETE = "incomplete"
 """The only field of the marker line that ends an interrupted export."""
 NEVER = 0
 VALUE_BYTES_MAX = 64 << 20
-"""The largest value that any cluster can allow."""
+"""The largest size of a value, in bytes, that a cluster can be configured to allow."""
 _NAMES_SHOWN_MAX = 8
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
@@ -115,9 +115,10 @@ def parse_value_bytes(data: bytes, kind: str | None = None, bytes_max: int = VAL
 
 
 def parse_untyped(data: bytes, kind: str | None, bytes_max: int, note: Callable[[str], None]) -> Any:
-    """Convert imported bytes to the value to store, as the type `kind`: "json", "text" or by default bytes.
+    """Convert imported bytes that have no type, such as a CSV cell, to the value to store.
 
-    `note` is called with a message if that changes the data, for example by removing a byte order mark.
+    `kind` selects the type: "json", "text" or "bytes" (the default). The callback `note` receives a message if the
+    conversion changes the data, for example by removing a byte order mark.
     """
     if kind == "json" and not data:  # an empty cell, or a folder in Consul
         note("some values are empty, and are stored as null")
@@ -369,7 +370,7 @@ def dump_value(item: Item) -> str:
 
 
 def value_text(item: Item) -> str:
-    """Return an item's JSON on one line. Raises KvError if the JSON is invalid."""
+    """Return an item's value as JSON text on one line. Raises KvError if the stored JSON is invalid."""
     text = json_text(item)
     return as_json(item.value) if text is None else _on_one_line(text)
 

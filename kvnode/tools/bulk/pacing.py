@@ -1,11 +1,11 @@
 """Read many partitions concurrently, page by page, without slowing down the cluster's other clients.
 
-A *window* limits the page requests in flight, as in TCP Vegas. It grows while a page takes little more than the network
-round trip, and shrinks otherwise. Many small partitions are therefore read at once. With large values, a busy node or a
-slow output file, the window stays small, so only a few pages are in memory.
+A *window* limits the page requests in flight, as in TCP Vegas. The window grows while a request takes little more than
+the network round trip, and shrinks otherwise. Many small partitions are therefore read at once. With large values, a
+busy node or a slow output file, the window stays small, so only a few pages are in memory.
 
-With `--pace` below 100, pages are small and are requested in groups, with a pause after each group. The pause grows
-with the time that the group took beyond the round trip, so a busy cluster is read more slowly.
+With `--pace` below 100, the reader requests small pages in groups, and pauses after each group. The longer a group
+takes beyond the round trip, the longer the pause, so a busy cluster is read more slowly.
 """
 
 from __future__ import annotations
@@ -35,11 +35,15 @@ BUSY_PACE = 0.5
 BUSY_OPERATIONS_PER_S = 20
 """Operations per second, in the whole cluster, at or above which a backup slows down for other clients."""
 _FULL_WINDOW_MIN = 3
-"""Minimum page requests in flight when not throttled, so that nodes build pages while the backup processes one."""
-_DELAY_S, _PACED_DELAY_S = 0.1, 0.01
-"""Seconds that a page request may take beyond 1.5 round trips before the requests in flight are reduced.
+"""Minimum number of page requests that an unthrottled backup keeps in flight.
 
-`_DELAY_S` applies at full speed, and `_PACED_DELAY_S` while the backup is throttled.
+With several requests in flight, the nodes build the next pages while the backup processes the current one.
+"""
+_DELAY_S, _PACED_DELAY_S = 0.1, 0.01
+"""Seconds of delay that a backup tolerates in a page request before it sends fewer requests at once.
+
+The delay is the time that the request takes beyond 1.5 network round trips. `_DELAY_S` applies at full speed, and
+`_PACED_DELAY_S` while the backup is throttled.
 """
 _OBSERVE_S, _FIRST_OBSERVE_S = 1.0, 0.1
 
@@ -105,7 +109,10 @@ class Pacer:
         return max((link.clock.rtt_s for link in Partitions(self._kv).connections.values()), default=0.0)
 
     async def _observe(self) -> None:
-        """Until cancelled, read at full speed while the cluster is idle, and otherwise throttle to `BUSY_PACE`."""
+        """Watch the cluster's load and adjust the pace of reading, until cancelled.
+
+        The pace is full speed while the cluster is idle, and `BUSY_PACE` while other clients use it.
+        """
         before: dict[str, int] = {}
         before_s, wait_s = self._now_s(), _FIRST_OBSERVE_S
         while self._is_adaptive:

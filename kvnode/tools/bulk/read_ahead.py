@@ -68,7 +68,8 @@ class ReadAhead(Iterator[Entry]):
 class ThreadedReadAhead(Iterator[Entry]):
     """An iterator that reads and parses `entries` in advance, in a thread, because reading them may block.
 
-    Before taking each entry, call `pending` and await its result until it returns None.
+    Before each `next`, the caller must call `pending`. If that returns an awaitable, the caller must await it and call
+    `pending` again.
     """
 
     def __init__(self, entries: Iterator[Entry], count: int) -> None:

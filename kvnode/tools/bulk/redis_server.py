@@ -68,7 +68,7 @@ class RedisServer:
         """The URL without credentials and options."""
         size, info = self._connect(settings)
         self.size: int = size if isinstance(size, int) else 0
-        """The number of keys at the start, or 0 if it is unknown."""
+        """The number of keys in the Redis database when the import connected, or 0 if it is unknown."""
         self.info: dict[str, Any] = info if isinstance(info, dict) else {}
         """The reply to INFO at the start, which is empty if the server refuses the command."""
         self._first_connection = self._connections
@@ -167,7 +167,7 @@ class RedisServer:
         return replies
 
     def doubts(self) -> list[str]:
-        """Return the reasons why even a full listing of this server may lack keys."""
+        """Return warnings that this server may lack some data, for example because it is a replica or a shard."""
         found = []
         if "run_id" not in self.info:
             found.append(

@@ -1,8 +1,11 @@
 """Read the keys of a running Redis server for `kvnode import`, with redis-py.
 
-SCAN lists the keys page by page, so the result is not a snapshot and has no order from which an import could resume.
-The size of each value is requested first, so that values are fetched in batches of at most `BATCH_BYTES_MAX`. A larger
-collection is read in pages, and only until it exceeds the value limit. Redis receives only read commands.
+SCAN lists the keys page by page. The result is not a snapshot, and the keys have no stable order, so an import cannot
+be resumed. Redis receives only read commands.
+
+The reader asks for the size of each value first, so that it can fetch values in batches of at most `BATCH_BYTES_MAX`.
+It reads a larger collection in pages, and gives up once the collection exceeds the size limit of a value.
+
 A thread reads the batches, so that the import's writes do not time out while SCAN looks for the next matching key.
 """
 
@@ -32,9 +35,9 @@ from kvnode.util.sanitize import sanitize_line
 PAGE_KEYS = 500
 BATCH_BYTES_MAX = 4 << 20
 _ELEMENT_OVERHEAD_BYTES_MAX = 256
-"""An upper bound on Redis's memory overhead for one element of a collection.
+"""An upper bound on the bytes of overhead that Redis needs for one element of a collection.
 
-An element is assumed to need at most twice its own size plus this many bytes.
+The import assumes that an element takes at most twice its own size in Redis's memory, plus this overhead.
 """
 _COMMANDS: dict[str, tuple[str, ...]] = {
     "string": ("STRLEN", "GET"),
@@ -51,12 +54,12 @@ Each tuple holds the command for the value's length, the command that reads the 
 
 @dataclass(slots=True)
 class _Key:
-    """What is known about a key before its value is read."""
+    """A Redis key to import, with the type and size that are looked up before its value is read."""
 
     name: bytes
     type: str = "string"
     length: int = 0
-    """The number of bytes of a string, or of elements of a collection."""
+    """The value's length: the byte count of a string, or the element count of a collection."""
     size: int = 0
     """The approximate number of bytes of the value."""
     error: Exception | None = None
@@ -64,7 +67,7 @@ class _Key:
 
 
 class _Buffer:
-    """Holds one batch of entries, and fetches the next one in a thread when that is used up."""
+    """A buffer for one batch of entries from Redis. When it is empty, it fetches the next batch in a thread."""
 
     def __init__(self, batches: Iterator[list[Entry]], cancel: Callable[[], None]) -> None:
         self._cancel = cancel
@@ -92,7 +95,10 @@ class _Buffer:
         self._has_ended, self._reading = batch is None, None
 
     def entries(self) -> Iterator[Entry]:
-        """Yield the entries fetched from Redis. Before taking each, call `pending` and await any future it returns."""
+        """Yield the entries fetched from Redis.
+
+        Before taking each entry, the caller must call `pending`, and await the result unless it is None.
+        """
         while self._entries:
             yield self._entries.popleft()
         if self._error:
@@ -108,7 +114,7 @@ def is_url(name: str) -> bool:
 
 
 class RedisSource:
-    """One database of a Redis server."""
+    """A source for `kvnode import` that reads the keys of one database of a Redis server."""
 
     def __init__(self, url: str, options: ReadOptions, note: Callable[[str], None], retry_s: float) -> None:
         """Connect to the Redis server at `url`. Raises ConfigError.
@@ -130,7 +136,7 @@ class RedisSource:
         self._gaps: list[str] = []
         self.name = self._server.name
         self.count = self._server.size if options.match is None else 0
-        """An estimate of the number of keys to import, or 0 if there is none."""
+        """The estimated number of keys to import, or 0 if no estimate is available."""
         self._note_omissions(self._server.info)
 
     def _note_omissions(self, info: dict[str, Any]) -> None:

@@ -1,8 +1,9 @@
 """Restore a backup: import it into an empty cluster, then read it back to verify it (R90).
 
-Every step is idempotent, because keys are only created, never added to or overwritten. The checkpoint file exists from
-before the first write until after the verification, so a resumed restore can tell that the keys in the cluster are its
-own.
+Every step is idempotent, because a restore only creates keys and never changes an existing one.
+
+The checkpoint file is created before the first write and removed after the verification. A resumed restore therefore
+knows from that file that an earlier run wrote the keys in the cluster.
 """
 
 from __future__ import annotations
@@ -136,9 +137,10 @@ def raised_tokens(tally: Tally) -> int:
 
 
 class _Restorer(Importer):
-    """An importer that never overwrites keys.
+    """An importer that restores a backup and never overwrites a key.
 
-    A key that already exists was either restored by an earlier run, or will be reported by the verification.
+    Skipping an existing key is safe. Either an earlier run restored it, or the final verification reports it as a
+    difference from the backup.
     """
 
     async def _write(self, line: Line) -> None:
@@ -158,12 +160,12 @@ class _Restorer(Importer):
 
 
 def item_values(item: Item) -> list[bytes]:
-    """Return the encoded value of each of an item's siblings."""
+    """Return an item's values in encoded form. There are several if the key has siblings (concurrent values)."""
     return [item_content(sibling) for sibling in item.apart()]
 
 
 def line_values(line: Line) -> list[bytes]:
-    """Return the encoded value of each of a line's siblings."""
+    """Return a backup line's values in encoded form. There are several if the key has siblings (concurrent values)."""
     return [encode(value) for value in (*line.older, line.value)]
 
 

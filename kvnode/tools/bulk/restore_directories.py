@@ -76,7 +76,7 @@ def restore(config: Config, names: Sequence[str], backup: str) -> None:
 
 
 def _is_used(path: Path) -> bool:
-    """Return whether the node with the data directory `path` has ever served clients or stored data for a peer."""
+    """Return whether a node has ever served clients or stored data for a peer, according to its data directory."""
     found = data_dir.read_identity(path)
     if found is None or found.is_bound or not found.has_rows:
         return found is not None and found.is_bound
@@ -131,10 +131,12 @@ def _write_rows(
 
 
 def _complete_rows(source: Path, target: Path) -> None:
-    """Copy the closed database in `source` to `target`, and sync its files. If the two are the same, only sync.
+    """Make a closed RocksDB database durable in the directory `target`, copying it from `source` if the two differ.
 
-    Even the original needs a sync, because rocksdict does not sync its own file and RocksDB does not sync the removal
-    of obsolete files. Hard links would be faster than copies, but one bad sector would then damage all replicas.
+    A database needs a sync even if it is not copied. rocksdict does not sync the file that it adds, and RocksDB does
+    not sync the removal of obsolete files.
+
+    The files are copied, although hard links would be faster, because one bad sector must not damage all replicas.
     """
     try:
         for path in source.iterdir():

@@ -1,11 +1,11 @@
 """Restore one store of a backup, or its keys with a given prefix, into a cluster that is in use (R117).
 
-Each key is read with strong consistency, and then created only if it is still missing. Clients' writes are therefore
-kept, except for an eventual write that has not reached a quorum yet. Every step is idempotent, so the checkpoint only
-saves time.
+The restore reads each key with strong consistency, and creates it only if it is still missing. It therefore keeps the
+writes of clients, except for an eventual write that has not reached a quorum yet. Every step is idempotent, so the
+checkpoint file only saves time when a restore is resumed.
 
-The fencing tokens of locks must never decrease (R81), so their counter is only ever increased, and locks themselves are
-neither restored nor replaced.
+The fencing tokens of locks must never decrease (R81). The restore therefore only increases the counter that issues
+them, and it neither restores nor replaces a lock.
 """
 
 from __future__ import annotations
@@ -202,9 +202,10 @@ class _PartRestorer(Importer):
         return "created" if is_missing else "replaced"
 
     async def _add_siblings(self, store: Store, line: Line, current: Item) -> bool:
-        """Write the siblings (concurrent values) of `line` that `current` lacks, and return whether it did.
+        """Complete a partly restored key by writing its missing siblings (concurrent values). Return whether it did.
 
-        Nothing is written unless the siblings of `current` are exactly the first ones of `line`.
+        `current` is the key's item in the cluster, and `line` is its line in the backup. Nothing is written unless the
+        values of `current` are a proper prefix of the values of `line`.
         """
         values, held = restore.line_values(line), restore.item_values(current)
         if len(held) >= len(values) or held != values[: len(held)]:
@@ -241,9 +242,10 @@ class _PartRestorer(Importer):
 
 
 def _without_earlier_others(entries: Iterator[Entry], done: int, part: Part) -> Iterator[Entry]:
-    """Yield `entries`, but drop each one that is both outside `part` and at or before line `done`.
+    """Yield a backup's `entries` for a resumed restore, without those that the earlier run passed over.
 
-    A resumed restore would otherwise count the dropped entries as restored by the earlier run.
+    The earlier run got as far as line `done`, and passed over the entries outside `part`. If they were yielded, the
+    resumed restore would count them as already restored.
     """
     return (entry for entry in entries if entry.number > done or part.includes(entry.parse()))
 

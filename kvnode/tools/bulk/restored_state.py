@@ -138,8 +138,8 @@ class RestoredState:
         self._timestamp = timestamp_from_ms(self.time_ms) - (1 << 15)
         """The hybrid logical clock timestamp of all restored rows.
 
-        It lies in the millisecond before the backup's time. Its logical counter is higher than any that a node reaches
-        in practice, so it differs from real timestamps.
+        Its physical time is one millisecond before the backup's time. Its logical counter is higher than a node ever
+        reaches in practice, so no real write has the same timestamp.
         """
         self._issuer = int.from_bytes(hashlib.sha256(summary.sha256.encode()).digest()[:8], "big")
         """The proposer id in restored ballots. It comes from the backup's checksum, so it is no real node's id."""

@@ -1,9 +1,10 @@
-"""Merge the data of the surviving replicas into one value for each key, for `kvnode salvage` (R91). No I/O.
+"""Merge the data of the surviving replicas into one value for each key, for `kvnode salvage` (R91).
 
-Each key gets the value that a Paxos proposer would select if the survivors were a quorum (R15).
+Each key gets the value that a Paxos proposer would select if the survivors were a quorum (R15). This module does no
+I/O.
 
-As in Percolator, a transaction leaves a provisional write (an intent) on its keys, and records its commit on one
-primary key. If the selected state of the primary key contains the commit, the intents are applied too, because the
+As in Percolator, a transaction leaves a provisional write (an intent) on each of its keys, and records its commit on
+one primary key. If the salvaged state of the primary key contains that commit, the merge also applies the intents. The
 result would otherwise hold only part of the transaction.
 """
 
@@ -25,9 +26,10 @@ from kvnode.core.paxos.proposer import ReplicaState, entry_to_fold, select_base
 from kvnode.core.txn.participant import has_committed
 
 _LAST_BALLOT = Ballot(b"\xff" * BALLOT_BYTES)
-"""The highest possible ballot, used for the Paxos round that a salvage emulates.
+"""The highest possible ballot. A salvage uses it to emulate a Paxos round that selects a key's value.
 
-A real round gives up if it finds an eventual write based on a higher ballot. With this ballot, that cannot happen.
+A real round gives up if it finds an eventual write that is based on a higher ballot. The emulated round never has to
+give up, because no ballot is higher.
 """
 
 
@@ -61,10 +63,10 @@ class Survivors:
         return version_is_absent(self.base.version) or any(each.body == self.base.body for each in self.committed)
 
     def body(self, *, applies_intent: bool = False) -> bytes:
-        """Return the key's salvaged value. Paxos selects it, unless an eventual write supersedes that selection.
+        """Return the encoded value that a salvage keeps for this key.
 
-        With `applies_intent`, a transaction's provisional write (an intent) takes the place of the value that Paxos
-        selects.
+        This is the value that a Paxos proposer would select from the surviving copies, unless an eventual write
+        supersedes it. With `applies_intent`, a transaction's provisional write (an intent) replaces the selected value.
         """
         base = Record(self.intent.body, b"") if applies_intent and self.intent and self.intent.body else self.base
         is_absent = self._is_settled or version_is_absent(base.version)
@@ -80,7 +82,10 @@ class Doubt(NamedTuple):
 
     name: TxnId
     is_committed: bool
-    """Whether the transaction committed. If False, its outcome is unknown and its writes were discarded."""
+    """True if the transaction is known to have committed.
+
+    False means that its outcome is unknown, and that the salvage has discarded its writes.
+    """
     keys: list[bytes]
     """The storage keys that may lack the transaction's write."""
 
@@ -94,7 +99,10 @@ class _Transaction:
     done: set[bytes] = field(default_factory=set)
     """The keys whose salvaged state already includes this transaction's commit."""
     rewritten: set[bytes] = field(default_factory=set)
-    """The keys that the transaction's client wrote again later. They no longer show whether it committed there."""
+    """The keys that the same client wrote again after this transaction.
+
+    The later write hides whether this transaction's commit had reached the key.
+    """
     is_committed: bool = False
     is_confirmed: bool = False
     """True if the commit appears in a state that Paxos is known to have chosen, not only in an accepted proposal."""
@@ -111,10 +119,10 @@ class Transactions:
         self._all: defaultdict[TxnId, _Transaction] = defaultdict(_Transaction)
         self._at_key: defaultdict[bytes, set[TxnId]] = defaultdict(set)
         self._undecided: defaultdict[bytes, set[TxnId]] = defaultdict(set)
-        """Maps a client id (`series`) to that client's transactions that have a provisional write but no known commit.
+        """Maps a client id (`series`) to the ids of that client's undecided transactions.
 
-        They are grouped by client because any key that the client wrote may show their outcome, even a key that is not
-        known to take part in them.
+        A transaction is undecided if it has a provisional write but no known commit. The map is by client because any
+        key that the client wrote may show the outcome, even a key outside the transaction's known keys.
         """
 
     def __bool__(self) -> bool:

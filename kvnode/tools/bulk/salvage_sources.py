@@ -1,8 +1,8 @@
 """Check that the data directories given to `kvnode salvage` are from one cluster, and find outdated ones (R91).
 
-Most clusters keep the default name, so the name alone proves nothing. Node ids are random, however, and every node
-stores the ids of the others (R1). Two directories belong together if they record a common id, or if a chain of such
-directories connects them.
+Equal cluster names prove nothing, because most clusters keep the default name. The check therefore uses node ids, which
+are random. Every node stores the ids of the others (R1). Two directories belong to the same cluster if they have an id
+in common, either directly or through a chain of other directories.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvnode.util import destination
 
 
 class _Identity(msgspec.Struct):
-    """The fields of a data directory's identity file that say which node wrote it, and during which start."""
+    """Part of a data directory's identity file, which names the node and the incarnation (start) that wrote it."""
 
     node_id: int
     incarnation: int
@@ -57,7 +57,10 @@ def check_settings(directories: list[Path]) -> None:
 
 
 def check_node_ids(nodes: Mapping[Path, OfflineRows]) -> None:
-    """Raise ConfigError if the directories form groups that have no node id in common."""
+    """Raise ConfigError if the node ids in the data directories show that they come from different clusters.
+
+    That is the case if the directories can be split into two groups that have no node id in common.
+    """
     groups: list[tuple[set[int], list[Path]]] = []
     for path, rows in nodes.items():
         ids, paths = _known_ids(path, rows), [path]
@@ -74,9 +77,10 @@ def check_node_ids(nodes: Mapping[Path, OfflineRows]) -> None:
 def outdated(directories: Iterable[Path]) -> list[Path]:
     """Return the data directories that are out of date compared with the others in `directories`.
 
-    A directory is out of date if it has an older ring, or if another directory is a later copy of the same node. It may
-    hold deleted keys whose tombstones no longer exist anywhere, because tombstones are removed once all current members
-    have them (R35).
+    A directory is out of date if it has an older ring, or if another directory is a later copy of the same node.
+
+    An outdated directory can bring back deleted keys. The newer directories may lack the tombstones of those keys,
+    because a tombstone is removed once all current members have it (R35).
     """
     epochs, starts, latest = {}, {}, dict[int, int]()
     for path in directories:

@@ -22,12 +22,15 @@ from kvclient.wire import client_messages as m
 from kvclient.wire import codes
 
 PAUSES_MS = (70, 70, 70, 70, 200, m.SNAPSHOT_PAUSE_MS_MAX)
-"""The maximum time that nodes may stay paused, for each successive attempt to take a snapshot.
+"""The longest time for which nodes may stay paused, in milliseconds, with one entry for each snapshot attempt.
 
 Later attempts allow more time, so that distant or busy nodes can take part.
 """
 ATTEMPTS_FOR_ALL = 2
-"""Number of snapshot attempts that require every healthy node to pause in time. Later ones need only a quorum."""
+"""Number of attempts in which a snapshot requires every healthy node to pause in time.
+
+If they all fail, further attempts require only a quorum of the nodes.
+"""
 RETRY_S = 0.2
 LATE_S = 1.0
 """Seconds to wait for slow replicas once enough others have sent a snapshot page.
@@ -42,7 +45,7 @@ The wait starts once enough other replicas have sent that page.
 CLOCK_AHEAD_MS = 1000
 """A node's clock is taken to be wrong if its snapshot time is more than this far ahead of the nodes' median."""
 _REPORT_S = 3.0
-"""How long a complete backup waits for the nodes to record it."""
+"""Seconds that the backup command waits for the nodes to confirm its report that a backup is complete."""
 
 Replies = dict[str, "asyncio.Future[Reply]"]
 """The future of each node's reply to a snapshot request, by node name."""
@@ -98,13 +101,16 @@ class ClusterSnapshot:
         self.left_out: dict[str, str] = {}
         """Maps the name of each node that is left out of the snapshot to the reason.
 
-        Some of these nodes are still read if the others are too few.
+        A node in this map may still be read if too few other replicas are available.
         """
         self._links = {name: link for name, link in partitions.connections.items() if name in table.names}
         self._timeout_s = partitions.timeout_s
         self._loop = asyncio.get_running_loop()
         self._numbers: dict[str, int] = {}
-        """The snapshot's id on each node that may hold one. After `take`, only the nodes that paused in time remain."""
+        """Maps the name of each node that may hold a snapshot to the id of that snapshot.
+
+        After `take` has returned, the map has only the nodes that paused in time.
+        """
         self._times_ms: dict[str, int] = {}
         """When each node took its snapshot, by that node's estimate of the cluster's clock."""
         stores = [table.settings(name) for name in table.stores]
@@ -114,11 +120,14 @@ class ClusterSnapshot:
         self._placements = {tuple(self.replicas(partition)) for partition in range(table.partitions)}
 
     def replicas(self, partition: int) -> list[str]:
-        """Return the nodes that replicate a partition in any store. A store with N replicas uses the first N."""
+        """Return the names of the nodes that replicate a partition in at least one store.
+
+        A store with N replicas uses the first N nodes of the list.
+        """
         return [self.table.names[at] for at in self.table.preference[partition][: self._copies_max]]
 
     def failure(self) -> NoSnapshot:
-        """Return the error that says why too few nodes can be read."""
+        """Return a NoSnapshot error whose message says why each node was left out of the snapshot."""
         nodes: dict[str, list[str]] = {}
         for name, reason in sorted(self.left_out.items()):
             nodes.setdefault(reason, []).append(name)
@@ -150,7 +159,8 @@ class ClusterSnapshot:
     async def _pause(self, nodes: list[str], pause_ms: int) -> Replies:
         """Ask `nodes` to pause and take a snapshot, and return the futures of their replies.
 
-        This waits at most `pause_ms` for the replies. Once enough nodes have paused, the limit is half of that time.
+        The call waits at most `pause_ms` for the replies. If enough nodes for a snapshot have paused, it waits only
+        until half of `pause_ms` has passed.
         """
         replies, began_s = Replies(), self._loop.time()
         for name in nodes:
@@ -177,9 +187,10 @@ class ClusterSnapshot:
         return late + self._keep_paused(resuming)
 
     def _keep_paused(self, replies: Replies) -> list[str]:
-        """Exclude from the snapshot each node whose reply has not arrived, or does not confirm that it was paused.
+        """Exclude each node from the snapshot unless its reply has arrived and confirms that the node was paused.
 
-        Return the nodes that were merely too slow, as opposed to those that failed.
+        Return the names of the nodes that were excluded for being too slow. Nodes that failed are excluded but not
+        returned.
         """
         late = []
         for name, future in replies.items():
@@ -267,7 +278,8 @@ class ClusterSnapshot:
     def _covers(self, replicas: Sequence[str], nodes: Collection[str]) -> bool:
         """Return whether reading from `nodes` is enough for a partition with these `replicas`.
 
-        It is enough if `nodes` intersects every Paxos accept quorum and every majority, in every store.
+        It is enough if, in every store, each Paxos accept quorum and each majority of the replicas includes one of
+        `nodes`.
         """
         return all(sum(name in nodes for name in replicas[:copies]) >= needed for copies, needed in self._quorums)
 

@@ -1,12 +1,12 @@
 """Merge the pages of the nodes' snapshots into the values that the cluster held, without I/O (R116).
 
 Each key gets the value that a Paxos proposer would select from the replicas' rows. The replicas that are read intersect
-every write quorum, so that value is the last chosen one, or a proposal that builds on it. This holds for any such set
-of replicas, so the set may change from page to page.
+every write quorum, so that value is the last chosen one, or a proposal that builds on it. Any set of replicas with that
+property will do, so different pages may come from different replicas.
 
-A key with a transaction's provisional write (an intent) is held back until all other keys have been read. The write is
-applied if the transaction's primary key has a commit record, which is kept as long as any intent remains (R55). Memory
-therefore grows only with the transactions that were in progress.
+A key with a transaction's provisional write (an intent) is held back until all other keys have been read. The intent is
+then applied if the transaction's primary key has a commit record. The nodes keep that record as long as any intent
+remains (R55). Only these keys are held back, so memory use grows only with the transactions that were in progress.
 """
 
 from __future__ import annotations
@@ -39,16 +39,18 @@ class Merge:
         self._copies = copies
         self._transactions = Transactions()
         self.locked: dict[bytes, tuple[Survivors, Intent]] = {}
-        """Maps each storage key that a transaction has locked to its copies and the transaction's provisional write.
+        """Maps each storage key that is locked by a transaction to a tuple of its replicas' copies and its intent.
 
-        These keys are held back until `finish`.
+        The intent is the transaction's provisional write. These keys are held back until `finish` is called.
         """
 
     def add(self, replicas: Sequence[str], pages: Mapping[str, SnapshotPage]) -> tuple[Items, bytes | None]:
-        """Merge one page from each replica, up to the last key that all pages cover.
+        """Merge one page of a partition from each replica, up to the last key that all pages cover.
 
-        The pages must begin at the same key, and `replicas` is the partition's preference list. Return the merged
-        items, and the storage key at which the next pages begin, or None at the end of the partition.
+        All pages must begin at the same key. `replicas` is the partition's preference list.
+
+        Return a tuple of the merged items and the storage key at which the next pages begin. That key is None at the
+        end of the partition.
         """
         last = min((page.rows[-1][0] for page in pages.values() if page.more), default=None)
         first, *others = [page.rows for page in pages.values()]
@@ -85,7 +87,7 @@ class Merge:
         return found
 
     def _body(self, row: SnapshotRow) -> bytes:
-        """Return the encoded value of a key for which all replicas sent the same `row`."""
+        """Return a key's encoded value, in the case where all replicas sent the same `row` for the key."""
         key, ballot, body, dedup_table, overlay, _ = row
         if not (overlay or dedup_table):
             return body

@@ -1,8 +1,8 @@
-"""Turn an input file into bounded pieces of UTF-8: decompress it, convert its encoding and split it into lines.
+"""Read an input file as UTF-8 in pieces of bounded size: decompress it, convert its encoding and split its lines.
 
-The readers of all formats see the UTF-8 bytes as Latin-1 text, one character per byte. Lengths are therefore byte
-counts, and invalid UTF-8 causes an error only when its entry is parsed. `VIEW` names the codec between the bytes and
-that text.
+The UTF-8 bytes are passed to the format readers as Latin-1 text, which has one character for each byte. The constant
+`VIEW` names that codec. The length of a string is therefore its size in bytes, and invalid UTF-8 causes an error only
+when the entry that contains it is parsed.
 """
 
 from __future__ import annotations
@@ -68,13 +68,17 @@ class Text(NamedTuple):
     head: str
     """The start of the text, for detecting its format: at least `CHUNK_BYTES`, unless the file is shorter."""
     stream: IO[str]
-    """The whole input, including `head`."""
+    """A stream of the file's whole text. It starts at the beginning, so it repeats the preview in `head`."""
     layers: list[str]
-    """The compression and the encoding that were removed, for display."""
+    """The names of the compression and the encoding that the original file used, such as "gzip", to show the user."""
 
 
 def open_text(file: IO[bytes], encoding: str | None = None) -> Text:
-    """Open a file or pipe. A byte order mark takes precedence over `encoding`. Raises InvalidRequest."""
+    """Return the content of a binary file or pipe as `Text`, decompressed and converted to UTF-8.
+
+    A byte order mark takes precedence over `encoding`. Raises InvalidRequest for an unsupported kind of file, such as a
+    tar archive.
+    """
     layers = []
     head, chunks = _peek(iter(partial(file.read, CHUNK_BYTES), b""))
     if head.startswith(_GZIP):
@@ -113,7 +117,11 @@ def _as_text(head: bytes, chunks: Iterator[bytes], layers: list[str]) -> Text:
 
 
 def _unmarked_encoding(head: bytes) -> str:
-    """Recognize UTF-16 without a byte order mark by the zero bytes of its first two ASCII characters."""
+    """Guess the encoding of a file that has no byte order mark, given its first bytes.
+
+    The result is UTF-16 if the first four bytes alternate between zero and nonzero, as two ASCII characters do in that
+    encoding. Otherwise it is UTF-8.
+    """
     zeros = tuple(byte == 0 for byte in head[:4])
     by_zeros: dict[tuple[bool, ...], str] = {(False, True) * 2: "utf-16-le", (True, False) * 2: "utf-16-be"}
     return by_zeros.get(zeros, "utf-8")
@@ -159,7 +167,10 @@ class _ChunkReader(io.RawIOBase):
 
 
 def lines(stream: IO[str], bytes_max: int) -> Iterator[tuple[int, bytes]]:
-    """Yield each line that is not blank, with its number. Raises InvalidRequest at a limit."""
+    """Yield a tuple of the line number and the bytes of each line that is not blank.
+
+    Raises InvalidRequest if a line is longer than `bytes_max`, or if there are too many blank lines in a row.
+    """
     last = 0
     for number, line in enumerate(iter(partial(stream.readline, bytes_max + 1), ""), 1):
         if len(line) > bytes_max:

@@ -24,9 +24,9 @@ from kvnode.tools.bulk.streams import Entry
 
 DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
 HEADER_ROWS_MAX = 50
-"""The header must be among this many rows at the start."""
+"""Number of rows at the start of a CSV or TSV file that are searched for the header."""
 HEADER_BYTES_MAX = 1 << 20
-"""The header must end within this many bytes."""
+"""Number of bytes at the start of a CSV or TSV file that are searched for the header. It must end within them."""
 COLUMNS_MAX = 16_384
 """Maximum number of columns in a row. It equals the column limit of a spreadsheet."""
 ROW_LINES_MAX = 100_000
@@ -108,9 +108,10 @@ def find_header(head: str, delimiters: str, columns: Columns) -> Header:
 
 
 def _first_rows(head: str, delimiter: str, columns: Columns, *, skips_hint: bool) -> Iterator[Header]:
-    """Yield each of the first non-empty rows of `head` as a possible header.
+    """Yield a candidate `Header` for each of the first non-empty rows in `head`, the start of a CSV or TSV file.
 
-    `skips_hint` skips a first line such as Excel's "sep=;". Invalid UTF-8 in names is kept as surrogate escapes.
+    With `skips_hint`, the first line is skipped because it is a delimiter hint, such as Excel's "sep=;". Invalid UTF-8
+    in column names is kept as surrogate escapes.
     """
     csv.field_size_limit(max(csv.field_size_limit(), HEADER_BYTES_MAX))
     text = io.StringIO(head[:HEADER_BYTES_MAX], newline="")
@@ -197,7 +198,10 @@ class TableReader:
         return text + (f", ignoring {self._names(self._ignored)}" if self._ignored else "")
 
     def entries(self, stream: IO[str]) -> Iterator[Entry]:
-        """Yield the rows after the header that are not empty. Raises InvalidRequest if it cannot continue."""
+        """Yield an entry for each non-empty row below the header.
+
+        Raises InvalidRequest if the rest of the file cannot be read, for example because a quote is not closed.
+        """
         header = self._header
         if header.has_title:
             self._note(f"the lines above the header in line {header.line} are not imported")
@@ -221,7 +225,10 @@ class TableReader:
             ) from error
 
     def _lines(self, stream: IO[str]) -> Iterator[str]:
-        """Yield the lines of the data rows, and enforce the limits of a row, which may have several lines."""
+        """Yield the text lines below the header, for the `csv` module to parse.
+
+        Raises InvalidRequest if a row exceeds a size limit. One row may span several lines.
+        """
         delimiter, last = self._header.delimiter, self._header.line
         blank, whole_lines, hides_delimiter = f" \r\n{delimiter}", 0, False
         for number, line in enumerate(iter(partial(stream.readline, self._row_bytes_max + 1), ""), 1):
@@ -255,11 +262,13 @@ class TableReader:
             raise InvalidRequest(f"line {self._row_line}: the row has more than {COLUMNS_MAX:,} columns")
 
     def _check_quotes(self, line: str, number: int, *, joins_rows: bool) -> None:
-        """Warn, or raise InvalidRequest, if `line` would be read differently with quotes as ordinary characters.
+        """Warn, or raise InvalidRequest, if the quotes in `line` could be either CSV quoting or ordinary data.
 
-        Many programs write TSV without quoting, so a quote there may be data. `joins_rows` means that a quoted cell
-        seems to contain other rows: several of its lines have a key and enough cells, and one has a delimiter within
-        the quotes. Such a cell is an error in TSV. In CSV it causes only a warning, because quoting is standard there.
+        The check is needed because many programs write TSV without quoting.
+
+        `joins_rows` means that a quoted cell seems to contain other rows. The signs are that several of its
+        lines have a key and enough cells, and that one line has a delimiter within the quotes. Such a cell is an error
+        in TSV. In CSV it causes only a warning, because quoting is standard there.
         """
         is_tsv = self._header.delimiter == "\t"
         if joins_rows and is_tsv:

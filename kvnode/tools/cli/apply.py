@@ -205,7 +205,7 @@ class ApplyRunner(ChangeRunner):
     def _apply_stores(self) -> None:
         """Apply the cluster file's store settings.
 
-        If that would now make a change that the user did not see in the preview, exit instead (R155).
+        The command exits instead if the settings would now cause a change that the preview did not show (R155).
         """
         assert self._shown is not None
         outcome = self._shown

@@ -65,7 +65,10 @@ async def _compact(found: target.Target) -> list[Stats]:
 
 
 async def _compact_node(found: target.Target, at: int, done: list[float]) -> Stats:
-    """Compact the node at index `at` of `found`, and return its result. `done[at]` tracks its progress from 0 to 1."""
+    """Compact the files of the node at index `at` in the cluster `found`, and return the sizes or an error.
+
+    Meanwhile, the function stores the node's progress, from 0 to 1, in `done[at]`.
+    """
     from kvnode.tools.admin import probe
 
     name, (host, port), failures = found.names[at], found.addresses[at], 0

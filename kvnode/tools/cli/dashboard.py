@@ -44,7 +44,10 @@ class DashboardBackend:
 
     @property
     def is_open(self) -> bool:
-        """Whether `kvnode up` has started this gateway, and the nodes do not require clients to authenticate."""
+        """Whether this gateway belongs to a local cluster that needs no authentication.
+
+        That is the case if `kvnode up` has started the gateway, and the nodes accept clients without credentials.
+        """
         state = self._supervised()
         return state is not None and state.pid == os.getppid() and self._config.security.clients != "users"
 
@@ -116,7 +119,10 @@ class DashboardBackend:
             raise kvclient.InvalidRequest(str(error)) from error
 
     async def _follow_ring(self, nodes: Sequence[NodeStatus]) -> None:
-        """Fetch the ring only if a node reports a newer one, because a fetch costs a handshake and an audit entry."""
+        """Update the cached ring and routing table if a node's status reports a newer ring.
+
+        They are not fetched on every poll, because each fetch costs a handshake and an audit log entry.
+        """
         latest = max(nodes, key=lambda node: node.get("epoch", -1))
         if latest.get("epoch", -1) > self._ring.get("epoch", -1):
             host, _, port = latest["address"].rpartition(":")
@@ -127,10 +133,11 @@ class DashboardBackend:
                 self._ring, self._table = ring, await probe.table(addresses, name)
 
     async def _check_admin(self, kv: kvclient.Kv) -> None:
-        """Find out whether the gateway's user is an admin by listing the stores, which only admins may do.
+        """Update `_is_admin`, which says whether the gateway's user is an admin.
 
-        The nodes must be asked because only they can map a token to a user. If they are unreachable, the previous
-        result is kept, so that a killed cluster can still be restarted from the dashboard.
+        Only the nodes can map a token to a user, so the check asks them to list the stores, which only admins may do.
+        If the nodes are unreachable, the previous result is kept, so that the dashboard can still restart a killed
+        cluster.
         """
         if self._config.security.clients == "users":
             try:

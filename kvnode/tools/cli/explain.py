@@ -128,7 +128,10 @@ def _value(state: Stats) -> str:
 
 
 def _operations(stats: Stats) -> Iterator[str]:
-    """For a CRDT value, yield a line per replica that counts its operations, and then a line with the merged value."""
+    """Yield the lines of `kvnode explain` for a CRDT value, or nothing for other values.
+
+    One line for each replica counts the operations that it holds. The last line shows the merged value.
+    """
     if not (together := stats.get("together")):
         return
     names = {number[:10]: name for name, number in stats["node_ids"].items()}

@@ -12,9 +12,10 @@ from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import config_option, data_dir_option
 
 RESTART_TIMEOUT_S = 700.0
-"""How long `kvnode restart` waits for the supervisor, which has its own limits for the stop and the start.
+"""Seconds that `kvnode restart` waits for the supervisor to stop a node and start it again.
 
-A node may take up to `drain_timeout_s` (at most 600 s) to stop.
+The supervisor has its own timeouts for both steps. This one is long because the stop alone may take up to
+`drain_timeout_s` (at most 600 s).
 """
 REQUEST_TIMEOUT_S = 100.0
 

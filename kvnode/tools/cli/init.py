@@ -99,7 +99,10 @@ def init(file: Path, hosts: str | None, zones: list[tuple[str, str]], nodes: int
 
 
 def _on_hosts(text: str, hosts: list[tuple[str, str]], nodes: int) -> str:
-    """Rewrite the template for `nodes` nodes on each of `hosts`, which are given as (host, zone)."""
+    """Return the cluster file template `text` with its nodes replaced by `nodes` nodes on each host.
+
+    `hosts` is a list of (host, zone) pairs.
+    """
     tables = [
         _NODE.format(
             id=f"{host.replace(':', '.')}-{number}", host=host, port=configuration.LOCAL_PORT + number - 1, zone=zone

@@ -38,7 +38,10 @@ MARGIN_S_MAX: Final = 1.0
 The margin is a tenth of the lock's TTL, up to this limit.
 """
 GRACE_S: Final = 0.5
-"""Seconds that the command has to exit after a sudden loss of its lock, as when another client changes the key."""
+"""Seconds that the command of `kvnode lock` gets to exit if the lock is lost unexpectedly.
+
+That happens, for example, when another client changes the lock's key.
+"""
 POLL_S_MAX: Final = 0.1
 TOKEN_VARIABLE: Final = "KVNODE_LOCK_TOKEN"
 HELD_VARIABLE: Final = "KVNODE_LOCKS_HELD"
@@ -106,7 +109,10 @@ def _describe(store: Store, name: str, token: object, holder: object) -> str:
 
 
 async def _check_not_nested(store: Store, name: str, enclosing: list[str]) -> None:
-    """Raise InvalidRequest if the lock is held by a `kvnode lock` that has started this process."""
+    """Raise InvalidRequest if an enclosing `kvnode lock` command already holds the lock `name`.
+
+    Waiting for the lock would then deadlock. `enclosing` identifies the locks that the enclosing commands hold.
+    """
     try:
         item = await store.get(name, consistency="strong")
     except KvError:  # `Store.lock` reports the error, or outwaits it

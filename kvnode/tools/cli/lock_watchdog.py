@@ -82,10 +82,10 @@ class Job(NamedTuple):
     `kvnode lock` writes a new deadline whenever it renews the lock. End of file means that the command must stop now.
     """
     signals_fd: int
-    """A pipe with one byte for each signal that `kvnode lock` has received."""
+    """The read end of a pipe to which `kvnode lock` writes the number of each signal that it receives, as one byte."""
     deadline_s: float
     warning_s: float
-    """How long before a lease deadline the command's process tree gets SIGTERM."""
+    """Seconds before the lock's deadline at which the watchdog sends SIGTERM to the command's processes."""
     signal_mask: list[int]
 
 
@@ -99,7 +99,10 @@ class ProcessTree:
         self._foreign: set[int] = set()
         self._foreign, self._known = self.members(), set()
         self.exit_codes: dict[int, int | None] = {}
-        """Exit codes by process id. The caller adds a child with None, and `reap` fills in the code when it ends."""
+        """Maps the id of each tracked child process to its exit code, or to None while it runs.
+
+        To track a child, the caller adds its id with the value None. `reap` fills in the code.
+        """
 
     def members(self) -> set[int]:
         """Return the ids of all processes in the tree.
@@ -121,7 +124,7 @@ class ProcessTree:
         return found
 
     def reap(self) -> None:
-        """Collect the children that have ended."""
+        """Reap the child processes that have exited, without blocking, and update `exit_codes`."""
         with suppress(ChildProcessError):
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if ended[0] in self.exit_codes:
@@ -146,7 +149,7 @@ class ProcessTree:
 
 
 def _parents() -> dict[int, int]:
-    """Return the parent of every process."""
+    """Return a dictionary that maps the id of every process on this machine to the id of its parent."""
     if not _IS_LINUX:
         import subprocess
 
@@ -257,11 +260,11 @@ def _execute(command: list[str], signal_mask: list[int]) -> NoReturn:
 
 
 def _relay(signals_fd: int, process: int) -> NoReturn:
-    """Read signal numbers from `signals_fd`, and send each signal to `process` unless it has already received it.
+    """Forward the signals that `kvnode lock` receives to `process`, except those that also reached it directly.
 
-    `kvnode lock` writes each signal that it receives to `signals_fd`. A signal to the whole process group, such as
-    Ctrl-C, also reaches `process` directly. The calling process is in the same group, so it recognizes such a signal by
-    finding it among its own pending signals.
+    `kvnode lock` writes the number of each signal to `signals_fd`. A signal to the whole process group, such as Ctrl-C,
+    reaches `process` directly and must not be sent twice. This function runs in the same process group, so it
+    recognizes such a signal by finding it among its own pending signals.
     """
     try:
         while received := os.read(signals_fd, 1):

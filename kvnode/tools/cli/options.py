@@ -23,11 +23,11 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 _WAIT_S_MAX = 3600.0
-"""The longest `connect_timeout` that the client accepts."""
+"""The longest `connect_timeout`, in seconds, that `kvclient.connect` accepts."""
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 NOT_FOUND = 1
 TIMEOUT_S_MAX = 3600.0
-"""The largest timeout that any cluster can allow."""
+"""The longest request timeout, in seconds, that a cluster can be configured to allow."""
 
 config_option = click.option(
     "--config", type=click.Path(path_type=Path), help="The cluster file. Default: ./cluster.toml."
@@ -69,7 +69,7 @@ class Duration(click.ParamType):  # type: ignore[type-arg]
 
 
 class WholeSeconds(click.IntRange):
-    """A whole number of seconds within a range, or a duration with a unit that amounts to one."""
+    """A click parameter type for a whole number of seconds within a range. It also accepts durations such as "2h"."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the number of seconds."""

@@ -31,7 +31,10 @@ from kvnode.tools.cli.options import ClusterOptions, json_option, target_options
 ABORTED, REFUSED = 1, 4
 POLL_S = 0.2
 START_S = 90.0
-"""How long to wait for a newly started node to request admission. The supervisor's own timeout is shorter."""
+"""Seconds to wait for a newly started node to ask to join the cluster.
+
+This is longer than the supervisor's timeout for starting a node.
+"""
 STUCK_S = 5.0
 """Seconds without progress after which the command prints what a membership change is waiting for.
 
@@ -40,7 +43,10 @@ This applies only if there is no progress bar.
 REPORT_S = 10.0
 """Seconds between progress messages during a data transfer, if there is no progress bar."""
 NO_REPLY_S = 30.0
-"""Seconds without a reply from any node after which the cluster and its membership change count as stopped."""
+"""Seconds for which the command keeps following a membership change while no node replies.
+
+After that time, it assumes that the cluster has stopped.
+"""
 HEADERS = ("node", "state", "address", "zone", "weight", "partitions", "primary")
 
 Stats = Mapping[str, Any]
@@ -140,10 +146,10 @@ def _target_ring(stats: Stats) -> tuple[Any, ...]:
 
 
 def _layout(stats: Stats) -> tuple[Any, ...]:
-    """Return the parts of a ring description that must not change between planning a membership change and starting it.
+    """Return a comparable value that summarizes the nodes and stores in the ring description `stats`.
 
-    The nodes' random ids are left out because they can appear in between: the ring starts to record them at its first
-    change of any kind.
+    The value must stay the same from the planning of a membership change until its start. It omits the nodes' random
+    ids, because the ring may record them for the first time during that interval, at a change of any kind.
     """
     fields = ("name", "zone", "host", "weight", "stays")
     return stats["is_joint"], [tuple(map(node.get, fields)) for node in stats["nodes"]], stats["stores"]
@@ -279,7 +285,10 @@ class ChangeRunner:
             sys.exit(ABORTED)
 
     def _begin(self, before: Stats) -> Stats:
-        """Start the membership change, unless the ring has changed since it was planned from `before` (R155)."""
+        """Start the membership change, but only if the ring is still the same as `before` (R155).
+
+        `before` describes the ring for which the change was planned.
+        """
         return self._send(self._check_ring(before) << m.CHANGE_IF_EPOCH_SHIFT)
 
     def _check_ring(self, before: Stats) -> int:

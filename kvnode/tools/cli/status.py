@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 WATCH_INTERVAL_S = 1.0
 _WAIT_INTERVAL_S = 0.25
 _STUCK_TXN_S = 10.0
-"""Age at which an open transaction is reported as stuck. Its coordinator, or recovery, normally needs less time."""
+"""Age in seconds at which `kvnode status` reports an open transaction as stuck.
+
+A transaction normally ends sooner, through either its coordinator or recovery.
+"""
 _UNDECIDED_MAX = 1000
 """`kvnode status` shows a note if a node has more than this many Paxos proposals with an unknown outcome.
 
@@ -182,7 +185,10 @@ class ClusterStatus:
 
 
 def build_lines(nodes: Sequence[NodeStatus]) -> list[str]:
-    """Return a line that says which build the nodes run, or no line if none of them reports it."""
+    """Return a list with one line that says whether the nodes run the compiled or the pure Python build.
+
+    The list is empty if no node reports its build.
+    """
     builds: dict[str, list[str]] = {}
     for node in nodes:
         if "compiled" in node:
@@ -198,7 +204,7 @@ def new_candidates(ring: Stats) -> list[str]:
 
 
 def with_zone(node: NodeStatus, zones: Mapping[str, str]) -> NodeStatus:
-    """Return a node's status with its zone, which is "" if it has none or the ring does not list it."""
+    """Return a copy of a node's status with the field "zone" added. It is "" if `zones` has no zone for the node."""
     return {**node, "zone": zones.get(node["node"], "")}
 
 
@@ -320,7 +326,10 @@ def usage_lines(node: NodeStatus) -> list[str]:
 
 
 def hint_lines(node: NodeStatus) -> list[str]:
-    """Describe a node's pending hints, dropped hints and unresponsive peers. The list is usually empty."""
+    """Return lines that describe a node's queued and dropped hints (hinted handoff), and its unresponsive peers.
+
+    The list is usually empty.
+    """
     pending, dropped = node.get("hints_owed") or {}, node.get("hints_dropped") or {}
     silent = [name for name, state in (node.get("peers") or {}).items() if state == "silent"]
     lines = []
@@ -339,7 +348,10 @@ def hint_lines(node: NodeStatus) -> list[str]:
 
 
 async def fetch_status(found: target.Target) -> ClusterStatus:
-    """Query every node. The state of a node that does not reply comes from the supervisor or the connection error."""
+    """Query every node, and return the status of the cluster.
+
+    If a node does not reply, its state is taken from the supervisor or inferred from the connection error.
+    """
     state = _local_state(found)
     nodes = await _query_nodes(found, state)
     found, edits = _with_source(found)
@@ -442,7 +454,8 @@ def _difference(config: Config, ring: Stats) -> str:
 def _store_difference(config: Config, table: Table, nodes: Sequence[NodeStatus]) -> str:
     """Return a message if the store settings in `config` differ from the cluster's, or else "".
 
-    The result is also "" if a node reports such a difference in its own file, because that gets its own message.
+    The result is also "" if a node reports that its own cluster file has different store settings, because `kvnode
+    status` prints a separate message for that.
     """
     from kvnode.config import store_tables
     from kvnode.tools.admin import store_settings

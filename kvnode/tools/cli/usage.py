@@ -1,4 +1,4 @@
-"""`kvnode usage`: the size, budget and activity of each store, and the largest keys and prefixes of one."""
+"""`kvnode usage`: show each store's size, size limit and activity, or one store's largest keys and prefixes."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def _warnings(report: Stats) -> list[str]:
 
 
 def _table(rows: output.Rows) -> str:
-    """Format the stores' table, without borders if they would make a terminal wrap its cells."""
+    """Format the table of stores for `kvnode usage`. It has borders only if they fit in the terminal's width."""
     plain = output.plain_table(HEADERS, rows)
     width = max(map(len, plain.splitlines())) + len(HEADERS) + 3
     return output.table(HEADERS, rows) if width <= shutil.get_terminal_size().columns else output.SafeText(plain)

@@ -23,7 +23,10 @@ summary { cursor: pointer; color: #0550ae; font-weight: 600 }
 
 
 def _columns(lanes: list[str], arrows: list[Arrow], label_max: int = _LABEL_MAX) -> dict[str, int]:
-    """Return the column of each lane, in characters, placing every lane as far left as the labels allow."""
+    """Return the horizontal position, in characters, of each lane (participant) of a sequence diagram.
+
+    Each lane is as far left as the labels of the arrows allow.
+    """
     columns: dict[str, int] = {}
     for lane in lanes:
         least = [at + max(min(10, label_max // 3), len(other), len(lane)) + 2 for other, at in columns.items()]

@@ -63,7 +63,8 @@ class _PinnedPool(ConnectionPool):
 class Lab(Narrator):
     """One run of an experiment, with methods to create clients, inject faults and draw diagrams.
 
-    `random` is a seeded generator. `cluster` offers further faults, such as `slow`, which add no note to diagrams.
+    The attribute `random` is a seeded random number generator. The attribute `cluster` can inject further faults, such
+    as `cluster.slow`, but diagrams do not mention those faults.
     """
 
     cluster: fault_cluster.FaultCluster
@@ -143,9 +144,9 @@ class Lab(Narrator):
             return error
 
     def keys_at(self, nodes: Sequence[str], count: int, prefix: str, store: str = "default") -> list[str]:
-        """Return `count` keys whose first replicas are exactly `nodes`, though not necessarily in that order.
+        """Return `count` key names whose preference lists begin with the given `nodes`, in any order.
 
-        If one node is given, it is the primary of the keys.
+        If only one node is given, it is therefore the primary of every key.
         """
         table = Partitions(self._observer).table
         firsts = [{table.names[index] for index in order[: len(nodes)]} for order in table.preference]
@@ -156,7 +157,8 @@ class Lab(Narrator):
     async def until(self, condition: Callable[[], Awaitable[T]], what: str) -> T:
         """Poll `condition()` and return its first truthy result. A KvError counts as a falsy result.
 
-        Raises ClaimError after `WAIT_TIMEOUT_S`.
+        Raises ClaimError if there is no such result within `WAIT_TIMEOUT_S`. `what` describes the condition in that
+        error.
         """
         deadline_s = time.monotonic() + WAIT_TIMEOUT_S
         while isinstance(found := await self.attempt(condition(), (KvError,)), KvError) or not found:
@@ -190,7 +192,7 @@ class Lab(Narrator):
     async def caught_up(self, node: str) -> None:
         """Wait until a node has received the writes that it missed, and reports no other problem.
 
-        A node that has not caught up yet checks its reads with the other replicas (R113).
+        Experiments need to wait for this because, until then, the node checks its reads with the other replicas (R113).
         """
 
         async def is_healthy() -> bool:
@@ -235,7 +237,9 @@ class Lab(Narrator):
             await self.ready()
 
     def set_clock(self, node: str, offset_ms: int) -> None:
-        """Offset a node's clock. The change takes effect shortly afterwards; poll `clock_offset_ms` in the node's
+        """Shift a node's clock by `offset_ms`.
+
+        The shift takes effect after a short delay. To wait for it, poll the field `clock_offset_ms` of the node's
         status.
         """
         self.cluster.set_clock(node, offset_ms)
@@ -251,9 +255,10 @@ class Lab(Narrator):
     async def diagram(
         self, title: str, kinds: Kinds = DEFAULT_KINDS, *, rows_max: int = 36
     ) -> AsyncIterator[list[Arrow]]:
-        """Record the messages sent during the block, then draw the requests of the given types and their replies.
+        """An async context manager that records the messages sent in its block, and then draws a sequence diagram.
 
-        After the block, the yielded list contains every arrow, including those omitted because of `rows_max`. Blocks
+        The diagram shows the requests of the types in `kinds` and their replies, in at most about `rows_max` rows. The
+        context manager yields a list, which it fills on exit with all arrows, even those that did not fit. Blocks
         cannot be nested.
         """
         arrows: list[Arrow] = []

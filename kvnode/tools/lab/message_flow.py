@@ -71,9 +71,10 @@ class Arrow(NamedTuple):
 
 
 def parse_trace(trace: bytes, nodes: list[str], kinds: m.Kinds) -> list[Arrow]:
-    """Return the notes in a message trace, the requests of the given types, and the replies to those requests.
+    """Convert a message trace to the arrows of a sequence diagram.
 
-    A message is ordered by its arrival, or by the time it was sent if it never arrived.
+    The result has the requests of the types in `kinds`, their replies, and the trace's notes. Messages are sorted by
+    arrival time. A message that never arrived is placed at the time when it was sent.
     """
     arrows: list[Arrow | None] = []
     requests: dict[tuple[str, str, int], m.Message] = {}

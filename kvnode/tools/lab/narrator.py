@@ -43,7 +43,10 @@ class Narrator:
         self._reader = reader
         self._solution, self._legend = "", diagrams.LEGEND
         self._answer_start = 0
-        """The index in `html` where the spoilers for the latest quiz question begin. The report collapses them."""
+        """The index in `html` of the first fragment after the latest quiz question.
+
+        The report collapses the fragments from there to the answer, because they give the answer away.
+        """
 
     def _emit(self, text: str, style: str = "", tag: str = "p") -> None:
         width = min(100, _width())
@@ -77,7 +80,7 @@ class Narrator:
         self._answer_start = len(self.html)
 
     def claim(self, holds: object, text: str) -> None:
-        """Report an observation. Raises ClaimError if `holds` is false."""
+        """Assert one of the experiment's claims, and print its description `text`. Raises ClaimError unless `holds`."""
         if not holds:
             self._emit(f"NOT observed: {text}", "failed")
             raise ClaimError(f"the experiment's claim does not hold: {text}")

@@ -1,4 +1,7 @@
-"""A fast clock lets an old write override newer ones."""
+"""A fast clock lets an old write override newer ones.
+
+This module is the interactive experiment `kvnode lab clock`. The command prints the line above as its summary.
+"""
 
 import time
 

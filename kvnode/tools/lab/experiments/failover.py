@@ -1,4 +1,7 @@
-"""A node is isolated, and the others continue without a leader election."""
+"""A node is isolated, and the others continue without a leader election.
+
+This module is the interactive experiment `kvnode lab failover`. The command prints the line above as its summary.
+"""
 
 import asyncio
 import time

@@ -1,4 +1,7 @@
-"""All clients use one key, so one node receives all the requests."""
+"""All clients use one key, so one node receives all the requests.
+
+This module is the interactive experiment `kvnode lab hot-shard`. The command prints the line above as its summary.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Iterable

@@ -1,4 +1,7 @@
-"""Two writes both succeed, but one update is lost."""
+"""Two writes both succeed, but one update is lost.
+
+This module is the interactive experiment `kvnode lab lost-update`. The command prints the line above as its summary.
+"""
 
 import asyncio
 

@@ -1,4 +1,7 @@
-"""Two replicas find a thousand differences among a million keys without listing every key."""
+"""Two replicas find a thousand differences among a million keys without listing every key.
+
+This module is the interactive experiment `kvnode lab merkle`. The command prints the line above as its summary.
+"""
 
 import asyncio
 import json
@@ -53,7 +56,7 @@ async def run(lab: Lab) -> None:
 
 
 async def repair(lab: Lab) -> None:
-    """Make a real node miss some writes, then run `kvnode repair`."""
+    """Make a running node miss some writes, and then run `kvnode repair` to bring it up to date."""
     lab.heading(f"The same comparison on two real nodes, with {KEYS:,} keys")
     lab.narrate(f"""
         n1 and n2 hold the same keys. Then n2's disk is briefly full, and it misses {MISSED} writes: again one key in a
@@ -63,10 +66,10 @@ async def repair(lab: Lab) -> None:
     n1, n2 = await lab.client("Ada", "n1"), await lab.client("Bob", "n2")
 
     async def is_idle(*, is_full: bool) -> bool:
-        """Return whether n1's anti-entropy has run and is now idle, and n2's "disk full" flag equals `is_full`.
+        """Return whether node n1 has finished its anti-entropy sessions, and n2's "disk full" flag equals `is_full`.
 
-        The experiment must wait for this because nodes run an anti-entropy session when they connect. A session that is
-        still running would repair the differences that the experiment is about to create.
+        Nodes start an anti-entropy session when they connect. The experiment waits for its end, because the session
+        would otherwise repair the differences that the experiment is about to create.
         """
         anti_entropy, disk = (await n1.status())["n1"]["anti_entropy"], (await n2.status())["n2"]["disk"]
         return bool(anti_entropy["comparisons"] and not anti_entropy["comparing"] and disk["is_full"] == is_full)

@@ -1,4 +1,7 @@
-"""Writes that need every replica stop when one replica fails."""
+"""Writes that need every replica stop when one replica fails.
+
+This module is the interactive experiment `kvnode lab primary-backup`. The command prints the line above as its summary.
+"""
 
 from kvclient import Kv, QuorumUnreachable
 from kvnode.config import StoreConfig

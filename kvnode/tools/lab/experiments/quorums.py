@@ -1,4 +1,7 @@
-"""The trade-offs of N, R and W, and why R + W > N is not strong consistency."""
+"""The trade-offs of N, R and W, and why R + W > N is not strong consistency.
+
+This module is the interactive experiment `kvnode lab quorums`. The command prints the line above as its summary.
+"""
 
 import asyncio
 import time
@@ -18,7 +21,11 @@ KEYS, REPEATS = 20, 12
 
 
 async def run(lab: Lab) -> None:
-    """Measure each quorum setting, make a quorum read go back in time, and then kill the nodes one by one."""
+    """Compare settings of the read and write quorums (R and W) in three steps.
+
+    The experiment measures each setting, makes a quorum read return an older value than the read before it, and kills
+    the nodes one by one.
+    """
     lab.narrate(f"""
         There are five nodes, and each key has N replicas, here on the first N nodes. A write goes to all replicas and
         waits for W of them. A read waits for R replicas and returns the newest value. R and W are called quorums.

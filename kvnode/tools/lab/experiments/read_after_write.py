@@ -1,4 +1,8 @@
-"""A page shows the old name right after the user changed it."""
+"""A page shows the old name right after the user changed it.
+
+This module is the interactive experiment `kvnode lab read-after-write`. The command prints the line above as its
+summary.
+"""
 
 from kvclient import Kv
 from kvnode.tools.lab.harness import Lab

@@ -1,4 +1,7 @@
-"""Both sides of a network partition write the same key."""
+"""Both sides of a network partition write the same key.
+
+This module is the interactive experiment `kvnode lab split-brain`. The command prints the line above as its summary.
+"""
 
 import asyncio
 

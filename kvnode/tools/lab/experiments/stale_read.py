@@ -1,4 +1,7 @@
-"""A read returns an old value during a network partition."""
+"""A read returns an old value during a network partition.
+
+This module is the interactive experiment `kvnode lab stale-read`. The command prints the line above as its summary.
+"""
 
 from kvclient import KvError
 from kvnode.tools.lab.harness import Lab

@@ -1,4 +1,7 @@
-"""Increments apply in one order, exactly once each, while a node is killed."""
+"""Increments apply in one order, exactly once each, while a node is killed.
+
+This module is the interactive experiment `kvnode lab state-machine`. The command prints the line above as its summary.
+"""
 
 import asyncio
 
@@ -6,11 +9,14 @@ from kvnode.server.messages import Accept, Mutate
 from kvnode.tools.lab.harness import Lab
 
 TICKETS = 30
-"""Number of tickets that each client takes before the node is killed, and again afterwards."""
+"""Number of tickets (counter increments) that each client takes before a node is killed, and again afterwards."""
 
 
 async def run(lab: Lab) -> None:
-    """Kill a node during a stream of increments, then kill one at the moment when a naive retry would count twice."""
+    """Kill a node while clients increment a counter, to show that each increment is applied exactly once.
+
+    A second kill is timed so that a naive retry would apply an increment twice.
+    """
     lab.narrate("""
         Replicas that start in the same state and apply the same commands in the same order stay identical. This is a
         replicated state machine. Ours issues tickets: its state is a number stored on three nodes, and its command is

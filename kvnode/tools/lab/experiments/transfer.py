@@ -1,4 +1,7 @@
-"""A program is killed while it transfers money between two accounts."""
+"""A program is killed while it transfers money between two accounts.
+
+This module is the interactive experiment `kvnode lab transfer`. The command prints the line above as its summary.
+"""
 
 import asyncio
 import sys
