@@ -328,19 +328,21 @@ class Store(StoreHandle[V]):
 
         Without `complete`, the scan is eventually consistent: each partition is read from one replica. A key that
         exists throughout the scan is returned if that replica has it. A key that changes during the scan may be
-        returned with its old value, with its new value, or not at all. A replica that was down lacks recent writes
-        until it is repaired, and one that crashed may not know the outcome of its last writes. If a node fails, its
-        partitions continue on the next replica after the last key received. A replica may lag behind what this client
-        has seen, for example just after a transaction. The affected keys are then read again with `get`.
+        returned with its old value, with its new value, or not at all.
+
+        A replica that was down lacks recent writes until it is repaired. A replica that crashed may not know the
+        outcome of its last writes. A replica may also lag behind what this client has seen, for example just after a
+        transaction. In that last case, the scan reads the affected keys again with `get`. If a node fails, the scan
+        continues on the next replica, after the last key received.
 
         A complete scan reads each partition from a read quorum. If the replicas disagree about a key, it makes a strong
         read of that key. A complete scan takes about twice the work.
 
         A scan reads every partition, however few keys match. In a store with `hash_tags`, a prefix that contains a
-        whole tag, such as `"user:{42}:"`, reads only one. The same holds for `count` and `delete_prefix`.
+        whole tag, such as `"user:{42}:"`, reads only one partition. The same holds for `count` and `delete_prefix`.
 
-        A store with a `model` omits held locks. It recognizes them by their values, so a scan with `values=False`
-        includes them.
+        In a store with a `model`, the scan omits the keys of held locks. It recognizes those keys by their values, so a
+        scan with `values=False` includes them.
 
         Args:
             prefix: Return only keys that start with this prefix.
@@ -351,9 +353,9 @@ class Store(StoreHandle[V]):
             reverse: Start with the greatest key. `after` and `before` still mean "greater than" and "less than".
             values: If False, only `Item.key` is filled in.
             limit: Maximum number of items. None means no limit.
-            complete: Include every write that a quorum acknowledged before the scan started. None means True if the
-                store's consistency is "strong", except that a missing quorum is not an error: the scan logs a warning
-                and continues with eventual consistency.
+            complete: Include every write that a quorum acknowledged before the scan started. The default, None, acts as
+                True in a store with "strong" consistency, and as False elsewhere. With None, a missing quorum is not an
+                error: the scan logs a warning and continues with eventual consistency.
             internal: Include "lock-tokens", the store's fencing token counter. Set this when you copy a store, so that
                 tokens keep increasing in the copy.
             timeout: Seconds allowed for each page. None uses the store's default.
@@ -389,8 +391,11 @@ class Store(StoreHandle[V]):
         """Iterate over the states of `key`: first its current item, and then the latest item after each change.
 
         Intermediate states may be skipped, but the latest is always delivered, and states never go back in time. The
-        one exception is an eventual write whose only replica stays unreachable for a long time. A change that the
-        watched replica has missed is detected within 30 s. The watch survives connection and node failures.
+        one exception to this guarantee is an eventual write that reached only one replica, if that replica stays
+        unreachable for a long time.
+
+        The watch polls one replica. If that replica misses a change, the watch detects the change within 30 s. The
+        watch survives connection and node failures.
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
@@ -574,10 +579,11 @@ class Store(StoreHandle[V]):
 
         Raises:
             DeadlineExceeded: No run committed within `timeout`. Nothing was changed.
-            InvalidRequest: `function` returned a coroutine or a generator instead of running it, or it keeps
-                invalidating its own reads by writing through the client instead of the transaction.
-            OutcomeUnknown: The commit may or may not have been applied. It has no operation id to retry with, so if you
-                need to find out later, have `function` also write a marker key.
+            InvalidRequest: The result of `function` is a coroutine or a generator, whose code has not run. Also raised
+                if `function` keeps invalidating its own reads, by writing through the client instead of the
+                transaction.
+            OutcomeUnknown: The commit may or may not have been applied. There is no operation id to retry with. To be
+                able to check the outcome later, have `function` also write a marker key.
             KvError: A read or the commit failed. Nothing was changed.
         """
         if iscoroutinefunction(function):  # its body would silently never run
@@ -643,7 +649,7 @@ class Store(StoreHandle[V]):
         `wait` is None and this thread already holds it, the client warns once, and waits.
 
         Args:
-            key: The key that represents the lock. It must be a key of its own, not the one whose data it protects.
+            key: The key that represents the lock. It must differ from the keys of the data that the lock protects.
             ttl: Seconds after which the lock is released if its holder stalls, is cut off or dies.
             wait: Seconds to wait for the lock. None waits indefinitely. 0 tries once, without regard to other waiters.
             value: Identifies the holder. Other clients can read or watch `key`, whose value is `{"token": ...,
@@ -1009,10 +1015,11 @@ class Kv(Session):
         applied until `timeout` seconds from now. Its outcome can be queried for one more minute, unless a thousand
         other clients have changed the key since.
 
-        When this client receives the id object itself, it knows that the id is unused, so a rejection is definite. For
-        that to hold, do not use the string form until the first call has ended or its process has exited. A call with
-        the string form counts as a retry: if it is rejected, an earlier call may still be applied, so it raises
-        `OutcomeUnknown`.
+        Pass the id object to the first call on this client. The client then knows that the id is unused, so it can
+        report a rejection as definite. Do not use the string form until that call has ended or its process has exited.
+
+        A call with the string form counts as a retry. If it is rejected, it raises `OutcomeUnknown`, because an earlier
+        call may still be applied.
 
         Args:
             timeout: Seconds during which the write can be applied. None uses the client's default timeout.

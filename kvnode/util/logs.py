@@ -92,7 +92,7 @@ def configure(name: str, level: str, *, as_json: bool, is_kept: bool) -> None:
 def is_kept() -> bool:
     """Return whether this process's stderr is saved as a log for later reading.
 
-    If it is, the caller must also write a fatal error as a log record.
+    In that case, a caller that prints a fatal error should log it instead, so that it has a timestamp.
     """
     return any(isinstance(one.formatter, _Text) and one.formatter.is_kept for one in logging.getLogger().handlers)
 

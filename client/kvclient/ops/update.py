@@ -67,9 +67,9 @@ class Update:
         self.deadline_s = loop.time() + self.timeout_s
         self.outcome: asyncio.Future[Item | BaseException] = loop.create_future()
         self.since = 0
-        """The number of reads and writes that the key's update queue had sent before this call joined the queue.
+        """How many requests the client had sent for concurrent `update` calls on this key when this call started.
 
-        If the queue's count is now higher, the key's value was fetched after this call started, and so is not stale.
+        The reply to any later request is recent enough for this call, which then needs no read of its own.
         """
         self.made = b""
         self.raised: BaseException | None = None

@@ -61,10 +61,10 @@ second, regardless of their timeouts.
 """
 
 AHEAD_MS: Final = 5000
-"""How far an operation's issue time may be ahead of the current ballot's time before it counts as wrong or forged.
+"""How far an operation's issue time may be ahead of the current ballot's time without any restriction.
 
-Operations that are further ahead may fill only half of a key's deduplication table. They could otherwise block the
-whole table, because a result cannot be evicted before its issue time.
+Operations that are further ahead, because of a wrong or forged clock, may fill only half of a key's deduplication
+table. They could otherwise block the whole table, because a result cannot be evicted before its issue time.
 """
 
 FORGOTTEN: Final = 0

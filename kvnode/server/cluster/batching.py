@@ -45,7 +45,7 @@ _SLOT_BITS: Final = 8
 _SLOT_MASK: Final = 255
 
 Item = tuple[bytes, ...]
-"""The fields of one key's request."""
+"""One entry of a batch of prepares, accepts or reads: the key, followed by that request's other fields."""
 
 
 class RequestKind:

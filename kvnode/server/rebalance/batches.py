@@ -162,9 +162,10 @@ class Batches:
         return self._summaries.get((start, selection))
 
     def remember(self, start: bytes, selection: Selection, batch: Batch) -> Summary:
-        """Compute and return the summary of a batch of rows, and cache it if that is safe.
+        """Return the summary of a batch of rows, which includes a digest by which a peer can tell that it has them.
 
-        The batch must have been read in the current epoch.
+        The summary is cached if the rows are on disk and none holds an undecided proposal. The batch must have been
+        read in the current epoch.
         """
         summary = batch.summarize()
         self.note_held(summary.digest)

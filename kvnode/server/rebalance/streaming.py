@@ -241,7 +241,7 @@ class Streaming:
     # -- sending
 
     def _begin(self, epoch: int) -> None:
-        """Start streaming each partition that this node replicates to its new replicas."""
+        """Start sending this node's partitions to the nodes that become their replicas in the membership change."""
         if epoch != self._view.epoch:
             return
         self._promised, self._batches.is_flushed = self._registers.promised(), True

@@ -204,9 +204,10 @@ class StrongReads:
             self._hedged.pop(rpc, None)
 
     def on_event(self, reading: Reading, index: int, reply: m.Message | NoReply) -> Found:
-        """Advance a strong read after any event other than a digest from node `index`.
+        """Handle one event of a strong read, and return the read's result, an error code or its next step.
 
-        The event is a replica's full state, a rejection, a missing reply, or the expiry of the hedge timer.
+        The event is the full state of replica `index`, its rejection, its missing reply, or the expiry of the hedge
+        timer. Digests go to `on_digest` instead.
         """
         if isinstance(reply, m.Promise):
             return self._on_state(reading, parse_promise(reply))

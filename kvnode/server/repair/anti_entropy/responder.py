@@ -89,10 +89,9 @@ class Delivery:
         self.skip_commits = 0
         """Number of upcoming batches whose records are sent without first asking which ones the peer lacks."""
         self.skip_commits_next = 1
-        """Number of batches that will be sent directly the next time that the peer turns out to lack most of a batch.
+        """The next value of `skip_commits`: how many batches to send without first asking which records the peer lacks.
 
-        Such a batch is sent without first asking which records the peer lacks. The number grows exponentially while the
-        peer keeps lacking the records.
+        It is used when the peer turns out to lack most of a batch, and roughly doubles each time that this happens.
         """
 
 
