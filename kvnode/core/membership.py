@@ -106,7 +106,7 @@ def unpack(packed: bytes) -> Epoch:
         stores = record_from_list(more[0]) if more else NO_RECORD
         if len(more) > 1 or (stores.tables and "default" not in stores.tables):
             raise ValueError("malformed epoch: unknown fields, or store settings without a default store")
-        ring, *following = map(_ring_from_list, rings)
+        ring, *following = [_ring_from_list(each) for each in rings]
         places = {str(name): (str(host), int(port)) for name, (host, port) in addresses.items()}
         if {node.id for each in (ring, *following) for node in each.nodes} - set(places):
             raise ValueError("malformed epoch: a node has no address")
