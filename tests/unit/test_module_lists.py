@@ -1,6 +1,7 @@
 """Lists that name modules in strings. A stale entry would otherwise go unnoticed after a move."""
 
 import ast
+import re
 import sys
 import tomllib
 from importlib import import_module
@@ -63,6 +64,15 @@ def test_compiled_code_does_not_suspend_while_it_handles_an_exception():
                 found.append(f"{path}:{node.lineno}")
             if isinstance(node, ast.AsyncWith) and suspends(node.body):  # `__aexit__` is awaited in a handler
                 found.append(f"{path}:{node.lineno}")
+    assert found == []
+
+
+def test_compiled_code_unpacks_no_map():
+    """mypyc replaces an exception from the mapped function with one about too few values (decision 0006)."""
+    found = []
+    for path in hatch_build.compiled_sources():
+        source = (hatch_build.ROOT / path).read_text("utf-8")
+        found += [f"{path}: {line}" for line in re.findall(r"^ *(\w+,[\w, *]* = map\(.*)", source, re.MULTILINE)]
     assert found == []
 
 
