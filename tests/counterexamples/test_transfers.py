@@ -64,7 +64,9 @@ def a_replica_that_missed_a_write_is_sent_it(*, is_strong: bool) -> None:
     settle(world)
     lost.stop()
     assert not visible_body(world.register(b, "k").latest).endswith(b"new")
+    catch(world, m.TreeRoots, optional=True)  # anti-entropy would repair the key too
     world.exchange(c, d, a, b, c, d)
+    settle(world)
     assert world.has_everything(b)
     claim(visible_body(world.register(b, "k").latest).endswith(b"new"), "a replica counts as complete without a write")
 

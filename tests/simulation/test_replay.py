@@ -17,7 +17,7 @@ from scripts.harness.simulator.shrink import shrink
 from scripts.harness.simulator.swarm import Bias, draw
 
 ROOT = Path(__file__).resolve().parents[2]
-SEEDS = (24, 25, 6)
+SEEDS = (25, 24, 6)
 MUTANT = "accept_quorum_is_one"
 
 

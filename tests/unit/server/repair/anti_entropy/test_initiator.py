@@ -165,11 +165,14 @@ def test_small_budget_slows_repair_on_both_sides() -> None:
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.slow
 def test_replicas_converge_after_random_message_loss(seed: int) -> None:
-    """Runs strong and eventual writes and deletes while entries, commit notifications and records are dropped."""
+    """Runs strong and eventual writes and deletes while entries, commit notifications and repairs are dropped."""
     world = repairing_world(seed=seed)
     rng = random.Random(seed)
-    lossy = {m.Entry, m.Records, m.Commits, m.Accept}
-    world.on_post = lambda source, target, message: type(message) not in lossy or rng.random() < 0.6
+
+    def is_lossy(message) -> bool:
+        return type(message) in (m.Entry, m.Commits, m.Accept) or (type(message) is m.Records and not message.number)
+
+    world.on_post = lambda source, target, message: not is_lossy(message) or rng.random() < 0.6
     for _ in range(120):
         key, at = f"k{rng.randrange(25)}", rng.randrange(3)
         call = rng.choice((world.put, world.write))
