@@ -28,7 +28,7 @@ __all__ = [  # noqa: RUF022
     "Address", "CONNECT_TIMEOUT_S", "Url", "from_environment", "is_url", "parse_seconds", "parse_seeds", "parse_url",
     # Validate input by the client's rules, and suggest a name for a misspelled one.
     "MAX_AGE_S_MAX", "OPERATIONS_MAX", "Operation", "closest", "key_bytes", "seconds", "store_prefix",
-    # Read the routing table, and judge the nodes' status as `Kv.health` does.
+    # Read the routing table, and evaluate the nodes' status as `Kv.health` does.
     "SERVING", "Table", "UNRESPONSIVE", "UP", "degraded_nodes", "describe_cause", "evaluate",
     # Work on a whole cluster's data with bounded concurrency.
     "BYTES_IN_FLIGHT_MAX", "IN_FLIGHT_MAX", "Partitions", "each",

@@ -43,7 +43,7 @@ The baseline estimates the clients' p99 latency without repair traffic. At the m
 of a high p99, so the baseline should rise to the observed p99 quickly.
 """
 DEFICIT_MAX_S: Final = 10.0
-"""Maximum debt of the token bucket, measured in seconds of repair at the full rate.
+"""Maximum deficit of the token bucket, measured in seconds of repair at the full rate.
 
 Repairs that arrive from other nodes are charged to the bucket and can make it negative. A sender waits at most this
 long before it sends more.
@@ -96,8 +96,8 @@ class RateLimiter:
     def charge(self, now_s: float, size_bytes: int, operations: int = 1) -> None:
         """Deduct the cost of a repair that another node has sent from the token bucket, which may become negative.
 
-        The debt is capped at `DEFICIT_MAX_S` seconds of repair, because a sender never waits longer than that before it
-        sends more. Without the cap, the debt would keep growing, and this node could never send its own repairs.
+        The deficit is capped at `DEFICIT_MAX_S` seconds of repair, because a sender never waits longer than that before
+        it sends more. Without the cap, the deficit would keep growing, and this node could never send its own repairs.
         """
         self._fill(now_s)
         lowest = (

@@ -133,13 +133,13 @@ def violations(calls: Sequence[Call], onset_s: float, slow_s: float, slow_share_
         for kind in sorted({call.kind for call in failed})
         if (alike := sorted((call for call in failed if call.kind == kind), key=lambda call: call.began_s))
     ]
-    judged = [call for call in calls if call.began_s >= settled_s and call.kind != _LARGE]
+    checked = [call for call in calls if call.began_s >= settled_s and call.kind != _LARGE]
     wait_s = _QUEUED_BYTES_MAX / SLOW_LINK_BYTES_PER_S if any(call.kind == _LARGE for call in calls) else 0.0
-    slow = [call for call in judged if call.took_s > slow_s + wait_s * _CROSSINGS.get(call.kind, 0)]
-    if len(slow) > slow_share_max * len(judged):
+    slow = [call for call in checked if call.took_s > slow_s + wait_s * _CROSSINGS.get(call.kind, 0)]
+    if len(slow) > slow_share_max * len(checked):
         kinds = ", ".join(f"{number} {kind}" for kind, number in Counter(call.kind for call in slow).most_common())
         found.append(
-            f"{len(slow)} of {len(judged)} calls that began at least {SETTLE_S:g} s after the onset took more than"
+            f"{len(slow)} of {len(checked)} calls that began at least {SETTLE_S:g} s after the onset took more than"
             f" {slow_s * 1000:.0f} ms, up to {max(call.took_s for call in slow) * 1000:.0f} ms ({kinds})"
         )
     return found

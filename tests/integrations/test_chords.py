@@ -363,7 +363,7 @@ def test_a_task_transfers_no_more_in_a_large_chord(workers: Workers, monkeypatch
 def test_a_chord_is_renewed_while_tasks_finish(new_workers: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     workers = new_workers(result_expires=100, result_chord_expires=1000)
 
-    def life_s(name: str) -> float:
+    def ttl_s(name: str) -> float:
         return round(
             workers.kv.get(f"celery-task-meta-{workers.result(name).id}").expires_at.timestamp() - time.time(), -2
         )
@@ -377,9 +377,9 @@ def test_a_chord_is_renewed_while_tasks_finish(new_workers: Any, monkeypatch: py
         workers.finish("b")
     after = {item.key: item.expires_at for item in workers.chord_keys()}
     assert [after[key] > expiry for key, expiry in before.items()] == [True] * 5
-    assert life_s("a") == 1000
+    assert ttl_s("a") == 1000
     workers.finish("c")
-    assert life_s("a") == 100
+    assert ttl_s("a") == 100
 
 
 def test_a_chord_of_release_0_3_is_renewed_too(workers: Workers) -> None:

@@ -20,7 +20,7 @@ from typing import Final
 
 COUNTER_BITS: Final = 16
 WRITER_LOCAL_BITS: Final = 24
-"""The number of low bits of a writer id that change over a node's life. The other bits come from the node's id.
+"""The number of low bits of a writer id that change when a node restarts. The other bits come from the node's id.
 
 `writer_id` describes the layout.
 """

@@ -151,7 +151,7 @@ class Peers:
         self.lossy = 0
         """Bitmask of the nodes that may miss messages: suspected nodes, and nodes that recently rejected a message."""
         self.transferring = 0
-        """Bitmask of the nodes with which a large message is being exchanged, judging by recent chunks."""
+        """Bitmask of the nodes with which a large message is being exchanged, according to recent chunks."""
         self.health = NodeHealth()
         """The local node's assessment of its own health."""
         self.late_s = 0.0

@@ -115,7 +115,7 @@ class DirectoryIdentity:
 
 @dataclass(frozen=True, slots=True)
 class LastRun:
-    """Facts about a node's previous run, read from the JSON files of its data directory.
+    """The state of a node's previous run, read from the JSON files of its data directory.
 
     The start-up check compares the database with them to detect lost data.
     """

@@ -98,7 +98,7 @@ def test_a_promise_is_spelled_out_only_if_the_coordinator_lacks_its_record() -> 
         world.run(0.1)
         promises = watch(world, m.Promise)
         calls = put_all(world, [*KEYS, "new"], check=m.CHECK_ABSENT)
-    world.queues.pop((1, 0))  # the coordinator never hears of that write
+    world.queues.pop((1, 0))  # the coordinator never learns of that write
     world.run()
     assert [call.value for call in calls[:-1]] == [b"newer", *[b"old"] * (len(KEYS) - 1)]
     assert calls[-1].kind is m.Applied
