@@ -147,26 +147,29 @@ async def wait_for_convergence(
 ) -> Convergence:
     """Poll until the replicas of all `keys` have converged, or until `within_s` seconds have passed.
 
+    The timeout starts at the end of each pass over all keys, which on a busy machine can take as long as the timeout.
+
     If the addresses of `nodes` are given, those nodes must also have no pending hints, proposals or transactions. All
     keys are then checked once more, because a late decision may have changed them. In this mode the timeout restarts
     whenever the number of problems reaches a new low, up to a total of `TIMEOUT_FACTOR_MAX` times `within_s`.
     """
     began_s = monotonic()
     until_s, fewest = within_s, math.inf
-    left = list(keys)
+    left, is_full_pass, needs_full_pass = list(keys), True, bool(nodes)
     while True:
         pending = pending_work(await probe.statuses(nodes))
         states = await differing(kv, left)
         after_s = monotonic() - began_s
         problems = len(states) + sum(pending.values())
-        if nodes and problems < fewest:
+        needs_full_pass = needs_full_pass or bool(pending)
+        if is_full_pass or (nodes and problems < fewest):
             until_s, fewest = min(after_s + within_s, TIMEOUT_FACTOR_MAX * within_s), problems
         if not problems:
-            if not nodes or len(left) == len(keys):
+            if is_full_pass or not needs_full_pass:
                 return Convergence(len(keys), after_s)
-            left = list(keys)
+            left, is_full_pass, needs_full_pass = list(keys), True, False
         elif after_s >= until_s:
             return Convergence(len(keys), None, states, list(pending))
         else:
-            left = [state.key for state in states]
+            left, is_full_pass = [state.key for state in states], False
             await asyncio.sleep(POLL_S)

@@ -163,6 +163,18 @@ async def test_progress_extends_the_timeout_up_to_a_limit(
     assert (converged.after_s is not None) == is_converged
 
 
+@pytest.mark.parametrize("nodes", [[], [("127.0.0.1", 1)]])
+@pytest.mark.parametrize("is_repaired", [True, False])
+async def test_a_difference_that_a_slow_pass_finds_gets_the_whole_timeout(
+    scripted_statuses, monkeypatch, nodes, is_repaired
+) -> None:
+    """Reading all keys takes as long as the timeout. A purge makes "b" differ briefly during the second pass."""
+    kv: Any = ScriptedKv(a=[OTHER, SAME] if is_repaired else [OTHER], b=[SAME, OTHER, SAME], c=[SAME])
+    monkeypatch.setattr(convergence, "monotonic", lambda: len(kv.explained))
+    converged = await wait_for_convergence(kv, ["a", "b", "c"], 3, nodes)
+    assert [each.key for each in converged.differing] == ([] if is_repaired else ["a"])
+
+
 def test_convergence_result_is_formatted_for_a_table() -> None:
     assert [Convergence(0, 0.1).after, Convergence(3, 0.14).after, Convergence(3, None, [OTHER]).after] == [
         "-",
