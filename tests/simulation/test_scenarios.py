@@ -160,6 +160,7 @@ def test_replica_is_permanently_bound_by_its_promises() -> None:
     with pytest.raises(Violation, match="promise was lost"):
         oracle.on_start(0, low)
     oracle.on_start(0, high)
+    oracle.on_start(0, low, past_ring_keys={KEY})  # R39: the replica never votes on that key again
 
 
 def test_unchosen_proposal_must_not_be_returned() -> None:

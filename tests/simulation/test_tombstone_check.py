@@ -108,6 +108,16 @@ def test_removal_does_not_wait_for_the_copy_of_a_node_whose_join_was_aborted() -
     assert replicas.oracle.tombstones.count == 1
 
 
+def test_removal_does_not_wait_for_a_leftover_copy_of_a_node_that_joins_again() -> None:
+    """R42: the newest ring has the node as a replica, but the node has yet to adopt it and drop its rows."""
+    replicas = Replicas()
+    replicas.write(3, replicas.tombstone)
+    replicas.anchor_and_settle()
+    replicas.oracle.has_entered = lambda replica, key: replica in REPLICAS
+    replicas.write(0, EMPTY_KEY_STATE)
+    assert replicas.oracle.tombstones.count == 1
+
+
 def test_a_proposal_is_chosen_once_the_replicas_that_lack_it_are_declared_dead() -> None:
     oracle, value = Oracle(3, replicas=3), committed(1, b"\0value")
     for replica in (0, 1):

@@ -21,7 +21,7 @@ from __future__ import annotations
 import struct
 from bisect import bisect_left, insort
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -185,6 +185,8 @@ class Oracle:
         """Returns how many replicas of a key are not declared dead. Writes do not wait for dead replicas (R41)."""
         self.is_replica: Callable[[int, bytes], bool] = lambda replica, key: True
         """Returns whether a disk belongs to a replica of a key in the newest ring."""
+        self.has_entered: Callable[[int, bytes], bool] = lambda replica, key: True
+        """Returns whether a node replicates a key in its own ring. If not, it will drop its row of the key (R42)."""
         self._lost = 0
         """Bitmask of the replicas whose disks are permanently lost."""
         self._sides: dict[int, int] = {}
@@ -213,7 +215,11 @@ class Oracle:
                 self._check_kept(replica, key, before, key_state)
             disks = known.disks
             if key_state == EMPTY_KEY_STATE:  # after an aborted join, a node holds a copy until it drops it (R43)
-                disks = {other: row for other, row in disks.items() if other == replica or self.is_replica(other, key)}
+                disks = {
+                    other: row
+                    for other, row in disks.items()
+                    if other == replica or (self.is_replica(other, key) and self.has_entered(other, key))
+                }
             self.tombstones.on_row(replica, key, _name(key), disks, key_state, self._now_ms())
             known.disks[replica] = key_state
         if key_state.accepted_ballot:
@@ -257,12 +263,21 @@ class Oracle:
                 f"{_name(key)}: {_record(stored)}, {_record(key_state.committed)}",
             )
 
-    def on_start(self, replica: int, restart_promise: Ballot, floors: Mapping[bytes, Ballot] = NO_FLOORS) -> None:
+    def on_start(
+        self,
+        replica: int,
+        restart_promise: Ballot,
+        floors: Mapping[bytes, Ballot] = NO_FLOORS,
+        past_ring_keys: Container[bytes] = (),
+    ) -> None:
         """Check that a starting replica still honours every promise that it ever sent (R9, R11).
 
-        For a purged key, the partition's floor must cover the promise (R36).
+        For a purged key, the partition's floor must cover the promise (R36). `past_ring_keys` are the keys that chose
+        the rings which the replica has already adopted. It never votes on them again (R39), so it may forget them.
         """
         for key, known in self._keys.items():
+            if key in past_ring_keys:
+                continue
             given, key_state = known.promises.get(replica, NO_BALLOT), known.disks.get(replica, EMPTY_KEY_STATE)
             floor = (
                 NO_BALLOT if key_state.accepted_ballot or key_state.committed_ballot else floors.get(key[:2], NO_BALLOT)

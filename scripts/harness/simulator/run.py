@@ -207,6 +207,7 @@ class Trial:
         self.world.on_disk_lost = self.oracle.on_disk_lost
         self.oracle.live_replica_count = self.world.live_replica_count
         self.oracle.is_replica = lambda replica, key: replica in [host.replica for host in self.world.owners(key[2:])]
+        self.oracle.has_entered = self._has_entered
         self.operator = Operator(self.world, scenario, self.nemesis)
         self.settings = SettingsOperator(self.world, scenario)
         self.oracle.on_last_copy = self.nemesis.on_last_copy
@@ -215,6 +216,10 @@ class Trial:
         self.unjudged = 0
         self.batches: Counter[str] = Counter()
         self._tasks: dict[str, asyncio.Task[None]] = {}
+
+    def _has_entered(self, replica: int, key: bytes) -> bool:
+        hosts = (host for host in self.world.hosts if host.replica == replica and host.has_run)
+        return all(host.node.view.of_key(key).is_local for host in hosts)
 
     def _on_durable(self, replica: int, key: bytes, key_state: KeyState) -> None:
         self.oracle.on_durable(replica, key, key_state)

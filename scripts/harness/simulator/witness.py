@@ -19,6 +19,7 @@ from kvnode.core.model.record import Entry, Record, entry_version
 from kvnode.core.paxos.register import visible_body
 from kvnode.server import messages as m
 from kvnode.server.cluster.batching import item_number
+from kvnode.server.cluster.view import ring_key
 from kvnode.server.replica.tombstones import parse_ack
 from kvnode.testing.simulation.world import SimHost
 from scripts.harness.simulator.oracle import AcceptQuorums, Oracle
@@ -47,7 +48,8 @@ def witness(host: SimHost, oracle: Oracle) -> None:
     if not host.is_up:
         return
     table, replica = host.node._table, host.replica
-    oracle.on_start(replica, host.node.registers._restart_promise, host.node.registers.floors)
+    past_ring_keys = {ring_key(number) for number in range(host.node.view.membership.number)}
+    oracle.on_start(replica, host.node.registers._restart_promise, host.node.registers.floors, past_ring_keys)
     purge = table[m.PurgeBatch]
 
     def on_purge(link: Any, batch: m.PurgeBatch) -> None:
