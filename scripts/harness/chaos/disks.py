@@ -5,6 +5,7 @@ Apart from filling the disk, these must be applied only while the node is stoppe
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 import subprocess
@@ -26,6 +27,7 @@ from kvnode.server.storage.log_format import (
 SMALL_DISK_BYTES = 192 << 20
 _ENTER = ("unshare", "--user", "--map-root-user", "--mount")
 _INSIDE = "KVNODE_CHAOS_NAMESPACE"
+_FILL_ATTEMPTS = 20
 _BALLAST = "ballast"
 _SECTOR_BYTES = 512
 
@@ -68,12 +70,20 @@ class SmallDisk:
         subprocess.run(["umount", "--lazy", str(self.path)], check=False, capture_output=True)
 
     def fill(self, leave_bytes: int) -> None:
-        """Allocate all free space except `leave_bytes`."""
-        usage = os.statvfs(self.path)
-        taken = usage.f_bavail * usage.f_frsize - leave_bytes
-        if taken > 0:
-            with open(self.path / _BALLAST, "ab") as ballast:
-                os.posix_fallocate(ballast.fileno(), ballast.tell(), taken)
+        """Allocate all free space except `leave_bytes`. Try again if the node has taken some of it meanwhile."""
+        for attempts_left in reversed(range(_FILL_ATTEMPTS)):
+            usage = os.statvfs(self.path)
+            taken = usage.f_bavail * usage.f_frsize - leave_bytes
+            if taken <= 0:
+                return
+            try:
+                with open(self.path / _BALLAST, "ab") as ballast:
+                    os.posix_fallocate(ballast.fileno(), ballast.tell(), taken)
+            except OSError as error:
+                if error.errno != errno.ENOSPC or not attempts_left:
+                    raise
+            else:
+                return
 
     def free(self) -> None:
         """Release the space allocated by `fill`."""

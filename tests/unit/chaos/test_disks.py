@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 import random
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -60,3 +63,17 @@ async def test_flipping_a_bit_twice_restores_the_file(tmp_path: Path) -> None:
 def test_flipping_a_bit_of_a_deleted_file_does_nothing(tmp_path: Path) -> None:
     disks.Flip(tmp_path / "gone.sst", 0, 0).apply()
     assert not (tmp_path / "gone.sst").exists()
+
+
+def test_a_disk_is_filled_although_its_node_takes_space_at_the_same_time(tmp_path, monkeypatch) -> None:
+    free_blocks, allocated = [8, 5], []
+
+    def allocate(descriptor, offset, size):
+        if size > 5 * 4096:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        allocated.append(size)
+
+    monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_bavail=free_blocks.pop(0), f_frsize=4096))
+    monkeypatch.setattr(os, "posix_fallocate", allocate, raising=False)
+    disks.SmallDisk(tmp_path).fill(0)
+    assert allocated == [5 * 4096]
