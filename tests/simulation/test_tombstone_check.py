@@ -97,6 +97,15 @@ def test_settling_requires_gc_grace_to_have_passed() -> None:
         replicas.anchor_and_settle(after_ms=1999)
 
 
+def test_a_new_replica_starts_no_grace_period_if_it_is_sent_the_unsettled_tombstone_first() -> None:
+    """R42: of the two old replicas that stream to it, only one has settled the tombstone."""
+    replicas = Replicas()
+    replicas.anchor_and_settle(settled=1)
+    replicas.write(3, replicas.tombstone)
+    replicas.write(3, replicas.settled._replace(anchored_ms=int(replicas.now_ms)))
+    assert replicas.oracle.tombstones.is_settled(KEY, replicas.tombstone.committed_ballot)
+
+
 def test_removal_does_not_wait_for_the_copy_of_a_node_whose_join_was_aborted() -> None:
     replicas = Replicas()
     replicas.write(3, replicas.tombstone)

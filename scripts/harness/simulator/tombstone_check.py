@@ -111,7 +111,8 @@ class TombstoneChecker:
             return
         # A new replica stores a tombstone that another has settled in one step, and starts no grace period (R42).
         ballot = key_state.committed_ballot
-        is_streamed = key_state.settled and ballot in state.settled and before.committed_ballot < ballot
+        was_anchored = before.committed_ballot >= ballot and before.anchored_ms > 0
+        is_streamed = key_state.settled and ballot in state.settled and not was_anchored
         if key_state.anchored_ms and not is_streamed:
             state.anchored.setdefault(ballot, {}).setdefault(replica, key_state.anchored_ms)
         if key_state.settled:
