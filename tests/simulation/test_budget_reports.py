@@ -150,6 +150,28 @@ async def test_a_full_store_admits_exactly_the_transactions_that_do_not_grow_it(
             await store.transact({"new": [Put(1)], "absent": [Delete()]})
 
 
+@pytest.mark.patches
+@cluster(when_full="refuse")
+async def test_a_transaction_frees_space_although_the_first_replica_is_behind(world):
+    behind, *_ = replicas = world.owners(b"cache\0k0")
+    new = next(key for key in map("n{}".format, range(20)) if world.owners(f"cache\0{key}".encode())[0] not in replicas)
+    async with kvclient.connect(world.addresses, consistency="strong") as kv:
+        store = kv.store("cache")
+        await fill(store, range(1, 20))
+        world.crash(behind.index)
+        await fill(store, [0])
+        await asyncio.sleep(1)
+        world.start(behind.index)
+        await asyncio.sleep(0.001)
+        behind.node._table.update(dict.fromkeys((m.Hints, m.Records, m.TreeRoots), lambda link, message: None))
+        behind.node.background.anti_entropy.tick = lambda now_s: None
+        await asyncio.sleep(3)
+        assert all(host.node.peers.responsive >> behind.index & 1 for host in world.hosts)
+        assert behind.node.registers.awaited > 0
+        assert not behind.node.registers.known(behind.node.view.of(b"cache\0k0").prefix + b"cache\0k0").committed_ballot
+        await store.transact({new: [Put(VALUE)], "k0": [Delete()]})
+
+
 @pytest.mark.reaches("lock-allowance-spent")
 @cluster(when_full="refuse")
 async def test_a_store_far_above_its_budget_admits_a_bounded_number_of_locks(world):
@@ -168,6 +190,20 @@ async def test_a_store_far_above_its_budget_admits_a_bounded_number_of_locks(wor
 
 
 # -- eviction
+
+
+@cluster()
+async def test_evictions_are_noticed_although_a_write_to_another_partition_adds_as_much(world):
+    """R157: the node's total stays the same, but the size of the partitions that it leads does not."""
+    node = world.owners(b"cache\0k0")[0].node
+    async with kvclient.connect(world.addresses, consistency="strong") as kv:
+        await fill(kv.store("cache"), [0], VALUE * 5)
+    gauge, led = node.budgets._budgets["cache"].gauge, node.view.of(b"cache\0k0").prefix
+    other = next(at for at, part in enumerate(node.usage.partitions) if part is not None and at not in gauge.led)
+    size = gauge.size_bytes()
+    node.usage.partitions[int.from_bytes(led, "big")].counts(led + b"cache\0k0").add(-1, -size, 0)
+    node.usage.partitions[other].counts(other.to_bytes(2, "big") + b"cache\0k").add(1, size, 0)
+    assert gauge.size_bytes() == 0
 
 
 @inside(lambda: serving(replace(six(), limits=Limits(repair_operations_per_s=0.01))))

@@ -46,18 +46,21 @@ class Counts:
     `total` may refer to another `Counts` that holds a sum. Every change is then applied to that sum too.
     """
 
-    __slots__ = ("keys", "live_bytes", "tombstones", "total")
+    __slots__ = ("changed_bytes", "keys", "live_bytes", "tombstones", "total")
 
     def __init__(self) -> None:
         self.keys = 0
         self.live_bytes = 0
         self.tombstones = 0
+        self.changed_bytes = 0
+        """The sum of all increases and decreases of `live_bytes`, which do not cancel each other out."""
         self.total: Counts | None = None
 
     def add(self, keys: int, live_bytes: int, tombstones: int) -> None:
         """Add to the counts. The numbers may be negative."""
         self.keys += keys
         self.live_bytes += live_bytes
+        self.changed_bytes += -live_bytes if live_bytes < 0 else live_bytes
         self.tombstones += tombstones
         if self.total is not None:
             self.total.add(keys, live_bytes, tombstones)
@@ -143,6 +146,11 @@ class StoreUsage:
             return Usage(total.keys, total.live_bytes, total.tombstones)
         name = store.encode()
         return _sum([part.stores[name] for part in self.partitions if part is not None and name in part.stores])
+
+    def changed_bytes(self, store: str) -> int:
+        """Return a running total of the bytes that were added to or removed from a declared store on this node."""
+        total = self._totals.get(store)
+        return 0 if total is None else total.changed_bytes
 
     def share(self, store: str) -> float:
         """Return the fraction of all partitions in which this node has counted the usage of `store`.

@@ -32,6 +32,7 @@ from kvnode.server.coordinator.budget.growth import (
 )
 from kvnode.server.coordinator.budget.lock_allowance import LockAllowance
 from kvnode.server.coordinator.budget.lock_records import is_lock_record
+from kvnode.server.coordinator.budget.recency import partition_of
 from kvnode.server.coordinator.budget.store_budget import POLL_S, StoreBudget
 from kvnode.server.coordinator.request import Request
 from kvnode.server.coordinator.strong.rounds import Strong
@@ -276,11 +277,20 @@ class Budgets:
         if isinstance(message, m.Mutate) and message.action == m.ATOMIC:
             for step in steps:
                 placement = self._view.of(step.name)
-                replicas = [index for index in placement.owners if self._peers.responsive >> index & 1]
-                may_exist = placement.store.bytes_max > 0 and step.check != m.CHECK_ABSENT
-                if may_exist and replicas and replicas[0] != self._view.local:
-                    remote.append((step, placement, replicas[0]))
+                if placement.store.bytes_max and step.check != m.CHECK_ABSENT:
+                    replica = self._best_informed(placement)
+                    if replica not in (-1, self._view.local):
+                        remote.append((step, placement, replica))
         return remote
+
+    def _best_informed(self, placement: Placement) -> int:
+        """Return the index of the responsive replica that most likely has a partition's latest writes, or -1.
+
+        That is the partition's leader (R157), because an earlier replica may still be catching up.
+        """
+        leader = self._budgets[placement.store.name].gauge.leaders.get(partition_of(placement.prefix), -1)
+        replicas = [index for index in placement.owners if self._peers.responsive >> index & 1]
+        return leader if leader in replicas else replicas[0] if replicas else -1
 
     def _fetch(
         self,

@@ -16,7 +16,7 @@ from typing import Final
 from kvnode.config import StoreConfig
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Peers
-from kvnode.server.replica.usage import StoreUsage, Usage
+from kvnode.server.replica.usage import StoreUsage
 
 REFRESH_S: Final = 0.5
 """Maximum time between two reports in which a node sends its partitions' sizes to the other nodes."""
@@ -52,6 +52,8 @@ class Gauge:
         """
         self.led: set[int] = set()
         """The partitions that this node leads. It reports their sizes and evicts their keys."""
+        self.leaders: dict[int, int] = {}
+        """The index of each partition's leader as of the last tick, or -1 if the partition has none."""
         self.own_bytes = 0
         """The total size of the partitions that this node measures itself, instead of using other nodes' reports.
 
@@ -84,10 +86,11 @@ class Gauge:
         That release does not report sizes.
         """
         self._followed = (-1, -1, -1)
-        self._counted = Usage()
-        """The store's local key and byte counts at the time when the partition sizes were last read.
+        self._changed_bytes = 0
+        """The value of `StoreUsage.changed_bytes` at the time when the partition sizes were last read.
 
-        Comparing them with the current counts shows whether the sizes must be read again.
+        Its increase since then bounds the error of those sizes. The store's local size would not, because a write to
+        a partition that another node leads can hide the removals from this node's own.
         """
         self.configure(store)
 
@@ -155,6 +158,7 @@ class Gauge:
             leader = _first(owners, ready)
             if leader < 0:
                 leader = _first(owners, counting)
+            self.leaders[at] = leader
             if at in replicated and leader in (local, -1):
                 self._own.add(at)
                 if leader == local:
@@ -169,7 +173,7 @@ class Gauge:
 
         A partition whose counts are being rebuilt keeps its previous size.
         """
-        self._counted, own_bytes = self._usage.of(self.store.name), 0
+        self._changed_bytes, own_bytes = self._usage.changed_bytes(self.store.name), 0
         for at in self._own:
             partition = self._usage.partitions[at]
             if partition is not None:
@@ -197,11 +201,10 @@ class Gauge:
 
         While the size is far from the store's limit, the result may omit local changes since the last tick.
         """
-        usage = self._usage.of(self.store.name)
-        if usage != self._counted:
-            drift_bytes = abs(usage.live_bytes - self._counted.live_bytes)
-            if 2 * self.nodes * drift_bytes + self.bytes_max // 8 >= abs(self.bytes_max - self._extrapolated_bytes()):
-                self._count()
+        drift_bytes = abs(self._usage.changed_bytes(self.store.name) - self._changed_bytes)
+        distance_bytes = abs(self.bytes_max - self._extrapolated_bytes())
+        if drift_bytes and 2 * self.nodes * drift_bytes + self.bytes_max // 8 >= distance_bytes:
+            self._count()
         return self._extrapolated_bytes()
 
     def _extrapolated_bytes(self) -> int:
