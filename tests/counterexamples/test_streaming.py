@@ -38,6 +38,7 @@ from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership
 from kvnode.core.eventual_write import is_past
 from kvnode.core.quorum import Quorums
+from kvnode.core.ring import get_ring
 from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import membership as mutants
 
@@ -314,6 +315,37 @@ def test_the_purge_of_a_tombstone_that_was_streamed_as_settled_ends(is_primary_n
     an_interrupted_purge_ends_in_the_new_ring(is_primary_new=is_primary_new, version=m.VERSION)
 
 
+def the_last_copy_of_a_tombstone_is_purged(bytes_max: int = 0) -> None:
+    """R35: the primary leaves in step 3. Only the new replica then has the tombstone, and it is not the primary."""
+    store = StoreConfig("default", replicas=3, gc_grace_s=60, bytes_max=bytes_max)
+    world, a, b, c, d = four(store=store, limits=Limits(scan_pause_s=20.0))
+    applied(world, world.delete("k", a, timeout_ms=100))
+    removals = catch(world, m.Remove)
+    while not removals.messages:
+        world.run(1.0)
+    replies = catch(world, m.BatchReply, target=a)
+    removals.release()
+    world.run()
+    replies.stop()
+    assert [removed_at(world, index) for index in (a, b, c)] == [False, True, True]
+    epoch, new, partition = world.membership, world.candidate(d), int.from_bytes(world.row_key("k")[:2], "big")
+    staying = [node for node in epoch.ring.nodes if node.id != world.config.nodes[a].id]
+    rings = ((new.node._replace(place=f"p{number}"), *staying) for number in itertools.count())
+    nodes = next(each for each in rings if get_ring(each, epoch.ring.partitions).preference[partition][0] != 0)
+    joint = membership.begin_change(epoch, epoch.ring._replace(nodes=nodes), {new.node.id: new.address})
+    world.adopt(joint, a, b, c, d)
+    world.run(1.0)
+    world.end()
+    assert d in world.owners("k")[1:]
+    assert not removed_at(world, d), "the tombstone was not streamed"
+    world.run(60.0)
+    claim(removed_at(world, d), "the tombstone is never purged")
+
+
+def test_the_last_copy_of_a_tombstone_is_purged_in_a_store_with_a_budget() -> None:
+    the_last_copy_of_a_tombstone_is_purged(bytes_max=10_000)
+
+
 def a_write_after_a_partial_removal_survives(*, is_entry_first: bool) -> None:
     """R42: one replica has removed a tombstone and takes a write, which is below the tombstone's version."""
     world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60), limits=Limits(scan_pause_s=20.0))
@@ -375,6 +407,7 @@ CASES = [
     Case("R42", an_old_row_does_not_come_back, mutants.returning_replica_keeps_old_rows),
     Case("R42", nothing_is_purged_while_a_ring_is_joint, mutants.purge_runs_during_joint_ring),
     Case("R42", a_new_replica_ends_a_purge, mutants.settled_tombstones_are_never_anchored_again),
+    Case("R35", the_last_copy_of_a_tombstone_is_purged, mutants.only_the_primary_finishes_a_purge),
     Case("R42", a_new_primary_ends_a_purge, mutants.settled_tombstones_are_never_anchored_again),
     Case(
         "R42",

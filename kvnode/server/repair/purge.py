@@ -5,7 +5,8 @@ This module finds the keys and decides when each is due. `kvnode.server.repair.p
 
 Only a key's first replica (its *primary*) starts a purge. This saves work but is not needed for safety: of two
 coordinators, one would preempt the other, whose steps would then be rejected for their outdated ballot. A tombstone is
-not purged while it stores operation outcomes that a client's retry may need (R23).
+not purged while it stores operation outcomes that a client's retry may need (R23). Any replica whose scan finds a
+settled tombstone finishes its purge, because a ring change may have brought a primary that has already removed it.
 
 A key that has expired (R63) or was deleted by an eventual write may still store a value. An ordinary Paxos round first
 replaces that value with a tombstone. This frees space and needs only a quorum, so these keys have their own queue,
@@ -78,6 +79,11 @@ _STEP_BYTES: Final = 600
 def _holds_value(key_state: KeyState) -> bool:
     """Return whether a deleted or expiring key still stores a value that a Paxos round must remove before the purge."""
     return not (body_is_absent(key_state.committed.body) and body_is_absent(key_state.overlay, ENTRY_BODY_AT))
+
+
+def _may_be_last_copy(placement: Placement, key_state: KeyState) -> bool:
+    """Return whether this replica holds a settled tombstone, which the other replicas may already have removed."""
+    return placement.is_local and key_state.settled and not key_state.overlay
 
 
 def _has_budget(store: StoreConfig) -> bool:
@@ -189,7 +195,8 @@ class Purge:
         if key in self._known or not body or not is_expiring(body):
             return False
         holds_value = _holds_value(key_state)
-        if not self._is_responsible(key, holds_value=holds_value):
+        is_responsible = self._is_responsible(key, holds_value=holds_value)
+        if not is_responsible and not _may_be_last_copy(self._view.of_key(key), key_state):
             return False
         idle_ms = self._idle_ms(key, key_state)
         self._known.add(key)
@@ -304,7 +311,11 @@ class Purge:
             key = due[0][1]
             placement = self._view.of_key(key)
             missing = self._missing(placement)
-            is_left_to_primary = _has_budget(placement.store) and not self._is_primary(placement)
+            is_left_to_primary = (
+                _has_budget(placement.store)
+                and not self._is_primary(placement)
+                and not _may_be_last_copy(placement, self._registers.known(key))
+            )
             is_purgeable = may_purge and missing < 0 and not is_left_to_primary
             may_begin = is_purgeable or _holds_value(self._registers.known(key))  # it may have been overwritten
             if may_begin and not self._is_urgent(placement) and not self._budget.take(_STEP_BYTES):

@@ -199,6 +199,10 @@ def settled_tombstones_are_never_anchored_again(patch: Patcher) -> None:
     patch.setattr(Purge, "_on_round", without_anchor)
 
 
+def only_the_primary_finishes_a_purge(patch: Patcher) -> None:
+    patch.setattr("kvnode.server.repair.purge._may_be_last_copy", lambda placement, key_state: False)
+
+
 def settled_tombstones_are_streamed_as_unsettled(patch: Patcher) -> None:
     patch.setattr(Registers, "commit_settled", lambda *arguments: None)
 
