@@ -212,6 +212,20 @@ async def test_a_touch_is_hedged_once_a_strong_result_has_included_the_own_write
         assert world.loop.time() - began_s < 1  # the client suspects the node only later
 
 
+@inside(serving)
+async def test_a_strong_read_sees_the_own_write_that_its_holder_passed_on_before_it_lost_its_quorum(world: SimWorld):
+    holder, other, _ = world.owners(NAME)
+    async with kvclient.connect(world.addresses) as kv:
+        await kv.put("k", "old", w=3)
+        cut(world, holder)
+        await kv.put("k", "new")
+        route(kv, other)
+        read = asyncio.create_task(kv.get("k", consistency="strong"))
+        await asyncio.sleep(0.1)  # the client has missed its write, and asks the holder
+        world.network.wire(holder.name, other.name).is_blocked = False
+        assert (await read).value == "new"
+
+
 async def dependent_calls_see_the_own_write(world: SimWorld) -> None:
     holder, other, _ = world.owners(NAME)
     lose_writes_from(holder)
@@ -312,6 +326,21 @@ async def test_without_hints_a_node_catches_up_by_anti_entropy(world: SimWorld) 
         await until(lambda: cause(away) == CATCHING_UP)
         await until(lambda: not cause(away))
         assert away.node.registers.known(away.node.view.of(NAME).prefix + NAME).overlay
+
+
+@inside(lambda: serving(replace(local(9), partitions=32, limits=Limits(hints_max=1))))
+async def test_the_time_to_catch_up_does_not_grow_with_the_square_of_the_number_of_peers(world: SimWorld) -> None:
+    """R32: the node serves one session at a time, and the peers that it turns away must not back off."""
+    away = world.hosts[-1]
+    async with kvclient.connect(world.addresses) as kv:
+        world.crash(away.index)
+        await asyncio.sleep(7)
+        await kv.put_many({f"k{number}": 1 for number in range(300)}, raise_errors=True)
+    await asyncio.sleep(2)
+    world.start(away.index)
+    await asyncio.sleep(1)
+    assert away.node.registers.awaited > 0
+    await until(lambda: not away.node.registers.awaited, within_s=2.5 * (len(world.hosts) - 1))
 
 
 @inside(serving)

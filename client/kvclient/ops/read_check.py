@@ -90,7 +90,8 @@ async def _repeat_strong(
 ) -> Answer:
     """Repeat a strong read at a replica that has the version `seen`, because the answer `first` was older.
 
-    Return the new answer. Return `first` if no replica has that version, or if the read fails.
+    If that read fails, read once more at the node of `first`, which may have received the version meanwhile. Return
+    the new answer, or `first` if there is none.
     """
     links = [link for link in _others(context, message, first) if _has_quorum(link)]
     answers = await _ask(context, message, links, deadline_s, seen, strong=0)
@@ -98,6 +99,8 @@ async def _repeat_strong(
     repeated = await _read_strongly(context, message, recent, deadline_s, seen)
     if not recent or (repeated and repeated[0].version < seen):
         _forget_if_gone(context, message.name, seen, [first, *answers])
+    elif not repeated:
+        repeated = await _read_strongly(context, message, [first], deadline_s, seen)
     return repeated[0] if repeated else first
 
 

@@ -20,6 +20,8 @@ STORE_FULL: Final = "store-full"
 
 STALE_EPOCH: Final = "stale-epoch"
 """The node's membership epoch differs from the request's."""
+BUSY: Final = "busy"
+"""A replica is already receiving the same data from another node, so the sender should try again later."""
 TXN_IN_PROGRESS: Final = "being decided"
 OPERATION_ID_REUSED: Final = "another operation"
 LIMITS_DIFFER: Final = "other limits"

@@ -24,6 +24,7 @@ from typing import Any, Final
 
 import msgpack  # type: ignore[import-untyped]
 
+from kvclient.wire import codes
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.core.fingerprint import split_fingerprints
 from kvnode.core.model.operation import ACCEPT_AGAIN, Result
@@ -57,7 +58,6 @@ _ROWS: Final = 128
 _BYTES: Final = 1 << 20
 """Maximum number of bytes that a scan of rows reads before it pauses. `_ROWS` limits the number of rows."""
 _PAUSE_S: Final = 0.002
-_BUSY: Final = "busy"
 _BUSY_S: Final = 0.05
 _FILLING_S: Final = 1.0
 """How long after a sender's latest batch a new replica keeps refusing other senders of the same partition.
@@ -306,7 +306,7 @@ class Streaming:
             if summary.digest and has_digests:
                 reply = yield from self._responder.request(delivery, m.CheckCommits, [], start, summary.digest)
                 if not isinstance(reply, m.Digest):
-                    is_busy = isinstance(reply, m.Refused) and reply.code == _BUSY
+                    is_busy = isinstance(reply, m.Refused) and reply.code == codes.BUSY
                     return _Outcome.BUSY if is_busy else _Outcome.FAILED
                 held = reply.digest
             if held != summary.digest:
@@ -420,7 +420,7 @@ class Streaming:
             began_s = self._clock.monotonic_s()
             if link.index < 0 or not self._may_fill(partition, link.index, began_s):
                 # mark: partition-has-another-sender
-                link.send(m.Refused(number, _BUSY, "another node is streaming this partition"))
+                link.send(m.Refused(number, codes.BUSY, "another node is streaming this partition"))
                 return
             selection = self._selection(partition, link.index, self._view.local)
             batch = self._batches.read(start, selection)

@@ -30,6 +30,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from kvclient.wire import codes
 from kvclient.wire.status import AntiEntropyStatus
 from kvnode.config import Limits
 from kvnode.core.merkle import BITS_MAX, LEVELS, children, comparison_levels, item_hash, shorten
@@ -319,6 +320,8 @@ class AntiEntropy:
                 return None
             roots.append((copies, partition, tree.root))
         reply = yield from self._responder.request(delivery, m.TreeRoots, codec.pack_roots(roots))
+        if isinstance(reply, m.Refused) and reply.code == codes.BUSY:
+            self._partners[delivery.index].on_busy()
         if not isinstance(reply, m.TreeDiff) or not reply.bits:
             return None
         if not LEVELS[0] <= reply.bits <= BITS_MAX:
@@ -549,6 +552,13 @@ class Partner:
         self.compared_s = now_s
         self._quick = (self._quick - 1) % _THOROUGH_EVERY
         self.due_s = now_s + self._every_s
+        self._failures = 0
+
+    def on_busy(self) -> None:
+        """Reset the backoff, because the peer is healthy and only in a session with another node.
+
+        Otherwise all partners of a returning node would back off together, and only one would succeed in each round.
+        """
         self._failures = 0
 
     def on_failure(self, now_s: float) -> None:

@@ -166,7 +166,7 @@ class Responder:
                 differing.append(at)
         now_s = self._clock.monotonic_s()
         if differing and link.index != self._initiator and now_s < self._initiator_until_s:
-            link.send(m.Refused(number, "busy", "this node is in an anti-entropy session with another node"))
+            link.send(m.Refused(number, codes.BUSY, "this node is in an anti-entropy session with another node"))
             return
         if differing:
             self._initiator, self._initiator_until_s = link.index, now_s + _SESSION_IDLE_S
@@ -207,7 +207,7 @@ class Responder:
         if any(bound and bound[:2] != partition.to_bytes(2, "big") for bound in (message.after, message.last)):
             raise m.MessageError(f"the bounds of a key list are not in its partition {partition}")
         if link.index in self._listing or link.index < 0:
-            link.send(m.Refused(number, "busy", "a key list from the same node is already being processed"))
+            link.send(m.Refused(number, codes.BUSY, "a key list from the same node is already being processed"))
             return
         self._listing.add(link.index)
         rpc = self._rpcs.begin()
