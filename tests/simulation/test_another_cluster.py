@@ -128,6 +128,19 @@ async def test_a_node_that_is_rebuilt_is_not_taken_for_another_cluster(world):
         assert (kv._pool.links["n3"].is_usable, kv._pool.table.era) == (True, 0)
 
 
+@inside(lambda: serving(replace(CONFIG, stores={**CONFIG.stores, "accounts": ACCOUNTS})))
+async def test_a_node_that_does_not_serve_does_not_give_a_client_the_settings_of_its_file(world):
+    async with kvclient.connect(world.addresses) as kv:
+        world.crash(2)
+        world.hosts[2].replace_disk()
+        world.hosts[2].config = replace(CONFIG, partitions=16)
+        world.start(2)
+        await asyncio.sleep(5)
+        assert "n3" in kv._pool.links
+        assert kv._pool.table.partitions == CONFIG.partitions
+        assert kv._pool.table.settings("accounts").consistency == "strong"
+
+
 def test_a_gateway_serves_the_restored_stores_and_tells_its_subscribers_what_was_lost():
     backup, world = restoring.backup(), serving()
     seen = {"one": {}, "all": {}}

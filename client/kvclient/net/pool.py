@@ -473,11 +473,12 @@ class ConnectionPool:
     def _adopt_table(self, stats: dict[str, Any]) -> None:
         """Adopt the routing table in the fields `stats` of a node's WELCOME message, unless the table is outdated.
 
-        The connection to a node that has left stays open until its pending requests have completed. Raises NotConnected
-        if the table is invalid.
+        A table of the current epoch is adopted only from a serving node, because another node may have a wrong cluster
+        file (R154). The connection to a node that has left stays open until its pending requests have completed. Raises
+        NotConnected if the table is invalid.
         """
         table = Table(stats, self._identity.era)
-        if table.epoch >= self.table.epoch:
+        if table.epoch > self.table.epoch or (table.epoch == self.table.epoch and stats["serving"]):
             self.router.table = table
         self.on_change()
         for name, address in zip(self.table.names, self.table.addresses, strict=True):

@@ -34,7 +34,7 @@ from kvnode.core.membership import Candidate
 from kvnode.core.ring import RingNode
 from kvnode.server.cluster.generation import DirectoryGeneration
 from kvnode.server.cluster.timings import candidate_gone_s
-from kvnode.server.cluster.view import EPOCH, View
+from kvnode.server.cluster.view import EPOCH, View, types_digest
 from kvnode.server.messages import MIN_VERSION_PEER
 from kvnode.server.storage.engine import Engine
 from kvnode.server.storage.errors import REPLACE_NODE_ADVICE
@@ -189,6 +189,7 @@ class Identities:
             "found": self._generation.found,
             "age": self._generation.durable,
             "placing": self._placing(),
+            "types": types_digest(self._view.store_tables),
             "restored_from": self.restored_from,
         }
 
@@ -236,8 +237,8 @@ class Identities:
             return None  # a peer with a newer ring has newer membership information, and is about to send that ring
         if (refusal := self._check_member(fields)) is not None:
             return refusal
-        if fields["epoch"] == self._view.membership.number and fields.get("placing") != self._placing():
-            if fields["epoch"] == EPOCH and fields.get("restored_from", "") != self.restored_from:
+        if self._has_other_file(fields):
+            if self._view.membership.number == EPOCH and fields.get("restored_from", "") != self.restored_from:
                 return codes.WRONG_CLUSTER, self._describe_other_backup(name, fields.get("restored_from"))
             return codes.WRONG_CLUSTER, (
                 f"nodes {self.own.name!r} and {name!r} have different cluster files: nodes (with zones and weights),"
@@ -245,6 +246,21 @@ class Identities:
             )
         other = ProcessIdentity(name, fields["node_id"], fields["incarnation"], fields["process"])
         return self._check_identity(other) or self._check_generation(other, fields, is_welcome=bool(expected_name))
+
+    def _has_other_file(self, fields: dict[str, Any]) -> bool:
+        """Return whether a peer's handshake `fields` show that it would place or interpret keys differently (R89).
+
+        A joining node is in an earlier epoch, so its placement cannot be compared. It will adopt this node's ring, but
+        keeps the store types of its own file if the cluster has not agreed on any settings (R120).
+        """
+        epoch = self._view.membership
+        if fields["epoch"] == epoch.number:
+            return fields.get("placing") != self._placing()
+        is_joining = fields["name"] in self._others and all(
+            fields["node_id"] != old.node_id for old in epoch.ring.nodes
+        )
+        types = types_digest(self._view.store_tables)
+        return is_joining and not epoch.stores.tables and fields.get("types", types) != types
 
     def _describe_other_backup(self, name: str, restored_from: object) -> str:
         own, other = (f"{digest!s:.16}" if digest else "none" for digest in (self.restored_from, restored_from))

@@ -25,7 +25,7 @@ _STORES_UPDATE_S: Final = 0.005
 Each client is notified at a random time in the window, which spreads the load. The window is at most
 `RING_UPDATE_JITTER_S` long.
 """
-_PRIVATE: Final = ("incarnation", "process", "found", "age", "ring", "placing")
+_PRIVATE: Final = ("incarnation", "process", "found", "age", "ring", "placing", "types")
 """The handshake fields about a node's identity that only other nodes may see (R1).
 
 Clients get 0 for each, because older clients require the fields to be present.

@@ -101,11 +101,12 @@ class SettingsOperator:
 
     async def _outdate(self, kv: kvclient.Kv, host: SimHost, ttl_s: int) -> None:
         stores = host.config.stores
-        edited = replace(stores["default"], name=_TUNED, ttl_s=ttl_s)
+        edited = replace(stores["default"], name=_TUNED, ttl_s=ttl_s, hash_tags=False)  # it may join with this file
         host.config = replace(host.config, stores={**stores, _TUNED: edited})
         for _ in range(_TRIES):
             tables = self._tables()
-            if await self._request(kv, m.SET_STORES, {**tables, _TUNED: {**tables["default"], "ttl": ttl_s + 1}}):
+            tuned = {**tables["default"], "ttl": ttl_s + 1, "hash_tags": False}
+            if await self._request(kv, m.SET_STORES, {**tables, _TUNED: tuned}):
                 break
             await asyncio.sleep(_POLL_S)
         else:

@@ -11,6 +11,8 @@ import pytest
 from unit.fakes import ManualClock
 
 from kvnode.config import local
+from kvnode.core import membership
+from kvnode.core.ring import RingNode
 from kvnode.server.cluster.generation import DirectoryGeneration
 from kvnode.server.cluster.identity import Identities, ProcessIdentity
 from kvnode.server.cluster.view import View
@@ -272,3 +274,20 @@ def test_a_replaced_directory_cannot_rejoin_under_its_name() -> None:
     assert refusal is not None
     assert refusal[0] == "identity"
     assert refusal[1].startswith("n2 was replaced: ring 3 has a different data directory under that name")
+
+
+@pytest.mark.parametrize("has_record", [False, True])
+def test_a_joining_node_with_other_store_types_is_rejected_unless_the_cluster_has_a_record(has_record: bool) -> None:
+    """R89: it is in an earlier epoch, so the comparison of the placements does not cover it."""
+    fixture = Fixture()
+    view = fixture.members._view
+    epoch = membership.bind_node_ids(view.membership, {"n1": 100, "n2": 200, "n3": 300})
+    if has_record:
+        epoch = epoch._replace(stores=epoch.stores._replace(tables=view.store_tables))
+    view.adopt(membership.begin_join(epoch, membership.Candidate(RingNode("n4", "", 1.0, 400), ("db4", 7401))))
+    fixture.members.on_epoch()
+    joining = fixture.handshake_fields() | {"name": "n4", "node_id": 400}
+    assert fixture.members.check_handshake(joining) is None
+    assert fixture.members.check_handshake(fixture.handshake_fields(types=1)) is None  # a member that is behind
+    refusal = fixture.members.check_handshake(joining | {"types": 1})
+    assert refusal is None if has_record else "type and hash_tags" in refusal[1]
