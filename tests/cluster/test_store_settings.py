@@ -126,3 +126,16 @@ def test_a_client_of_release_0_4_works_in_a_store_with_hash_tags(tmp_path, insta
         subprocess.run(command, env=variables, cwd=tmp_path, check=True, timeout=200)
         assert {item.key: item.value for item in blog.scan("{ada}:")} == dict.fromkeys(posts[1:], 2)
         assert [item.value for item in blog.scan("{bob}")] == [3]
+
+
+@pytest.mark.slow
+def test_transact_warns_if_its_store_evicts(tmp_path):
+    config = replace(plan.on_free_ports(configuration.local(1, tmp_path / "data")), partitions=8)
+    config = replace(
+        config, stores={**config.stores, "cache": StoreConfig("cache", 1, bytes_max=100, when_full="evict")}
+    )
+    with daemon.cluster(config):
+        lines = [json.dumps({"store": "cache", "key": key, "value": "x" * 60}).encode() for key in "ab"]
+        first, second = (RealCluster(config).kvnode("transact", stdin=line) for line in lines)
+    assert (first.returncode, first.stderr, second.returncode) == (0, "", 0)
+    assert "warning: store 'cache' evicted 1 key" in second.stderr
