@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.simulator.campaign import apply_mutant, run_seed, run_with_mutant
+from scripts.harness.simulator.campaign import apply_mutant, campaign, run_seed, run_with_mutant
 from scripts.harness.simulator.explain import explain, find_key
 from scripts.harness.simulator.run import run
 from scripts.harness.simulator.scenario import Scenario
@@ -75,3 +75,12 @@ def test_event_listener_does_not_change_the_run() -> None:
     events: list[tuple[object, ...]] = []
     assert run(scenario, lambda *details: events.append(details)).digest == run(scenario).digest
     assert events
+
+
+def test_an_error_in_the_simulator_fails_only_its_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("scripts.harness.simulator.run.Trial._main", lambda trial: 1 / 0)
+    outcomes = list(campaign(range(2)))
+    assert [(outcome.seed, outcome.problem.check) for outcome in outcomes] == [
+        (seed, "unexpected exception in the simulator: ZeroDivisionError") for seed in range(2)
+    ]
+    assert not outcomes[0].is_mutant_caught

@@ -84,10 +84,17 @@ def run_with_mutant(scenario: Scenario, mutant: str = "") -> Verdict:
 
 
 def run_seed(seed: int, mutant: str = "") -> Outcome:
-    """Generate the scenario for `seed`, run it, and return the summary."""
+    """Generate the scenario for `seed`, run it, and return the summary.
+
+    An error in the simulator itself fails only this seed, so that a campaign continues.
+    """
     started_s = time.perf_counter()
-    with counting() as marks:
-        verdict = run_with_mutant(draw(seed, get_bias(mutant)), mutant)
+    try:
+        with counting() as marks:
+            verdict = run_with_mutant(draw(seed, get_bias(mutant)), mutant)
+    except Exception as error:
+        check = f"{EXCEPTION} in the simulator: {type(error).__name__}"
+        return Outcome(seed, Problem(check, f"{check}: {error}"), "", 0, 0, 0, time.perf_counter() - started_s)
     return Outcome(
         seed,
         verdict.problem,

@@ -110,6 +110,9 @@ def run(scenario: Scenario, on_event: OnEvent | None = None) -> Verdict:
             trial.execute()
     except Violation as violation:
         problem = Problem(violation.check, str(violation), violation.evidence)
+    except Exception:
+        trial.world.close()
+        raise
     verdict = Verdict(
         scenario,
         problem,
