@@ -300,6 +300,9 @@ class SimTransport(asyncio.Transport):
         self._into.arm()
         self._finish_if_drained()
 
+    def is_closing(self) -> bool:
+        return self._is_closing or self.process.is_dead
+
     def abort(self) -> None:
         if self._is_gone or self.process.is_dead:
             return
