@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from kvnode.server.cluster.view import ring_key
 from scripts.harness.simulator.campaign import apply_mutant, campaign, run_seed, run_with_mutant
 from scripts.harness.simulator.explain import explain, find_key
-from scripts.harness.simulator.run import run
+from scripts.harness.simulator.run import Trial, run
 from scripts.harness.simulator.scenario import Scenario
 from scripts.harness.simulator.shrink import shrink
 from scripts.harness.simulator.swarm import Bias, draw
@@ -84,3 +85,10 @@ def test_an_error_in_the_simulator_fails_only_its_seed(monkeypatch: pytest.Monke
         (seed, "unexpected exception in the simulator: ZeroDivisionError") for seed in range(2)
     ]
     assert not outcomes[0].is_mutant_caught
+
+
+def test_the_oracle_takes_every_member_for_a_replica_of_the_key_that_decides_a_ring() -> None:
+    trial = Trial(draw(SEEDS[0]))
+    assert trial.oracle.is_replica(0, ring_key(1))
+    assert not trial.oracle.is_replica(63, ring_key(1))
+    trial.world.close()

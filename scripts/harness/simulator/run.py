@@ -21,6 +21,7 @@ from kvnode import is_compiled
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
 from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import InvariantViolation
+from kvnode.server.cluster.view import RING_PREFIX
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from kvnode.testing.simulation.loop import EPOCH_S, SimStuck, SimUnhandledError
 from kvnode.testing.simulation.world import SimHost, SimWorld
@@ -209,7 +210,7 @@ class Trial:
             self.context.locks.queue = QueueChecker(self.nemesis.dead_clients)
         self.world.on_disk_lost = self.oracle.on_disk_lost
         self.oracle.live_replica_count = self.world.live_replica_count
-        self.oracle.is_replica = lambda replica, key: replica in [host.replica for host in self.world.owners(key[2:])]
+        self.oracle.is_replica = self._is_replica
         self.oracle.has_entered = self._has_entered
         self.operator = Operator(self.world, scenario, self.nemesis)
         self.settings = SettingsOperator(self.world, scenario)
@@ -219,6 +220,10 @@ class Trial:
         self.unjudged = 0
         self.batches: Counter[str] = Counter()
         self._tasks: dict[str, asyncio.Task[None]] = {}
+
+    def _is_replica(self, replica: int, key: bytes) -> bool:
+        hosts = self.world.members if key.startswith(RING_PREFIX) else self.world.owners(key[2:])
+        return any(host.replica == replica for host in hosts)
 
     def _has_entered(self, replica: int, key: bytes) -> bool:
         hosts = (host for host in self.world.hosts if host.replica == replica and host.has_run)
