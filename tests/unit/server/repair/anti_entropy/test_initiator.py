@@ -310,6 +310,8 @@ def test_write_over_a_settled_tombstone_is_fetched(is_strong: bool) -> None:
     """
     world, a, b, c, removals = purge_world_at_step(m.Remove)
     assert b == 2, "this node must be the responder, and the first of a pair initiates"
+    for other in (b, c):
+        catch(world, m.Settle, m.Remove, source=other, optional=True)  # it would finish the purge itself (R35)
     start_anti_entropy(world)
     for host in world.hosts:
         host.node.hints.is_on = False
