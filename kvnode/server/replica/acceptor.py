@@ -26,7 +26,16 @@ from kvclient.wire.values import (
 from kvnode.core.eventual_write import is_stale
 from kvnode.core.model.crdt import is_crdt
 from kvnode.core.model.hlc import HybridClock, timestamp_from_ms, timestamp_to_ms
-from kvnode.core.model.record import ENTRY_BODY_AT, NO_ENTRY, NO_RECORD, Entry, KeyState, Record, entry_version
+from kvnode.core.model.record import (
+    EMPTY_KEY_STATE,
+    ENTRY_BODY_AT,
+    NO_ENTRY,
+    NO_RECORD,
+    Entry,
+    KeyState,
+    Record,
+    entry_version,
+)
 from kvnode.core.model.version import (
     ballot_ms,
     entry_timestamp,
@@ -670,7 +679,10 @@ class Acceptor:
         if may_be_delta and self._registers.put_delta(register, is_synced, callback):
             return
         self._registers.on_put(register)
-        self._groups.put(key, register.latest, sync=is_synced, callback=callback)
+        if register.latest is EMPTY_KEY_STATE:  # as just after a purge; nothing would ever remove an empty row
+            self._groups.remove(key, sync=is_synced, callback=callback)
+        else:
+            self._groups.put(key, register.latest, sync=is_synced, callback=callback)
 
 
 def _is_being_deleted(state: KeyState) -> bool:

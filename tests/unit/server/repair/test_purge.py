@@ -181,6 +181,19 @@ def test_competing_primaries_purge_safely() -> None:
     put(world, b"again", a, create=True)
 
 
+def test_step_that_arrives_during_the_removal_leaves_no_empty_row() -> None:
+    """R35: two coordinators remove the same tombstone, and the second step arrives before the first is on disk."""
+    world, a, _, c, removals = purge_world_at_step(m.Remove)
+    removals.messages *= 2
+    world.hold_disk(c)
+    removals.release()
+    world.run()
+    world.release_disk(c)
+    world.run(1.0)
+    assert removed_at(world, c)
+    assert removed_at(world, a)
+
+
 @pytest.mark.reaches("purge-step-finds-other-record")
 def test_step_for_another_ballot_does_nothing() -> None:
     """A purge stops if another round has superseded its tombstone."""
