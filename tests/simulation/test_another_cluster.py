@@ -141,6 +141,38 @@ async def test_a_node_that_does_not_serve_does_not_give_a_client_the_settings_of
         assert kv._pool.table.settings("accounts").consistency == "strong"
 
 
+@inside(serving)
+async def test_a_client_takes_the_table_of_an_old_node_that_does_not_serve_yet(world):
+    """R154: a node of release 0.4 does not send its table again when it starts to serve."""
+    async with kvclient.connect(world.addresses) as kv:
+        welcome, table = world.hosts[0].node.clients.welcome(None) | {"serving": False}, kv._pool.table
+        kv._pool._adopt_table(welcome)
+        assert kv._pool.table is table
+        kv._pool._adopt_table(welcome | {"version": 7})
+        assert kv._pool.table is not table
+
+
+@inside(serving)
+async def test_a_node_with_other_store_types_cannot_start_a_join_until_the_members_have_its_file(world):
+    """R89: a join that its node cannot complete would keep the members from applying the new file."""
+    edited = replace(CONFIG, stores={**CONFIG.stores, "likes": StoreConfig("likes", type="counter")})
+    change = m.ChangeMembership(0, "replace", "n3", "", 0, b"")
+    async with kvclient.connect(world.addresses) as kv:
+        world.crash(2)
+        world.hosts[2].replace_disk()
+        world.hosts[2].config = edited
+        world.start(2)
+        await asyncio.sleep(3)
+        assert "has not asked to join" in (await send(kv, change))["refused"]
+        assert "different cluster file" in world.hosts[2].node.lifecycle.waiting_reason
+        for host in world.hosts[:2]:
+            host.node.reload(edited)
+        await asyncio.sleep(20)
+        assert not (await send(kv, change)).get("refused")
+        await asyncio.sleep(20)
+        assert all(host.is_serving and not host.node.view.membership.is_joint for host in world.hosts)
+
+
 def test_a_gateway_serves_the_restored_stores_and_tells_its_subscribers_what_was_lost():
     backup, world = restoring.backup(), serving()
     seen = {"one": {}, "all": {}}

@@ -37,7 +37,7 @@ from kvclient.net.router import Router
 from kvclient.net.routing import Table
 from kvclient.net.zone_router import ZoneRouter
 from kvclient.wire import codes
-from kvclient.wire.client_messages import Result, Status
+from kvclient.wire.client_messages import MIN_VERSION_NODE_IDS, Result, Status
 
 RECONNECT_MIN_S = 0.05
 RECONNECT_MAX_S = 2.0
@@ -473,12 +473,15 @@ class ConnectionPool:
     def _adopt_table(self, stats: dict[str, Any]) -> None:
         """Adopt the routing table in the fields `stats` of a node's WELCOME message, unless the table is outdated.
 
-        A table of the current epoch is adopted only from a serving node, because another node may have a wrong cluster
-        file (R154). The connection to a node that has left stays open until its pending requests have completed. Raises
-        NotConnected if the table is invalid.
+        A node that is not serving may have a wrong cluster file, so its table of the current epoch is ignored until it
+        serves and sends the table again (R154). Nodes of release 0.4 send it only once, so they are exempt.
+
+        The connection to a node that has left stays open until its pending requests have completed. Raises NotConnected
+        if the table is invalid.
         """
         table = Table(stats, self._identity.era)
-        if table.epoch > self.table.epoch or (table.epoch == self.table.epoch and stats["serving"]):
+        is_final = stats["serving"] or stats.get("version", 1) < MIN_VERSION_NODE_IDS
+        if table.epoch > self.table.epoch or (table.epoch == self.table.epoch and is_final):
             self.router.table = table
         self.on_change()
         for name, address in zip(self.table.names, self.table.addresses, strict=True):

@@ -237,30 +237,34 @@ class Identities:
             return None  # a peer with a newer ring has newer membership information, and is about to send that ring
         if (refusal := self._check_member(fields)) is not None:
             return refusal
-        if self._has_other_file(fields):
+        if fields["epoch"] == self._view.membership.number and fields.get("placing") != self._placing():
             if self._view.membership.number == EPOCH and fields.get("restored_from", "") != self.restored_from:
                 return codes.WRONG_CLUSTER, self._describe_other_backup(name, fields.get("restored_from"))
             return codes.WRONG_CLUSTER, (
                 f"nodes {self.own.name!r} and {name!r} have different cluster files: nodes (with zones and weights),"
                 " partitions, and the replicas, q1, q2, type and hash_tags of each store must be the same on all nodes"
             )
+        epoch = self._view.membership
+        is_joining = name in self._others and all(fields["node_id"] != old.node_id for old in epoch.ring.nodes)
+        if fields["epoch"] < epoch.number and is_joining and (mismatch := self._describe_other_types(fields)):
+            return codes.WRONG_CLUSTER, mismatch
         other = ProcessIdentity(name, fields["node_id"], fields["incarnation"], fields["process"])
         return self._check_identity(other) or self._check_generation(other, fields, is_welcome=bool(expected_name))
 
-    def _has_other_file(self, fields: dict[str, Any]) -> bool:
-        """Return whether a peer's handshake `fields` show that it would place or interpret keys differently (R89).
+    def _describe_other_types(self, fields: dict[str, Any]) -> str:
+        """Return why the store types in a new node's handshake `fields` keep it from joining, or "" if they do not.
 
-        A joining node is in an earlier epoch, so its placement cannot be compared. It will adopt this node's ring, but
-        keeps the store types of its own file if the cluster has not agreed on any settings (R120).
+        The node will adopt this node's ring, but keeps the types of its own file if the cluster has not agreed on any
+        store settings (R89, R120).
         """
-        epoch = self._view.membership
-        if fields["epoch"] == epoch.number:
-            return fields.get("placing") != self._placing()
-        is_joining = fields["name"] in self._others and all(
-            fields["node_id"] != old.node_id for old in epoch.ring.nodes
-        )
         types = types_digest(self._view.store_tables)
-        return is_joining and not epoch.stores.tables and fields.get("types", types) != types
+        if self._view.membership.stores.tables or fields.get("types", types) == types:
+            return ""
+        return (
+            f"{fields['name']} has a different cluster file than {self.own.name}: a store has another type or"
+            f" hash_tags; copy the [stores] tables from a member's file and restart {fields['name']}, or apply the new"
+            " file to the members before the join"
+        )
 
     def _describe_other_backup(self, name: str, restored_from: object) -> str:
         own, other = (f"{digest!s:.16}" if digest else "none" for digest in (self.restored_from, restored_from))
@@ -305,6 +309,9 @@ class Identities:
                 f"{name} was replaced: ring {epoch.number} has a different data directory under that name, so this"
                 " one cannot rejoin and can be deleted"
             )
+        if mismatch := self._describe_other_types(fields):
+            self._candidates.pop(name, None)  # its join could not complete, and would block a change of the settings
+            return codes.CANDIDATE, mismatch
         self._note_candidate(fields)
         if known is None or name not in self._others:
             return codes.CANDIDATE, f"{name} is not a member of ring {epoch.number}; run `kvnode join {name}` to add it"

@@ -459,7 +459,7 @@ def _critical_domains(epoch: Epoch) -> dict[str, list[str]]:
 def _no_candidate_error(name: str) -> ChangeRejected:
     return ChangeRejected(
         f"{name} has not asked to join; add it to the cluster file, issue its certificate with `kvnode certs`, and"
-        f" start it with `kvnode node {name}` on an empty data directory"
+        f" start it with `kvnode node {name}` on an empty data directory; if it is running, see its log"
     )
 
 

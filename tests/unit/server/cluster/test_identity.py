@@ -290,4 +290,8 @@ def test_a_joining_node_with_other_store_types_is_rejected_unless_the_cluster_ha
     assert fixture.members.check_handshake(joining) is None
     assert fixture.members.check_handshake(fixture.handshake_fields(types=1)) is None  # a member that is behind
     refusal = fixture.members.check_handshake(joining | {"types": 1})
-    assert refusal is None if has_record else "type and hash_tags" in refusal[1]
+    if has_record:
+        assert refusal is None
+    else:
+        assert refusal is not None
+        assert "a store has another type or hash_tags" in refusal[1]
