@@ -201,6 +201,7 @@ async def test_evictions_are_noticed_although_a_write_to_another_partition_adds_
     gauge, led = node.budgets._budgets["cache"].gauge, node.view.of(b"cache\0k0").prefix
     other = next(at for at, part in enumerate(node.usage.partitions) if part is not None and at not in gauge.led)
     size = gauge.size_bytes()
+    assert size > 0
     node.usage.partitions[int.from_bytes(led, "big")].counts(led + b"cache\0k0").add(-1, -size, 0)
     node.usage.partitions[other].counts(other.to_bytes(2, "big") + b"cache\0k").add(1, size, 0)
     assert gauge.size_bytes() == 0

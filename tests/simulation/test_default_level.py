@@ -329,8 +329,8 @@ async def test_without_hints_a_node_catches_up_by_anti_entropy(world: SimWorld) 
 
 
 @inside(lambda: serving(replace(local(9), partitions=32, limits=Limits(hints_max=1))))
-async def test_the_time_to_catch_up_does_not_grow_with_the_square_of_the_number_of_peers(world: SimWorld) -> None:
-    """R32: the node serves one session at a time, and the peers that it turns away must not back off."""
+async def test_a_returning_node_catches_up_within_one_retry_interval_for_each_peer(world: SimWorld) -> None:
+    """R32: the node serves one session at a time, and the peers that it rejects must not back off."""
     away = world.hosts[-1]
     async with kvclient.connect(world.addresses) as kv:
         world.crash(away.index)

@@ -79,12 +79,12 @@ def test_event_listener_does_not_change_the_run() -> None:
 
 
 def test_an_error_in_the_simulator_fails_only_its_seed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("scripts.harness.simulator.run.Trial._main", lambda trial: 1 / 0)
-    outcomes = list(campaign(range(2)))
-    assert [(outcome.seed, outcome.problem.check) for outcome in outcomes] == [
-        (seed, "unexpected exception in the simulator: ZeroDivisionError") for seed in range(2)
-    ]
-    assert not outcomes[0].is_mutant_caught
+    main = Trial._main
+    monkeypatch.setattr(Trial, "_main", lambda trial: main(trial) if trial.scenario.seed else 1 / 0)
+    broken, sound = campaign(range(2))
+    assert broken.problem.check == "unexpected exception in the simulator: ZeroDivisionError"
+    assert not broken.is_mutant_caught
+    assert sound.problem is None
 
 
 def test_the_oracle_takes_every_member_for_a_replica_of_the_key_that_decides_a_ring() -> None:

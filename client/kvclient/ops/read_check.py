@@ -7,7 +7,8 @@ never make a call fail: the last resort is an outdated reply.
   recent enough. If none is, it tries one strong read. That read can find a write that Paxos chose but whose commit
   notification was lost. As a last resort, the client returns the newest reply.
 - A strong read may miss the client's own eventual write, if the read's quorum lacks it. The read is then repeated at a
-  replica that has the write, because a Paxos round always includes its coordinator's copy.
+  replica that has the write, because a Paxos round always includes its coordinator's copy. If that read fails, the
+  client reads once more at the original node.
 - If a strong read is older than a strong write that the client has seen, the key's tombstone was removed or a backup
   was restored. The other replicas are then asked only so that the client can forget that version.
 """

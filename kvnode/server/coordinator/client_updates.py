@@ -26,9 +26,9 @@ Each client is notified at a random time in the window, which spreads the load. 
 `RING_UPDATE_JITTER_S` long.
 """
 _PRIVATE: Final = ("incarnation", "process", "found", "age", "ring", "placing", "types")
-"""The handshake fields about a node's identity that only other nodes may see (R1).
+"""The handshake fields that only other nodes may see (R1, R89).
 
-Clients get 0 for each, because older clients require the fields to be present.
+Clients get 0 for each, because older clients require some of them to be present.
 """
 
 

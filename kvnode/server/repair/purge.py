@@ -5,8 +5,10 @@ This module finds the keys and decides when each is due. `kvnode.server.repair.p
 
 Only a key's first replica (its *primary*) starts a purge. This saves work but is not needed for safety: of two
 coordinators, one would preempt the other, whose steps would then be rejected for their outdated ballot. A tombstone is
-not purged while it stores operation outcomes that a client's retry may need (R23). Any replica whose scan finds a
-settled tombstone finishes its purge, because a ring change may have brought a primary that has already removed it.
+not purged while it stores operation outcomes that a client's retry may need (R23).
+
+Any replica whose row walk finds a settled tombstone finishes that purge, because after a ring change the new primary
+may already have removed its copy.
 
 A key that has expired (R63) or was deleted by an eventual write may still store a value. An ordinary Paxos round first
 replaces that value with a tombstone. This frees space and needs only a quorum, so these keys have their own queue,
@@ -91,7 +93,7 @@ def _has_budget(store: StoreConfig) -> bool:
 
 
 class Purge:
-    """Schedules and coordinates the purge of deleted and expired keys for which this node is the primary."""
+    """Purges the deleted and expired keys whose primary is this node, and the settled tombstones that it finds."""
 
     def __init__(
         self,

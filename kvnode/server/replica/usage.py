@@ -53,7 +53,7 @@ class Counts:
         self.live_bytes = 0
         self.tombstones = 0
         self.changed_bytes = 0
-        """The sum of all increases and decreases of `live_bytes`, which do not cancel each other out."""
+        """The sum of the absolute values of all changes to `live_bytes`."""
         self.total: Counts | None = None
 
     def add(self, keys: int, live_bytes: int, tombstones: int) -> None:

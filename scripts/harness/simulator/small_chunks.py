@@ -18,12 +18,12 @@ _DELAY_MS_MAX: Final = 5.0
 def small_chunks(scenario: Scenario) -> Iterator[None]:
     """In some scenarios, treat every message of 200 bytes as large for the duration of the context.
 
-    Those with long values or a canary are left out, because their values would need thousands of round trips. So
-    are those that evict on slow links, whose calls must succeed within a second.
+    Scenarios with long values or a canary are left out, because their values would need thousands of round trips.
+    Scenarios with an evicting store and slow links are left out too, because their calls must succeed within a second.
     """
     has_canary = any(act.f == "canary" for acts in scenario.clients for act in acts)
-    evicts_slowly = scenario.cluster.cache_bytes and scenario.cluster.delay_ms[1] > _DELAY_MS_MAX
-    is_left_out = scenario.value_bytes or has_canary or evicts_slowly
+    has_cache_on_slow_links = scenario.cluster.cache_bytes and scenario.cluster.delay_ms[1] > _DELAY_MS_MAX
+    is_left_out = scenario.value_bytes or has_canary or has_cache_on_slow_links
     with Patcher() as patch:
         if scenario.seed % SEEDS_PER_USE == SEEDS_PER_USE - 1 and not is_left_out:
             patch.setattr(connection, "LARGE_BYTES", 200)

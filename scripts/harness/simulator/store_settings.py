@@ -101,7 +101,8 @@ class SettingsOperator:
 
     async def _outdate(self, kv: kvclient.Kv, host: SimHost, ttl_s: int) -> None:
         stores = host.config.stores
-        edited = replace(stores["default"], name=_TUNED, ttl_s=ttl_s, hash_tags=False)  # it may join with this file
+        # The host may later join with this file, and members reject a joining node with other `hash_tags` (R89).
+        edited = replace(stores["default"], name=_TUNED, ttl_s=ttl_s, hash_tags=False)
         host.config = replace(host.config, stores={**stores, _TUNED: edited})
         for _ in range(_TRIES):
             tables = self._tables()

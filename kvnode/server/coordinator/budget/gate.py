@@ -278,15 +278,16 @@ class Budgets:
             for step in steps:
                 placement = self._view.of(step.name)
                 if placement.store.bytes_max and step.check != m.CHECK_ABSENT:
-                    replica = self._best_informed(placement)
+                    replica = self._replica_to_ask(placement)
                     if replica not in (-1, self._view.local):
                         remote.append((step, placement, replica))
         return remote
 
-    def _best_informed(self, placement: Placement) -> int:
+    def _replica_to_ask(self, placement: Placement) -> int:
         """Return the index of the responsive replica that most likely has a partition's latest writes, or -1.
 
-        That is the partition's leader (R157), because an earlier replica may still be catching up.
+        That is the partition's leader (R157), because the replicas before it in the preference list may still be
+        catching up. Without a responsive leader, it is the first responsive replica.
         """
         leader = self._budgets[placement.store.name].gauge.leaders.get(partition_of(placement.prefix), -1)
         replicas = [index for index in placement.owners if self._peers.responsive >> index & 1]

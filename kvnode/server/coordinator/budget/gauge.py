@@ -89,8 +89,8 @@ class Gauge:
         self._changed_bytes = 0
         """The value of `StoreUsage.changed_bytes` at the time when the partition sizes were last read.
 
-        Its increase since then bounds the error of those sizes. The store's local size would not, because a write to
-        a partition that another node leads can hide the removals from this node's own.
+        Its increase since then bounds the error of those sizes. The net change of the store's local size is no such
+        bound: a write to a partition that another node leads can cancel out removals from those that this node leads.
         """
         self.configure(store)
 

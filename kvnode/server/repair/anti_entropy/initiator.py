@@ -277,7 +277,7 @@ class AntiEntropy:
         manual.current = 0
 
     def _until_equal(self, delivery: Delivery, ranges: list[Range], store: str, manual: ManualRepair) -> Waiting[bool]:
-        """Repair `ranges` until they match or no progress is made. Returns False if the peer is silent or not ready."""
+        """Repair `ranges` until they match or progress stops. Return False if the peer is silent, busy or not ready."""
         partner = self._partners[delivery.index]
         has_dropped = self._hints.backlog(delivery.index)[1]
         is_thorough = manual.is_running or partner.is_thorough_due or has_dropped
@@ -312,7 +312,7 @@ class AntiEntropy:
         return True
 
     def _differing(self, delivery: Delivery, ranges: list[Range]) -> Waiting[list[Range] | None]:
-        """Return those of `ranges` whose roots differ on the peer, or None if it does not reply or is not ready."""
+        """Return those of `ranges` whose roots differ on the peer, or None if it is silent, busy or not ready."""
         roots = []
         for copies, partition in ranges:
             tree = self._trees.get(copies, partition)
@@ -555,14 +555,15 @@ class Partner:
         self._failures = 0
 
     def on_busy(self) -> None:
-        """Reset the backoff, because the peer is healthy and only in a session with another node.
+        """Reset the backoff, so that the following `on_failure` schedules a retry after `RETRY_S`.
 
-        Otherwise all partners of a returning node would back off together, and only one would succeed in each round.
+        The peer is healthy, but in a session with another node. With backoff, all partners of a returning node would
+        wait together, and only one would succeed in each round.
         """
         self._failures = 0
 
     def on_failure(self, now_s: float) -> None:
-        """Schedule a retry with linear backoff, because the peer did not reply or was not ready."""
+        """Schedule a retry with linear backoff, because the peer was silent, busy or not ready."""
         self._failures += 1
         self.due_s = now_s + min(_RETRY_S_MAX, RETRY_S * self._failures)
 
