@@ -41,8 +41,6 @@ The gzip format allows a ratio of 1,032, but `kvnode backup` reaches only about 
 RATIO_FREE_BYTES = 16 * MIB
 """The limit on the compression ratio (`RATIO_MAX`) applies only after this many bytes have been decompressed."""
 _PIECE_BYTES = 64 * 1024
-_READ_BYTES_MAX = 8 * 1024
-"""Maximum compressed bytes in one read. Since Python 3.12, `gzip` asks for 128 KiB, which would distort the ratio."""
 _INPUT_BYTES_MAX = 8 * _PIECE_BYTES
 """Maximum compressed bytes that may be read, including read-ahead, to produce one piece of output.
 
@@ -73,7 +71,6 @@ class _Input:
         self.limit = _INPUT_BYTES_MAX
 
     def read(self, size: int) -> bytes:
-        size = min(size, _READ_BYTES_MAX)
         data, self._head = self._head[:size] or self._file.read(size), self._head[size:]
         self.total += len(data)
         self.limit -= _SINGLE_BYTE_COST - 1 if size == 1 else 0

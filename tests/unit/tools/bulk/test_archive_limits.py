@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import io
 import json
+import sys
 from datetime import UTC, datetime
 
 import pytest
@@ -18,6 +19,8 @@ from kvnode.tools.bulk import archive, archive_limits
 HEADER = gzip.compress(b'{"backup":1}\n')
 START = gzip.compress(b'{"store":"default","key":"k","value":"')
 MIB = 1 << 20
+# Since Python 3.12, `gzip` reads 128 KiB ahead. That lowers the measured ratio, so the line's limit is reached first.
+ENDLESS_LINE = "expands more than 400-fold" if sys.version_info < (3, 12) else "line 2 is longer than 65 MiB"
 
 
 def backup_of(value: object) -> bytes:
@@ -34,7 +37,7 @@ def backup_of(value: object) -> bytes:
         (b"", bytes(MIB), "line 1 is not a JSON object"),
         (HEADER, b"\n" * MIB, "line 2 is not a JSON object"),
         (HEADER, b'{"key":"k","value":1}\n' * 50_000, "line 3 repeats an earlier line"),
-        (HEADER + START, b"a" * MIB, "expands more than 400-fold"),
+        (HEADER + START, b"a" * MIB, ENDLESS_LINE),
         (HEADER + START, b'",' + b"[" * MIB, "nested deeper than 200 levels"),
         (HEADER, b"", "contains no data"),
     ],
