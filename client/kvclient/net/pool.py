@@ -480,8 +480,8 @@ class ConnectionPool:
         if the table is invalid.
         """
         table = Table(stats, self._identity.era)
-        is_final = stats["serving"] or stats.get("version", 1) < MIN_VERSION_NODE_IDS
-        if table.epoch > self.table.epoch or (table.epoch == self.table.epoch and is_final):
+        is_trusted = stats["serving"] or stats.get("version", 1) < MIN_VERSION_NODE_IDS
+        if table.epoch > self.table.epoch or (table.epoch == self.table.epoch and is_trusted):
             self.router.table = table
         self.on_change()
         for name, address in zip(self.table.names, self.table.addresses, strict=True):

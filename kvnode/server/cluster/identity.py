@@ -233,18 +233,19 @@ class Identities:
             )
         if _version(fields) < MIN_VERSION_TAGS and (refusal := self._check_without_tags(name)) is not None:
             return refusal
-        if fields["epoch"] > self._view.membership.number:
+        epoch = self._view.membership
+        if fields["epoch"] > epoch.number:
             return None  # a peer with a newer ring has newer membership information, and is about to send that ring
         if (refusal := self._check_member(fields)) is not None:
             return refusal
-        if fields["epoch"] == self._view.membership.number and fields.get("placing") != self._placing():
-            if self._view.membership.number == EPOCH and fields.get("restored_from", "") != self.restored_from:
+        if fields["epoch"] == epoch.number and fields.get("placing") != self._placing():
+            if epoch.number == EPOCH and fields.get("restored_from", "") != self.restored_from:
                 return codes.WRONG_CLUSTER, self._describe_other_backup(name, fields.get("restored_from"))
             return codes.WRONG_CLUSTER, (
                 f"nodes {self.own.name!r} and {name!r} have different cluster files: nodes (with zones and weights),"
                 " partitions, and the replicas, q1, q2, type and hash_tags of each store must be the same on all nodes"
             )
-        epoch = self._view.membership
+        # A joining node is in an earlier epoch, so only its store types can be compared.
         is_joining = name in self._others and all(fields["node_id"] != old.node_id for old in epoch.ring.nodes)
         if fields["epoch"] < epoch.number and is_joining and (mismatch := self._describe_other_types(fields)):
             return codes.WRONG_CLUSTER, mismatch

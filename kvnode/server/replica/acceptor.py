@@ -679,7 +679,7 @@ class Acceptor:
         if may_be_delta and self._registers.put_delta(register, is_synced, callback):
             return
         self._registers.on_put(register)
-        if register.latest is EMPTY_KEY_STATE:  # as just after a purge; nothing would ever remove an empty row
+        if register.latest is EMPTY_KEY_STATE:  # the key was purged, and an empty row would never be removed
             self._groups.remove(key, sync=is_synced, callback=callback)
         else:
             self._groups.put(key, register.latest, sync=is_synced, callback=callback)
