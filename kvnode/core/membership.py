@@ -47,6 +47,8 @@ class Candidate(NamedTuple):
     address: Address
     reads_hosts: bool = True
     """Whether the node's release supports rings that record which host each node runs on."""
+    types: int | None = None
+    """The digest of the store types in the node's cluster file, or None if it is unknown."""
 
 
 class Epoch(NamedTuple):

@@ -12,12 +12,15 @@ from simulation.small import CONFIG, inside, run, serving
 import kvclient
 from kvclient.net.cluster_identity import ClusterIdentity
 from kvnode.config import StoreConfig, local, store_tables
+from kvnode.core.membership import pack_ring
 from kvnode.dapr import configuration
 from kvnode.dapr.options import Save
 from kvnode.dapr.served_stores import ServedStores
 from kvnode.dapr.settings import DaprStore, GatewaySettings
 from kvnode.dapr.state import States
 from kvnode.server import messages as m
+from kvnode.server.cluster.view import ring_record
+from kvnode.testing.simulation.world import SimWorld
 from kvnode.tools.admin import store_settings
 
 ACCOUNTS = StoreConfig("accounts", consistency="strong", concurrency="first-write")
@@ -152,10 +155,11 @@ async def test_a_client_takes_the_table_of_an_old_node_that_does_not_serve_yet(w
         assert kv._pool.table is not table
 
 
+@pytest.mark.parametrize("setting", [{"type": "counter"}, {"hash_tags": True}])
 @inside(serving)
-async def test_a_node_with_other_store_types_cannot_start_a_join_until_the_members_have_its_file(world):
+async def test_a_node_with_other_store_types_cannot_start_a_join_until_its_file_is_corrected(world, setting):
     """R89: a join that its node cannot complete would keep the members from applying the new file."""
-    edited = replace(CONFIG, stores={**CONFIG.stores, "likes": StoreConfig("likes", type="counter")})
+    edited = replace(CONFIG, stores={**CONFIG.stores, "likes": StoreConfig("likes", **setting)})
     change = m.ChangeMembership(0, "replace", "n3", "", 0, b"")
     async with kvclient.connect(world.addresses) as kv:
         world.crash(2)
@@ -163,12 +167,34 @@ async def test_a_node_with_other_store_types_cannot_start_a_join_until_the_membe
         world.hosts[2].config = edited
         world.start(2)
         await asyncio.sleep(3)
-        assert "has not asked to join" in (await send(kv, change))["refused"]
-        assert "different cluster file" in world.hosts[2].node.lifecycle.waiting_reason
-        for host in world.hosts[:2]:
-            host.node.reload(edited)
+        assert "n3 has a different cluster file" in (await send(kv, change))["refused"]
+        assert list((await send(kv, m.ChangeMembership(0, "", "", "", 0, b"")))["candidates"]) == ["n3"]
+        world.crash(2)
+        world.hosts[2].config = CONFIG
+        world.start(2)
+        await asyncio.sleep(3)
+        assert "refused" not in await send(kv, change)
         await asyncio.sleep(20)
-        assert not (await send(kv, change)).get("refused")
+        assert all(host.is_serving and not host.node.view.membership.is_joint for host in world.hosts)
+
+
+@inside(lambda: SimWorld(1, CONFIG, spares=1))
+async def test_one_cluster_file_can_add_a_node_and_a_typed_store(world):
+    """R89: these are the requests of `kvnode apply`, which previews the ring before it changes the store settings."""
+    stores = {**CONFIG.stores, "likes": StoreConfig("likes", type="counter")}
+    edited = world.hosts[3].config = replace(world.hosts[3].config, stores=stores)
+    ring = pack_ring(ring_record(edited))
+    preview, change = (m.ChangeMembership(0, "apply", "", "", options, ring) for options in (m.CHANGE_DRY_RUN, 0))
+    for index in range(4):
+        world.start(index)
+    await world.serving(0, 1, 2)
+    await asyncio.sleep(3)
+    async with kvclient.connect(world.addresses) as kv:
+        assert "refused" not in await send(kv, preview)
+        assert "n4 has a different cluster file" in (await send(kv, change))["refused"]
+        assert "refused" not in await send(kv, store_settings.message(m.SET_STORES, store_tables.to_tables(stores)))
+        await asyncio.sleep(3)
+        assert "refused" not in await send(kv, change)
         await asyncio.sleep(20)
         assert all(host.is_serving and not host.node.view.membership.is_joint for host in world.hosts)
 

@@ -474,14 +474,14 @@ class ConnectionPool:
         """Adopt the routing table in the fields `stats` of a node's WELCOME message, unless the table is outdated.
 
         A node that is not serving may have a wrong cluster file, so its table of the current epoch is ignored until it
-        serves and sends the table again (R154). Nodes of release 0.4 send it only once, so they are exempt.
+        serves and sends the table again (R154). Nodes of release 0.4 do not repeat it then, so they are exempt.
 
         The connection to a node that has left stays open until its pending requests have completed. Raises NotConnected
         if the table is invalid.
         """
         table = Table(stats, self._identity.era)
-        is_trusted = stats["serving"] or stats.get("version", 1) < MIN_VERSION_NODE_IDS
-        if table.epoch > self.table.epoch or (table.epoch == self.table.epoch and is_trusted):
+        will_repeat = not stats["serving"] and stats.get("version", 1) >= MIN_VERSION_NODE_IDS
+        if table.epoch > self.table.epoch or (table.epoch == self.table.epoch and not will_repeat):
             self.router.table = table
         self.on_change()
         for name, address in zip(self.table.names, self.table.addresses, strict=True):

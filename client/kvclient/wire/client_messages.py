@@ -48,7 +48,7 @@ MIN_VERSION_SNAPSHOT: Final = 7
 MIN_VERSION_LAST_BACKUP: Final = 8
 """First version in which nodes accept BACKUP_COMPLETE (R153)."""
 MIN_VERSION_NODE_IDS: Final = 8
-"""First version in which clients recognize their cluster by the `node_ids` in `Welcome` (R154)."""
+"""First version in which a node lists `node_ids` in `Welcome`, and repeats `Welcome` when it starts to serve (R154)."""
 MIN_VERSION_SPACE: Final = 6
 """First version in which nodes accept `CompactionRequest`."""
 MIN_VERSION_EXPIRY: Final = 6

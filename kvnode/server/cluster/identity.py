@@ -247,25 +247,18 @@ class Identities:
             )
         # A joining node is in an earlier epoch, so only its store types can be compared.
         is_joining = name in self._others and all(fields["node_id"] != old.node_id for old in epoch.ring.nodes)
-        if fields["epoch"] < epoch.number and is_joining and (mismatch := self._describe_other_types(fields)):
-            return codes.WRONG_CLUSTER, mismatch
+        if fields["epoch"] < epoch.number and is_joining and self.keeps_other_types(_types(fields)):
+            return codes.WRONG_CLUSTER, describe_other_types(name)
         other = ProcessIdentity(name, fields["node_id"], fields["incarnation"], fields["process"])
         return self._check_identity(other) or self._check_generation(other, fields, is_welcome=bool(expected_name))
 
-    def _describe_other_types(self, fields: dict[str, Any]) -> str:
-        """Return why the store types in a new node's handshake `fields` keep it from joining, or "" if they do not.
+    def keeps_other_types(self, digest: int | None) -> bool:
+        """Return whether a new node whose store types have `digest` would differ from this node after joining (R89).
 
-        The node will adopt this node's ring, but keeps the types of its own file if the cluster has not agreed on any
-        store settings (R89, R120).
+        A new node adopts the ring, but keeps the types of its own file if the cluster has no record of store settings
+        (R120). `digest` is None for a node of release 0.4, which does not send it.
         """
-        types = types_digest(self._view.store_tables)
-        if self._view.membership.stores.tables or fields.get("types", types) == types:
-            return ""
-        return (
-            f"{fields['name']} has a different cluster file than {self.own.name}: a store has another type or"
-            f" hash_tags; copy the [stores] tables from a member's file and restart {fields['name']}, or apply the new"
-            " file to the members before the join"
-        )
+        return not self._view.membership.stores.tables and digest not in (None, types_digest(self._view.store_tables))
 
     def _describe_other_backup(self, name: str, restored_from: object) -> str:
         own, other = (f"{digest!s:.16}" if digest else "none" for digest in (self.restored_from, restored_from))
@@ -310,9 +303,6 @@ class Identities:
                 f"{name} was replaced: ring {epoch.number} has a different data directory under that name, so this"
                 " one cannot rejoin and can be deleted"
             )
-        if mismatch := self._describe_other_types(fields):
-            self._candidates.pop(name, None)  # its join could not complete, and would block a change of the settings
-            return codes.CANDIDATE, mismatch
         self._note_candidate(fields)
         if known is None or name not in self._others:
             return codes.CANDIDATE, f"{name} is not a member of ring {epoch.number}; run `kvnode join {name}` to add it"
@@ -331,7 +321,7 @@ class Identities:
         if len(self._candidates) >= _CANDIDATES_MAX:
             del self._candidates[next(iter(self._candidates))]
         node = RingNode(name, zone, float(weight), fields["node_id"])
-        self._candidates[name] = Candidate(node, (host, port)), self._now_s
+        self._candidates[name] = Candidate(node, (host, port), types=_types(fields)), self._now_s
 
     def candidates(self) -> list[tuple[Candidate, float]]:
         """Return the nodes that recently tried to join, each with the seconds since its last attempt."""
@@ -426,9 +416,22 @@ class Identities:
         return ProcessIdentity(*msgpack.unpackb(stored)) if stored else None
 
 
+def describe_other_types(name: str) -> str:
+    """Return the error message for the new node `name`, whose file has other store types than the members' files."""
+    return (
+        f"{name} has a different cluster file than the members: a store has another type or hash_tags; copy the"
+        f" [stores] tables from a member's file and restart {name}"
+    )
+
+
 def _version(fields: dict[str, Any]) -> int:
     version = fields.get("version")
     return version if type(version) is int else 1
+
+
+def _types(fields: dict[str, Any]) -> int | None:
+    digest = fields.get("types")
+    return digest if type(digest) is int else None
 
 
 def _generation_meta(name: str) -> str:

@@ -26,7 +26,7 @@ from kvnode.core.model.version import is_ballot
 from kvnode.core.ring import RingNode, RingRecord, get_ring
 from kvnode.server import messages as m
 from kvnode.server.cluster.epochs import Epochs, parse_decision
-from kvnode.server.cluster.identity import Identities
+from kvnode.server.cluster.identity import Identities, describe_other_types
 from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting
 from kvnode.server.cluster.timings import HURRIED_REPORT_S, REPORT_S
 from kvnode.server.cluster.view import ring_key
@@ -84,6 +84,7 @@ class Reconfiguration:
     def report(self) -> dict[str, Any]:
         """Return this node's epoch, its streaming and cleanup progress, and the nodes that have asked it to join."""
         received, total = self._streaming.progress()
+        candidates = self._identities.candidates()
         return {
             "epoch": self._view.epoch,
             "ids": self._identities.bound,
@@ -93,11 +94,11 @@ class Reconfiguration:
             "leaving": len(self._streaming.leaving),
             "bytes": self._streaming.stored_bytes,
             "promised": bytes(self._streaming.promised),
-            "waiting": [
-                [candidate.node.to_list(), list(candidate.address), silent_s]
-                for candidate, silent_s in self._identities.candidates()
+            "waiting": [[each.node.to_list(), list(each.address), silent_s] for each, silent_s in candidates],
+            "read_hosts": [each.node.node_id for each, _ in candidates if each.reads_hosts],
+            "other_types": [
+                each.node.node_id for each, _ in candidates if self._identities.keeps_other_types(each.types)
             ],
-            "read_hosts": [each.node.node_id for each, _ in self._identities.candidates() if each.reads_hosts],
         }
 
     def _gather(self, rpc: Rpc, wait_s: float = REPORT_S) -> Waiting[Reports]:
@@ -161,6 +162,8 @@ class Reconfiguration:
                     next=placement.carry_hosts(epoch.ring, joint.next, epoch.addresses, joint.addresses)
                 )
         _check_candidates(joint, waiting)
+        if change.what != "apply" or not change.options & m.CHANGE_DRY_RUN:
+            _check_store_types(joint, reports)  # `kvnode apply` previews the ring before it changes the store types
         return joint
 
     def check_majority(self, what: str) -> None:
@@ -445,6 +448,18 @@ def _check_candidates(joint: Epoch, waiting: dict[str, Candidate]) -> None:
             )
 
 
+def _check_store_types(joint: Epoch, reports: Reports) -> None:
+    """Raise ChangeRejected if the epoch `joint` admits a node whose store types differ from the members' (R89).
+
+    The members would reject that node, and the unfinished change would block changes of the store settings.
+    """
+    assert joint.next is not None
+    differing = [node_id for report in reports.values() for node_id in report.get("other_types", ())]
+    for node in joint.next.nodes:
+        if node.node_id in differing:
+            raise ChangeRejected(describe_other_types(node.id))
+
+
 def _critical_domains(epoch: Epoch) -> dict[str, list[str]]:
     """Return the single points of failure: each zone, host and node whose loss would leave some key without a quorum.
 
@@ -459,7 +474,7 @@ def _critical_domains(epoch: Epoch) -> dict[str, list[str]]:
 def _no_candidate_error(name: str) -> ChangeRejected:
     return ChangeRejected(
         f"{name} has not asked to join; add it to the cluster file, issue its certificate with `kvnode certs`, and"
-        f" start it with `kvnode node {name}` on an empty data directory; if it is running, see its log"
+        f" start it with `kvnode node {name}` on an empty data directory"
     )
 
 
@@ -481,6 +496,7 @@ def _checked(stats: dict[str, Any]) -> dict[str, Any]:
         raise m.MessageError("progress report has missing or invalid counters or node ids")
     if type(promised := stats.get("promised")) is not bytes or (promised and not is_ballot(promised)):
         raise m.MessageError("progress report has no valid ballot")
-    if type(stats.get("waiting")) is not list or type(stats.get("read_hosts", [])) is not list:
+    candidates = (stats.get("waiting"), stats.get("read_hosts", []), stats.get("other_types", []))
+    if any(type(each) is not list for each in candidates):
         raise m.MessageError("progress report has no list of waiting nodes")
     return stats
