@@ -241,10 +241,11 @@ def check_key(store: str, prefix: str, key: str, *, has_prefix: bool = False) ->
 
 
 class RequestOptions(NamedTuple):
-    """The options of an HTTP request that apply to all of its items.
+    """The consistency, concurrency and metadata that an HTTP request sets in its query string and headers.
 
-    In order of precedence, an option comes from the query string, the item's `options`, the headers (as used in Dapr's
-    old how-to guide) or the metadata. Metadata in the query string overrides the item's metadata.
+    Each item of the request can set them too. The first of these sources that sets an option wins: the query string,
+    the item's `options`, the headers (as used in Dapr's old how-to guide), and the metadata. Metadata in the query
+    string overrides the item's metadata.
     """
 
     consistency: str = ""

@@ -90,7 +90,11 @@ def writing(path: Path, command: str, *, resumable_as: str = "") -> Iterator[IO[
 
 
 def write_new(path: Path, data: bytes, command: str, mode: int = 0o600) -> None:
-    """Write `data` to stdout ("-"), a pipe, a device or a new file. Raises ConfigError, also if the file exists."""
+    """Write `data` to `path`, which is a new file, a pipe, a device, or "-" for stdout.
+
+    A new file gets the permissions `mode`. `command` names the calling command in error messages. Raises ConfigError if
+    `path` is an existing regular file, or if the write fails.
+    """
     try:
         file = regular_file(path)
         if file is not None:

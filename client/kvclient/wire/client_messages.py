@@ -584,7 +584,10 @@ class ReadVersions(Message, tag=137):
 
 
 class CancelWatch(Message, tag=8):
-    """End this connection's `Watch` with the given number, which then gets an empty `ItemReply` (R80)."""
+    """Cancel the `Watch` request that was sent on this connection under `number` (R80).
+
+    The node answers that request with an empty `ItemReply`.
+    """
 
     number: int
 

@@ -156,7 +156,10 @@ def _uncompressed(data: bytes) -> bytes:
 
 
 class TxnState(NamedTuple):
-    """The transaction state of one key, stored after the entries of its deduplication table."""
+    """What transactions have stored at one key: the intent that locks it, if any, and its commit records.
+
+    It is encoded after the entries of the key's deduplication table.
+    """
 
     intent: Intent | None
     commit_records: dict[TxnId, CommitRecord]

@@ -250,8 +250,9 @@ def entry_counts(entry: Entry, base: Version, base_is_absent: bool) -> bool:
 def entry_is_above(entry: Entry, base: Version) -> bool:
     """Return whether the eventual write `entry` builds on a strong write that is newer than the version `base` (R15).
 
-    If so, either the caller has missed the strong write, or the strong write has been purged. Call this only after
-    `entry_counts` has found that `entry` does not apply to `base`.
+    `base` is the version of the key's value as the caller knows it, or empty if there is none. True means that this
+    value is outdated, or that the newer strong write has been purged. The result is meaningful only if `entry` cannot
+    be merged into that value, so check `entry_counts` first.
     """
     return entry[1 : 1 + BALLOT_BYTES] > (base[:BALLOT_BYTES] or NO_BASE_BALLOT)
 

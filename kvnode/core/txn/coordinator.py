@@ -107,7 +107,7 @@ class TxnStateMachine:
         return Next.COMMIT_PRIMARY
 
     def on_commit_result(self, result: Result) -> Next:
-        """Handle the result of CommitPrimary."""
+        """Handle the result of committing the transaction at its primary key, and return the caller's next step."""
         assert not self._is_prewriting
         if result.kind is APPLIED:
             return self._on_applied(result)

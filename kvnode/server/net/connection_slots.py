@@ -5,10 +5,11 @@ applies to all clients together, and a lower limit applies to each user's client
 
 - An extra connection is admitted only below the limit.
 - A main connection is rejected only if main connections alone fill the limit. Otherwise it replaces an extra one.
-- A main connection is never closed for another, unless it has been silent for `SILENT_S`. A running client pings more
-  often than that, so clients cannot evict each other.
-- An operator's commands may exceed the limit by `SPARE_CONNECTIONS`. As many replaced extra connections may also stay
-  open beyond the limit, so that they can finish their requests.
+- A main connection is closed to make room for a new one only if it has been silent for `SILENT_S`. A running client
+  pings more often than that, so clients cannot evict each other.
+- An operator's commands may exceed the limit by `SPARE_CONNECTIONS`.
+- Up to `SPARE_CONNECTIONS` replaced extra connections stay open beyond the limit, so that they can finish their
+  requests.
 
 Links between nodes are not counted, because a node that cannot reach its peers cannot serve. The cost of an admission
 does not grow with the number of clients, except for one search for silent connections per tick while a limit is full.

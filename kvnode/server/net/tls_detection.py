@@ -1,7 +1,7 @@
 """Detect TLS from a connection's first byte, so that one port serves both TLS and plaintext (S1).
 
-A handshake blocks established connections for 1-2 ms, so only a few start per event-loop iteration. Authentication is
-done by `listener` and the node.
+A TLS handshake occupies the event loop for 1-2 ms, which delays all other connections. Only a few handshakes therefore
+start in each iteration of the loop. Connections are authenticated later, by the `listener` module and the node.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Scans of a replica's rows that skip known runs of tombstones, and find new ones (R96)."""
+"""Scan a replica's rows, skipping the key ranges that are known to hold only tombstones (R96).
+
+A scan also records any such range that it finds, so that later scans can skip it.
+"""
 
 from __future__ import annotations
 
