@@ -76,7 +76,7 @@ class _Pipeline(Generic[Key, Result]):
         for task, (_, call, _) in self._retries.items():
             task.cancel()
             call.abandon(failure)
-        if self._retries:
+        if self._retries and not isinstance(failure, GeneratorExit):  # a coroutine that is being closed cannot wait
             await asyncio.wait(self._retries)  # not in the handler, where compiled code would lose the exception
         raise failure
 

@@ -52,3 +52,16 @@ async def test_each_key_of_a_batch_has_its_own_outcome_and_retries(cluster: Any,
     found = await kv.get_many(["i", "k", "j"], consistency="strong")
     assert list(found.items()) == [("i", written["i"]), ("k", written["k"]), ("j", None)]
     assert not kv._context.series._open
+
+
+async def test_a_batch_that_is_retrying_can_be_closed(cluster, kv):
+    """Python closes the coroutine of a pending task when it collects the task, and the coroutine must not wait then."""
+    cluster.everywhere(lambda message: cluster.nodes[0].DROP if type(message) is m.Mutate else None)
+    before = asyncio.all_tasks()
+    call = kv.put_many({"k": 1}, consistency="strong")
+    call.send(None)
+    while not (retries := asyncio.all_tasks() - before):
+        await asyncio.sleep(0)
+    call.close()
+    await asyncio.wait(retries)
+    assert all(task.cancelled() for task in retries)
