@@ -62,7 +62,8 @@ class CrdtWorkload:
             fail_check("CRDT operation is missing from its own response", f"{key}: {token} in {item.value!r}")
         settings = store._defaults.settings
         is_met = act.copies > settings.replicas - min(settings.q1, settings.q2)  # a round may skip phase 1 (R19)
-        if is_met and not act.strong and store.type != "siblings":
+        is_read = is_met and act.copies >= settings.q2  # a fast read asks only N - Q2 + 1 replicas (R20)
+        if is_read and not act.strong and store.type != "siblings":
             await self._check_strong_read(store, act, key, token)
         if (is_met or act.strong) and store.type == "set" and token % 2:
             await self._remove(store, act, key, token)
