@@ -48,7 +48,7 @@ class Candidate(NamedTuple):
     reads_hosts: bool = True
     """Whether the node's release supports rings that record which host each node runs on."""
     types: int | None = None
-    """The digest of the store types in the node's cluster file, or None if it is unknown."""
+    """The digest of the store types in the node's handshake, or None if it sent none. Progress reports omit it."""
 
 
 class Epoch(NamedTuple):

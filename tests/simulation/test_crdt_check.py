@@ -14,7 +14,7 @@ from scripts.harness.simulator.scenario import Action
 
 @pytest.mark.parametrize(
     ("q1", "q2", "w", "is_checked"),
-    [(2, 2, 1, False), (2, 2, 2, True), (3, 3, 1, False), (2, 3, 2, False), (3, 3, 3, True)],
+    [(2, 2, 1, False), (2, 2, 2, True), (3, 3, 1, False), (2, 3, 2, False), (3, 3, 3, True), (3, 1, 1, False)],
 )
 def test_a_strong_read_is_checked_only_if_it_must_ask_a_replica_that_has_the_operation(q1, q2, w, is_checked):
     """R20: a fast read asks only N - Q2 + 1 replicas, which can be fewer than both quorums."""

@@ -69,6 +69,8 @@ class _Pipeline(Generic[Key, Result]):
             return {key: results[key] for key in self._keys}
         except BaseException as error:
             failure = error
+        if self._loop.is_closed():  # cancelling would schedule callbacks on it
+            raise failure
         self._ended.cancel()
         for future, (_, call, _) in self._first.items():
             future.cancel()

@@ -162,8 +162,9 @@ class Reconfiguration:
                     next=placement.carry_hosts(epoch.ring, joint.next, epoch.addresses, joint.addresses)
                 )
         _check_candidates(joint, waiting)
+        # `kvnode apply` previews the ring before it changes the store types, so they may still differ then.
         if change.what != "apply" or not change.options & m.CHANGE_DRY_RUN:
-            _check_store_types(joint, reports)  # `kvnode apply` previews the ring before it changes the store types
+            _check_store_types(joint, reports)
         return joint
 
     def check_majority(self, what: str) -> None:

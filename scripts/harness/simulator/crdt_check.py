@@ -45,7 +45,7 @@ class CrdtWorkload:
         """The outcome of each operation on each key, in token order."""
 
     async def operate(self, kv: kvclient.Kv, act: Action, key: str) -> None:
-        """Add the key's next token. Once a quorum has it, every later strong read must include it (R87)."""
+        """Add the key's next token. A later strong read must include it if enough replicas have it (R111)."""
         known = self.outcomes[key]
         token = len(known)
         if token == TOKENS_MAX:
@@ -62,8 +62,8 @@ class CrdtWorkload:
             fail_check("CRDT operation is missing from its own response", f"{key}: {token} in {item.value!r}")
         settings = store._defaults.settings
         is_met = act.copies > settings.replicas - min(settings.q1, settings.q2)  # a round may skip phase 1 (R19)
-        is_read = is_met and act.copies >= settings.q2  # a fast read asks only N - Q2 + 1 replicas (R20)
-        if is_read and not act.strong and store.type != "siblings":
+        must_be_read = is_met and act.copies >= settings.q2  # a fast read asks only N - Q2 + 1 replicas (R20)
+        if must_be_read and not act.strong and store.type != "siblings":
             await self._check_strong_read(store, act, key, token)
         if (is_met or act.strong) and store.type == "set" and token % 2:
             await self._remove(store, act, key, token)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import Mock
 
 import kvclient
 from kvclient.ops import batch
@@ -65,3 +66,17 @@ async def test_a_batch_that_is_retrying_can_be_closed(cluster, kv):
     call.close()
     await asyncio.wait(retries)
     assert all(task.cancelled() for task in retries)
+
+
+def test_a_batch_can_be_closed_after_its_event_loop():
+    loop = asyncio.new_event_loop()
+    call = Mock(size=1, start=loop.create_future)
+    running = batch.pipeline(["k"], lambda _: call)
+
+    async def start():
+        running.send(None)
+
+    loop.run_until_complete(start())
+    loop.close()
+    running.close()
+    call.abandon.assert_not_called()
