@@ -69,7 +69,7 @@ class _Pipeline(Generic[Key, Result]):
             return {key: results[key] for key in self._keys}
         except BaseException as error:
             failure = error
-        if self._loop.is_closed():  # cancelling would schedule callbacks on it
+        if self._loop.is_closed():  # cancelling a future would schedule callbacks on the closed loop
             raise failure
         self._ended.cancel()
         for future, (_, call, _) in self._first.items():
