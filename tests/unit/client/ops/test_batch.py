@@ -6,6 +6,8 @@ import asyncio
 from typing import Any
 from unittest.mock import Mock
 
+import pytest
+
 import kvclient
 from kvclient.ops import batch
 from kvnode.server import messages as m
@@ -68,6 +70,7 @@ async def test_a_batch_that_is_retrying_can_be_closed(cluster, kv):
     assert all(task.cancelled() for task in retries)
 
 
+@pytest.mark.patches
 def test_a_batch_can_be_closed_after_its_event_loop():
     loop = asyncio.new_event_loop()
     call = Mock(size=1, start=loop.create_future)
