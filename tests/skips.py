@@ -17,7 +17,11 @@ import pytest
 
 VARIABLE = "KVNODE_TEST_OUTCOMES"
 EXPECTED = {
-    "too slow for CI; .ci/run-slow runs them": [r"needs Dapr's .* on the PATH", r"needs Helm on the PATH"],
+    "too slow for CI; .ci/run-slow runs them": [
+        r"needs Dapr's .* on the PATH",
+        r"needs Helm on the PATH",
+        r"needs KVNODE_BENCHMARKS=all",
+    ],
     "they do not apply": [r"the operation has no input that could be invalid"],
     "they need another user, system or file system": [
         r"only root can give files away",
@@ -32,7 +36,7 @@ EXPECTED = {
         r"other systems have only one loopback address",
     ],
     "they need something that CI does not install": [
-        r"needs (valgrind|systemd-analyze|perf and a compiled build|a Python with symbols)",
+        r"needs systemd-analyze",
         r"(curl|node|npm) is not installed on this machine",
         r"the installed (curl|Node\.js) is older than .*",
         r"npm (did|could) not install Dapr's JavaScript SDK.*",

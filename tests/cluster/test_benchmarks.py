@@ -1,6 +1,7 @@
 """Every command of `scripts/bench.py` runs to its end on real nodes. No test looks at a speed.
 
-The commands in `LONGER` run only with KVNODE_BENCHMARKS=all, which `.ci/run-slow benchmarks` sets.
+The commands other than `workloads`, and the instruction counter, run only with KVNODE_BENCHMARKS=all, which
+`.ci/run-slow benchmarks` sets.
 """
 
 import asyncio
@@ -19,7 +20,8 @@ from scripts.benchmarks import load
 
 ROOT = Path(__file__).resolve().parents[2]
 LOAD = "--seconds 0.5 --concurrency 4 --keys 20"
-BRIEF = {
+RUNS_ALL = os.environ.get("KVNODE_BENCHMARKS") == "all"
+RUNS = {
     "workloads": (f"{LOAD} --repeat 1 --workloads first-write --tls", ""),
     "large": (f"{LOAD} --only import backup requests loaded-rebuild", ""),
     "overload": ("--seconds 0.5 --keys 20", "overload.IN_FLIGHT = 8"),
@@ -38,9 +40,6 @@ BRIEF = {
         "--member-keys 20 --changes join",
         "membership.WORKERS = 1; membership.FIND_S = membership.WARM_S = membership.CALM_S = 0.3",
     ),
-}
-"""For each command, its arguments and the statements that shorten its fixed waits."""
-LONGER = {
     "listings": ("50 --seconds 0.5 --concurrency 2", "listings.ROUNDS = 1"),
     "degraded-soak": ("0.5", "degraded_soak._IDLE_S = 0.1"),
     "prefix-watch": (f"{LOAD} --repeat 1", "prefix_watch._SAMPLES = prefix_watch.WATCHES = 3"),
@@ -62,7 +61,7 @@ LONGER = {
     "scaling": ("3", "cluster_size.SECONDS, cluster_size.RINGS = 0.2, cluster_size.RINGS[:1]"),
     "versions": (f"{sys.executable} {sys.executable} --rounds 1 --seconds 0.5 --keys 20", ""),
 }
-RUNS = BRIEF | LONGER
+"""For each command, its arguments and the statements that shorten its fixed waits."""
 
 PROGRAM = """
 from scripts.benchmarks import load
@@ -79,7 +78,7 @@ def test_every_command_has_a_brief_run():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", RUNS if os.environ.get("KVNODE_BENCHMARKS") == "all" else BRIEF)
+@pytest.mark.parametrize("command", RUNS if RUNS_ALL else ["workloads"])
 def test_a_brief_run_prints_its_table(command):
     if command == "parts" and not (is_compiled() and shutil.which("perf")):
         pytest.skip("needs perf and a compiled build")
@@ -166,6 +165,7 @@ def test_an_option_without_effect_beside_a_flag_gets_a_warning(capsys):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs valgrind")
+@pytest.mark.skipif(not RUNS_ALL, reason="needs KVNODE_BENCHMARKS=all")
 def test_instructions_are_counted_for_each_component():
     command = [sys.executable, ROOT / "scripts/instructions.py", "strong-put", "--in-flight", "16", "--json"]
     done = subprocess.run([*command, "--functions", "3"], capture_output=True, text=True)

@@ -65,7 +65,7 @@ def need_node() -> None:
         pytest.skip("the installed Node.js is older than 18")
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")  # the tests of a module fixture share a worker, so npm runs once
 def node_packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory in which Dapr's SDK for JavaScript is installed."""
     need_node()
