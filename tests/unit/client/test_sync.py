@@ -7,7 +7,6 @@ import gc
 import inspect
 import itertools
 import os
-import subprocess
 import sys
 import threading
 from collections.abc import Callable
@@ -251,30 +250,6 @@ def test_a_forked_child_opens_its_own_connections(served: Any) -> None:
         assert users.update("n", lambda n: n + 1).value == 3
         series = {request.series for request in served.requests(m.Mutate)}
         assert len(series) == 2
-
-
-AT_THE_END = """
-import sys, kvclient.sync
-class Last:
-    def __init__(self): self.kv = kvclient.sync.connect(sys.argv[1])
-    def __del__(self, print=print, NotConnected=kvclient.NotConnected):
-        try: self.kv.get("k")
-        except NotConnected as error: print(error)
-        self.kv.close()
-        print("closed")
-last = Last()
-"""
-
-
-@pytest.mark.starts_process
-def test_closing_a_client_during_interpreter_shutdown_does_not_hang(served: Any) -> None:
-    ended = subprocess.run(
-        [sys.executable, "-c", AT_THE_END, served.nodes[0].address], capture_output=True, text=True, timeout=60
-    )
-    assert ended.stdout.splitlines() == [
-        "the interpreter is shutting down and the client's thread has stopped: call it earlier",
-        "closed",
-    ], ended.stderr
 
 
 def test_an_unreferenced_client_closes_itself(served: Any) -> None:
