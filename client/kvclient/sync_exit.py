@@ -1,35 +1,77 @@
-"""Parks the background threads of open sync clients before the interpreter is finalized.
+"""Parks the client's background event loops when the program exits, which means that their threads block forever.
 
 uvloop enters Python from C for each event. If a daemon thread does so after the interpreter is gone, the process dies
 with a segmentation fault. A thread that is blocked on a lock is safe.
 
-An ordinary exit handler would park the threads too early, because the program's own handlers may run later and use a
-client. CPython releases the handlers after it has called all of them, and before it stops daemon threads. The threads
-are therefore parked when this module's handler is released.
+An ordinary exit handler would park the loops too early, because the program's own handlers may run later and use a
+client. After CPython has called all handlers, it drops its references to them, oldest first, and then stops daemon
+threads. The loops are therefore parked by a handler's destructor. A program that removes the handlers with
+`atexit._clear` loses this protection.
 """
 
 from __future__ import annotations
 
+import asyncio
 import atexit
-from collections.abc import Callable
-from typing import Final
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final
 
-parkers: Final[set[Callable[[], None]]] = set()
-"""For each running background thread, the function that parks it."""
+from kvclient import runtime
+from kvclient.net import threads
+
+PARK_S: Final = 1.0
+"""The longest time for which the exit waits for loops that are blocked, for example by an `update` function."""
+
+_loops: Final[dict[asyncio.AbstractEventLoop, tuple[int, Any]]] = {}
+"""For each running loop, the id of its process, and a lock that its thread holds until it is parked or has ended."""
+
+
+@contextmanager
+def parked_at_exit(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """A context manager around running and closing `loop` on a daemon thread, which parks it if the program exits."""
+    running = _held_lock()
+    _loops[loop] = os.getpid(), running
+    try:
+        yield
+    finally:
+        del _loops[loop]
+        running.release()
+
+
+def _held_lock() -> Any:
+    lock = threads.native("_thread", "allocate_lock")()
+    lock.acquire()
+    return lock
+
+
+def _park(running: Any) -> None:
+    never_released = _held_lock()
+    running.release()
+    never_released.acquire()
+
+
+def _park_all() -> None:
+    own = {loop: running for loop, (process, running) in _loops.copy().items() if process == os.getpid()}
+    for loop, running in own.items():
+        with suppress(RuntimeError):  # the loop has just been closed
+            loop.call_soon_threadsafe(_park, running)
+    until_s = runtime.monotonic_s() + PARK_S
+    for running in own.values():
+        running.acquire(timeout=max(0.0, until_s - runtime.monotonic_s()))
 
 
 class _ExitHandler:
-    """An exit handler that calls the `parkers` when it is released. Only `atexit` may hold a reference to it."""
-
-    _is_exiting = False
+    """An exit handler whose destructor parks all loops. Only `atexit` may hold a reference to it."""
 
     def __call__(self) -> None:
-        self._is_exiting = True
+        atexit.register(id, self)  # as the newest entry, it outlives other handlers, whose destructors may use a client
 
     def __del__(self) -> None:
-        if self._is_exiting:  # a process that only clears its handlers, as multiprocessing's children do, keeps running
-            for park in parkers.copy():
-                park()
+        if sys._getframe().f_back is None:  # otherwise a running program has called or cleared its handlers
+            _park_all()
 
 
 atexit.register(_ExitHandler())

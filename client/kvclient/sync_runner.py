@@ -8,7 +8,7 @@
   its own thread and connects to any node that the parent knew. It leaves the inherited sockets, operation ids and epoll
   or kqueue descriptor untouched, because the parent still uses them.
 - Closing a client fails the calls in flight. An unreferenced client closes itself, and no client keeps the process
-  alive. When the program exits, `sync_exit` parks the threads that still run.
+  alive.
 """
 
 from __future__ import annotations
@@ -26,12 +26,13 @@ from contextlib import suppress
 from math import inf
 from typing import Any, Final, Generic, TypeVar
 
-from kvclient import runtime, sync_exit
+from kvclient import runtime
 from kvclient.client import Connecting, Kv
 from kvclient.errors import ConfigError, DeadlineExceeded, InvalidRequest, KvError, NotConnected, OutcomeUnknown
 from kvclient.first_connection import CLOSED, FirstConnection, limit_s, wait_for_first_connection
 from kvclient.net import threads
 from kvclient.net.outage import Outage
+from kvclient.sync_exit import parked_at_exit
 
 DEFAULT_WAIT_S: Final = 5.0
 HELD_S: Final = 1.0
@@ -107,8 +108,6 @@ class Thread:
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop
         self._loop_thread = 0
-        self._running = self._new_lock()
-        """A lock that the thread holds until it has ended or is parked."""
         self._start()
 
         async def open_client(outage: Outage, wait_s: float) -> Kv:
@@ -183,19 +182,6 @@ class Thread:
             was_stopped, self._is_stopped = self._is_stopped, True
         if not was_stopped:
             self._loop.call_soon_threadsafe(self._begin_end)
-
-    def _park(self) -> None:
-        """Make the thread block forever, because the program is exiting. Wait up to `HELD_S` until it does."""
-
-        def block() -> None:
-            never_released = self._new_lock()
-            never_released.acquire()
-            self._running.release()
-            never_released.acquire()
-
-        if self.process == os.getpid():
-            self._post(block)
-            self._running.acquire(timeout=HELD_S)
 
     def _begin_end(self) -> None:
         self._ending = self._loop.create_task(self._end())
@@ -275,21 +261,18 @@ class Thread:
         try:
             self._loop = _new_loop()  # here, because gevent ties a loop's sockets to the thread that creates them
             self._loop_thread = self._current_thread()
-            self._running.acquire()
-            sync_exit.parkers.add(self._park)
-        except OSError as error:
+        except (OSError, RuntimeError) as error:  # too many open files, or the interpreter is shutting down
             errors.append(error)
             return
         finally:
             started.set()
         asyncio.set_event_loop(self._loop)
-        try:
-            self._loop.run_forever()
-        finally:
-            self._loop.close()
-            sync_exit.parkers.discard(self._park)
-            self._running.release()
-            self._loop_thread, self._has_ended = 0, True  # the system may give the id to another thread
+        with parked_at_exit(self._loop):
+            try:
+                self._loop.run_forever()
+            finally:
+                self._loop.close()
+                self._loop_thread, self._has_ended = 0, True  # the system may give the id to another thread
 
 
 class Shared:

@@ -1,6 +1,6 @@
 """Every command of `scripts/bench.py` runs to its end on real nodes. No test looks at a speed.
 
-The commands other than `workloads`, and the instruction counter, run only with KVNODE_BENCHMARKS=all, which
+The instruction counter and all commands except `workloads` run only with KVNODE_BENCHMARKS=all, which
 `.ci/run-slow benchmarks` sets.
 """
 

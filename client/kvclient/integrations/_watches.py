@@ -17,6 +17,7 @@ import kvclient
 from kvclient.integrations._common import CLIENTS_MAX, is_outage
 from kvclient.item import Item
 from kvclient.net import threads
+from kvclient.sync_exit import parked_at_exit
 
 WATCHES_MAX: Final = 256
 """Maximum number of keys that one caller watches at once. Further keys are queued until a watch is stopped."""
@@ -127,9 +128,10 @@ def _start_loop() -> asyncio.AbstractEventLoop:
             return
         finally:
             started.set()
-        if is_first:
-            loop.run_forever()
-        loop.close()
+        with parked_at_exit(loop):  # the program may have made uvloop the default
+            if is_first:
+                loop.run_forever()
+            loop.close()
 
     threads.native("_thread", "start_new_thread")(serve, ())
     while not started.wait(RETRY_PAUSE_S):

@@ -5,26 +5,49 @@ import sys
 
 import pytest
 
+import kvclient.sync
+from kvclient import sync_exit
+
 pytestmark = pytest.mark.starts_process
 
-OPEN_AT_EXIT = """
-import atexit, ctypes, os, sys, time
-atexit.register(lambda: (print(kv.count()), time.sleep(0.1)))  # runs after any handler that the client registers
-{before}
+CONNECT = """
 import kvclient.sync
 kvclient.net.pool.TICK_S = 1.0  # the loop must be idle while the interpreter is finalized
 kv = kvclient.sync.connect(sys.argv[1])
 kv.put("k", 1, consistency="strong")
-{after}
+"""
+PROGRAM = """
+import atexit, ctypes, os, sys, time
+def use(): print(kv.count()); time.sleep(0.1)
+{}
 # The C library runs this after the interpreter is gone. It keeps the process alive until the loop's next tick.
 libc = ctypes.CDLL(None)
 libc.__cxa_atexit(libc.sleep, ctypes.c_void_p(1), None)
 """
+FORK = """
+if os.fork(): os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
+kv.get("k")
+kvclient.sync_exit.PARK_S = 90  # the exit must not wait for the parent's loop
+"""
+DESTRUCTOR = """
+class Buffer:
+    def flush(self): pass
+    def __del__(self): use()
+atexit.register(Buffer().flush)
+"""
+CELERY_WATCHES = """
+import uvloop
+uvloop.install()
+from kvclient.integrations import _watches
+loop = _watches._start_loop()
+loop.call_soon_threadsafe(loop.call_later, 1, print)
+"""
 CASES = {
-    "plain": ("", ""),
-    "gevent": ("from gevent import monkey; monkey.patch_all()", ""),
-    "forked": ("", "if os.fork(): os._exit(os.waitstatus_to_exitcode(os.wait()[1]))"),
-    "handlers cleared": ("", "atexit._clear(); print(kv.count()); kv.close()"),
+    "handler": "atexit.register(use)" + CONNECT,  # it runs after any handler that the client registers
+    "gevent": "from gevent import monkey; monkey.patch_all(); atexit.register(use)" + CONNECT,
+    "fork": "atexit.register(use)" + CONNECT + FORK,
+    "destructor": CONNECT + DESTRUCTOR,
+    "celery": CONNECT + CELERY_WATCHES + "use()",
 }
 
 AT_THE_END = """
@@ -48,12 +71,29 @@ def run(program, served):
 @pytest.mark.parametrize(
     "case", [pytest.param(case, marks=[pytest.mark.extras] if case == "gevent" else []) for case in CASES]
 )
-def test_an_open_client_serves_every_exit_handler_and_does_not_crash_the_process(served, case):
+def test_an_open_client_works_until_the_exit_and_does_not_crash_the_process(served, case):
     if case == "gevent":
         pytest.importorskip("gevent")
-    before, after = CASES[case]
-    ended = run(OPEN_AT_EXIT.format(before=before, after=after), served)
+    ended = run(PROGRAM.format(CASES[case]), served)
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "1\n", "")
+
+
+def test_a_client_keeps_working_after_the_program_has_run_its_exit_handlers(served):
+    ended = run(f"import atexit, sys{CONNECT}atexit._run_exitfuncs(); print(kv.count()); kv.close()", served)
+    assert ended.stdout == "1\n", ended.stderr
+
+
+def test_an_exit_handler_that_is_too_late_to_start_a_client_gets_not_connected(served):
+    """uvloop cannot be imported once the interpreter has joined its threads, and Python 3.12 starts no thread then."""
+    ended = run(f"import atexit, sys, threading; atexit.register(exec, {CONNECT!r}, globals())", served)
+    assert "NotConnected: cannot start the client's background thread" in ended.stderr
+
+
+def test_the_loop_of_a_closed_client_is_forgotten(served):
+    with kvclient.sync.connect(served.nodes[0].address) as kv:
+        loop = kv._shared.here()._loop
+        assert loop in sync_exit._loops
+    assert loop not in sync_exit._loops
 
 
 def test_closing_a_client_during_interpreter_shutdown_does_not_hang(served):
