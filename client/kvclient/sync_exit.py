@@ -1,4 +1,4 @@
-"""Parks the client's background event loops when the program exits, which means that their threads block forever.
+"""Parks the client's background event loops when the program exits. The thread of a parked loop blocks forever.
 
 uvloop enters Python from C for each event. If a daemon thread does so after the interpreter is gone, the process dies
 with a segmentation fault. A thread that is blocked on a lock is safe.
@@ -31,7 +31,7 @@ _loops: Final[dict[asyncio.AbstractEventLoop, tuple[int, Any]]] = {}
 
 @contextmanager
 def parked_at_exit(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-    """A context manager around running and closing `loop` on a daemon thread, which parks it if the program exits."""
+    """Park `loop` if the program exits during the `with` block. The block must both run and close the loop."""
     running = _held_lock()
     _loops[loop] = os.getpid(), running
     try:
@@ -67,10 +67,12 @@ class _ExitHandler:
     """An exit handler whose destructor parks all loops. Only `atexit` may hold a reference to it."""
 
     def __call__(self) -> None:
-        atexit.register(id, self)  # as the newest entry, it outlives other handlers, whose destructors may use a client
+        # Add a newer reference, so that this object outlives the other handlers, whose destructors may use a client.
+        atexit.register(lambda _: None, self)
 
     def __del__(self) -> None:
-        if sys._getframe().f_back is None:  # otherwise a running program has called or cleared its handlers
+        # At a real exit there is no calling frame. A program that runs or clears its handlers itself may continue.
+        if sys._getframe().f_back is None:
             _park_all()
 
 
