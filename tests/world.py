@@ -45,6 +45,7 @@ _sequences = itertools.count(1)
 
 _log = logging.getLogger("kvnode")
 _HOOKS = ProcessHooks(
+    on_listening=lambda: None,
     on_serving=lambda: None,
     on_ring=lambda: None,
     on_waiting=_log.warning,

@@ -348,6 +348,14 @@ def test_the_audit_log_records_admissions_and_denials(guarded: RealCluster) -> N
     assert any(note["event"] == "denied" and note["address"] == "127.0.0.1" for note in notes)
 
 
+def test_a_node_audits_its_start_before_it_announces_that_it_serves(tmp_path: Path) -> None:
+    """S12. A single node waits for no peer, so it serves as soon as it listens."""
+    with run_cluster(tmp_path / "cluster", nodes=1, users=USERS) as cluster:
+        before, announcement, _ = (cluster.directory / "logs/n1.log").read_text().partition("kvnode n1 serves on")
+    assert announcement
+    assert '"event": "started", "clients": "users"' in before
+
+
 # -- changes without a restart (S7)
 
 

@@ -70,6 +70,8 @@ class NodeState(StrEnum):
 class ProcessHooks:
     """The callbacks through which a node reports to the process that runs it."""
 
+    on_listening: Callable[[], None]
+    """Called once the node listens, and before it serves."""
     on_serving: Callable[[], None]
     """Called when the node starts to serve."""
     on_ring: Callable[[], None]
@@ -159,6 +161,7 @@ class Lifecycle:
         # Clear stale rows before streamed data and hints arrive.
         self._background.streaming.enter(self._background.streaming.start)
         await self._listener.start()
+        self._hooks.on_listening()
         await self._dialer.start()
         self._timers.call_later(self._limits.heartbeat_s, self._stop_waiting)
         self._start_ticking()

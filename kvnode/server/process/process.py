@@ -138,6 +138,7 @@ async def run(
         is_new = not kept.is_bound
         stopped = asyncio.Event()
         hooks = ProcessHooks(
+            on_listening=lambda: _log_start(built),
             on_serving=lambda: _announce(built, directory),
             on_ring=lambda: _save_ring(built, directory),
             on_waiting=lambda text: _report_state(logs.readiness_line(node_id, logs.WAITS, f"to join: {text}")),
@@ -311,8 +312,6 @@ async def _serve(
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # the CLI has blocked it until now
     if followed is not None:
         _repeat(loop, stopped, ReloadOnChange(followed, reread, partial(reload, reread)).check)
-    node.audit.note("started", clients=node.config.security.clients, listens_on=node.listener.addresses)
-    _warn_of_exposure(node)
     systemd.notify(READY=1)
     gc.collect()
     gc.freeze()
@@ -331,6 +330,11 @@ def _repeat(loop: asyncio.AbstractEventLoop, stopped: asyncio.Event, check: Call
     if not stopped.is_set():
         check()
         loop.call_later(FILE_CHECK_S, _repeat, loop, stopped, check)
+
+
+def _log_start(node: Node) -> None:
+    node.audit.note("started", clients=node.config.security.clients, listens_on=node.listener.addresses)
+    _warn_of_exposure(node)
 
 
 def _warn_of_exposure(node: Node) -> None:

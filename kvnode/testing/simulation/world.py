@@ -203,6 +203,7 @@ class SimHost:
         self.since, self.is_clean = self.since if self.is_clean and self.since else self.incarnation, False
         credentials = cast(Credentials, PlaintextCredentials())
         hooks = ProcessHooks(
+            on_listening=lambda: None,
             on_serving=partial(self._on_serving, process),
             on_ring=self._note_durability,
             on_waiting=logging.getLogger("kvnode").warning,
