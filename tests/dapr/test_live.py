@@ -16,6 +16,7 @@ from typing import Any
 
 import httpx
 import pytest
+from gateways import make_settings
 from processes import RealCluster
 
 import kvclient
@@ -224,6 +225,39 @@ async def test_only_the_gateway_of_up_shows_every_store_and_edits_only_text(
         ("bytes", "61 0d", False),
         ("text", "é", True),
     ]
+
+
+@pytest.mark.parametrize(
+    ("shown_as", "direct", "through_proxy"),
+    [("default", ["default", "users"], ["default"]), ("renamed", ["renamed"], ["renamed"])],
+)
+@pytest.mark.slow
+async def test_a_full_store_is_named_only_to_viewers_that_may_see_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shown_as: str, direct: list[str], through_proxy: list[str]
+) -> None:
+    def full_stores(url: str, **headers: str) -> list[str]:
+        with httpx.Client(base_url=url, headers=headers, timeout=30) as http:
+            return re.findall(r"store '(\w+)' is full", "\n".join(read_state(http)["problems"]))
+
+    stores = {name: configuration.StoreConfig(name, 1, bytes_max=10_000) for name in ("default", "users")}
+    cluster = RealCluster(replace(plan.on_free_ports(configuration.local(1, tmp_path / "cluster")), stores=stores))
+    with daemon.cluster(cluster.config) as supervisor:
+        settings = make_settings(cluster, stores={shown_as: DaprStore(shown_as, "default")})
+        stopped, served = asyncio.Event(), asyncio.Queue[str]()
+        async with asyncio.TaskGroup() as group, kvclient.connect(cluster.addresses) as kv:
+            for store in stores:
+                with suppress(kvclient.StoreFull):
+                    for number in range(1000):
+                        await kv.store(store).put(f"k{number}", bytes(1000), consistency="strong")
+            monkeypatch.setattr(os, "getppid", lambda: supervisor.pid)
+            console = DashboardBackend(cluster.config)
+            group.create_task(process.serve(settings, stopped, lambda at, _: served.put_nowait(at), console))
+            url = f"http://{await served.get()}"
+            named = await asyncio.gather(
+                asyncio.to_thread(full_stores, url), asyncio.to_thread(full_stores, url, via="1.1 proxy")
+            )
+            stopped.set()
+    assert named == [direct, through_proxy]
 
 
 # -- in a browser

@@ -70,7 +70,10 @@ class Console(Protocol):
         """Whether the cluster is open to local clients: `kvnode up` started it, and it requires no authentication."""
 
     async def describe(self, kv: kvclient.Kv, nodes: Sequence[Stats]) -> Stats:
-        """Summarize the nodes' status reports for the page. The result contains no key or store names."""
+        """Summarize the nodes' status reports for the page.
+
+        The result names no key. It names a store if the reports show a problem with its budget or its settings.
+        """
 
     def explain(self, explanation: Stats) -> Stats:
         """Format the result of `Store.explain` for display."""
@@ -144,19 +147,22 @@ class Dashboard:
         point = (now_s, per_s, p99_ms(sum(latencies.values(), Buckets())), round(errors_per_s, 2))
         self._history.append(point)
         self._node_events.extend(node_events(before, self._statuses, now_s))
-        if self._streams:
-            own = {
-                "point": point,
-                "events": [event for event in self._node_events if event.at_s > now_s - EVENT_S],
-                "stores": list(self._settings.stores),
-            }
-            state = {**await self._console.describe(kv, nodes), **own}
-            for stream in self._streams:
+        common = {
+            "point": point,
+            "events": [event for event in self._node_events if event.at_s > now_s - EVENT_S],
+            "stores": list(self._settings.stores),
+        }
+        events: dict[bool, bytes] = {}  # A viewer sees either the whole cluster or the gateway's stores.
+        for stream in list(self._streams):
+            visibility = stream.visibility
+            if visibility.is_whole_cluster not in events:
                 visible = {
-                    "hot": visible_hot_keys(nodes, stream.visibility),
-                    "usage": usage and visible_usage(usage, stream.visibility),
+                    **await self._console.describe(kv, with_visible_budgets(nodes, visibility)),
+                    "hot": visible_hot_keys(nodes, visibility),
+                    "usage": usage and visible_usage(usage, visibility),
                 }
-                stream.publish(_event("state", state | visible))
+                events[visibility.is_whole_cluster] = _event("state", visible | common)
+            stream.publish(events[visibility.is_whole_cluster])
 
     async def _usage(self, kv: kvclient.Kv) -> Stats | None:
         """Return the result of `Kv.usage`, or None if no dashboard page is open.
@@ -263,6 +269,16 @@ def p99_ms(buckets: Buckets) -> float | None:
             return round(1e3 * (low_s + (high_s - low_s) * left / count), 2)
         left -= count
     return None
+
+
+def with_visible_budgets(nodes: Sequence[Stats], visibility: Visibility) -> list[Stats]:
+    """Return the status reports with only the budgets that the viewer may see, under the names that the page uses."""
+    reports: list[Stats] = []
+    for node in nodes:
+        budgets = node.get("budgets", {})
+        names = visibility.store_names(budgets)
+        reports.append({**node, "budgets": {name: budgets[store] for name, store in names.items() if store in budgets}})
+    return reports
 
 
 def visible_hot_keys(nodes: Sequence[Stats], visibility: Visibility) -> list[Stats]:
