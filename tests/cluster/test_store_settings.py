@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import tomllib
 from dataclasses import replace
 
 import httpx
@@ -76,6 +77,9 @@ def test_a_restore_declares_the_stores_that_the_target_lacks_and_changes_no_othe
         done = run("restore", file)
         assert done.returncode == 0, done.stderr
         assert "not restored" not in done.stderr
+        assert "warning: store 'kept' has evicted keys of the backup" in done.stderr
+        printed = tomllib.loads(run("stores", "--toml").stdout)["stores"]
+        assert (printed["sessions"]["ttl"], printed["likes"]["type"], printed["kept"]["ttl"]) == (900, "counter", 5)
         with kvclient.sync.connect(RealCluster(new).addresses, consistency="strong", timeout=60) as kv:
             assert kv.stores()["blog"]["hash_tags"]
             assert ([item.key for item in kv.store("blog").scan("{ada}")], kv.store("blog").count()) == (posts, 11)
@@ -139,3 +143,19 @@ def test_transact_warns_if_its_store_evicts(tmp_path):
         first, second = (RealCluster(config).kvnode("transact", stdin=line) for line in lines)
     assert (first.returncode, first.stderr, second.returncode) == (0, "", 0)
     assert "warning: store 'cache' evicted 1 key" in second.stderr
+
+
+@pytest.mark.slow
+def test_reload_and_up_warn_of_a_budget_that_a_store_already_exceeds(tmp_path):
+    config = replace(plan.on_free_ports(configuration.local(1, tmp_path / "data")), partitions=8)
+    edited = replace(config, stores={**config.stores, "cache": StoreConfig("cache", 1, bytes_max=100)})
+    (file := tmp_path / "edited.toml").write_text(edited.to_toml())
+    cluster = RealCluster(config)
+    with daemon.cluster(config):
+        with kvclient.sync.connect(cluster.addresses, consistency="strong", timeout=60) as kv:
+            kv.store("cache").put("k", bytes(1000))
+        reloaded = cluster.kvnode("reload", "--config", str(file))
+        daemon.stop(cluster.directory)
+        started = cluster.kvnode("up", "--detach", "--no-gateway", "--config", str(file))
+    for done in (reloaded, started):
+        assert "warning: store 'cache' is full and refuses writes" in done.stderr

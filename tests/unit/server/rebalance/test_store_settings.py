@@ -425,6 +425,20 @@ async def test_an_edit_takes_effect_at_a_restart_however_many_stores_there_are(w
     assert in_use(world, "tenant7", "ttl") == ttls
 
 
+@pytest.mark.slow
+@inside(lambda: serving(file(**MANY)))
+async def test_the_ring_changes_however_many_stores_there_are(world):
+    edited = replace(file(**MANY), nodes=(replace(CONFIG.nodes[0], weight=2.0), *CONFIG.nodes[1:]))
+    async with client(world) as kv:
+        assert not (await apply(kv, edited, m.CHANGE_DRY_RUN)).refused
+        reply = await send(kv, m.ChangeMembership(0, "apply", "", "", 0, pack_ring(ring_record(edited))))
+        assert not reply.get("refused")
+        await asyncio.sleep(10)
+    for host in world.members:
+        membership = host.node.view.membership
+        assert (membership.is_joint, membership.ring.nodes[0].weight) == (False, 2.0)
+
+
 async def stop_as_release_0_3(world):
     """Stop n3, and let the others remember that it ran release 0.3, as during an upgrade with downtime."""
     await asyncio.sleep(1)
