@@ -39,10 +39,11 @@ time.sleep(60)
 
 COUNTING = """
 import signal
-signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGUSR1))
+awaited = (signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2)
+signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
 print("started", flush=True)
-while (number := signal.sigwait((signal.SIGINT, signal.SIGUSR1))) == signal.SIGINT:
-    print("interrupt", flush=True)
+while (number := signal.sigwait(awaited)) != signal.SIGUSR1:
+    print(number.name, flush=True)
 """
 
 
@@ -97,9 +98,10 @@ def test_a_signal_reaches_the_command_once_whether_sent_to_the_wrapper_or_its_gr
     assert holder.stdout is not None
     for send in (os.kill, os.killpg, os.kill):
         send(holder.pid, signal.SIGINT)
-        assert holder.stdout.readline() == "interrupt\n"
-        with suppress(subprocess.TimeoutExpired):
-            holder.wait(0.2)  # a signal that is sent while another is pending would be merged with it
+        assert holder.stdout.readline() == "SIGINT\n"
+        # A signal would be merged with one that is still pending, so wait for a round trip through the wrapper.
+        holder.send_signal(signal.SIGUSR2)
+        assert holder.stdout.readline() == "SIGUSR2\n"
     holder.send_signal(signal.SIGUSR1)
     assert (holder.stdout.read(), holder.wait(30)) == ("", 0)
 

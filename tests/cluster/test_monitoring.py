@@ -54,33 +54,57 @@ def total(samples: list[Sample], name: str, **labels: str) -> float:
     )
 
 
-def until(holds: Callable[[], object]) -> None:
+def until(holds: Callable[[], Any]) -> Any:
     deadline_s = time.monotonic() + 60
-    while not holds():
+    while not (result := holds()):
         assert time.monotonic() < deadline_s
         time.sleep(0.05)
+    return result
 
 
-@pytest.fixture(scope="module")
-def samples(shared_cluster: RealCluster) -> list[Sample]:
-    """The metrics of all nodes after 20 strong puts, one conflict and one counter increment."""
-    with kvclient.sync.connect(shared_cluster.addresses) as kv:
+def send_requests(cluster: RealCluster) -> None:
+    """Send 20 strong puts, one that conflicts, and one counter increment."""
+    with kvclient.sync.connect(cluster.addresses) as kv:
         store = kv.store("default")
         etags = [store.put("ada", number, consistency="strong").etag for number in range(20)]
         with pytest.raises(kvclient.EtagMismatch):
             store.put("ada", 0, etag=etags[0], consistency="strong")
         kv.store("counters").add("views", 1)
+
+
+def scraped_if_healthy(cluster: RealCluster) -> list[Sample]:
+    """Return the metrics of all nodes, or nothing while they show a symptom that a short stall can cause."""
+    found = scraped(*urls(cluster))
+    is_healthy = (
+        not any(total(found, name) for name in ("degraded", "peer_degraded", "hints", "partitions_without_quorum"))
+        and all(each.value == 1 for each in found if each.name == "kvnode_peer_up")
+        and all(abs(each.value) < 0.25 for each in found if each.name == "kvnode_clock_offset_seconds")
+    )
+    return found if is_healthy else []
+
+
+@pytest.fixture(scope="module")
+def samples(shared_cluster: RealCluster) -> list[Sample]:
+    """The metrics of all nodes of a healthy cluster, after `send_requests`."""
+    send_requests(shared_cluster)
     until(lambda: all("\nkvnode_keys " in get(url).text for url in urls(shared_cluster)))
-    return scraped(*urls(shared_cluster))
+    return until(lambda: scraped_if_healthy(shared_cluster))
 
 
-def test_metrics_count_operations_and_agree_with_status(shared_cluster: RealCluster, samples: list[Sample]) -> None:
-    assert total(samples, "requests_total", kind="strong put", store_class="value", outcome="ok") == 20
-    assert total(samples, "requests_total", outcome="conflict") == 1
-    assert total(samples, "requests_total", store_class="counter", outcome="ok") == 1
+def test_metrics_count_each_request_once(tmp_path: Path) -> None:
+    """The cluster has one node, because a request that is hedged on another node counts on both (R104)."""
+    with run_cluster(tmp_path / "cluster", nodes=1) as cluster:
+        send_requests(cluster)
+        found = scraped(*urls(cluster))
+    assert total(found, "requests_total", kind="strong put", store_class="value", outcome="ok") == 20
+    assert total(found, "requests_total", outcome="conflict") == 1
+    assert total(found, "requests_total", store_class="counter", outcome="ok") == 1
+    assert total(found, "store_requests_total", store="default") == 21
+
+
+def test_metrics_count_rounds_and_agree_with_status(shared_cluster: RealCluster, samples: list[Sample]) -> None:
     assert total(samples, "request_duration_seconds_count", kind="strong put") >= 20
     assert 0 < total(samples, "prepares_avoided_total") < total(samples, "rounds_total")
-    assert total(samples, "store_requests_total", store="default") == 21
     nodes = json.loads(shared_cluster.kvnode("status", "--json").stdout)["nodes"]
     assert sum(sum(node["ops"].values()) for node in nodes) == total(samples, "requests_total")
 

@@ -25,6 +25,13 @@ async def _explained(cluster: Any) -> list[dict[str, Any]]:
         return [await kv.explain(f"k{number}") for number in range(KEYS)]
 
 
+async def _until_connected(cluster: Any) -> None:
+    """Wait for all links, because a node that has just started may serve before its peers have dialled it."""
+    async with kvclient.connect(cluster.addresses) as kv, asyncio.timeout(60):
+        while not all(set(node.get("peers", {}).values()) == {"up"} for node in (await kv.status()).values()):
+            await asyncio.sleep(0.05)
+
+
 def _repaired(cluster: Any) -> dict[str, Any]:
     done = cluster.kvnode("repair", "--json")
     assert done.returncode == 0, done
@@ -39,6 +46,7 @@ def test_repair_updates_a_node_that_was_down(cluster: Any) -> None:
     cluster.control("kill", "n3")
     asyncio.run(_write(cluster, "new"))
     cluster.control("restart", "n3")
+    asyncio.run(_until_connected(cluster))
     stats = _repaired(cluster)
     assert {node["node"] for node in stats["nodes"]} == {"n1", "n2", "n3"}
     for explained in asyncio.run(_explained(cluster)):

@@ -88,7 +88,7 @@ def test_binary_writes_support_the_same_options_as_json(http: Any, key: str) -> 
     first = {"concurrency": "first-write", "consistency": "strong", "metadata.ttlInSeconds": "100"}
     saved = http.post(path, content=b"1", headers=BINARY, params=first)
     assert saved.status_code == 204
-    assert "metadata.ttlexpiretime" in http.read(key).headers
+    assert "metadata.ttlexpiretime" in http.read(key, params={"consistency": "strong"}).headers
     assert code(http.post(path, content=b"2", headers=BINARY, params=first)) == (409, "ERR_STATE_SAVE")
     for etag, status in (("x", 409), (saved.headers["etag"], 204), (saved.headers["etag"], 409)):
         assert http.post(path, content=b"3", headers={**BINARY, "if-match": etag}).status_code == status
@@ -160,8 +160,7 @@ def test_a_quoted_etag_equals_the_bare_etag(http: Any, key: str) -> None:
 
 def test_an_expired_key_is_absent_for_a_create(http: Any, key: str) -> None:
     item = {"key": key, "value": 1, "options": {"concurrency": "first-write"}}
-    assert http.save({**item, "metadata": {"ttlInSeconds": "1"}}).status_code == 204
-    etag = http.read(key, params={"consistency": "strong"}).headers["etag"]
+    etag = http.save({**item, "metadata": {"ttlInSeconds": "3"}}).headers["etag"]
     assert http.save(item).status_code == 409
     while http.read(key, params={"consistency": "strong"}).status_code == 200:
         time.sleep(0.05)
