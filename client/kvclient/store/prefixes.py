@@ -39,9 +39,11 @@ class PrefixCalls(BatchCalls[V]):
     ) -> AsyncIterator[Item[V]]:
         """Iterate over the store's items in key order.
 
-        Without `complete`, the scan is eventually consistent: each partition is read from one replica. A key that
-        exists throughout the scan is returned if that replica has it. A key that changes during the scan may be
-        returned with its old value, with its new value, or not at all.
+        By default, a scan is complete in a store with "strong" consistency, and eventually consistent elsewhere.
+
+        An eventually consistent scan reads each partition from one replica. A key that exists throughout the scan is
+        returned if that replica has it. A key that changes during the scan may be returned with its old value, with its
+        new value, or not at all.
 
         A replica that was down lacks recent writes until it is repaired. A replica that crashed may not know the
         outcome of its last writes. A replica may also lag behind what this client has seen, for example just after a

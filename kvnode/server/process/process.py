@@ -333,6 +333,7 @@ def _repeat(loop: asyncio.AbstractEventLoop, stopped: asyncio.Event, check: Call
 
 
 def _log_start(node: Node) -> None:
+    """Audit the start and warn of exposure, so that both are in the log when the node announces that it serves."""
     node.audit.note("started", clients=node.config.security.clients, listens_on=node.listener.addresses)
     _warn_of_exposure(node)
 
