@@ -72,7 +72,7 @@ class Console(Protocol):
     async def describe(self, kv: kvclient.Kv, nodes: Sequence[Stats]) -> Stats:
         """Summarize the nodes' status reports for the page.
 
-        The result names no key. It names a store if the reports show a problem with its budget or its settings.
+        The result names no key. Its messages about budgets and about the configuration may name stores.
         """
 
     def explain(self, explanation: Stats) -> Stats:
@@ -152,17 +152,17 @@ class Dashboard:
             "events": [event for event in self._node_events if event.at_s > now_s - EVENT_S],
             "stores": list(self._settings.stores),
         }
-        events: dict[bool, bytes] = {}  # A viewer sees either the whole cluster or the gateway's stores.
+        encoded: dict[bool, bytes] = {}  # A viewer sees either the whole cluster or the gateway's stores.
         for stream in list(self._streams):
             visibility = stream.visibility
-            if visibility.is_whole_cluster not in events:
+            if visibility.is_whole_cluster not in encoded:
                 visible = {
                     **await self._console.describe(kv, with_visible_budgets(nodes, visibility)),
                     "hot": visible_hot_keys(nodes, visibility),
                     "usage": usage and visible_usage(usage, visibility),
                 }
-                events[visibility.is_whole_cluster] = _event("state", visible | common)
-            stream.publish(events[visibility.is_whole_cluster])
+                encoded[visibility.is_whole_cluster] = _event("state", visible | common)
+            stream.publish(encoded[visibility.is_whole_cluster])
 
     async def _usage(self, kv: kvclient.Kv) -> Stats | None:
         """Return the result of `Kv.usage`, or None if no dashboard page is open.
