@@ -1,4 +1,7 @@
-"""Runs the gateway examples in docs/examples unmodified. Each example asserts its own results."""
+"""Runs the gateway examples in docs/examples unmodified, and Dapr's JavaScript SDK across failures.
+
+Each program asserts its own results.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from gateways import Gateway
+from gateways import Gateway, make_settings, run_gateway, run_gateway_process
+from processes import RealCluster
+
+from kvnode.local import statefile
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 PACKAGES_VARIABLE = "KVNODE_NODE_PACKAGES"
@@ -114,3 +120,17 @@ def test_the_javascript_sdk_locks_and_follows_configuration(
     output = run(gateway, "node", "locks_with_dapr_sdk.mjs", cwd=tmp_path)
     for line in ("HTTP: locked and unlocked", "gRPC: locked and unlocked", "gRPC: the theme has changed"):
         assert line in output
+
+
+@pytest.mark.slow
+def test_the_javascript_sdk_keeps_a_lock_when_its_gateway_dies_and_a_subscription_when_a_node_dies(
+    cluster: RealCluster, node_packages: Path, tmp_path: Path
+) -> None:
+    program = shutil.copy(Path(__file__).with_name("failover_with_dapr_sdk.mjs"), tmp_path)
+    (tmp_path / "node_modules").symlink_to(node_packages / "node_modules")
+    settings, victim = make_settings(cluster), statefile.running(cluster.directory).nodes[0]
+    with run_gateway_process(settings) as killed:
+        run(killed, "node", program, cwd=tmp_path)
+    with run_gateway(settings) as gateway:
+        assert "survived" in run(gateway, "node", program, str(victim.pid), cwd=tmp_path)
+    assert statefile.running(cluster.directory).nodes[0].state == "down"
