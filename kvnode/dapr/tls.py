@@ -26,8 +26,8 @@ from kvnode.server.security.diagnosis import pair_problem
 from kvnode.util import files
 
 _TLS_REQUIRED = (
-    b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nx-outcome: not-applied\r\nconnection: close\r\n\r\n"
-    b"this gateway requires TLS: use https://\n"
+    b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nx-outcome: not-applied\r\nconnection: close\r\n"
+    b"content-length: 40\r\n\r\nthis gateway requires TLS: use https://\n"
 )
 
 _log = logging.getLogger("kvnode.dapr")

@@ -26,6 +26,7 @@ from uvicorn.server import ServerState
 
 from kvnode.dapr.admission import Admission
 from kvnode.dapr.errors import RETRY_AFTER_S
+from kvnode.dapr.http.lingering import LingeringSockets
 from kvnode.dapr.tls import ServerCertificate
 
 PIPELINE_MAX = 64
@@ -61,6 +62,7 @@ class ConnectionLimiter:
         self.bounds = admission.bounds
         self.admission = admission
         self.connections: set[LimitedProtocol] = set()
+        self.lingering = LingeringSockets()
         self._tick_timer: asyncio.TimerHandle | None = None
 
     def __enter__(self) -> ConnectionLimiter:
@@ -70,6 +72,7 @@ class ConnectionLimiter:
     def __exit__(self, *_: object) -> None:
         if self._tick_timer is not None:
             self._tick_timer.cancel()
+        self.lingering.close()
 
     def protocol(
         self,
@@ -129,15 +132,18 @@ class LimitedProtocol(HttpToolsProtocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Register the connection, or reject it with 503 if the connection limit is reached."""
         super().connection_made(transport)
+        self._since_s = self.loop.time()
         connections = self._limiter.connections
         if len(connections) >= self._limiter.bounds.connections_max and not self._limiter.close_idle_connection():
             self._reject(503, f"the gateway has {len(connections)} connections, which is the limit: retry later")
             return
         connections.add(self)
-        self._since_s = self.idle_since_s = self.loop.time()
+        self.idle_since_s = self._since_s
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Unregister the connection and release its buffered bytes."""
+        """Unregister the connection and release its buffered bytes. Let it linger if the client may be sending."""
+        if self._since_s is not None or self._deferred_rejection is not None:
+            self._limiter.lingering.add(self.transport)
         self._limiter.connections.discard(self)
         self._release_unread()
         super().connection_lost(exc)
