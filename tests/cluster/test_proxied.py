@@ -19,7 +19,7 @@ from kvnode.tools.admin import probe
 @pytest.fixture
 def proxied(new_cluster: Callable[..., Any]) -> Iterator[Any]:
     """Three nodes that connect through proxies and detect failures quickly."""
-    with new_cluster("proxied", proxied=True, heartbeat_s=0.2, link_silence_s=0.6) as running:
+    with new_cluster("proxied", proxied=True, heartbeat_s=0.2, link_silence_s=2.0) as running:
         yield running
 
 

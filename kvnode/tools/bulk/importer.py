@@ -572,18 +572,21 @@ class Importer:
         `failure` is the error of an attempt that the caller has already made, if any. On giving up, it raises
         OutcomeUnknown if any attempt may have been applied, and otherwise the last error.
         """
-        give_up = began + self._job.timeout
+        give_up = deadline = began + self._job.timeout
         unknown: KvError | None = None
         while True:
             if failure is not None:
                 unknown = failure if failure.outcome == "unknown" else unknown
-                if unknown is None and isinstance(failure, QuorumUnreachable):
-                    give_up = min(give_up, began + NO_QUORUM_RETRY_S)
+                if unknown is not None:
+                    give_up = deadline
+                elif isinstance(failure, QuorumUnreachable):
+                    give_up = min(deadline, began + NO_QUORUM_RETRY_S)
                 if not failure.retryable or time.monotonic() + PAUSE_S >= give_up:
                     raise (unknown or failure) from None
                 await asyncio.sleep(PAUSE_S)
             try:
-                return await operation(max(PAUSE_S, give_up - time.monotonic()))
+                # An attempt that times out has an unknown outcome, so each gets all of the remaining time.
+                return await operation(max(PAUSE_S, deadline - time.monotonic()))
             except KvError as error:
                 failure = error
 

@@ -6,11 +6,12 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from scripted import ScriptedCluster
 
-from kvclient.errors import AccessDenied
+from kvclient.errors import AccessDenied, OutcomeUnknown, QuorumUnreachable
 from kvclient.net.addresses import parse_seeds
 from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import importer
@@ -25,9 +26,9 @@ async def cluster() -> AsyncIterator[ScriptedCluster]:
 
 
 async def run(
-    cluster: ScriptedCluster, file: Path, *, keep_going: bool = False, concurrency: int = 1
+    cluster: ScriptedCluster, file: Path, *, keep_going: bool = False, concurrency: int = 1, timeout: float = 5.0
 ) -> importer.Report:
-    job = importer.ImportJob(str(file), "default", True, 5.0, "strong", concurrency, keep_going, None, again=False)
+    job = importer.ImportJob(str(file), "default", True, timeout, "strong", concurrency, keep_going, None, again=False)
     target = Target(parse_seeds([node.address for node in cluster.nodes]).addresses, ())
     return await asyncio.to_thread(importer.run_import, job, target)
 
@@ -74,6 +75,40 @@ async def test_an_import_limits_the_bytes_in_flight(cluster, tmp_path, monkeypat
     monkeypatch.setattr(importer, "BYTES_IN_FLIGHT_MAX", 2500)
     assert (await run(cluster, file, concurrency=64)).written == 20
     assert max(counts) == 3
+
+
+@pytest.mark.patches
+async def test_a_retry_after_a_lost_quorum_may_take_the_rest_of_the_timeout(cluster, tmp_path, monkeypatch):
+    """With less time, a slow response would turn a write that was definitely rejected into an unknown outcome."""
+    file, timeouts = tmp_path / "data.jsonl", []
+    file.write_text('{"key": "k", "value": 1}\n')
+
+    async def put(self, store, line, value, options):
+        timeouts.append(options.get("timeout"))
+        if len(timeouts) == 1:
+            raise QuorumUnreachable("no quorum")
+
+    monkeypatch.setattr(importer.Importer, "_put", put)
+    monkeypatch.setattr(importer, "NO_QUORUM_RETRY_S", 60.0)
+    assert (await run(cluster, file, timeout=600)).written == 1
+    assert timeouts[1] > 60
+
+
+@pytest.mark.patches
+async def test_an_unknown_outcome_after_a_lost_quorum_is_retried_until_the_timeout(cluster, tmp_path, monkeypatch):
+    file, now = tmp_path / "data.jsonl", [0.0]
+    file.write_text('{"key": "k", "value": 1}\n')
+    failures = [QuorumUnreachable("no quorum"), OutcomeUnknown("no response"), QuorumUnreachable("no quorum")]
+
+    async def put(*_):
+        now[0] += 2
+        if failures:
+            raise failures.pop(0)
+
+    monkeypatch.setattr(importer.Importer, "_put", put)
+    monkeypatch.setattr(importer, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    report = await run(cluster, file, timeout=600)
+    assert (report.written, report.unknown) == (1, 0)
 
 
 @pytest.mark.parametrize(("kind", "is_complete"), [("doubts", True), ("gaps", False)])
