@@ -157,9 +157,9 @@ async def _http(
     serving = asyncio.get_running_loop().create_task(server.serve(sockets), name="http")
     serving.add_done_callback(lambda _: stopped.set())
     host, port = sockets[0].getsockname()[:2]
-    try:
-        with limiter:
+    with limiter:
+        try:
             yield server, f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-    finally:
-        server.should_exit = True
-        await serving
+        finally:
+            server.should_exit = True
+            await serving

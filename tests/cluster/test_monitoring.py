@@ -103,7 +103,8 @@ def test_metrics_count_each_request_once(tmp_path: Path) -> None:
 
 
 def test_metrics_count_rounds_and_agree_with_status(shared_cluster: RealCluster, samples: list[Sample]) -> None:
-    assert 20 <= total(samples, "requests_total", kind="strong put", outcome="ok") < 40, "replicas must not count it"
+    # Only the coordinator counts each of the 20 puts, but a put that the client sends again may count twice.
+    assert 20 <= total(samples, "requests_total", kind="strong put", outcome="ok") < 40
     assert total(samples, "request_duration_seconds_count", kind="strong put") >= 20
     assert 0 < total(samples, "prepares_avoided_total") < total(samples, "rounds_total")
     nodes = json.loads(shared_cluster.kvnode("status", "--json").stdout)["nodes"]

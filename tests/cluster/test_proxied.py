@@ -105,7 +105,7 @@ async def test_under_connection_resets_each_update_applies_once_or_fails_as_not_
 @pytest.mark.slow
 async def test_an_isolated_node_rejects_strong_reads_but_serves_eventual_requests(proxied: Any) -> None:
     await asyncio.to_thread(proxied.kvnode, "partition", "n1/n2/n3")
-    # The client would switch nodes between its put and its get if a node reported its lost quorum only then.
+    # A later report of the lost quorum could make the client switch nodes between its put and its get.
     async with asyncio.timeout(30):
         for node in proxied.config.nodes:
             while (await probe.status(node.host, node.port))["degraded"] != "no-quorum":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
@@ -11,6 +12,7 @@ from kvnode.dapr.settings import Bounds
 
 BODY_BYTES = 1 << 20
 HEAD = b"POST /v1.0/state/statestore HTTP/1.1\r\nhost: localhost\r\ncontent-length: %d\r\n" % BODY_BYTES
+CHUNKED = b"POST /v1.0/state/statestore HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n"
 
 
 def dial(gateway):
@@ -18,10 +20,15 @@ def dial(gateway):
 
 
 def respond_before_the_body(gateway, head):
-    """Send the body only once the gateway has responded and ended the stream. Return the response."""
-    with dial(gateway) as client, client.makefile("rb") as stream:
+    with dial(gateway) as client:
+        return send_body_after_response(client, head + b"\r\n")
+
+
+def send_body_after_response(client, start):
+    """Send `start`, and the body only once the gateway has responded and ended the stream. Return the response."""
+    with client.makefile("rb") as stream:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)  # The body must not fit in this buffer.
-        client.sendall(head + b"\r\n")
+        client.sendall(start)
         response = stream.read()
         client.sendall(b" " * BODY_BYTES)
     return response
@@ -56,3 +63,18 @@ def test_a_connection_beyond_the_limit_is_not_reset(new_gateway):
             client.sendall(HEAD + b"expect: 100-continue\r\n\r\n")
             assert client.recv(99).startswith(b"HTTP/1.1 100")
         assert respond_before_the_body(gateway, HEAD)[9:12] == b"503"
+
+
+def test_a_request_that_is_rejected_during_the_drain_is_not_reset(new_gateway):
+    with ExitStack() as running, ThreadPoolExecutor() as pool:
+        gateway = running.enter_context(new_gateway())
+        with dial(gateway) as busy, dial(gateway) as rejected, dial(gateway) as idle:
+            for client in (busy, rejected):
+                client.sendall(CHUNKED + b"expect: 100-continue\r\n\r\n")
+                assert client.recv(99).startswith(b"HTTP/1.1 100")
+            idle.sendall(b"GET /v1.0/healthz/outbound HTTP/1.1\r\nhost: localhost\r\n\r\n")
+            assert idle.recv(4096).startswith(b"HTTP/1.1 204")
+            stopping = pool.submit(running.close)
+            assert idle.recv(1) == b""  # The drain begins by closing the idle connections.
+            assert send_body_after_response(rejected, b"not a chunk\r\n")[9:12] == b"400"
+        stopping.result()

@@ -129,7 +129,7 @@ def test_the_javascript_sdk_keeps_a_lock_when_its_gateway_dies_and_a_subscriptio
     program = shutil.copy(Path(__file__).with_name("failover_with_dapr_sdk.mjs"), tmp_path)
     (tmp_path / "node_modules").symlink_to(node_packages / "node_modules")
     settings, victim = make_settings(cluster), statefile.running(cluster.directory).nodes[0]
-    with run_gateway_process(settings) as killed:
+    with run_gateway_process(settings) as killed:  # The block ends with SIGKILL.
         run(killed, "node", program, cwd=tmp_path)
     with run_gateway(settings) as gateway:
         assert "survived" in run(gateway, "node", program, str(victim.pid), cwd=tmp_path)

@@ -238,7 +238,8 @@ async def test_a_full_store_is_named_only_to_viewers_that_may_see_it(
     def full_stores(url: str, **headers: str) -> list[str]:
         with httpx.Client(base_url=url, headers=headers, timeout=30) as http:
             states = (read_state(http) for _ in range(30))  # a poll that times out has no budgets
-            state = next(state for state in states if state["nodes"][0]["state"] == "serving")
+            state = next((state for state in states if state["nodes"][0]["state"] == "serving"), None)
+        assert state is not None
         return re.findall(r"store '(\w+)' is full", "\n".join(state["problems"]))
 
     stores = {name: configuration.StoreConfig(name, 1, bytes_max=10_000) for name in ("default", "users")}

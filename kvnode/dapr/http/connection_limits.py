@@ -115,7 +115,7 @@ class LimitedProtocol(HttpToolsProtocol):
         self._rejection: tuple[int, str] | None = None
         self._deferred_rejection: tuple[int, str] | None = None
         """The status and message to send once all earlier requests have their responses. The connection then closes."""
-        self._wants_upgrade = False
+        self._wants_upgrade = self._has_received_eof = False
         self._head_bytes = 0
         self._header_bytes = 0
         self._is_in_head = True
@@ -141,12 +141,17 @@ class LimitedProtocol(HttpToolsProtocol):
         self.idle_since_s = self._since_s
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Unregister the connection and release its buffered bytes. Let it linger if the client may be sending."""
-        if self._since_s is not None or self._deferred_rejection is not None:
+        """Unregister the connection and release its buffered bytes. Let it linger if a request is still arriving."""
+        is_client_gone = self._has_received_eof or isinstance(exc, OSError)
+        if not is_client_gone and (self._since_s is not None or self._deferred_rejection is not None):
             self._limiter.lingering.add(self.transport)
         self._limiter.connections.discard(self)
         self._release_unread()
         super().connection_lost(exc)
+
+    def eof_received(self) -> None:
+        """Note that the client has finished sending. The transport then closes the connection."""
+        self._has_received_eof = True
 
     def data_received(self, data: bytes) -> None:
         """Parse received bytes, and reject the request if it is malformed or its headers are too large."""

@@ -1,7 +1,8 @@
 """Lingering close (RFC 9112, section 9.6), so that a client that is still sending receives the last response.
 
 A closed socket answers further data with a TCP reset, and the client then reports the reset instead of the response. So
-the gateway first shuts down only its sending side, and discards input until the client closes.
+the gateway first shuts down only its sending side, and discards input until the client closes or a limit is
+reached.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import socket
 LINGER_S = 5.0
 """Maximum seconds for which a socket lingers."""
 LINGERING_MAX = 32
-"""Maximum number of lingering sockets. They must fit within the file descriptors that `fd_limits` reserves."""
+"""Maximum number of lingering sockets. They use half of the file descriptors that `fd_limits` reserves."""
 _READ_BYTES = 1 << 16
 
 
@@ -27,8 +28,8 @@ class LingeringSockets:
     def add(self, transport: asyncio.BaseTransport) -> None:
         """Keep the socket of `transport` open. If too many sockets linger, close the oldest.
 
-        Call it from `Protocol.connection_lost`. At that point, asyncio and uvloop have flushed the transport's write
-        buffer but have not closed its socket.
+        Call it from `Protocol.connection_lost`. At that point, asyncio and uvloop have flushed or discarded the
+        transport's write buffer, but have not closed its socket.
         """
         if self._is_closed:
             return

@@ -18,7 +18,7 @@ from kvnode.config.cluster import FileLimit
 
 _RESERVED: Final = 64
 """Descriptors reserved for logs, locks, the event loop, the storage engine's log and manifest, and briefly opened
-files.
+files. A gateway has no storage engine, and uses up to 32 of them for sockets that are closing.
 """
 _LINKS_PER_PEER: Final = 4
 """Descriptors per peer: one outbound link, one inbound link, and a replacement for each while they overlap."""

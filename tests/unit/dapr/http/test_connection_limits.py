@@ -311,3 +311,13 @@ async def test_connect_requests_are_rejected(target: bytes) -> None:
         status, _, body = await server.send(b"CONNECT " + target + b" HTTP/1.1\r\nhost: x\r\n\r\n" + post(b"hi"))
         assert (status, server.app.calls) == (400, 0)
         assert json.loads(body)["errorCode"] == "ERR_MALFORMED_REQUEST"
+
+
+async def test_a_connection_that_its_client_has_closed_does_not_displace_a_lingering_one(monkeypatch):
+    async with served() as server:
+        lingering = []
+        monkeypatch.setattr(server.limiter.lingering, "add", lingering.append)
+        reader, writer = await server.connect()
+        writer.write_eof()
+        assert (await reader.read(), lingering) == (b"", [])
+        assert ((await server.send(b"nonsense\r\n\r\n"))[0], len(lingering)) == (400, 1)
