@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json as jsons
 import pickle
+import socket
 import ssl
 import subprocess
 import sys
@@ -48,6 +49,10 @@ class Gateway:
         if self.settings.tls:
             context.load_verify_locations(self.settings.tls[0].with_name("ca.pem"))
         return context
+
+    def dial(self) -> socket.socket:
+        """Open a TCP connection to the HTTP port."""
+        return socket.create_connection(("127.0.0.1", int(self.address.rpartition(":")[2])), timeout=30)
 
 
 def make_settings(cluster: RealCluster, **changes: Any) -> GatewaySettings:

@@ -25,9 +25,10 @@ from kvclient.net.tls import FIRST_BYTE, Channel, refuse_password
 from kvnode.server.security.diagnosis import pair_problem
 from kvnode.util import files
 
+_TLS_REQUIRED_BODY = b"this gateway requires TLS: use https://\n"
 _TLS_REQUIRED = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nx-outcome: not-applied\r\nconnection: close\r\n"
-    b"content-length: 40\r\n\r\nthis gateway requires TLS: use https://\n"
+    b"content-length: %d\r\n\r\n%s" % (len(_TLS_REQUIRED_BODY), _TLS_REQUIRED_BODY)
 )
 
 _log = logging.getLogger("kvnode.dapr")

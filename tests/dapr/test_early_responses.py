@@ -15,12 +15,8 @@ HEAD = b"POST /v1.0/state/statestore HTTP/1.1\r\nhost: localhost\r\ncontent-leng
 CHUNKED = b"POST /v1.0/state/statestore HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n"
 
 
-def dial(gateway):
-    return socket.create_connection(("127.0.0.1", int(gateway.address.rpartition(":")[2])), timeout=30)
-
-
-def respond_before_the_body(gateway, head):
-    with dial(gateway) as client:
+def post_with_late_body(gateway, head):
+    with gateway.dial() as client:
         return send_body_after_response(client, head + b"\r\n")
 
 
@@ -46,29 +42,29 @@ def send_body_after_response(client, start):
 )
 def test_a_rejected_request_is_not_reset(new_gateway, changes, header, status, text):
     with new_gateway(**changes) as gateway:
-        response = respond_before_the_body(gateway, HEAD + header + b"\r\n")
+        response = post_with_late_body(gateway, HEAD + header + b"\r\n")
     assert response[9:12] == status
     assert text in response
 
 
 def test_a_plaintext_request_to_a_tls_gateway_is_not_reset(new_gateway, certified):
     with new_gateway(tls=certified.gateway_pair) as gateway:
-        assert respond_before_the_body(gateway, HEAD).endswith(b"use https://\n")
+        assert post_with_late_body(gateway, HEAD).endswith(b"use https://\n")
 
 
 def test_a_connection_beyond_the_limit_is_not_reset(new_gateway):
     with new_gateway(bounds=Bounds(connections_max=2)) as gateway, ExitStack() as busy:
         for _ in range(2):
-            client = busy.enter_context(dial(gateway))
+            client = busy.enter_context(gateway.dial())
             client.sendall(HEAD + b"expect: 100-continue\r\n\r\n")
             assert client.recv(99).startswith(b"HTTP/1.1 100")
-        assert respond_before_the_body(gateway, HEAD)[9:12] == b"503"
+        assert post_with_late_body(gateway, HEAD)[9:12] == b"503"
 
 
 def test_a_request_that_is_rejected_during_the_drain_is_not_reset(new_gateway):
     with ExitStack() as running, ThreadPoolExecutor() as pool:
         gateway = running.enter_context(new_gateway())
-        with dial(gateway) as busy, dial(gateway) as rejected, dial(gateway) as idle:
+        with gateway.dial() as busy, gateway.dial() as rejected, gateway.dial() as idle:
             for client in (busy, rejected):
                 client.sendall(CHUNKED + b"expect: 100-continue\r\n\r\n")
                 assert client.recv(99).startswith(b"HTTP/1.1 100")

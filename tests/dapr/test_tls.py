@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import socket
 import ssl
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import grpc
@@ -27,10 +27,6 @@ def tls_gateway(new_gateway: Any, certified: Config) -> Iterator[Gateway]:
         yield running
 
 
-def dial(gateway: Gateway) -> socket.socket:
-    return socket.create_connection(("127.0.0.1", int(gateway.address.rpartition(":")[2])), timeout=30)
-
-
 def check_both_serve(gateway: Gateway, config: Config) -> None:
     with Http(gateway) as http:
         assert http.get("/v1.0/metadata").json()["id"] == "app"
@@ -49,9 +45,9 @@ def test_a_plaintext_client_gets_an_error_and_changes_nothing(tls_gateway: Gatew
 
 def test_the_certificate_is_valid_only_for_the_gateways_names(tls_gateway: Gateway) -> None:
     for name in ("localhost", "shop.example"):
-        tls_gateway.trust.wrap_socket(dial(tls_gateway), server_hostname=name).close()
+        tls_gateway.trust.wrap_socket(tls_gateway.dial(), server_hostname=name).close()
     with pytest.raises(ssl.SSLCertVerificationError):
-        tls_gateway.trust.wrap_socket(dial(tls_gateway), server_hostname="bank.example")
+        tls_gateway.trust.wrap_socket(tls_gateway.dial(), server_hostname="bank.example")
 
 
 def test_a_new_certificate_is_reloaded_and_a_broken_one_is_ignored(
@@ -66,10 +62,23 @@ def test_a_new_certificate_is_reloaded_and_a_broken_one_is_ignored(
     check_both_serve(tls_gateway, certified)
 
 
+def test_a_connection_beyond_the_limit_is_closed_before_its_handshake(new_gateway, certified):
+    with new_gateway(tls=certified.gateway_pair, bounds=Bounds(connections_max=1)) as gateway:
+        connect = partial(gateway.trust.wrap_socket, server_hostname="localhost")
+        with connect(gateway.dial()) as busy:
+            busy.sendall(
+                b"POST /v1.0/state/statestore HTTP/1.1\r\nhost: localhost\r\ncontent-length: 2\r\n"
+                b"expect: 100-continue\r\n\r\n"
+            )
+            assert busy.recv(99).startswith(b"HTTP/1.1 100")
+            with pytest.raises((ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionError)):
+                connect(gateway.dial())
+
+
 def test_a_stalled_handshake_is_closed(new_gateway: Any, certified: Config) -> None:
     with (
         new_gateway(tls=certified.gateway_pair, bounds=Bounds(request_timeout_s=0.1)) as tls_gateway,
-        dial(tls_gateway) as slow,
+        tls_gateway.dial() as slow,
         suppress(ConnectionError),
     ):  # The connection is reset if the timeout comes before the gateway reads.
         slow.sendall(b"\x16\x03")

@@ -141,9 +141,13 @@ class LimitedProtocol(HttpToolsProtocol):
         self.idle_since_s = self._since_s
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Unregister the connection and release its buffered bytes. Let it linger if a request is still arriving."""
-        is_client_gone = self._has_received_eof or isinstance(exc, OSError)
-        if not is_client_gone and (self._since_s is not None or self._deferred_rejection is not None):
+        """Unregister the connection and release its buffered bytes.
+
+        The socket lingers if the gateway was waiting for the client, which may then still be sending.
+        """
+        was_waiting_for_client = self._since_s is not None or self._deferred_rejection is not None
+        has_input_ended = self._has_received_eof or isinstance(exc, OSError)
+        if was_waiting_for_client and not has_input_ended:
             self._limiter.lingering.add(self.transport)
         self._limiter.connections.discard(self)
         self._release_unread()

@@ -1,8 +1,7 @@
 """Lingering close (RFC 9112, section 9.6), so that a client that is still sending receives the last response.
 
 A closed socket answers further data with a TCP reset, and the client then reports the reset instead of the response. So
-the gateway first shuts down only its sending side, and discards input until the client closes or a limit is
-reached.
+the gateway first shuts down only its sending side, and discards input until the client closes or a limit is reached.
 """
 
 from __future__ import annotations

@@ -585,7 +585,7 @@ class Importer:
                     raise (unknown or failure) from None
                 await asyncio.sleep(PAUSE_S)
             try:
-                # An attempt that times out has an unknown outcome, so each gets all of the remaining time.
+                # An attempt that times out has an unknown outcome, so it may run past `give_up`, until `deadline`.
                 return await operation(max(PAUSE_S, deadline - time.monotonic()))
             except KvError as error:
                 failure = error
