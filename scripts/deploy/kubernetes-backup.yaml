@@ -1,6 +1,6 @@
 # A daily backup. Requires kubernetes.yaml, the Secret "kvnode-backup" and the volume claim "kvnode-backups".
 # Set the image in your copy; see docs/how-to/deploy-on-kubernetes.md.
-# Generated from the Helm chart by scripts/deploy/generate.py (checksum b9efacd6e6c78444).
+# Generated from the Helm chart by scripts/deploy/generate.py (checksum 83c1899991816dfb).
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -41,15 +41,19 @@ spec:
                   # The top of the volume belongs to the release that .owner names. Any other release has the directory NAME.NAMESPACE.
                   set -eu
                   volume=$1 release=$2
-                  may_own() { # Backups without an owner cannot be those of a cluster that has never been backed up.
-                      ls "$volume" | grep -q '^...\.jsonl\.gz$' || return 0
-                      status=$$(kvnode status --json) || true # it fails while a node is down
-                      case "$status" in
-                          *'"last_backup_ms":'[1-9]*) return 0 ;;
-                          *'"last_backup_ms":'*) return 1 ;;
-                      esac
-                      echo "no node has reported the time of its last backup; see kvnode status" >&2
-                      exit 1
+                  may_own() { # A backup does not name its cluster, but the nodes record when their last one was completed.
+                      newest=$$(ls -t "$volume" | grep -m 1 '^...\.jsonl\.gz$') || return 0
+                      written_s=$$(date -r "$volume/$newest" +%s) || exit
+                      reports=$$(kvnode status --json | grep -o '"last_backup_ms":[0-9]*') || {
+                          echo "no node has reported the time of its last backup; see kvnode status" >&2
+                          exit 1
+                      }
+                      for report in $reports; do
+                          apart_s=$$((${report#*:} / 1000 - written_s))
+                          if [ "${apart_s#-}" -le 30 ]; then return 0; fi
+                      done
+                      echo "$newest is not this cluster's last backup, so this release uses the directory $release" >&2
+                      return 1
                   }
                   directory=$volume/$release
                   if [ ! -d "$directory" ]; then

@@ -1,6 +1,6 @@
 # A three-node cluster. Requires your image, the ConfigMap "kvnode" and the Secret "kvnode-certs".
 # Set the image in your copy; see docs/how-to/deploy-on-kubernetes.md.
-# Generated from the Helm chart by scripts/deploy/generate.py (checksum 3668e210ea0dc64e).
+# Generated from the Helm chart by scripts/deploy/generate.py (checksum 9367d12036fd650d).
 apiVersion: v1
 kind: Service
 metadata:

@@ -152,12 +152,15 @@ class TestSharedBackupVolume:
         assert back_up("kv.staging", 5) == "./kv.staging"
         assert back_up("kv.shop", 0) == "."
 
-    def test_backups_without_an_owner_go_to_a_cluster_that_has_been_backed_up(self, back_up, tmp_path):
-        (tmp_path / "Mon.jsonl.gz").touch()
-        assert back_up("drill.shop", 0, 0) == back_up("drill.shop", 5, 5) == "./drill.shop"
+    @pytest.mark.parametrize("drill_ms", [0, 1_000_000, 4_900_000, 5_100_000])
+    def test_backups_without_an_owner_go_to_the_cluster_that_wrote_the_newest(self, back_up, tmp_path, drill_ms):
+        for day, written_s in (("Mon", 1000), ("Tue", 5000)):
+            (tmp_path / f"{day}.jsonl.gz").touch()
+            os.utime(tmp_path / f"{day}.jsonl.gz", (written_s, written_s))
+        assert back_up("drill.shop", 0, drill_ms) == back_up("drill.shop", 5_000_000) == "./drill.shop"
         with pytest.raises(subprocess.CalledProcessError):
             back_up("kv.shop")
-        assert back_up("kv.shop", 0, 5) == "."
+        assert back_up("kv.shop", 0, 5_002_000) == "."
 
 
 @needs_helm
