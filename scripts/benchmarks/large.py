@@ -46,9 +46,9 @@ from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.config.tables import GC_GRACE_MIN_S
 from kvnode.local import daemon, plan, statefile
-from scripts.benchmarks import large_files
+from scripts.benchmarks import large_etcd, large_files
 from scripts.benchmarks.cluster import BenchCluster
-from scripts.benchmarks.command import LOAD, Report, number, options, path, some_of
+from scripts.benchmarks.command import LOAD, Report, flag, number, options, path, some_of
 from scripts.benchmarks.common import cpu_s, machine, markdown, quantile_ms, write_into
 from scripts.benchmarks.load import OpenLoop, Operation, fill
 from scripts.benchmarks.workloads import Bench, Result
@@ -76,6 +76,7 @@ OPTIONS = options(
     only=some_of(MEASURES) | {"nargs": "*"},
     sample=number(50_000, "most keys for a measure that writes each through a client"),
     results=path("add each result to this JSON file"),
+    etcd=flag("also time a backup, a restore, a rebuild and a join in etcd"),
 )
 
 
@@ -405,9 +406,13 @@ def _nodes_us(result: Result) -> float:
 
 async def measure(arguments: argparse.Namespace) -> Document:
     """Run the selected measures, and return all results."""
+    if arguments.etcd and (problem := large_etcd.missing()):
+        raise SystemExit(f"{problem} Install what is missing, or leave out --etcd.")
     with TemporaryDirectory(prefix="kvnode-bench-") as folder:
         run = Run(arguments, Path(folder))
         await run.run()
+        if arguments.etcd:
+            await large_etcd.measure(Path(folder), arguments.keys, arguments.value_bytes, run.figures.note)
     return run.figures.document
 
 
