@@ -187,10 +187,10 @@ class ApplyRunner(ChangeRunner):
             self._reject({"refused": str(refusal)})
         self._show(before, planned)
 
-    def _warn(self, sentences: list[str]) -> None:
-        self._extra["consequences"] += sentences
-        for sentence in () if self._as_json else sentences:
-            output.line(f"warning: {sentence}")
+    def _warn(self, warnings: list[str]) -> None:
+        self._extra["consequences"] += warnings
+        for warning in () if self._as_json else warnings:
+            output.line(f"warning: {warning}")
 
     def _sizes(self, stores: list[str]) -> dict[str, int]:
         """Return the size in bytes of each of `stores`, omitting those that the nodes could not measure completely."""

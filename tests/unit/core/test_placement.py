@@ -39,7 +39,7 @@ def candidate(name, host=""):
     return Candidate(RingNode(name, name[0], 1.0, 99), (host or name[:2], 99))
 
 
-def sentence(epoch, down=(), zone=lambda name: name[0]):
+def summary(epoch, down=(), zone=lambda name: name[0]):
     nodes = [Location(zone(node.id), node.id[:2], node.id) for node in epoch.ring.nodes]
     preference = get_ring(epoch.ring.nodes, 128).preference
     return survival.describe(critical_domains(nodes, preference, epoch.ring.stores.values(), down))
@@ -112,14 +112,14 @@ def test_a_cluster_file_never_removes_the_labels():
     ],
 )
 def test_survival_follows_from_the_placement_and_the_nodes_that_are_down(epoch, down, expected):
-    assert sentence(epoch, down) == f"the cluster {expected}"
+    assert summary(epoch, down) == f"the cluster {expected}"
 
 
 def test_zones_that_are_named_after_their_hosts_are_not_reported_as_zones():
-    assert sentence(labelled("a11 b11 c11"), zone=lambda name: name[:2]).endswith("any one host or node")
+    assert summary(labelled("a11 b11 c11"), zone=lambda name: name[:2]).endswith("any one host or node")
 
 
 def test_a_store_with_a_larger_quorum_decides_what_is_survived():
     epoch = labelled("a11 b11 c11")
     epoch = epoch._replace(ring=epoch.ring._replace(stores={**STORES, "all": Quorums(3, 1, 3)}))
-    assert "does not survive" in sentence(epoch)
+    assert "does not survive" in summary(epoch)

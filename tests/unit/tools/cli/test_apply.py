@@ -155,7 +155,7 @@ def test_a_plan_escapes_the_line_feeds_in_names(world, capsys):
 def test_each_harmful_change_has_one_consequence(before, after, expected):
     was, now = (store_tables.to_tables((CONFIG if each is None else file(s=each)).stores) for each in (before, after))
     found = consequences.of_settings(differences(was, now), now, {"s": 5000}, refuses_undeclared=False)
-    assert [expected in sentence for sentence in found] == ([True] if expected else [])
+    assert [expected in warning for warning in found] == ([True] if expected else [])
 
 
 @pytest.mark.parametrize(
