@@ -8,12 +8,15 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from schedule import Case, both_ways, catch, claim, finished, put, trio, watch
+from membership_changes import MembershipWorld
+from schedule import Case, both_ways, catch, claim, finished, put, settle, trio, watch
 from world import Call, World, name_of
 
 import kvclient
 from kvclient.testing import Simulator
 from kvnode.config import StoreConfig, local
+from kvnode.core import membership
+from kvnode.core.quorum import Quorums
 from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import majority_writes as mutants
 
@@ -91,12 +94,45 @@ def test_a_read_includes_a_transaction_whose_intent_is_only_a_proposal() -> None
     assert read(world, b).value == b"newer"
 
 
+def transact(world: World) -> None:
+    """Commit a transaction that writes "new" to its secondary "k"."""
+    primary = next(key for key in map(str, range(99)) if world.owners(key)[0] != world.owners("k")[0])
+    assert finished(world, world.transact({primary: b"new", "k": b"new"})).kind is m.Committed
+
+
+def a_read_waits_for_an_intent_until_its_deadline() -> None:
+    for old in (b"old", None):
+        world, a, _b, _c = trio(old=old)
+        steps = catch(world, m.ResolveIntent, m.CheckTxnStatus)
+        transact(world)
+        short, long = (world.get("k", a, strong=False, r=2, timeout_ms=each) for each in (1500, 9000))
+        default = world.get("k", a, strong=False)
+        world.run(2.0)
+        claim(short.kind is m.Failed and long.reply is None, "the read is stale")
+        assert default.value == old
+        steps.release()
+        assert finished(world, long).value == b"new"
+
+
+def a_majority_of_the_smaller_set_suffices_in_a_joint_ring() -> None:
+    world = MembershipWorld(5, store=StoreConfig("default", replicas=5))
+    a, b, *_ = world.owners("k")
+    ring = world.membership.ring._replace(stores={"default": Quorums(3, 2, 2)})
+    world.adopt(membership.begin_change(world.membership, ring, {}), *range(5))
+    world.run(1.0)
+    put(world, b"new", a)
+    world.crash(a)
+    claim(read(world, b).value == b"new", "the read is stale")
+
+
 MUTANT = mutants.majority_read_ignores_proposals
 CASES = [
     Case("R31", a_read_includes_a_strong_write_that_is_only_a_proposal, MUTANT),
     Case("R31", a_read_fails_if_the_proposal_cannot_be_decided, MUTANT),
     Case("R31, R87", a_read_includes_a_strong_add_to_a_counter, MUTANT),
     Case("R31, R186", full_disks_decide_the_proposal_but_not_for_a_read_of_one_replica, MUTANT),
+    Case("R31, R56", a_read_waits_for_an_intent_until_its_deadline, MUTANT),
+    Case("R31, R179", a_majority_of_the_smaller_set_suffices_in_a_joint_ring, MUTANT),
 ]
 test_holds, test_breaks_without_the_rule = both_ways(CASES)
 
@@ -117,3 +153,37 @@ def test_a_read_of_a_minority_ignores_the_proposal() -> None:
     world.crash(0)
     assert read(world, 1, 2).value is None
     assert read(world, 1, 4).value == b"new"
+
+
+@pytest.mark.reaches("eventual-read-finds-intent")
+def test_a_read_of_a_minority_waits_for_an_intent() -> None:
+    world = World(5, store=StoreConfig("default", replicas=5))
+    catch(world, m.ResolveIntent)
+    transact(world)
+    assert read(world, 1).value == b"new"
+
+
+def test_an_intent_that_one_reply_shows_resolved_does_not_delay_the_read() -> None:
+    world, a, b, c = trio(old=b"old")
+    resolves = catch(world, m.ResolveIntent)
+    transact(world)
+    settle(world)
+    catch(world, m.Accept, m.AcceptBatch, m.Records, m.Commits, source=a, target=c)
+    resolves.release()
+    settle(world)
+    world.crash(b)
+    assert finished(world, world.get("k", c, strong=False, r=2), 0).value == b"new"
+
+
+def test_reads_of_all_replicas_share_their_strong_reads() -> None:
+    world, a, b, _c = trio(old=b"old")
+    catch(world, m.Accepted, target=a)
+    world.put("k", b"new", a)
+    world.run()
+    asked = catch(world, m.ReadBatch, source=b)
+    calls = [world.get("k", b, strong=False, r=3) for _ in range(50)]
+    world.run()
+    asked.release()
+    later = watch(world, m.ReadBatch)
+    assert {finished(world, call).value for call in calls} == {b"new"}
+    assert len(later) <= 2

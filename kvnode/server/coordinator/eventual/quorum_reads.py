@@ -2,8 +2,8 @@
 
 With R = 1, the local replica replies alone, as it does for session reads (R49) and watches (R80). With R > 1, the
 coordinator first compares digests (`digest_reads`). If they differ, it fetches the states of R replicas, returns the
-greatest version, and has `read_repair` send it to those that returned less. If a state shows a proposal that may
-be an acknowledged strong write, and R overlaps every accept quorum, a strong read supplies the result instead.
+greatest version, and has `read_repair` send it to those that returned less. If a state shows a proposal or an
+intent that may be an acknowledged write, and R overlaps every accept quorum, a strong read supplies the result instead.
 
 Strong reads are in `strong.reads`.
 """
@@ -230,21 +230,24 @@ class QuorumReads:
                     return
         finally:
             self._states_bytes -= held
-        if not has_waited and any(has_write_intent(to_key_state(state)) for state in states.values()):
+        asked = self._peers.view.copies(placement, asked)
+        is_overlapping = asked > 1 and placement.voters.is_read_quorum(asked)
+        if not (is_overlapping or has_waited) and any(has_write_intent(to_key_state(each)) for each in states.values()):
             # mark: eventual-read-finds-intent
             yield from self._strong.until_free(rpc, key, deadline_s)
             yield from self._read(rpc, request, key, rpc.place(key), r, asked, deadline_s, has_waited=True)
             return
         body, repaired = self._reconcile(key, states)
-        asked = self._peers.view.copies(placement, asked)
-        if asked > 1 and asked >= placement.voters.read_quorum and has_newer_proposal(list(states.values()), body):
+        if is_overlapping and may_miss_strong_write(list(states.values()), body):
             # mark: eventual-read-finds-proposal
-            self._read_strongly(key, asked, deadline_s, partial(self._on_result, request, tuple(states), repaired))
+            # A strong read of more than a quorum shares no batch, and only eventual writes need the extra replicas.
+            count = asked if any(state.overlay for state in states.values()) else 0
+            self._read_strongly(key, count, deadline_s, partial(self._on_result, request, tuple(states), repaired))
         else:
             self._reply(request, body, tuple(states), repaired)
 
     def _read_strongly(self, key: bytes, r: int, deadline_s: float, on_result: Callable[[Result], None]) -> None:
-        """Start a strong read that includes the eventual writes of `r` replicas."""
+        """Start a strong read that includes the eventual writes of a read quorum, or of `r` replicas if more."""
         placement = self._peers.view.of_key(key)
         min_replies = min(r, len(placement.owners)) if r > placement.voters.read_quorum else 0
         remaining_ms = max(0, int(1000 * (deadline_s - self._clock.monotonic_s())))
@@ -306,12 +309,14 @@ class QuorumReads:
         request.reply(_ITEM_REPLY(request.number, body, explanation))
 
 
-def has_newer_proposal(states: list[ReplicaState], body: bytes) -> bool:
-    """Return whether `states` hold an undecided proposal that would change a read's result, `body` (R31)."""
+def may_miss_strong_write(states: list[ReplicaState], body: bytes) -> bool:
+    """Return whether `states` hold an unresolved intent, or a proposal that would change the result, `body` (R31)."""
     decided = max([state.committed_ballot for state in states])
     for state in states:
-        proposal = state.accepted
-        if state.accepted_ballot <= decided or version_is_absent(proposal.version):
+        proposal, is_undecided = state.accepted, state.accepted_ballot > decided
+        if (is_undecided or state.committed_ballot == decided) and has_write_intent(to_key_state(state)):
+            return True
+        if not is_undecided or version_is_absent(proposal.version):
             continue
         # The version of a CRDT does not show which operations it contains (R87).
         if proposal.version > body_version(body) or (is_crdt(proposal.body) and join(body, proposal.body) != body):

@@ -20,7 +20,7 @@ def majority_write_ignores_proposals_and_intents(patch: Patcher) -> None:
 
 
 def majority_read_ignores_proposals(patch: Patcher) -> None:
-    patch.setattr(quorum_reads, "has_newer_proposal", lambda states, body: False)
+    patch.setattr(quorum_reads, "may_miss_strong_write", lambda states, body: False)
 
 
 def counts_ignore_a_change_of_replicas(patch: Patcher) -> None:

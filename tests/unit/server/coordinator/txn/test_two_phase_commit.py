@@ -194,7 +194,7 @@ def test_a_strong_write_waits_for_the_transaction_that_locks_the_key(world: Worl
     assert world.read(secondary) == b"2"
 
 
-@pytest.mark.parametrize("r", [1, pytest.param(2, marks=pytest.mark.reaches("eventual-read-finds-intent"))])
+@pytest.mark.parametrize("r", [1, 2])
 def test_an_eventual_read_after_the_commit_sees_the_new_value(world: World, r: int) -> None:
     """R56: this holds although the secondary still has the intent."""
     primary, secondary = key_at(world, 0), key_at(world, 1)
