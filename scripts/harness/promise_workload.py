@@ -99,6 +99,7 @@ _MAJORITY_LEVELS: Final[tuple[Level, ...]] = ("two", "quorum", "quorum", "quorum
 _NAMED_PATTERNS: Final[dict[str, Pattern]] = {
     **PATTERNS,
     "overwrite": lambda rng: [_write(rng)._replace(level=rng.choice(_MAJORITY_LEVELS))],
+    "read majority": lambda rng: [Step("get", "quorum")],
 }
 """Also the patterns that run only on request. "overwrite" reads nothing, so the client's token does not order it."""
 _ON_NEW_KEYS: Final = ("undo", "abandon", "hand over")

@@ -147,16 +147,16 @@ class Conditions:
     q2: int = 0
     """The store's N and Q2. N is 0 if a node or client of an earlier release takes part, so R178 does not hold."""
 
-    def copies(self, write: Call) -> int:
-        """Return how many replicas have acknowledged `write`."""
+    def copies(self, call: Call) -> int:
+        """Return how many replicas have answered `call`."""
         majority = self.replicas // 2 + 1
         by_level = {"two": 2, "all": self.replicas, "quorum": majority, "quorum once": majority}
-        return self.q2 if write.is_strong else by_level.get(write.level, 1)
+        return self.q2 if call.is_strong else by_level.get(call.level, 1)
 
-    def must_follow(self, write: Call, earlier: Call) -> bool:
-        """Return whether R178 orders the eventual `write` after `earlier`, which was acknowledged before it began."""
-        w, n = self.copies(write), self.replicas
-        if write.is_strong or not 0 < n < 2 * w or w + self.q2 <= n:
+    def must_follow(self, call: Call, earlier: Call) -> bool:
+        """Return whether R31 or R178 orders the eventual `call` after `earlier`, a write that had been acknowledged."""
+        count, n = self.copies(call), self.replicas
+        if call.is_strong or not 0 < n < 2 * count or count + self.q2 <= n:
             return False
         return earlier.is_strong or 2 * self.copies(earlier) > n
 

@@ -32,6 +32,7 @@ READ_GOES_BACK: Final = "client's read goes back"
 CATCHING_UP: Final = "node is used before it has caught up"
 OVERDUE: Final = "call misses a write that a current replica has held for ten seconds"
 MAJORITY_ORDER: Final = "write to a majority loses to an earlier one"
+MAJORITY_READ: Final = "read of a majority misses an earlier write"
 UNLISTED: Final = "write is lost without a listed reason"
 UNAVAILABLE: Final = "eventual call fails with two nodes down"
 
@@ -239,7 +240,7 @@ class _KeyChecker:
     # -- reads
 
     def _read(self, read: Call) -> Iterator[Breach]:
-        """Check an eventual read against what its client has received, and against the backlog of an outage."""
+        """Check an eventual read against its client's results, earlier majority writes and an outage's backlog."""
         if read.is_strong or read.found is None or (version := read.found.version) is None:
             return
         if (seen := self._key.received_before(read)) is not None and seen.received > version:
@@ -248,6 +249,9 @@ class _KeyChecker:
                 yield Breach(READ_GOES_BACK, read, "is older than the result of {}", (seen,))
                 return
         for earlier in self._earlier_above(read, version):
+            if self._conditions.copies(read) > 1 and self._conditions.must_follow(read, earlier):
+                yield Breach(MAJORITY_READ, read, "is older than {}, which had been acknowledged", (earlier,))
+                return
             if self._is_backlog(earlier, read):
                 yield Breach(CATCHING_UP, read, "is older than {}, which was made during an outage", (earlier,))
                 return

@@ -160,8 +160,10 @@ BROKEN_LINKS: Final = Bias(
     patterns=("overwrite",), zones=3, operations=100, faults=("one-way", "slow link"), fault_count=2, horizon_ms=2000.0
 )
 """Clients in different zones overwrite each other's keys, through replicas that have missed writes (R178)."""
+MAJORITY_READS: Final = replace(BROKEN_LINKS, patterns=("overwrite", "read majority"))
+"""The same clients also read from a majority, which may not have received a strong write's commit (R31)."""
 MAJORITY_WRITES: Final = (
-    BROKEN_LINKS,
+    MAJORITY_READS,
     replace(BROKEN_LINKS, faults=None, fault_count=None, offsets_ms=OFFSETS_MS),
     replace(BROKEN_LINKS, patterns=("overwrite", "overwrite", "depend", "log out"), is_purged=True),
     replace(BROKEN_LINKS, changes=2),
