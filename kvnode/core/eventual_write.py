@@ -7,17 +7,31 @@ stores the write.
 from __future__ import annotations
 
 from kvclient.wire.values import NO_BASE_BALLOT, NO_VERSION, Version
+from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.hlc import HybridClock
 from kvnode.core.model.record import KeyState, entry_is_absent_based, entry_version
 from kvnode.core.model.version import (
+    PURGE_PLACEHOLDER,
     entry_timestamp,
     version_base_ballot,
     version_eventual,
     version_is_absent,
+    version_strong,
     version_supersedes_nothing,
     version_timestamp,
 )
 from kvnode.core.paxos.register import Digest, Register
+
+
+def _committed_base(key_state: KeyState) -> Version:
+    """Return the version on which an eventual write builds if it has seen only the committed record.
+
+    A purge placeholder passes on its ballot, which is above the tombstone that it replaced (R38). It does not while it
+    holds a transaction's write, which must supersede the eventual one (R56).
+    """
+    if key_state.committed.body == PURGE_PLACEHOLDER and not has_write_intent(key_state):
+        return version_strong(key_state.committed_ballot, 0)
+    return key_state.committed.version
 
 
 def is_unconfirmed(seen: Version, key_state: KeyState) -> bool:
@@ -28,9 +42,8 @@ def is_unconfirmed(seen: Version, key_state: KeyState) -> bool:
     """
     if not seen or seen.startswith(NO_BASE_BALLOT):
         return False
-    base_ballot = version_base_ballot(seen)
-    known = max(version_base_ballot(key_state.committed.version), version_base_ballot(entry_version(key_state.overlay)))
-    return base_ballot > known
+    known = max(_committed_base(key_state), entry_version(key_state.overlay))
+    return version_base_ballot(seen) > version_base_ballot(known)
 
 
 def is_past(seen: Version, register: Register) -> bool:
@@ -55,9 +68,9 @@ def new_version(key_state: KeyState, token: Version, hlc: HybridClock, now_ms: i
     it (`is_past`).
     """
     committed, overlay = key_state.committed.version, key_state.overlay
-    base, is_absent = committed, version_is_absent(committed) or key_state.settled
+    base, is_absent = _committed_base(key_state), version_is_absent(committed) or key_state.settled
     held = entry_version(overlay)
-    if version_base_ballot(held) > (version_base_ballot(committed) or NO_BASE_BALLOT):
+    if version_base_ballot(held) > (version_base_ballot(base) or NO_BASE_BALLOT):
         # mark: write-builds-on-entry
         base, is_absent = held, entry_is_absent_based(overlay)  # the overlay is based on a later chosen change
     if token > base:  # its base may have been purged here, while another replica still has a write on top of it

@@ -1,10 +1,11 @@
-"""The version of a computed value (R205) during a purge, and under random faults."""
+"""The versions of computed values (R205) and placeholders (R38) during a purge, and under random faults."""
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from random import Random
 
 import pytest
@@ -46,9 +47,27 @@ async def first_value(changes):
     return None
 
 
+async def fill(store, key):
+    """Store a computed value. The first result is discarded if it meets a settled tombstone."""
+    await store.get_or_compute(key, int)
+    item = await store.get_or_compute(key, int)
+    assert item.etag
+    return item
+
+
+async def check_in_transaction(store, key):
+    await store.transact({"other": kvclient.Check(), key: kvclient.Check()})
+
+
+async def check_and_fill(store, key):
+    await check_in_transaction(store, key)
+    await fill(store, key)
+
+
 @pytest.mark.patches
 @pytest.mark.parametrize("step", PURGE_STEPS)
-def test_a_replica_that_lags_in_a_purge_does_not_hide_later_writes(step, monkeypatch):
+@pytest.mark.parametrize("use", [fill, check_in_transaction, check_and_fill])
+def test_a_replica_that_lags_in_a_purge_does_not_hide_later_writes(use, step, monkeypatch):
     async def scenario(sim):
         async with kvclient.connect(sim.address) as one, kvclient.connect(sim.address) as two:
             writer, reader, session = one.store("cache"), two.store("cache"), two.session().store("cache")
@@ -56,7 +75,7 @@ def test_a_replica_that_lags_in_a_purge_does_not_hide_later_writes(step, monkeyp
             await session.delete("k")
             await purge_until(step, [lagging], monkeypatch)
             sim._world.network.wire(primary, lagging).is_blocked = True
-            assert (await writer.get_or_compute("k", lambda: "computed")).etag
+            await use(writer, "k")
             await writer.put("k", "put", consistency="quorum")
             sim.faults.kill(primary)
             items = [await reader.get("k", consistency="quorum"), await reader.get("k"), await session.get("k")]
@@ -77,12 +96,61 @@ def test_a_replica_that_was_down_with_a_settled_tombstone_gets_the_result(step, 
             with monkeypatch.context() as patch:
                 await purge_until(step, [replicas[index] for index in held], patch)
                 sim.faults.kill(replicas[down])
-            item = await cache.get_or_compute("k", int)
+            item = await fill(cache, "k")
             await asyncio.sleep(1)
             sim.faults.restart(*replicas)
             await asyncio.sleep(30)
             assert (await cache.explain("k"))["agree"]
             assert (await cache.get("k", r=3)).etag == item.etag
+
+    simulate(scenario, seeds=1)
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("is_checked", [False, True])
+@pytest.mark.parametrize(("step", "held"), [("settle", 1), ("remove", 3), ("remove", 1)])
+def test_no_result_over_a_settled_tombstone_survives_a_racing_delete(step, held, is_checked, monkeypatch):
+    """The quorum delete begins at 40 offsets around the write of the result."""
+
+    async def scenario(sim):
+        async def delete(key):
+            await asyncio.sleep(int(key) / 2000)
+            await two.store("cache").delete(key, consistency="quorum")
+
+        async def compute(key):
+            deletes.create_task(delete(key))
+            await asyncio.sleep(0.01)
+
+        async with kvclient.connect(sim.address) as one, kvclient.connect(sim.address) as two:
+            cache, keys = one.store("cache"), [str(offset) for offset in range(40)]
+            await asyncio.gather(*(cache.delete(key, consistency="strong") for key in keys))
+            await purge_until(step, (await cache.explain("0"))["preference"][:held], monkeypatch)
+            for key in keys:
+                if is_checked:
+                    await check_in_transaction(cache, key)
+                async with asyncio.TaskGroup() as deletes:
+                    await cache.get_or_compute(key, partial(compute, key))
+                for level in ("quorum", "strong"):
+                    assert await cache.get(key, consistency=level) is None, "the delete was lost"
+
+    simulate(scenario, seeds=1)
+
+
+@pytest.mark.patches
+def test_a_placeholder_takes_eventual_writes_without_a_quorum(monkeypatch):
+    async def scenario(sim):
+        async with kvclient.connect(sim.address) as kv:
+            cache = kv.store("cache")
+            replicas = (await cache.explain("k"))["preference"]
+            await cache.delete("k", consistency="strong")
+            await purge_until("remove", replicas, monkeypatch)
+            await check_in_transaction(cache, "k")
+            await asyncio.sleep(3)
+            sim.faults.kill(*replicas[1:])
+            item = await cache.put("k", "put", exactly_once=True)
+            sim.faults.restart(*replicas[1:])
+            await asyncio.sleep(30)
+            assert (await cache.get("k", consistency="strong")).etag == item.etag
 
     simulate(scenario, seeds=1)
 
@@ -159,3 +227,17 @@ def test_the_workload_catches_a_result_with_the_version_of_its_round(monkeypatch
     mutants.a_result_takes_the_version_of_its_round(monkeypatch)
     with pytest.raises(AssertionError, match="an invalidated value was read"):
         test_no_read_returns_a_value_that_was_invalidated_before_it_began()
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize(
+    ("mutant", "use"),
+    [
+        (mutants.a_result_is_stored_during_a_purge, check_and_fill),
+        (mutants.a_purge_placeholder_passes_on_no_ballot, check_in_transaction),
+    ],
+)
+def test_a_lagging_replica_catches_a_version_below_its_tombstone(mutant, use, monkeypatch):
+    mutant(monkeypatch)
+    with pytest.raises(AssertionError, match="None"):
+        test_a_replica_that_lags_in_a_purge_does_not_hide_later_writes(use, "settle", monkeypatch)

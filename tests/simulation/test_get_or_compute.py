@@ -17,7 +17,7 @@ from kvclient.wire.values import NO_BALLOT, NO_VERSION, TOMBSTONE, body_pack
 from kvnode.config import StoreConfig, local
 from kvnode.config.tables import GC_GRACE_MIN_S
 from kvnode.core.eventual_write import is_stale
-from kvnode.core.model.operation import APPLIED, CHECK_NONE, CONFLICT, Edit, Operation
+from kvnode.core.model.operation import CHECK_NONE, CONFLICT, Edit, Operation
 from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, NO_RECORD, Record
 from kvnode.core.model.version import (
     ABSENT_VERSION,
@@ -282,36 +282,36 @@ def test_a_read_is_trusted_for_less_time_than_a_purge_takes():
     assert fill_lease.RENEWAL_S < fill_lease.VALID_S < GC_GRACE_MIN_S
 
 
-@pytest.mark.parametrize(("is_settled", "kind"), [(False, CONFLICT), (True, APPLIED)])
-def test_a_tombstone_that_reads_hide_is_not_a_new_delete(is_settled, kind):
+@pytest.mark.parametrize("is_settled", [False, True])
+def test_a_refused_result_renews_only_a_settled_tombstone(is_settled):
     tombstone = Record(body_pack(version_strong(ballot_make(1, 1, 1, 1), 0), 0, 0, TOMBSTONE), b"")
     put = Operation((Edit(CHECK_STILL_ABSENT, NO_VERSION, b"\0value", 0),), bytes(16), 1, 1, 0, 1, 1000)
     outcome = change.apply(ballot_make(2, 1, 1, 1), tombstone, NO_ENTRY, [put], 1, is_settled=is_settled)
-    assert outcome.results[0].kind == kind
+    assert outcome.results[0].kind == CONFLICT
+    assert outcome.record.is_tombstone
+    assert outcome.needs_accept == (outcome.record.version > tombstone.version) == is_settled
 
 
-def run_round(base, check, seen, now_ms, *, issued_ms=NOW_MS, is_settled=False):
+def run_round(base, check, seen, now_ms, *, issued_ms=NOW_MS):
     step, series = Edit(check, seen, b"\0value", 0), bytes([1 + check]) * 8
     put = Operation((step,), series, 1, 1, 1, issued_ms, issued_ms + 1000)
-    return change.apply(ballot_make(now_ms << 16, 1, 1, 1), base, NO_ENTRY, [put], now_ms, is_settled=is_settled)
+    return change.apply(ballot_make(now_ms << 16, 1, 1, 1), base, NO_ENTRY, [put], now_ms)
 
 
 @pytest.mark.parametrize(
-    ("seen", "is_settled"),
+    "seen",
     [
-        (NO_VERSION, False),
-        (ABSENT_VERSION, False),
-        (version_strong(ballot_make(1, 1, 1, 1), 0), False),
-        (version_strong(ballot_make(1, 1, 1, 1), 0), True),
-        (version_eventual(NO_BALLOT, (NOW_MS - 9) << 16, 7), False),
+        NO_VERSION,
+        ABSENT_VERSION,
+        version_strong(ballot_make(1, 1, 1, 1), 0),
+        version_eventual(NO_BALLOT, (NOW_MS - 9) << 16, 7),
     ],
-    ids=["new", "placeholder", "strong", "settled", "eventual"],
+    ids=["new", "placeholder", "strong", "eventual"],
 )
-def test_a_result_is_below_a_missed_delete_and_its_retry_reports_the_same_version(seen, is_settled):
-    base = Record(body_pack(seen, 0, 0, TOMBSTONE), b"") if seen else NO_RECORD
-    filled = run_round(base, CHECK_STILL_ABSENT, seen, NOW_MS, is_settled=is_settled).record
-    assert seen < filled.version
-    assert is_settled or filled.version < version_eventual(version_base_ballot(seen), (NOW_MS - 8) << 16, 0)
+def test_a_result_is_below_a_missed_delete_and_its_retry_reports_the_same_version(seen):
+    base = Record(body_pack(seen, 0, 1, TOMBSTONE), b"") if seen else NO_RECORD
+    filled = run_round(base, CHECK_STILL_ABSENT, seen, NOW_MS).record
+    assert seen < filled.version < version_eventual(version_base_ballot(seen), (NOW_MS - 8) << 16, 0)
     replaced = run_round(filled, CHECK_NONE, NO_VERSION, NOW_MS + 1).record
     retry = run_round(replaced, CHECK_STILL_ABSENT, seen, NOW_MS + 2)
     assert retry.results[0].version == filled.version < retry.record.version

@@ -25,9 +25,11 @@ from kvclient.wire.values import (
     BODY_HEADER_BYTES,
     ENTRY_CRDT,
     NO_BASE_BALLOT,
+    TOMBSTONE,
     VERSION_BYTES,
     Ballot,
     Version,
+    body_pack,
 )
 from kvnode.core.model.hlc import TIMESTAMP_MAX, WRITER_LOCAL_BITS
 from kvnode.core.model.record import Entry
@@ -201,6 +203,12 @@ ABSENT_VERSION: Final = Version(bytes(VERSION_BYTES))
 
 A key that does not exist gets a placeholder when it needs a record to hold its deduplication table. The placeholder
 supersedes nothing, so an eventual write to the absent key still applies.
+"""
+
+PURGE_PLACEHOLDER: Final = body_pack(ABSENT_VERSION, 0, 0, TOMBSTONE)
+"""The body of a placeholder that has replaced a settled tombstone (R38). Any other placeholder has a creation time.
+
+A lagging replica may still hold that tombstone unsettled, so the key's next version must be above the tombstone's.
 """
 
 

@@ -41,7 +41,7 @@ from kvnode.core.model.operation import (
 )
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, Record, entry_body, expiry_ms
 from kvnode.core.model.value_object import ValueObject
-from kvnode.core.model.version import ABSENT_VERSION, ballot_ms, version_fold, version_origin
+from kvnode.core.model.version import ABSENT_VERSION, PURGE_PLACEHOLDER, ballot_ms, version_fold, version_origin
 from kvnode.core.paxos.key_state import WorkingState, filled_version, merged_version
 
 
@@ -103,7 +103,7 @@ def apply(
             # mark: settled-tombstone-not-accepted-again
             return Change(base, [_unrecorded(*each) for each in zip(operations, results, strict=True)], False)
         # mark: transaction-step-on-settled-tombstone
-        key.body = b""  # Transaction state must be stored, so proceed as if the purge had finished.
+        key.body = PURGE_PLACEHOLDER  # Transaction state must be stored, but the tombstone must not spread.
     # The deduplication table needs a record to hold it. This tombstone is not a change (R7), so it supersedes nothing.
     if needs_accept and not key.body:
         key.body = body_pack(ABSENT_VERSION, 0, key.ballot_ms, TOMBSTONE)

@@ -9,12 +9,22 @@ from __future__ import annotations
 
 from kvclient.wire.client_messages import CHECK_STILL_ABSENT, PUT
 from kvclient.wire.integers import integer_content, parse_integer, with_sum
-from kvclient.wire.values import NO_VERSION, Ballot, Version, body_content, body_is_absent, body_pack, body_version
+from kvclient.wire.values import (
+    NO_VERSION,
+    TOMBSTONE,
+    Ballot,
+    Version,
+    body_content,
+    body_is_absent,
+    body_pack,
+    body_version,
+)
 from kvnode.core.model import crdt, dedup
 from kvnode.core.model.dedup import NO_VERSION_PADDED, DedupTable
 from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT, Edit
 from kvnode.core.model.record import Record, expiry_ms
 from kvnode.core.model.version import (
+    PURGE_PLACEHOLDER,
     ballot_make,
     ballot_ms,
     ballot_timestamp,
@@ -102,14 +112,14 @@ class WorkingState:
     def fill(self, content: bytes, expires_at_ms: int, created_at_ms: int) -> None:
         """Give a missing key a computed value, at a version below that of any delete that this round missed (R205).
 
-        A settled tombstone is replaced as by any strong write. Another replica may not have settled it yet, and would
-        rank it above an initial version and above every write that builds on one.
+        At the end of a purge, no such version is also above the old tombstone. The key then gets a new tombstone
+        instead, so that the next computation succeeds even if the purge is stalled.
         """
-        if version_is_absent(self.version):
+        if self.is_purge_unfinished():
+            self.set(TOMBSTONE, 0, created_at_ms)
+        elif version_is_absent(self.version):
             self.take(body_pack(version_initial(created_at_ms), expires_at_ms, created_at_ms, content))
             self.changes += 1
-        elif self.version == self.settled_version:
-            self.set(content, expires_at_ms, created_at_ms)
         else:
             self.follow(content, expires_at_ms, created_at_ms)
 
@@ -119,7 +129,7 @@ class WorkingState:
         The outcome code is one of these constants from `dedup`:
         - APPLIED: the key has changed.
         - UNCHANGED: the steps changed nothing.
-        - REFUSED: a precondition failed.
+        - REFUSED: a precondition failed, or a computed value was discarded (R205).
         - ADDED: an integer add succeeded. The returned version then also carries the sum.
         """
         if (op := steps[0].crdt_op) is not None:
@@ -157,6 +167,7 @@ class WorkingState:
             self.follow(content, expires_at_ms, created_at_ms)
         elif steps[0].check == CHECK_STILL_ABSENT and len(steps) == 1 and total is None:
             self.fill(content, expires_at_ms, created_at_ms)
+            return (dedup.APPLIED, self.version) if self.content else (dedup.REFUSED, NO_VERSION_PADDED)
         else:
             self.set(content, expires_at_ms, created_at_ms)
         return (dedup.APPLIED, self.version) if total is None else (dedup.ADDED, with_sum(self.version, total))
@@ -164,6 +175,12 @@ class WorkingState:
     def is_still_absent(self, version: Version) -> bool:
         """Return whether the key has no value, and no visible tombstone other than that with `version` (R205)."""
         return not self.content and (version_is_absent(self.version) or self.version in (version, self.settled_version))
+
+    def is_purge_unfinished(self) -> bool:
+        """Return whether the key counts as absent, although another replica may still expose its tombstone (R38)."""
+        if version_is_absent(self.version):
+            return self.body == PURGE_PLACEHOLDER
+        return self.version == self.settled_version
 
     def _merge(self, step: Edit, op: crdt.CrdtOp) -> tuple[int, Version]:
         """Check the precondition of `step`, and apply the CRDT operation `op` to the key (R87).

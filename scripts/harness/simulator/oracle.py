@@ -36,7 +36,14 @@ from kvclient.wire.values import (
     Version,
 )
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState, Record
-from kvnode.core.model.version import ballot_ms, ballot_text, version_base_ballot, version_is_absent, version_text
+from kvnode.core.model.version import (
+    PURGE_PLACEHOLDER,
+    ballot_ms,
+    ballot_text,
+    version_base_ballot,
+    version_is_absent,
+    version_text,
+)
 from scripts.harness.simulator.tombstone_check import TombstoneChecker
 from scripts.harness.simulator.violation import fail_check
 
@@ -351,6 +358,8 @@ class Oracle:
             if outcome.result == _APPLIED:
                 self._note(known, outcome.version)
         self._note(known, record.version)
+        if record.body == PURGE_PLACEHOLDER:  # R38
+            known.bases.add(ballot)
         while ballot in known.origins:  # intermediate versions may be in no deduplication table any more (R24)
             ballot, versions = known.origins.pop(ballot)
             for version in versions:

@@ -1,4 +1,7 @@
-"""Mutants of `get_or_compute` (R205, R206). test_get_or_compute.py and test_computed_versions.py catch them."""
+"""Mutants of `get_or_compute` (R205, R206) and placeholders (R38).
+
+test_get_or_compute.py and test_computed_versions.py catch them.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,14 @@ def any_tombstone_counts_as_unchanged(patch: Patcher) -> None:
 
 def a_result_takes_the_version_of_its_round(patch: Patcher) -> None:
     patch.setattr(WorkingState, "fill", WorkingState.set)
+
+
+def a_result_is_stored_during_a_purge(patch: Patcher) -> None:
+    patch.setattr(WorkingState, "is_purge_unfinished", lambda key: False)
+
+
+def a_purge_placeholder_passes_on_no_ballot(patch: Patcher) -> None:
+    patch.setattr("kvnode.core.eventual_write._committed_base", lambda key_state: key_state.committed.version)
 
 
 def a_read_is_trusted_across_a_purge(patch: Patcher) -> None:
