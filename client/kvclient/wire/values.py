@@ -30,6 +30,8 @@ from xxhash import xxh3_64_intdigest
 Ballot = NewType("Ballot", bytes)
 Version = NewType("Version", bytes)
 
+_NEARBY_BYTES: Final = 12
+
 BALLOT_BYTES: Final = 28
 VERSION_BYTES: Final = 44
 BODY_HEADER_BYTES: Final = 60
@@ -90,10 +92,18 @@ def tag_name(name: bytes) -> bytes:
     tag. The tag is the text between the key's first "{" and the next "}". If the tag is missing or empty, the result is
     empty.
     """
-    key_at = name.find(b"\0") + 1
-    start = name.find(b"{", key_at) + 1
-    end = name.find(b"}", start) if start else -1
+    key_at = _find(name, 0, 0) + 1
+    start = _find(name, ord("{"), key_at) + 1
+    end = _find(name, ord("}"), start) if start else -1
     return name[:key_at] + name[start:end] if end > start else b""
+
+
+def _find(data: bytes, byte: int, start: int) -> int:
+    """Return `data.find(byte, start)`. In compiled code, a loop finds a nearby byte much faster (decision 0006)."""
+    for at in range(start, min(len(data), start + _NEARBY_BYTES)):
+        if data[at] == byte:
+            return at
+    return data.find(byte, start)
 
 
 def body_pack(version: Version, expires_at_ms: int, created_at_ms: int, content: bytes) -> bytes:
