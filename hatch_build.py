@@ -52,6 +52,7 @@ COMPILED = (
     "client/kvclient/ops/own_writes.py",
     "client/kvclient/ops/results.py",
     "client/kvclient/ops/scan_reader.py",
+    "client/kvclient/ops/transact.py",
     "client/kvclient/state/large_values.py",
     "client/kvclient/state/series.py",
     "client/kvclient/state/session.py",

@@ -103,7 +103,8 @@ class _Touched:
         if self.is_checked:
             read = item_from_body(self.part.key, self.body or b"")
             check, etag = (CHECK_ABSENT, "") if read is None else (CHECK_ETAG, read.etag)
-        return self.part._replace(steps=[(action, check, etag, content, ttl_ms)])
+        part = self.part
+        return KeySteps(part.label, part.key, part.name, [(action, check, etag, content, ttl_ms)], part.present)
 
 
 class _Run(dict[bytes, _Touched]):

@@ -50,7 +50,7 @@ def item_applied(
 
 def version_applied(seen: SessionVersions, key: str, change: Mutation, reply: Applied | Conflict) -> Version:
     """Return the version that a strong write produced; empty if nothing changed. Raises EtagMismatch."""
-    if isinstance(reply, Conflict):
+    if not isinstance(reply, Applied):  # `isinstance` is slow for a message of another class
         raise mismatch(seen, key, change, reply)
     version = reply.version
     if version:

@@ -8,33 +8,28 @@ the two-phase commit (R53). The module `atomically` implements interactive trans
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final
 
 from msgspec import msgpack
 
-from kvclient import content as contents
 from kvclient.errors import InvalidRequest, KvError
 from kvclient.item import Item
-from kvclient.operation_ids import OperationId
 from kvclient.ops import add, results, retry, write
 from kvclient.ops.batch import each
 from kvclient.ops.context import ClientContext
 from kvclient.ops.first_error import raise_first_error
 from kvclient.ops.mutation import reads_value
 from kvclient.ops.write import Mutation
-from kvclient.options import etag_on_wire, parse_put_ttl, parse_ttl_ms, select_check
 from kvclient.state.session import SessionVersions
-from kvclient.transaction import OPERATIONS_MAX, Add, BoundedAdd, Check, Delete, Operation, Operations, Put
+from kvclient.transaction import OPERATIONS_MAX
 from kvclient.wire.client_messages import (
     ADD,
     ATOMIC,
     CHECK_NONE,
-    DELETE,
     KEEP,
     MIN_VERSION_ATOMIC,
     MIN_VERSION_EXPIRY,
     MIN_VERSION_LOCKED_READS,
-    PUT,
     PUT_KEEP_TTL,
     TRANSACT,
     Applied,
@@ -45,20 +40,21 @@ from kvclient.wire.client_messages import (
 from kvclient.wire.values import BODY_HEADER_BYTES
 
 Step = tuple[int, int, str, bytes, int]
-_pack = msgpack.Encoder(enc_hook=str).encode  # an ETag may be an instance of a subclass of str
-_MIN_VERSIONS = {ADD: add.VERSION, KEEP: MIN_VERSION_ATOMIC, PUT_KEEP_TTL: MIN_VERSION_EXPIRY}
+_pack: Final = msgpack.Encoder(enc_hook=str).encode  # an ETag may be an instance of a subclass of str
+_MIN_VERSIONS: Final = {ADD: add.VERSION, KEEP: MIN_VERSION_ATOMIC, PUT_KEEP_TTL: MIN_VERSION_EXPIRY}
 
 
-class KeySteps(NamedTuple):
-    """The steps that a transaction applies to one key."""
+class KeySteps:
+    """The steps that a transaction applies to one key. Treat it as immutable."""
 
-    label: Any
-    """The key in the form in which the caller gave it: a string or `(store, key)`."""
-    key: str
-    name: bytes
-    steps: Sequence[Step]
-    present: Callable[[Item], Item]
-    """Converts an item of this key as its store does, with a model or a merge function."""
+    def __init__(self, label: Any, key: str, name: bytes, steps: list[Step], present: Callable[[Item], Item]) -> None:
+        self.label = label
+        """The key in the form in which the caller gave it: a string or `(store, key)`."""
+        self.key = key
+        self.name = name
+        self.steps = steps
+        self.present = present
+        """Converts an item of this key as its store does, with a model or a merge function."""
 
     @property
     def last_write(self) -> Mutation | None:
@@ -70,7 +66,7 @@ class KeySteps(NamedTuple):
 
     @property
     def rank(self) -> int:
-        """A rank that says how well this key suits the role of the transaction's primary; lowest is best (R53).
+        """How well this key suits the role of the transaction's primary, from 0 (best) to 2 (R53).
 
         The primary is the key that records the commit decision. It is the only key that is not locked. The best primary
         is therefore a key that the transaction only checks, because many clients probably read such a key.
@@ -81,39 +77,31 @@ class KeySteps(NamedTuple):
         return 2 - checks if writes else 0
 
 
-def make_steps(operations: Operations, ttl_ms: int, put_check: int) -> list[Step]:
-    """Validate one key's transaction operations, and convert each to the tuple that is sent. Raises InvalidRequest.
-
-    `ttl_ms` is the default TTL, and `put_check` is the version check of a `Put` that specifies no condition.
-    """
-    listed = operations if isinstance(operations, Sequence) else (operations,)
-    return [_step(operation, ttl_ms, put_check) for operation in listed]
-
-
 async def run(
     context: ClientContext,
     seen: SessionVersions,
-    parts: Sequence[KeySteps],
+    parts: list[KeySteps],
     timeout_s: float,
-    operation_id: str | OperationId | None = None,
+    operation_id: Any = None,
     *,
     since_s: float = 0.0,
 ) -> dict[Any, Item | None]:
     """Run a transaction, and return the resulting item of each key that it changes. Raises EtagMismatch.
 
-    `since_s` is the loop time of the caller's first try, if this call is a retry.
+    `since_s` is the loop time of the caller's first try, if this call is a retry. `operation_id` is the caller's
+    argument, which `write` validates.
     """
-    sent = sorted(parts, key=lambda part: part.rank)
+    sent = [part for rank in range(3) for part in parts if part.rank == rank]
     packed = [(part.name, _pack(part.steps)) for part in sent]
     _check(parts, sum(len(name) + len(steps) for name, steps in packed), context.router.table.value_bytes_max)
-    (name, steps), *others = packed
+    name, steps = packed[0]
     outcome: Committed | ConflictAt
     actions = {step[0] for part in sent for step in part.steps}
     version = max(_MIN_VERSIONS.get(action, 1) for action in actions)
     if ADD in actions and any(step[0] == ADD and add.has_maximum(step[3]) for step in sent[0].steps):
         version = max(version, MIN_VERSION_EXPIRY)
     kept_expiry_ms = 0  # the reply to a multi-key transaction does not have it
-    if others:
+    if len(packed) > 1:
         timeout_s = await _fold_own_writes(context, sent, timeout_s)
         change = Mutation(name, ATOMIC, CHECK_NONE, "", b"", 0, 0, max(version, MIN_VERSION_ATOMIC), packed, since_s)
         outcome, issued_at_ms = await write.commit(context, change, timeout_s, operation_id)
@@ -140,7 +128,7 @@ async def run(
     return made
 
 
-async def _fold_own_writes(context: ClientContext, parts: Sequence[KeySteps], timeout_s: float) -> float:
+async def _fold_own_writes(context: ClientContext, parts: list[KeySteps], timeout_s: float) -> float:
     """Before a transaction, make sure that a quorum has this client's eventual writes of its keys (R111).
 
     A key is read strongly if it has such a write and the transaction depends on its value. Return the seconds that are
@@ -181,7 +169,7 @@ async def read_locked(
     return dict(zip(names, outcome.versions, strict=True))
 
 
-def _check(parts: Sequence[KeySteps], size: int, value_bytes_max: int) -> None:
+def _check(parts: list[KeySteps], size: int, value_bytes_max: int) -> None:
     """Raise InvalidRequest for a transaction that the nodes would reject."""
     count = sum(len(part.steps) for part in parts)
     if not 1 <= count <= OPERATIONS_MAX or not all(part.steps for part in parts):
@@ -195,21 +183,3 @@ def _check(parts: Sequence[KeySteps], size: int, value_bytes_max: int) -> None:
         )
     if len({part.name for part in parts}) < len(parts):
         raise InvalidRequest("a key appears twice in the transaction: pass all of its operations in one list")
-
-
-def _step(operation: Operation, ttl_ms: int, put_check: int) -> Step:
-    if isinstance(operation, Check):
-        return KEEP, select_check(operation.etag, create=operation.etag is None), etag_on_wire(operation.etag), b"", 0
-    if isinstance(operation, Delete):
-        return DELETE, select_check(operation.etag, create=False), etag_on_wire(operation.etag), b"", 0
-    if not isinstance(operation, Put | Add):
-        raise InvalidRequest(f"an operation must be kvclient.Put, Delete, Add or Check, not {operation!r:.80}")
-    if isinstance(operation, Add):
-        ttl_ms = ttl_ms if operation.ttl is None else parse_ttl_ms(operation.ttl)
-        most = operation.most if isinstance(operation, BoundedAdd) else None
-        return ADD, CHECK_NONE, "", add.make_operand(operation.amount, operation.least, most), ttl_ms
-    is_default = operation.etag is None and operation.create is None
-    check = put_check if is_default else select_check(operation.etag, operation.create)
-    ttl_ms, is_kept = parse_put_ttl(operation.ttl, ttl_ms)
-    action = PUT_KEEP_TTL if is_kept else PUT
-    return action, check, etag_on_wire(operation.etag), contents.encode(operation.value), ttl_ms

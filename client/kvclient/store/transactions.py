@@ -14,6 +14,7 @@ from kvclient.ops import transact, update
 from kvclient.ops.atomically import Transaction, TxnRetryLoop, note_write, note_writes
 from kvclient.ops.batch import unique_keys
 from kvclient.ops.transact import KeySteps
+from kvclient.ops.txn_steps import make_steps
 from kvclient.ops.update import Update
 from kvclient.options import (
     PutTtl,
@@ -157,15 +158,15 @@ class TransactionCalls(KeyCalls[V]):
             OutcomeUnknown: The write may or may not have been applied.
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
-        if not isinstance(key, Mapping | str):
+        if not isinstance(key, (Mapping, str)):
             raise InvalidRequest(
                 f"transact takes a key and its operations, or a mapping of keys to them, not {key!r:.80}"
             )
-        parts = [self._part(*each) for each in (key.items() if isinstance(key, Mapping) else [(key, operations)])]
+        parts = [self._part(*each) for each in ([(key, operations)] if isinstance(key, str) else key.items())]
         timeout_s = self._defaults.timeout(timeout)
         made = await transact.run(self._context, self._seen, parts, timeout_s, operation_id)
         note_writes(self._context, parts)
-        return made if isinstance(key, Mapping) else made.get(key)
+        return made.get(key) if isinstance(key, str) else made
 
     async def atomically(
         self,
@@ -250,12 +251,13 @@ class TransactionCalls(KeyCalls[V]):
             other: TransactionCalls = (
                 self._own_handle(store) if isinstance(store, StoreHandle) else self._other_store(store)
             )
-            return other._part(key, operations)._replace(label=label)
+            part = other._part(key, operations)
+            return KeySteps(label, part.key, part.name, part.steps, part.present)
         name = self._defaults.row_name(key)
-        steps = transact.make_steps(operations, self._defaults.ttl_ms, self._defaults.plans.write.check)
-        if self.type != "value" and len(steps) > 1:
+        steps = make_steps(operations, self._defaults.ttl_ms, self._defaults.plans.write.check)
+        if len(steps) > 1 and self.type != "value":
             raise InvalidRequest(f"store {store!r} holds CRDTs and allows only one operation per key in a transaction")
-        if self.type != "value" and steps and steps[0][0] == PUT_KEEP_TTL:
+        if steps and steps[0][0] == PUT_KEEP_TTL and self.type != "value":
             self._require_values('ttl="keep"')
         return KeySteps(label, key, name, steps, self._present)
 
