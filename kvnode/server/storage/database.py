@@ -168,15 +168,14 @@ class Database:
         database, whose index the node then builds (R199).
         """
         batch = WriteBatch(raw_mode=True)
-        put = batch.put
         for key, row in items:
             if row is None:
                 batch.delete(key)
             else:
-                put(key, row)
+                batch[key] = row
         added, removed = name_codec.changes(items if has_index else ())
         for entry in added:
-            put(entry, b"")
+            batch[entry] = b""
         for entry in removed:
             batch.delete(entry)
         try:

@@ -28,7 +28,7 @@ def bound(name: bytes) -> bytes:
 
 def entries(keys: Iterable[bytes]) -> list[bytes]:
     """Return the entries of those database keys that belong to a partition."""
-    return [PREFIX + key[2:].replace(b"\0", b"\0\xff") + b"\0" + key[:2] for key in keys if key[0] != 0xFF]
+    return [b"%b%b%b%b" % (PREFIX, key[2:].replace(b"\0", b"\0\xff"), b"\0", key[:2]) for key in keys if key[0] != 0xFF]
 
 
 def row_keys(found: list[bytes]) -> list[bytes]:
