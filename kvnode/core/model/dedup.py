@@ -221,7 +221,7 @@ class DedupTable:
         """Decode the output of `encode`. Raises ValueError if it is malformed."""
         table = DedupTable()
         if has_txn_state(encoded):
-            encoded, (table.intent, table.commit_records) = split_txn_state(encoded)
+            encoded, table.intent, table.commit_records = split_txn_state(encoded)
         if len(encoded) % ENTRY_BYTES:
             raise ValueError(f"a deduplication table of {len(encoded)} bytes has an incomplete entry")
         for at in range(0, len(encoded), ENTRY_BYTES):
@@ -438,8 +438,8 @@ def ends_ms(encoded: bytes) -> int:
     """
     last_ms = forgot_until_ms = 0
     if has_txn_state(encoded):
-        encoded, state = split_txn_state(encoded)
-        last_ms = 0 if state.intent is None else state.intent.deadline_ms
+        encoded, intent, _ = split_txn_state(encoded)
+        last_ms = 0 if intent is None else intent.deadline_ms
     for at in range(0, len(encoded), ENTRY_BYTES):
         deadline_ms = read_u64(encoded, at + _DEADLINE_AT)
         if encoded[at + _RESULT_AT] == FORGOTTEN:
@@ -465,7 +465,10 @@ def check_txn_state(encoded: bytes) -> None:
 
 def decode_txn_state(encoded: bytes) -> TxnState:
     """Return the intent and commit records stored in an encoded deduplication table."""
-    return split_txn_state(encoded)[1] if has_txn_state(encoded) else TxnState(None, {})
+    if not has_txn_state(encoded):
+        return TxnState(None, {})
+    _, intent, commit_records = split_txn_state(encoded)
+    return TxnState(intent, commit_records)
 
 
 def latest_intent(state: KeyState) -> Intent | None:

@@ -20,6 +20,7 @@ from typing import ClassVar, Final, NamedTuple
 
 from msgspec import DecodeError, msgpack
 
+from kvnode.core.model.unsigned import read_u32
 from kvnode.core.model.value_object import ValueObject
 
 _LENGTH_BYTES: Final = 4
@@ -203,7 +204,8 @@ def _make_intent(fields: _IntentFields | None) -> Intent | None:
 
 
 def _entries_end(encoded: bytes) -> int:
-    entries_end = len(encoded) - _LENGTH_BYTES - int.from_bytes(encoded[-_LENGTH_BYTES:], "big")
+    length_at = len(encoded) - _LENGTH_BYTES
+    entries_end = length_at - read_u32(encoded, length_at) if length_at >= 0 else -1
     if entries_end < 0:
         raise ValueError(f"malformed deduplication table of {len(encoded)} bytes: its transaction state is cut off")
     return entries_end
@@ -219,15 +221,15 @@ def _fields(encoded: bytes, entries_end: int) -> _Fields:
         raise ValueError(f"malformed deduplication table of {len(encoded)} bytes: {error}") from None
 
 
-def split_txn_state(encoded: bytes) -> tuple[bytes, TxnState]:
-    """Split an encoded deduplication table into its entries and its transaction state.
+def split_txn_state(encoded: bytes) -> tuple[bytes, Intent | None, dict[TxnId, CommitRecord]]:
+    """Split an encoded deduplication table into its entries, its intent and its commit records.
 
     Raises ValueError if the transaction state is missing or malformed.
     """
     entries_end = _entries_end(encoded)
     intent, records = _fields(encoded, entries_end)
     commit_records = {(series, sequence): CommitRecord(series, sequence, keys) for series, sequence, keys in records}
-    return encoded[:entries_end], TxnState(_make_intent(intent), commit_records)
+    return encoded[:entries_end], _make_intent(intent), commit_records
 
 
 def intent_in(encoded: bytes) -> Intent | None:

@@ -89,7 +89,7 @@ class Prewrite(ValueObject):
         transaction holds the key, and NOT_APPLIED for any other rejection.
         """
         table, intent = key.dedup_table, key.dedup_table.intent
-        known = table.find(*operation.name)
+        known = table.find(operation.series, operation.sequence)
         if known is not None:
             # mark: prewrite-after-resolution
             key.must_accept = True
@@ -163,7 +163,7 @@ def _written_version(known: dedup.Completed | None) -> Version:
 def _rejection_code(key: WorkingState, operation: Operation) -> str:
     """Return the error code that prevents a transaction from locking the key, or "" if there is none (R24)."""
     table, deadline_ms, created_ms = key.dedup_table, operation.deadline_ms, operation.created_at_ms
-    if table.is_acknowledged(*operation.name):
+    if table.is_acknowledged(operation.series, operation.sequence):
         return codes.ALREADY_COMPLETED
     if max(key.ballot_ms, key.now_ms) > deadline_ms:
         return codes.DEADLINE_EXCEEDED
@@ -194,7 +194,7 @@ class CommitPrimary(ValueObject):
         Return FENCED instead if a status check (`CheckTxnStatus`) has already aborted this try of the transaction.
         """
         table, name = key.dedup_table, operation.name
-        known = table.find(*name)
+        known = table.find(operation.series, operation.sequence)
         if known is None and name in table.commit_records:
             # mark: commit-record-outlives-result
             key.must_accept = True
@@ -215,7 +215,7 @@ class CommitPrimary(ValueObject):
             return Result(NOT_APPLIED, code=codes.OVERLOADED)
         result = mutate(key, operation)
         if result.kind == APPLIED and known is None:
-            table.commit_records[name] = make_commit_record(*name, self.secondaries)
+            table.commit_records[name] = make_commit_record(operation.series, operation.sequence, self.secondaries)
             if _only_reads(operation):  # only the run that commits has held its locks until now
                 return _locked_read(key)
         return result
@@ -255,7 +255,7 @@ class CheckTxnStatus(ValueObject):
         outcome, because a committed transaction keeps a separate commit record until all its locks are released.
         """
         table, name = key.dedup_table, operation.name
-        known = table.find(*name)
+        known = table.find(operation.series, operation.sequence)
         # Even if nothing is recorded: a commit accepted by one replica could otherwise be chosen later.
         key.must_accept = True
         if has_committed(table, name):
@@ -287,7 +287,7 @@ class CheckTxnStatus(ValueObject):
         """
         table, ballot_ms = key.dedup_table, key.ballot_ms
         return (
-            table.is_acknowledged(*operation.name)
+            table.is_acknowledged(operation.series, operation.sequence)
             or table.may_have_forgotten(operation.created_at_ms, self.deadline_ms, ballot_ms)
             or ballot_ms >= self.deadline_ms + dedup.KEEP_AFTER_DEADLINE_MS
         )
@@ -320,7 +320,7 @@ class ResolveIntent(ValueObject):
         key.must_accept = True
         if intent is None or intent.name != operation.name:
             # mark: intent-already-resolved
-            return Result(APPLIED, _written_version(table.find(*operation.name)))
+            return Result(APPLIED, _written_version(table.find(operation.series, operation.sequence)))
         if self.is_applied:
             outcome = dedup.APPLIED if intent.body else dedup.UNCHANGED
             version = body_version(intent.body) if intent.body else dedup.NO_VERSION_PADDED

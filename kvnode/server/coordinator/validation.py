@@ -5,9 +5,10 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Annotated, Final
 
-import msgpack  # type: ignore[import-untyped]
+from msgspec import DecodeError, Meta, msgpack
 
 from kvclient.wire.crdt import TYPES
 from kvclient.wire.integers import BOUNDED_OPERAND_BYTES, OPERAND_BYTES, operand_most, operand_unpack
@@ -25,7 +26,11 @@ STEPS_MAX: Final = 4096
 It is high because Dapr deletes a workflow's whole history in one transaction.
 """
 _CHECKS: Final = (CHECK_NONE, CHECK_ETAG, CHECK_ABSENT, CHECK_PRESENT, m.CHECK_STILL_ABSENT)
-_FIELDS: Final = (int, int, str, bytes, int)
+
+_Steps = Annotated[list[tuple[int, int, str, bytes, int]], Meta(max_length=STEPS_MAX)]
+_Transaction = tuple[int, Annotated[list[tuple[bytes, int, bytes]], Meta(max_length=STEPS_MAX)]]
+_decode_steps: Final[Callable[[bytes], _Steps]] = msgpack.Decoder(_Steps).decode
+_decode_transaction: Final[Callable[[bytes], _Transaction]] = msgpack.Decoder(_Transaction).decode
 
 
 class BadField(ValueError):
@@ -145,7 +150,7 @@ def protect_tokens(name: bytes, steps: tuple[Edit, ...]) -> tuple[Edit, ...]:
     ])  # fmt: skip
 
 
-def parse_transaction(mutate: m.Mutate) -> tuple[int, list[tuple[bytes, int, bytes]]]:
+def parse_transaction(mutate: m.Mutate) -> _Transaction:
     """Parse a multi-key transaction (ATOMIC) into a tuple of its start time and a list of its keys. Raises BadField.
 
     The start time is that of the client's first attempt, in milliseconds. Each key is a tuple of (name, first
@@ -153,29 +158,27 @@ def parse_transaction(mutate: m.Mutate) -> tuple[int, list[tuple[bytes, int, byt
     execution both use this function, so they cannot interpret the content differently.
     """
     try:
-        since_ms, parts = msgpack.unpackb(mutate.content, max_array_len=STEPS_MAX)
-        if type(since_ms) is not int or any(tuple(map(type, part)) != (bytes, int, bytes) for part in parts):
-            raise ValueError("expected an integer start time and a (bytes, int, bytes) entry for each key")
-    except (TypeError, ValueError, msgpack.exceptions.UnpackException) as error:
+        since_ms, parts = _decode_transaction(mutate.content)
+    except DecodeError as error:
         raise BadField(
             f"malformed transaction, expected [since_ms, [[name, first_incomplete, steps], ...]]: {error}"
         ) from None
     names = [name for name, _, _ in parts]
     if len(names) < 2 or len(set(names)) < len(names) or names[0] != mutate.name:
         raise BadField("a multi-key transaction must list at least two distinct keys, with the primary first")
-    return since_ms, [tuple(part) for part in parts]
+    return since_ms, parts
 
 
-def parse_steps(packed: bytes) -> list[list[Any]]:
+def parse_steps(packed: bytes) -> _Steps:
     """Unpack the steps for one key, each as [action, check, etag, content, ttl_ms]. Raises BadField."""
     try:
-        steps = msgpack.unpackb(packed, max_array_len=STEPS_MAX)
-    except (ValueError, msgpack.exceptions.UnpackException) as error:
-        raise BadField(f"malformed transaction, expected at most {STEPS_MAX} steps: {error}") from None
-    if type(steps) is not list or not steps:
+        steps = _decode_steps(packed)
+    except (DecodeError, UnicodeDecodeError) as error:
+        raise BadField(
+            f"malformed transaction, expected at most {STEPS_MAX} steps [action, check, etag, content, ttl_ms]: {error}"
+        ) from None
+    if not steps:
         raise BadField("a transaction needs at least one step")
-    if any(type(step) is not list or tuple(map(type, step)) != _FIELDS for step in steps):
-        raise BadField("malformed transaction step, expected [action, check, etag, content, ttl_ms]")
     return steps
 
 

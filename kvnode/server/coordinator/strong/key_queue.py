@@ -255,7 +255,7 @@ class KeyQueue(KeyRpc):
                 operation.complete(Result(NOT_APPLIED, code=codes.OVERLOADED))
             else:
                 self.prewrites[name] = operation
-        elif isinstance(part, CheckTxnStatus | ResolveIntent):
+        elif isinstance(part, (CheckTxnStatus, ResolveIntent)):
             if isinstance(part, ResolveIntent) and not part.is_applied:
                 self._fence(name, part.run)
             self.endings.append(operation)
@@ -300,7 +300,12 @@ class KeyQueue(KeyRpc):
             count = batch_size(self.batch)
             self.batch, self.waiting = self.batch[:count], self.batch[count:]
         if self.prewrites and not (self.batch and self.batch[0].min_replies):
-            self.batch.append(self.prewrites.pop(min(self.prewrites, key=lambda name: _priority(self.prewrites[name]))))
+            self.batch.append(self._take_oldest_prewrite())
+
+    def _take_oldest_prewrite(self) -> Operation:
+        if len(self.prewrites) == 1:
+            return self.prewrites.popitem()[1]
+        return self.prewrites.pop(min(self.prewrites.values(), key=_priority).name)
 
     def take_while_locked(self, intent: Intent) -> None:
         """Move into `batch` the queued operations that may run while a transaction holds the key's lock, `intent`.
@@ -357,7 +362,7 @@ def _priority(operation: Operation) -> tuple[int, bytes, int]:
 
     It is comparable with `Intent.priority`.
     """
-    since_ms = operation.part.since_ms if isinstance(operation.part, Prewrite | CommitPrimary) else NO_DEADLINE_MS
+    since_ms = operation.part.since_ms if isinstance(operation.part, (Prewrite, CommitPrimary)) else NO_DEADLINE_MS
     return since_ms, operation.series, operation.sequence
 
 

@@ -266,7 +266,7 @@ class Transactions:
         """
         mutate, key = work.mutate, work.keys[0]
         operation = Operation(
-            steps, *work.name, mutate.attempt, work.first_incompletes[0], mutate.issued_at_ms,
+            steps, mutate.series, mutate.sequence, mutate.attempt, work.first_incompletes[0], mutate.issued_at_ms,
             mutate.deadline_ms + (0 if steps else TXN_LAST_QUERY_MS),
             lambda result: events.put(partial(on_result, result)), part,
         )  # fmt: skip
@@ -339,13 +339,15 @@ class Transactions:
 def _prewrite_calls(events: Inbox[_Event], work: _Work, txn: TxnStateMachine) -> list[ParticipantCall]:
     """Build the Prewrite request to each secondary for the transaction's current run (try)."""
     mutate, run = work.mutate, txn.run
+    series, sequence = work.name
+    issued_at_ms, deadline_ms = mutate.issued_at_ms, mutate.deadline_ms
 
     def on_prewrite(at: int, result: Result) -> None:
-        events.put(partial(txn.on_prewrite_result, at, run, result))
+        events.put(lambda: txn.on_prewrite_result(at, run, result))
 
     def make_request(at: int, number: int, epoch: int, key: bytes) -> m.TxnRequest:
         return m.Prewrite(
-            number, epoch, key, *work.name, run, mutate.issued_at_ms, mutate.deadline_ms, work.first_incompletes[at],
+            number, epoch, key, series, sequence, run, issued_at_ms, deadline_ms, work.first_incompletes[at],
             work.since_ms, work.digest, work.keys[0], work.packed[at],
         )  # fmt: skip
 
@@ -360,9 +362,10 @@ def _resolve_calls(
     If `refused_up_to` is 0, the requests commit the intents. Otherwise they discard the intents from all of the
     transaction's tries up to that number. `callback` receives a key's position in the transaction and its result.
     """
+    series, sequence = name
 
     def make_request(number: int, epoch: int, key: bytes) -> m.TxnRequest:
-        return m.ResolveIntent(number, epoch, key, *name, refused_up_to, 0, 0, int(not refused_up_to))
+        return m.ResolveIntent(number, epoch, key, series, sequence, refused_up_to, 0, 0, int(not refused_up_to))
 
     return [(key, partial(callback, at), make_request) for at, key in enumerate(secondaries, 1)]
 

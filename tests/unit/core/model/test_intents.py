@@ -43,7 +43,7 @@ def test_state_of_every_length_is_decoded_with_or_without_padding() -> None:
     for size in range(77):
         intent = Intent(b"series00", 1, 2, 3, 4, 5, 6, b"digest", b"primary", bytes(size))
         encoded = bytes(77) + encode_txn_state(intent, {}, 77)
-        assert split_txn_state(encoded) == (bytes(77), (intent, {}))
+        assert split_txn_state(encoded) == (bytes(77), intent, {})
 
 
 def test_the_state_has_the_bytes_that_msgpack_produces() -> None:
@@ -68,3 +68,9 @@ def test_the_state_has_the_bytes_that_msgpack_produces() -> None:
 def test_malformed_state_is_rejected(fields: object) -> None:
     with pytest.raises(ValueError, match="malformed"):
         check_txn_state(with_length(msgpack.packb(fields)))
+
+
+@pytest.mark.parametrize("encoded", [bytes(1), bytes(3), b"\xff" * 4])
+def test_state_that_is_cut_off_is_rejected(encoded: bytes) -> None:
+    with pytest.raises(ValueError, match="cut off"):
+        check_txn_state(encoded)
