@@ -106,10 +106,11 @@ class TxnRecovery:
         return max(1, placement.owners.index(self._view.local))
 
     def _end(self, key: bytes, tail: TxnState, names: frozenset[TxnId]) -> None:
-        self.ended += 1
         if tail.intent is not None and tail.intent.name in names:
+            self.ended += 1
             self._transactions.intent_resolver.resolve(key, tail.intent, is_older=False)
         elif key not in self._transactions.resolved_primaries:
+            self.ended += 1
             for name in sorted(names.intersection(tail.commit_records)):  # sorted, so that a simulator seed replays
                 self._transactions.resolve_secondaries(key, tail.commit_records[name])
 

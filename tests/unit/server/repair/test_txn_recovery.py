@@ -56,6 +56,7 @@ def test_replica_resolves_the_transaction_of_a_failed_coordinator(
     assert not is_open(world, secondary)
     assert not is_open(world, primary)
     assert [world.read(key, 1) for key in (primary, secondary)] == [expected, expected]
+    assert any(host.node.stats()["transactions"]["ended"] for host in world.hosts[1:])
 
 
 def test_row_walker_finds_the_transaction_after_all_nodes_restart() -> None:
@@ -91,3 +92,5 @@ def test_finished_transactions_leave_no_open_keys() -> None:
     assert call.outcome == "applied"
     # the primary keeps its commit record for a moment
     assert max(host.node.stats()["transactions"]["open"] for host in world.hosts) <= 1
+    world.run(10.0)
+    assert [host.node.stats()["transactions"]["ended"] for host in world.hosts] == [0, 0, 0]
