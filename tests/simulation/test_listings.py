@@ -18,9 +18,9 @@ from kvclient import Delete, Put
 from kvclient.net.connection import NodeConnection
 from kvclient.wire.bitmaps import to_bitmap
 from kvclient.wire.client_messages import RangeScan
-from kvclient.wire.values import NO_BALLOT
-from kvnode.core.model.record import NO_ENTRY, NO_RECORD, KeyState
-from kvnode.core.model.version import ballot_make
+from kvclient.wire.values import NO_BALLOT, TOMBSTONE, body_pack
+from kvnode.core.model.record import NO_ENTRY, NO_RECORD, KeyState, Record
+from kvnode.core.model.version import ballot_make, version_strong
 from kvnode.server import messages as m
 from kvnode.server.coordinator import page
 from kvnode.server.coordinator.partition_sets import PartitionSets
@@ -193,6 +193,20 @@ def test_a_promise_in_a_keys_former_partition_does_not_hide_it(monkeypatch, limi
         compare_everywhere(world)
 
     retag()
+
+
+@scenario(CONFIG)
+async def test_a_proposal_that_repeats_a_tombstone_is_not_listed_as_undecided(world, kv):
+    """R96. A gap may cover such a key, so every path must omit it. Any other proposed delete is undecided."""
+    host, (first, second) = world.hosts[0], (ballot_make(time, 1, 1, 1) for time in (1, 2))
+    old, new = (Record(body_pack(version_strong(each, 0), 0, 1, TOMBSTONE), b"") for each in (first, second))
+    for name, proposal in {b"default\0repeated": old, b"default\0replaced": new}.items():
+        row = KeyState(second, second, proposal, first, old, NO_ENTRY, False)
+        host.engine.put(host.node.view.of(name).prefix + name, row, sync=True, callback=None)
+    await asyncio.sleep(0.05)
+    scan = m.Scan(0, "default", "", list(range(CONFIG.partitions)), "", 9, m.SCAN_VALUES | m.SCAN_MARKS)
+    assert index_check.listing(host.node.registers, scan) == [("replaced", m.UNDECIDED_MARK)]
+    compare_everywhere(world)
 
 
 @scenario(CONFIG)

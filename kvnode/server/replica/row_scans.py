@@ -17,6 +17,7 @@ from kvnode.core.model.record import EMPTY_KEY_STATE, ENTRY_BODY_AT, KeyState
 from kvnode.core.paxos.register import visible_body
 from kvnode.server.replica.cached_register import CachedRegister
 from kvnode.server.replica.deltas import Deltas
+from kvnode.server.replica.gaps import is_deleted
 from kvnode.server.replica.row_traits import held_bytes
 from kvnode.server.storage.engine import Engine
 
@@ -92,7 +93,7 @@ class RowScans:
         register = self._cache.get(key)
         key_state = stored if register is None else register.durable
         if key_state.accepted_ballot or has_write_intent(key_state):
-            return True
+            return not is_deleted(key_state)  # R96
         return body_tag(key_state.overlay, ENTRY_BODY_AT) >= EMPTY_CRDT
 
     def visible(self, key: bytes, stored: KeyState, now_ms: int) -> bytes:
