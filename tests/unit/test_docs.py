@@ -155,6 +155,14 @@ def test_the_readme_figures_match_the_performance_page() -> None:
             assert re.search(r"[^|]*".join(rf"\| {cell}\b" for cell in cells), page), store
 
 
+def test_the_readme_figures_match_the_benchmark_of_many_keys() -> None:
+    row = r"^\| (?:kvnode|etcd) .* \| ([\d,]+) \| ([\d,]+) \| synced"
+    ours, theirs = re.findall(row, (ROOT / "README.md").read_text(), re.MULTILINE)
+    page = (ROOT / "docs/development/benchmarks.md").read_text()
+    for title, our, their in zip(("list ten keys", "a transaction of 3 keys with one tag"), ours, theirs, strict=True):
+        assert re.search(rf"\| {title} \| 16 \| {our} [^|]*\| {their} ", page), title
+
+
 def test_the_index_of_the_scripts_names_each_of_them() -> None:
     named = set(re.findall(r"`([\w.]+)/?`", (ROOT / "scripts/README.md").read_text()))
     present = {path.relative_to(ROOT / "scripts").parts[0] for path in ROOT.glob("scripts/**/[a-z]*.py")}
