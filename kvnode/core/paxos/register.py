@@ -186,7 +186,7 @@ class Register:
         """
         state = self.latest
         if ballot in (state.accepted_ballot, state.committed_ballot):
-            return self._repeat(ballot, record)
+            return self._repeat(ballot, record, next_ballot)
         if ballot < self.promised or ballot <= state.committed_ballot:
             # mark: accept-below-promise
             return Verdict.NACK
@@ -205,11 +205,13 @@ class Register:
         )
         return Verdict.DONE
 
-    def _repeat(self, ballot: Ballot, record: Record) -> Verdict:
+    def _repeat(self, ballot: Ballot, record: Record, next_ballot: Ballot) -> Verdict:
         state = self.latest
         stored = state.accepted if ballot == state.accepted_ballot else state.committed
         if stored != record:
             raise ConflictingRecords(f"two records with one ballot {ballot.hex()}: {stored!r:.200} and {record!r:.200}")
+        if self.promised < next_ballot:  # The commit arrived first, and an acknowledgement would imply this promise.
+            return Verdict.NACK
         # mark: accept-repeated
         return Verdict.REPEAT
 

@@ -164,6 +164,16 @@ def test_a_repeated_accept_is_acknowledged_and_changes_nothing(state: KeyState) 
     assert acceptor.promise == ballot(9)
 
 
+def test_an_accept_that_its_commit_has_overtaken_is_rejected() -> None:
+    """R10: an acknowledgement would claim a promise of the next ballot, which this replica has not made."""
+    overtaken, in_order = register(), register()
+    assert accept(in_order, 4) is Verdict.DONE
+    for acceptor in (overtaken, in_order):
+        assert commit(acceptor, 4, with_record=True) is Verdict.DONE
+    assert accept(overtaken, 4) is Verdict.NACK
+    assert accept(in_order, 4) is Verdict.REPEAT
+
+
 def test_an_accept_keeps_the_committed_record_and_the_overlay() -> None:
     """R30: an overlay entry is not dropped when a record is only accepted."""
     acceptor = register(key_state(committed=3, overlay=entry(3, 1)))
