@@ -426,7 +426,10 @@ class SocketLink(asyncio.Protocol):
         if self.is_open:
             self.guard(partial(self.receive, data))
         if self.is_open:
-            self.wait(self._held is not None)
+            self.wait(self._is_held())  # a dispatched frame may have called `hold` again
+
+    def _is_held(self) -> bool:
+        return self._held is not None
 
     def _has_ended(self) -> bool:
         return not self.is_open
