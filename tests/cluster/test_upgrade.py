@@ -27,7 +27,7 @@ from kvnode.server.storage.offline import read_stopped
 from scripts.harness.checkers import promises
 from scripts.harness.checkers.promise_history import Conditions, Kind, Outage
 
-BEFORE = "0.5.0"
+BEFORE = "0.6.0"
 NAMES = ("n1", "n2", "n3")
 
 
