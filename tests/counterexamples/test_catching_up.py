@@ -7,10 +7,11 @@ from membership_changes import MembershipWorld
 from schedule import Case, both_ways, catch, claim, isolated, read_local, settle, watch, write
 from world import World
 
+from kvclient.wire.status import CATCHING_UP
 from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership
 from kvnode.server import messages as m
-from scripts.harness.simulator.mutants import recovery
+from scripts.harness.simulator.mutants import behind, recovery
 
 
 def missed_write(**limits) -> tuple[World, int, int]:
@@ -43,7 +44,44 @@ def an_outage_does_not_shorten_the_wait_of_a_restart() -> None:
     claim(read_local(world, c) == b"new", "a restarted node serves an old value")
 
 
+def catches_up_without_hints(world: World, returned: int) -> None:
+    node = world.hosts[returned].node
+    world.run(19.0)
+    claim(read_local(world, returned) == b"new", "a node serves an old value because its hints are on a dead peer")
+    assert node.peers.health.degraded == CATCHING_UP
+    for host in world.hosts:
+        if host.is_up:
+            host.node.background.anti_entropy.start()
+    world.run(19.0)
+    assert not node.peers.health.degraded
+    assert not node.registers.awaited
+
+
+def a_restarted_node_awaits_anti_entropy_if_its_hints_are_on_a_dead_peer() -> None:
+    world, a, c = missed_write()
+    world.crash(a)
+    world.restart(c)
+    catches_up_without_hints(world, c)
+
+
+def a_reconnected_node_awaits_anti_entropy_if_its_hints_are_on_a_dead_peer() -> None:
+    world = World(3)
+    a, b, c = world.owners("k")
+    write(world, b"old", a, w=3)
+    settle(world)
+    world.cut(a, c)
+    world.cut(b, c)
+    write(world, b"new", a, w=2)
+    settle(world)
+    world.crash(a)
+    world.reconnect(b, c)
+    catches_up_without_hints(world, c)
+
+
+FORGETS = behind.dead_peers_hints_are_forgotten
 CASES = [
+    Case("R113", a_restarted_node_awaits_anti_entropy_if_its_hints_are_on_a_dead_peer, FORGETS),
+    Case("R113", a_reconnected_node_awaits_anti_entropy_if_its_hints_are_on_a_dead_peer, FORGETS),
     Case("R113", a_restarted_node_waits_however_long_its_hints_take, recovery.restart_awaits_no_backlog),
     Case("R113", an_outage_does_not_shorten_the_wait_of_a_restart, recovery.outage_ends_the_wait_of_a_restart),
 ]

@@ -14,6 +14,9 @@ How long the node waits for a peer depends on why it missed writes:
 - After an outage, it also reports itself as degraded, and must not stay so forever. It
   therefore gives up once the backlog has not shrunk for `reconnect_max_s + heartbeat_s`. The backlog stops shrinking if
   the peer is dead, or if some hints cannot be delivered, for example because their key is written all the time.
+
+The hints of an unreachable peer never arrive, but other replicas may have those writes. A node that gives up on such a
+peer therefore waits for anti-entropy with the remaining ones.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Clock
 
 COMPARISON_S_MAX: Final = 600.0
-"""How long the node waits for anti-entropy with a peer that has dropped hints."""
+"""How long the node waits for anti-entropy with a peer."""
 
 
 class _Progress:
@@ -46,7 +49,8 @@ class _Progress:
         """The smallest number of pending hints for this node that the peer has reported."""
         self.progress_s = now_s
         """The monotonic time at which the peer's number of pending hints last shrank."""
-        self.has_dropped = False
+        self.needs_comparison = False
+        """Whether the peer may have writes that no hint will deliver, so that the node also awaits anti-entropy."""
 
 
 class CatchUp:
@@ -131,14 +135,36 @@ class CatchUp:
                 self._begin(now_s)
                 return
         if self._registers.awaited:
-            self._after_start = {index for index in self._after_start if self._is_awaited_after_start(index)}
-            if self._is_starting and not self._recovery.is_starting:
-                self._end_start(now_s)
-            for index, progress in list(self._after_outage.items()):
-                if not self._is_awaited_after_outage(index, progress, now_s):
-                    del self._after_outage[index]
+            self._end_waits(now_s)
             self._publish()
             self._ask()
+
+    def _end_waits(self, now_s: float) -> None:
+        """Stop awaiting the peers that have nothing more to deliver, or that have had enough time."""
+        for index in sorted(self._after_start):
+            if not self._is_awaited_after_start(index):
+                self._after_start.remove(index)
+                self._replace_if_unreachable(index, -inf, now_s)
+        if self._is_starting and not self._recovery.is_starting:
+            self._end_start(now_s)
+        for index, progress in list(self._after_outage.items()):
+            if not self._is_awaited_after_outage(index, progress, now_s):
+                del self._after_outage[index]
+                self._replace_if_unreachable(index, progress.since_s, now_s)
+
+    def _replace_if_unreachable(self, index: int, since_s: float, now_s: float) -> None:
+        """If peer `index`, awaited since `since_s`, is unreachable, get its writes from the other replicas instead."""
+        responsive, has_compared = self._peers.responsive, self._anti_entropy.has_compared
+        if responsive >> index & 1 or has_compared(index, since_s) or self._is_cut_off:
+            return
+        for other in self._peers.view.others:
+            if responsive >> other & 1 and not has_compared(other, since_s):
+                self._await_comparison(self._after_outage.setdefault(other, _Progress(now_s)))
+
+    def _await_comparison(self, progress: _Progress) -> None:
+        if not progress.needs_comparison:
+            progress.needs_comparison = True
+            self._anti_entropy.catch_up()
 
     def _check_disk(self, now_s: float) -> None:
         """Report the node as behind while its disk is full or hangs, and start catching up when that ends."""
@@ -154,9 +180,8 @@ class CatchUp:
             self._begin(now_s)
             if self._lacks_unhinted:
                 self._lacks_unhinted = False
-                self._anti_entropy.catch_up()
                 for progress in self._after_outage.values():
-                    progress.has_dropped = True
+                    self._await_comparison(progress)
         self._publish()
 
     def _check_peers(self, now_s: float) -> None:
@@ -200,7 +225,7 @@ class CatchUp:
 
     def _is_awaited_after_outage(self, index: int, progress: _Progress, now_s: float) -> bool:
         can_compare = self._peers.responsive >> index & 1 == 1
-        is_comparing = progress.has_dropped and not self._anti_entropy.has_compared(index, progress.since_s)
+        is_comparing = progress.needs_comparison and not self._anti_entropy.has_compared(index, progress.since_s)
         rows, others = self._peers.health_table.rows, self._peers.view.others
         if is_comparing and rows[index].degraded == DISK_FULL:
             # A full peer rejects anti-entropy. It is needed only if most are full, and then the time limit must wait.
@@ -263,11 +288,10 @@ class CatchUp:
         if not report.hints and not (report.has_dropped and self._anti_entropy.is_partner(index)):
             self._after_start.discard(index)
         if (progress := self._after_outage.get(index)) is not None:
-            if report.has_dropped and not progress.has_dropped:
-                progress.has_dropped = True
-                self._anti_entropy.catch_up()  # a start needs no such call: new links begin anti-entropy
+            if report.has_dropped:
+                self._await_comparison(progress)  # a start needs no such call: new links begin anti-entropy
             if 0 <= report.hints < progress.least:
                 progress.least, progress.progress_s = float(report.hints), self._monotonic_s()
-            if not progress.least and not progress.has_dropped:
+            if not progress.least and not progress.needs_comparison:
                 del self._after_outage[index]
         self._publish()

@@ -23,6 +23,10 @@ def survivors_do_not_compare(patch: Patcher) -> None:
     patch.setattr(AntiEntropy, "on_peer_silent", lambda anti_entropy: None)
 
 
+def dead_peers_hints_are_forgotten(patch: Patcher) -> None:
+    patch.setattr(CatchUp, "_replace_if_unreachable", lambda *arguments: None)
+
+
 def stalled_node_uses_its_copy(patch: Patcher) -> None:
     patch.setattr(stalled, "substitutes", lambda peers, placement: ())
     patch.setattr(stalled, "replicas_to_consult", lambda peers, placement: 1)
