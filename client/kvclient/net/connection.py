@@ -138,10 +138,11 @@ class NodeConnection(FramedProtocol):
         Raises:
             Overloaded: A limit of this connection is reached. Nothing was sent.
         """
-        if size > BULK_BYTES and self.is_open and self.open_lane is not None and self._may_use_lane():
-            if self.lane is None or self.lane.lost.done():
-                self.lane = self.open_lane(self)
-            return self.lane.send_request(message, deadline_s, size, hedge, wait_for_reply, write)
+        if size > BULK_BYTES and self.is_open and (open_lane := self.open_lane) is not None and self._may_use_lane():
+            lane = self.lane
+            if lane is None or lane.lost.done():
+                lane = self.lane = open_lane(self)
+            return lane.send_request(message, deadline_s, size, hedge, wait_for_reply, write)
         requests = self.requests
         others = len(requests.pending)
         if others >= self.in_flight_max or self._is_full or size > FLUSH_BYTES:
@@ -273,12 +274,13 @@ class NodeConnection(FramedProtocol):
 
     def confirm(self) -> asyncio.Future[None]:
         """Ping a usable node. The shared future resolves when it replies or is suspected, or the connection ends."""
-        if self._confirming is None:
-            self._confirming = self.loop.create_future()
+        confirming = self._confirming
+        if confirming is None:
+            confirming = self._confirming = self.loop.create_future()
             if not self.liveness.is_pinging:
                 self.liveness.note_ping()
             self._write(m.Ping(int(self.loop.time() * 1e9)))
-        return self._confirming
+        return confirming
 
     def _end_confirming(self) -> None:
         if self._confirming is not None:

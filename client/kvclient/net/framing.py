@@ -141,7 +141,7 @@ class FramedProtocol(asyncio.Protocol):
 
     def _write(self, message: m.Message) -> None:
         """Send a message at once, ahead of the queued requests."""
-        if self._transport is not None and not self.lost.done():  # uvloop raises if the transport is closed
+        if not self.lost.done() and self._transport is not None:  # uvloop raises if the transport is closed
             self._transport.write(frames.encode([message], self._frame_bytes_max))
 
     # -- progress

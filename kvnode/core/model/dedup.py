@@ -300,12 +300,13 @@ class DedupTable:
         own = self._series.get(series)
         if own is not None and any(outcome.sequence < first_incomplete for outcome in own.outcomes):
             return True
-        if not self._earliest_ms:
-            self._earliest_ms = {
+        earliest_ms = self._earliest_ms
+        if not earliest_ms:
+            earliest_ms = self._earliest_ms = {
                 name: min(outcome.issued_ms for outcome in each.outcomes) for name, each in self._series.items()
             }
-        before_ms = min(ballot_ms - EVICT_AFTER_MS, self._earliest_ms.get(series, ballot_ms))
-        if min(self._earliest_ms.values()) >= before_ms:
+        before_ms = min(ballot_ms - EVICT_AFTER_MS, earliest_ms.get(series, ballot_ms))
+        if min(earliest_ms.values()) >= before_ms:
             return False
         self._evict(before_ms)
         return True

@@ -92,10 +92,9 @@ class HealthMonitor:
         link.send_short(m.HealthReply(self._health.degraded, round(self._health.delay_s * 1e6)))
 
     def _on_reply(self, link: Link, reply: m.HealthReply) -> None:
-        probing = self._probings.get(link.index)
+        probing, now_s = self._probings.get(link.index), self._clock.monotonic_s()
         if probing is None or probing.link is not link or probing.sent_s is None:
             return
-        now_s = self._clock.monotonic_s()
         probing.rtt_s, probing.sent_s = now_s - probing.sent_s, None
         probing.baseline.add(probing.rtt_s, now_s)
         probing.reported_s = max(0, reply.delay_us) / 1e6

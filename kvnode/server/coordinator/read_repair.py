@@ -34,10 +34,10 @@ class ReadRepair:
         Return whether the repair was sent. No reply is awaited. Nothing is sent if the rate limit for repair is reached
         or the link is full. A later read or background repair then updates the replica.
         """
-        peer = self._peers.nodes[index]
+        link = self._peers.nodes[index].link
         size_bytes = len(key) + len(record.body) + len(record.dedup_table) + len(overlay)
-        if peer.link is None or not self._budget.take(size_bytes):
+        if link is None or not self._budget.take(size_bytes):
             return False
         committed = record if ballot else NO_RECORD
         fields = [key, ballot, committed.body, committed.dedup_table, overlay]
-        return peer.link.send(m.Records(0, self._peers.view.epoch, fields))
+        return link.send(m.Records(0, self._peers.view.epoch, fields))

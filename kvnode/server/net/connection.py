@@ -646,9 +646,9 @@ class SocketLink(asyncio.Protocol):
         elif self._chunks_in is not None and isinstance(message, m.Chunk):
             self._on_batch(self, [message, *self._chunks_in.add(message)])  # the handler notes the progress
             self.send_short(m.ChunkAck())
-        elif self._chunks_out is not None and isinstance(message, m.ChunkAck):
-            self._chunks_out.on_ack(self._loop.time())
-            self._send_chunks(self._chunks_out)
+        elif (chunks := self._chunks_out) is not None and isinstance(message, m.ChunkAck):
+            chunks.on_ack(self._loop.time())
+            self._send_chunks(chunks)
             self._on_batch(self, [message])
         elif not self._is_greeted and isinstance(message, m.Welcome if self.is_dialled else m.Hello):
             self._is_greeted = True

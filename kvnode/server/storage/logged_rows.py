@@ -369,8 +369,8 @@ class LoggedRows:
     def _write_slice(self) -> None:
         if not self._is_running:
             return
-        assert self._target is not None
         items = self._previous.first(SLICE_ROWS, _SLICE_BYTES)
+        assert self._target is not None
         try:
             is_written = self._database.write(items or [_item(self._target)])
         except Exception as error:  # rocksdict raises the base class `Exception`.
@@ -386,9 +386,10 @@ class LoggedRows:
             self._flusher.submit(self._flush, self._end_checkpoint, self.groups.failed)
 
     def _flush(self) -> None:
-        assert self._target is not None
+        target = self._target
+        assert target is not None
         self._database.flush()
-        self._save_progress(self._target)
+        self._save_progress(target)
 
     def _end_checkpoint(self) -> None:
         if not self._is_running:

@@ -185,9 +185,9 @@ class StoreBudget:
         before_bytes = self.gauge.size_bytes()
         if self.gauge.on_report(index, report, self._clock.monotonic_s()):
             self._sent_s = -inf
-        if self.evictor is not None:
+        if (evictor := self.evictor) is not None:
             if self.gauge.size_bytes() > before_bytes:
-                self.evictor.on_other_write()
+                evictor.on_other_write()
             self.wake()
 
     def tick(self, now_s: float, *, is_behind: bool, is_cut_off: bool) -> None:

@@ -345,7 +345,7 @@ class Trees:
             partition, {copies: MerkleTree(self.bits) for copies in owned}, PartitionUsage(self._view, owned)
         )
         yield from self._until_written()
-        if self._building is not building:
+        if self._is_abandoned(building):
             return False
         prefix = partition.to_bytes(2, "big")
         after = prefix
@@ -365,13 +365,17 @@ class Trees:
                 self._building = None
                 return False
             yield from sleep(self.pause_s())
-            if self._building is not building:
-                return False  # the ring has changed
+            if self._is_abandoned(building):
+                return False
         building.finish()
         self._building = None
         self._replace(partition, building.trees)
         self._usage.replace(partition, building.usage)
         return True
+
+    def _is_abandoned(self, building: _Building) -> bool:
+        """Return whether a change of the ring has ended this build while it waited."""
+        return self._building is not building
 
     def _until_written(self) -> Steps:
         """Wait until all rows written so far are on disk."""
