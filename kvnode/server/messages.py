@@ -34,10 +34,8 @@ from kvclient.wire.client_messages import (
 )
 from kvclient.wire.values import Ballot, Version
 
-MIN_VERSION_PEER: Final = 8
-"""The oldest protocol version that a node accepts from another node. It is the version of release 0.5 (R137)."""
-MIN_VERSION_OVERDUE: Final = 9
-"""The first protocol version with `BacklogOverdue`."""
+MIN_VERSION_PEER: Final = 9
+"""The oldest protocol version that a node accepts from another node. It is the version of release 0.6 (R137)."""
 
 BATCH_ITEMS_MAX: Final = 255
 """Maximum number of keys in one batch of requests between nodes."""

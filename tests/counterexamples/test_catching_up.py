@@ -26,7 +26,7 @@ def missed_write(**limits) -> tuple[World, int, int]:
 
 def a_restarted_node_waits_however_long_its_hints_take() -> None:
     world, _, c = missed_write()
-    catch(world, m.Hints, m.TreeRoots, m.BacklogOverdue)  # a peer of release 0.5 sends no such notice
+    catch(world, m.Hints, m.TreeRoots, m.BacklogOverdue)  # the notice is lost too
     world.restart(c)
     world.run(20.0)
     claim(read_local(world, c) == b"new", "a restarted node serves an old value")
@@ -34,7 +34,7 @@ def a_restarted_node_waits_however_long_its_hints_take() -> None:
 
 def an_outage_does_not_shorten_the_wait_of_a_restart() -> None:
     world, _, c = missed_write()
-    catch(world, m.Hints, m.TreeRoots, m.BacklogOverdue)  # a peer of release 0.5 sends no such notice
+    catch(world, m.Hints, m.TreeRoots, m.BacklogOverdue)  # the notice is lost too
     world.restart(c)
     settle(world)
     with isolated(world, c):

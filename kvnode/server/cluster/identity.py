@@ -241,8 +241,8 @@ class Identities:
         if _version(fields) < MIN_VERSION_PEER:
             # Not IDENTITY_REJECTED, which would let one new node stop all the old ones.
             return codes.PROTOCOL_ERROR, (
-                f"{name} runs a release older than 0.5, which cannot share a cluster with 0.6; upgrade every node to"
-                " 0.5 first, release by release, or stop all nodes and upgrade them together (docs/how-to/upgrade.md)"
+                f"{name} runs a release older than 0.6, which cannot share a cluster with 0.7; upgrade every node to"
+                " 0.6 first, release by release, or stop all nodes and upgrade them together (docs/how-to/upgrade.md)"
             )
         if self.has_served and self.is_foreign(fields):
             return codes.WRONG_CLUSTER, (
@@ -283,10 +283,7 @@ class Identities:
         return bool(self.own.name in bound or fields["epoch"] > self._view.membership.number)
 
     def owns_name(self, fields: dict[str, Any]) -> bool:
-        """Return whether an admitted peer may change the address of its name (R189).
-
-        A node of release 0.5 with a later epoch is admitted even if it belongs to another cluster.
-        """
+        """Return whether an admitted peer may change the address of its name (R189)."""
         known = self._bindings.get(fields["name"])
         if known is None:
             return not (self.restored_from and self.is_foreign(fields))

@@ -190,7 +190,7 @@ class CatchUp:
         # A slow node or link must not make healthy nodes check every key with it.
         may_notify = peers.health.degraded in ("", CATCHING_UP, DISK_FULL) and not peers.view.is_repair_held
         for index in self._hints.overdue(now_s) if may_notify else []:
-            if peers.nodes[index].version >= m.MIN_VERSION_OVERDUE and not peers.health_table.rows[index].is_slow:
+            if not peers.health_table.rows[index].is_slow:
                 peers.send((index,), m.BacklogOverdue(peers.view.epoch))
         failed = self._silenced & ~peers.responsive
         if failed and any(failed >> index & 1 and self._anti_entropy.is_partner(index) for index in peers.view.others):
