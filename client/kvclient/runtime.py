@@ -9,10 +9,14 @@ import os
 import random
 import sys
 import time
+from collections.abc import Callable
+from importlib.util import module_from_spec
 
-monotonic_s = time.monotonic
+monotonic_s: Callable[[], float] = module_from_spec(time.__spec__).monotonic
 """The monotonic clock that a sync client's event loop and its calling threads share.
 
+It comes from a private instance of the module `time`, because freezegun replaces `time.monotonic` and every global
+that refers to it, possibly before this import. The nodes' time runs on, so deadlines and leases need the real clock.
 The simulator never runs a sync client, so it need not replace this clock.
 """
 _JITTER = random.SystemRandom()
@@ -29,17 +33,22 @@ def now_s() -> float:
     """
     if sys.platform == "darwin":  # mach_continuous_time; `time.monotonic` is mach_absolute_time, which stops in sleep
         return time.clock_gettime(time.CLOCK_MONOTONIC_RAW)
-    return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()
+    return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else monotonic_s()
 
 
 def unix_s() -> float:
-    """Return the seconds since 1970, for times that other hosts must understand."""
+    """Return the seconds since 1970, by the program's clock, which its tests may have set."""
     return time.time()
 
 
 def slept_s() -> float:
     """Return the seconds that the machine has spent in suspend since it booted."""
-    return now_s() - time.monotonic()
+    return now_s() - monotonic_s()
+
+
+def is_frozen(clock: Callable[[], float]) -> bool:
+    """Return whether `clock` follows a replacement of `time.monotonic` that stands still, as under freezegun."""
+    return abs(time.monotonic() - monotonic_s()) > 1 and clock() == time.monotonic()
 
 
 def sleep(seconds: float) -> None:

@@ -365,13 +365,14 @@ def _check_threads() -> None:
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
-    """Return a new event loop whose clock can be read from any thread. It uses uvloop if that is installed."""
+    """Return a new event loop on the clock `runtime.monotonic_s`. It uses uvloop if that is installed."""
+    loop: asyncio.AbstractEventLoop
     try:
         import uvloop  # faster, but optional
     except ImportError:
-        return asyncio.new_event_loop()
-
-    class Loop(uvloop.Loop):
-        time = staticmethod(runtime.monotonic_s)  # uvloop's own clock stands still while the loop waits
-
-    return Loop()
+        loop = asyncio.new_event_loop()
+    else:
+        loop = uvloop.new_event_loop()
+    # uvloop's own clock stands still while the loop waits, and asyncio's while the program has frozen its time.
+    loop.time = runtime.monotonic_s  # type: ignore[method-assign]
+    return loop

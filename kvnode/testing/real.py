@@ -14,6 +14,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
+import uvloop
+
 import kvclient
 from kvnode.config import Config
 from kvnode.local import daemon, plan, statefile
@@ -84,8 +86,8 @@ class Processes:
 
     def _empty(self) -> bool:
         with ThreadPoolExecutor(1) as aside:  # this thread's event loop belongs to the tests
-            try:
-                return aside.submit(asyncio.run, _delete_all(self._address)).result()
+            try:  # uvloop's clock runs on if the tests have frozen the time
+                return aside.submit(uvloop.run, _delete_all(self._address)).result()
             except kvclient.KvError:
                 return False
 

@@ -21,10 +21,9 @@ from kvnode.util import system
 def test_the_lease_clock_runs_while_a_mac_sleeps(monkeypatch: pytest.MonkeyPatch) -> None:
     """R81."""
     clocks = {time.CLOCK_MONOTONIC_RAW: 100.0}
-    fake = SimpleNamespace(
-        CLOCK_MONOTONIC_RAW=time.CLOCK_MONOTONIC_RAW, clock_gettime=clocks.get, monotonic=lambda: 100.0
-    )
+    fake = SimpleNamespace(CLOCK_MONOTONIC_RAW=time.CLOCK_MONOTONIC_RAW, clock_gettime=clocks.get)
     monkeypatch.setattr(runtime, "time", fake)
+    monkeypatch.setattr(runtime, "monotonic_s", lambda: 100.0)
     monkeypatch.setattr(sys, "platform", "darwin")
     clocks[time.CLOCK_MONOTONIC_RAW] += 60
     assert (runtime.now_s(), runtime.slept_s()) == (160.0, 60.0)

@@ -113,7 +113,7 @@ class DirectConnection(asyncio.Protocol):
         return not self._raw.is_broken
 
     def wait(self, until_s: float) -> Reply | None:
-        """Block until the request has a result. Return None if it has none at the `time.monotonic` time `until_s`."""
+        """Block until the request has a result. Return None if it has none at the `monotonic_s` time `until_s`."""
         while (left_s := until_s - monotonic_s()) > 0:
             if threads.is_cooperative():
                 threads.wait_readable_cooperatively(self.descriptor, left_s)
