@@ -7,7 +7,7 @@ from typing import ClassVar, Literal
 
 from kvclient.wire import codes
 
-Outcome = Literal["applied", "not applied", "unknown"]
+Outcome = Literal["applied", "not applied", "unknown", "partial"]
 
 
 class KvError(Exception):
@@ -15,7 +15,8 @@ class KvError(Exception):
 
     Attributes:
         code: Stable identifier of the error class, also used on the wire.
-        outcome: Whether the operation took effect: "applied", "not applied" or "unknown".
+        outcome: Whether the operation took effect: "applied", "not applied" or "unknown". It is "partial" if
+            `put_many`, `delete_many` or `delete_prefix` has changed some keys, and this is the error of another.
         retryable: Whether the same call may succeed later without changes.
     """
 

@@ -1,7 +1,7 @@
 """The exceptions that the client raises.
 
-Each has a wire `code`, an `outcome` ("applied", "not applied" or "unknown"; R21) and a `retryable` flag. If there is
-any doubt, the outcome is "unknown": a write that timed out is never reported as not applied.
+Each has a wire `code`, an `outcome` (R21) and a `retryable` flag. If there is any doubt, the outcome is "unknown":
+a write that timed out is never reported as not applied.
 """
 
 from __future__ import annotations

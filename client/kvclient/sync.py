@@ -277,7 +277,7 @@ class Store(StoreHandle[V]):
         timeout: Seconds | None = None,
         total_timeout: Seconds | None = None,
         max_age: Seconds | None = None,
-        raise_errors: bool = False,
+        raise_errors: bool | None = None,
     ) -> dict[str, Item[V] | KvError | None]: ...
 
     def get_many(
@@ -289,7 +289,7 @@ class Store(StoreHandle[V]):
         timeout: Seconds | None = None,
         total_timeout: Seconds | None = None,
         max_age: Seconds | None = None,
-        raise_errors: bool = False,
+        raise_errors: bool | None = None,
     ) -> dict[str, Item[V] | KvError | None] | dict[str, Item[V] | None]:
         """Read several keys concurrently.
 
@@ -304,7 +304,8 @@ class Store(StoreHandle[V]):
                 `DeadlineExceeded`.
             max_age: Accept an item from this client's cache if it is at most this many seconds old. 0 bypasses the
                 cache.
-            raise_errors: Raise the error of the first key that failed, instead of returning errors as values.
+            raise_errors: True raises the error of the first key that failed. False returns errors as values. None does
+                so too, and logs a warning, at most once a minute for each store.
 
         Returns:
             For each key, its item, None if the key does not exist, or the `KvError` with which its read failed.

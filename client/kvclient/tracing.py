@@ -26,6 +26,7 @@ from kvclient.wire.values import KEY_BYTES_MAX
 
 VARIABLE: Final = "KVNODE_TRACING"
 _SETTINGS: Final[dict[str, Tracing]] = {"": False, "0": False, "false": False, "1": True, "true": True, "keys": "keys"}
+_OUTCOME: Final = "kvnode.outcome"
 _READS: Final = ("get", "get_many", "exists", "count", "scan", "snapshot", "explain")
 _WRITES: Final = (
     "put", "put_many", "delete", "delete_many", "delete_prefix", "add", "incr", "remove", "touch", "pop", "update",
@@ -117,6 +118,11 @@ class Tracer:
         with self._ending(span, operation), self._inside(span, hides_calls=operation != "atomically"):
             yield
 
+    def note_outcome(self, outcome: errors.Outcome) -> None:
+        """Record the outcome of the current call, which returns its errors instead of raising them."""
+        if (span := _call_span.get()) is not None:
+            span.set_attribute(_OUTCOME, outcome)
+
     def _wrap_call(self, name: str, call: Callable[..., Coroutine[Any, Any, Any]]) -> Any:
         @wraps(call)
         async def traced(*arguments: Any, **options: Any) -> Any:
@@ -167,10 +173,13 @@ class Tracer:
     @contextmanager
     def _ending(self, span: Any, operation: str) -> Iterator[None]:
         """End `span` when the `with` block ends, and record the block's exception in it, if there is one."""
+        is_write = operation not in _READS
+        if is_write:
+            span.set_attribute(_OUTCOME, "applied")  # unless an exception or `note_outcome` replaces it
         outcome = "unknown"  # a cancelled write may still be applied
         try:
             yield
-            outcome = "applied"
+            outcome = ""
         except Exception as error:
             outcome = error.outcome if isinstance(error, KvError) else "not applied"
             if isinstance(error, KvError):
@@ -181,8 +190,8 @@ class Tracer:
                 span.set_status(self._api.StatusCode.ERROR, str(error) if has_message else None)
             raise
         finally:
-            if operation not in _READS:
-                span.set_attribute("kvnode.outcome", outcome)
+            if is_write and outcome:
+                span.set_attribute(_OUTCOME, outcome)
             span.end()
 
 

@@ -186,7 +186,7 @@ def main(folder: Path, only: str, runs: list[tuple[str, int]]) -> None:
             setattr(runtime, name, callgrind.uncounted(getattr(runtime, name)))
         async with kvclient.connect(world.addresses) as kv:
             for store in kv.store("strong", consistency="strong"), kv.store("default"):
-                await store.put_many({f"key{number}": _VALUE for number in range(_KEYS)})
+                await store.put_many({f"key{number}": _VALUE for number in range(_KEYS)}, raise_errors=True)
             await asyncio.sleep(3)
             driver = Driver(world, meter, kv)
             for run in runs:  # The interpreter specializes the code that it has run a few times.

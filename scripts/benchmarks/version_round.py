@@ -66,7 +66,7 @@ async def rates(addresses: list[str], nodes: list[psutil.Process], seconds: floa
         return float(sum(sum(one.cpu_times()[:2]) for one in (*nodes, psutil.Process())))
 
     async with kvclient.connect(addresses, consistency="strong", timeout=30) as kv:
-        await kv.put_many(dict.fromkeys(load.key_names(WARM_KEYS), VALUE))
+        await kv.put_many(dict.fromkeys(load.key_names(WARM_KEYS), VALUE), raise_errors=True)
         workloads: dict[str, load.Operation] = {
             "strong put": lambda rng, key: kv.put(key, VALUE),
             "strong get": lambda rng, key: kv.get(key),

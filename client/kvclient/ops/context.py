@@ -10,6 +10,7 @@ from kvclient.net.pool import ConnectionPool
 from kvclient.net.store_names import StoreNames
 from kvclient.operation_ids import IssuedIds
 from kvclient.options import Options
+from kvclient.state.batch_warnings import BatchWarnings
 from kvclient.state.large_values import LargeValues
 from kvclient.state.locks import Locks
 from kvclient.state.read_cache import ReadCache
@@ -39,6 +40,7 @@ class ClientContext:
         self.large_values = LargeValues(BULK_BYTES)
         self.locks = Locks()
         self.store_names = StoreNames()
+        self.batch_warnings = BatchWarnings()
         pool.on_new_cluster = self._forget_cluster
 
     def _forget_cluster(self) -> None:

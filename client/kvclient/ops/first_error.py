@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TypeVar, cast
 
-from kvclient.errors import KvError
+from kvclient.errors import KvError, Outcome
 
 Key = TypeVar("Key")
 T = TypeVar("T")
@@ -19,3 +19,27 @@ def raise_first_error(results: Mapping[Key, T | KvError]) -> dict[Key, T]:
         error.add_note(f"the call failed for {len(failed)} of {len(results)} keys; this is the error of {key!r:.80}")
         raise error
     return cast("dict[Key, T]", results)
+
+
+def raise_write_error(results: Mapping[Key, object]) -> None:
+    """Raise the first error among the `results` of writes, if there is one, with the outcome of them all."""
+    try:
+        raise_first_error(results)
+    except KvError as error:
+        widen_outcome(error, combined_outcome(results))
+        raise
+
+
+def combined_outcome(results: Mapping[Key, object]) -> Outcome:
+    """Return the outcome of a batch of writes."""
+    outcomes = {result.outcome if isinstance(result, KvError) else "applied" for result in results.values()}
+    if outcomes <= {"applied"}:
+        return "applied"
+    return "partial" if "applied" in outcomes else "unknown" if "unknown" in outcomes else "not applied"
+
+
+def widen_outcome(error: KvError, outcome: Outcome) -> None:
+    """Give `error` the `outcome` of its whole call, if it would wrongly report that nothing was applied."""
+    if error.outcome == "not applied" and outcome != "not applied":
+        error.outcome = outcome
+        error.add_note(f"the call {'may have' if outcome == 'unknown' else 'has'} changed other keys")

@@ -16,7 +16,7 @@ from kvclient.ops import scan as scans
 from kvclient.ops.batch import each
 from kvclient.ops.call import Call, EventualWrite
 from kvclient.ops.context import ClientContext
-from kvclient.ops.first_error import raise_first_error
+from kvclient.ops.first_error import raise_first_error, widen_outcome
 from kvclient.ops.own_writes import OwnWrites
 from kvclient.ops.read import read_body
 from kvclient.options import ReadPlan
@@ -143,7 +143,12 @@ async def delete_pages(listed: AsyncIterator[Page], delete: Callable[[Page], Awa
         following = asyncio.ensure_future(_next_batch(listed))
         try:
             await delete(batch)
-            total, batch = total + len(batch), await following
+            total += len(batch)
+            batch = await following
+        except KvError as error:
+            if total:
+                widen_outcome(error, "partial")
+            raise
         finally:
             if not following.cancel() and not following.cancelled():
                 following.exception()  # marks it as retrieved; the error of the delete is the one that is raised

@@ -42,8 +42,8 @@ class Store(ComputeCalls[V], TransactionCalls[V], IncrementCalls[V], WatchCalls[
     "90s", "1h30m" or "7d". "6M" is rejected, because it could mean minutes or months.
 
     Every call can raise `InvalidRequest`, `AccessDenied`, `NotConnected`, `QuorumUnreachable`, `Overloaded` or
-    `DeadlineExceeded`, all of which mean that it was not applied (see `KvError.outcome`). Every write can also raise
-    `OutcomeUnknown`. A write to a store with a size limit (a budget) can raise `StoreFull`.
+    `DeadlineExceeded`, all of which mean that it was not applied; for a batch, see `KvError.outcome`. Every write can
+    also raise `OutcomeUnknown`. A write to a store with a size limit (a budget) can raise `StoreFull`.
 
     Cancelling a call is safe, but a write that was already sent may still be applied. Cancelling an iteration ends a
     `scan` or a `watch`, as it ends any generator. A `watch_prefix` stays usable.

@@ -12,7 +12,7 @@ from kvclient.ops import keys as key_ops
 from kvclient.ops.atomically import note_write
 from kvclient.ops.batch import each, pipeline, unique_keys
 from kvclient.ops.call import Call
-from kvclient.ops.first_error import raise_first_error
+from kvclient.ops.first_error import combined_outcome, raise_first_error, raise_write_error
 from kvclient.options import (
     Concurrency,
     Consistency,
@@ -49,7 +49,7 @@ class BatchCalls(KeyCalls[V]):
         timeout: Seconds | None = None,  # noqa: ASYNC109
         total_timeout: Seconds | None = None,
         max_age: Seconds | None = None,
-        raise_errors: bool = False,
+        raise_errors: bool | None = None,
     ) -> dict[str, Item[V] | KvError | None]: ...
 
     async def get_many(
@@ -61,7 +61,7 @@ class BatchCalls(KeyCalls[V]):
         timeout: Seconds | None = None,  # noqa: ASYNC109
         total_timeout: Seconds | None = None,
         max_age: Seconds | None = None,
-        raise_errors: bool = False,
+        raise_errors: bool | None = None,
     ) -> dict[str, Item[V] | KvError | None] | dict[str, Item[V] | None]:
         """Read several keys concurrently.
 
@@ -76,7 +76,8 @@ class BatchCalls(KeyCalls[V]):
                 `DeadlineExceeded`.
             max_age: Accept an item from this client's cache if it is at most this many seconds old. 0 bypasses the
                 cache.
-            raise_errors: Raise the error of the first key that failed, instead of returning errors as values.
+            raise_errors: True raises the error of the first key that failed. False returns errors as values. None does
+                so too, and logs a warning, at most once a minute for each store.
 
         Returns:
             For each key, its item, None if the key does not exist, or the `KvError` with which its read failed.
@@ -101,6 +102,8 @@ class BatchCalls(KeyCalls[V]):
             )
         if raise_errors:
             raise_first_error(found)
+        elif raise_errors is None:
+            self._context.batch_warnings.check("get_many", self._name, found, self._loop.time())
         return found
 
     async def put_many(
@@ -116,7 +119,7 @@ class BatchCalls(KeyCalls[V]):
         timeout: Seconds | None = None,  # noqa: ASYNC109
         total_timeout: Seconds | None = None,
         exactly_once: bool | None = None,
-        raise_errors: bool = False,
+        raise_errors: bool | None = None,
     ) -> dict[str, Item[V] | KvError]:
         """Write several keys concurrently.
 
@@ -135,15 +138,15 @@ class BatchCalls(KeyCalls[V]):
                 `DeadlineExceeded`.
             exactly_once: If True (the default), an eventual write is retried after a failure, and takes effect once.
                 False saves a round trip, but a node failure then raises `OutcomeUnknown`.
-            raise_errors: Raise the error of the first key that failed, instead of returning errors as values. All keys
-                are still tried, and the error's `outcome` is that of its own key.
+            raise_errors: True raises the error of the first key that failed. False returns errors as values. None does
+                so too, and logs a warning, at most once a minute for each store.
 
         Returns:
             For each key, the new item or the `KvError` with which its write failed.
 
         Raises:
             InvalidRequest: `items` is not a mapping, or `total_timeout` is invalid.
-            KvError: A write failed, and `raise_errors` is set.
+            KvError: A write failed, and `raise_errors` is set. All keys have been tried, and `outcome` covers them all.
         """
         if not isinstance(items, Mapping):
             raise InvalidRequest(f"put_many takes a mapping of keys to values, not {items!r:.80}")
@@ -170,7 +173,11 @@ class BatchCalls(KeyCalls[V]):
 
         written = await (self._write_many(items, prepare) if self._is_inherited(KeyCalls.put) else each(items, one))
         if raise_errors:
-            raise_first_error(written)
+            raise_write_error(written)
+        elif raise_errors is None:
+            self._context.batch_warnings.check("put_many", self._name, written, self._loop.time())
+        if self._tracer is not None:
+            self._tracer.note_outcome(combined_outcome(written))
         return written
 
     async def delete_many(
@@ -206,7 +213,7 @@ class BatchCalls(KeyCalls[V]):
         listed: key_ops.Page,
     ) -> None:
         if not self._is_inherited(KeyCalls.delete):
-            raise_first_error(await each(listed, partial(self.delete, consistency=consistency, w=w, timeout=timeout)))
+            raise_write_error(await each(listed, partial(self.delete, consistency=consistency, w=w, timeout=timeout)))
             return
 
         def prepare(key: str) -> Call[Item]:
@@ -214,7 +221,7 @@ class BatchCalls(KeyCalls[V]):
             key_ops.use_timestamp(call, listed[key])
             return call
 
-        raise_first_error(await self._write_many(listed, prepare))
+        raise_write_error(await self._write_many(listed, prepare))
 
     async def _write_many(self, keys: Iterable[str], prepare: Callable[[str], Call[Item]]) -> dict[str, Item | KvError]:
         written = await pipeline(keys, prepare)

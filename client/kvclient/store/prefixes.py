@@ -193,7 +193,7 @@ class PrefixCalls(BatchCalls[V]):
         if not values:
             return partial(scans.read_keys_only, self._strong_check(timeout_s))
         copies = read_quorum(self._pool, self._name)
-        return partial(self.get_many, consistency="strong", r=copies, timeout=timeout_s, max_age=0)
+        return partial(self.get_many, consistency="strong", r=copies, timeout=timeout_s, max_age=0, raise_errors=False)
 
     def _strong_check(self, timeout_s: float) -> key_ops.Exists:
         copies = read_quorum(self._pool, self._name)

@@ -90,5 +90,5 @@ class WatchCalls(PrefixCalls[V]):
 
     async def _read_listed(self, keys: list[str], **options: Any) -> Mapping[str, Item | KvError | None]:
         """Read keys for a prefix watch. A subclass returns None for the keys that its `scan` hides, such as locks."""
-        found: Mapping[str, Item | KvError | None] = await self.get_many(keys, **options)
+        found: Mapping[str, Item | KvError | None] = await self.get_many(keys, raise_errors=False, **options)
         return found

@@ -33,7 +33,8 @@ def page() -> Iterator[str]:
     yield "# Errors"
     yield (
         "Every error of the client is a [`KvError`](#kverror). **After every error except `OutcomeUnknown`, the "
-        "operation was not applied.** The client has already retried where that is safe, until the call's timeout."
+        "operation was not applied.** A batch has an operation for each key, and its error's `outcome` covers them "
+        "all. The client has already retried where that is safe, until the call's timeout."
     )
     yield table(("Error", "Remedy"), ((f"[`{name}`](#{name.lower()})", REMEDIES[name]) for name in names))
     for name in ("KvError", *names):
