@@ -69,6 +69,7 @@ class Recorder:
         is_final: bool = False,
         session: str = "",
         max_age_ms: int = 0,
+        copies: int | None = None,
     ) -> int:
         """Record that `client` is about to send a request. Return the index to pass when recording its completion."""
         free = self._free[client]
@@ -90,6 +91,7 @@ class Recorder:
             client=str(client),
             session=session,
             max_age_ms=max_age_ms,
+            copies=copies,
         )
         self._operations.append(operation)
         self._open[index] = client

@@ -27,12 +27,12 @@ def returned_ns(operation: Operation) -> int:
 
 def reveals_value(operation: Operation) -> bool:
     """Return whether the response reveals the key's value, as a successful read or a failed condition does."""
-    return operation.is_ok and (operation.is_read or not operation.result)
+    return operation.is_ok and (operation.f == "read" or not operation.result)
 
 
 def value_after(operation: Operation) -> Value:
     """Return the key's value after a mutation. For `incr` this is the returned sum, or ABSENT if none was returned."""
-    if operation.f == "delete":
+    if operation.f in ("delete", "pop"):
         return ABSENT
     if operation.f == "incr":
         return operation.saw if operation.is_ok else ABSENT

@@ -6,7 +6,7 @@ import json
 from dataclasses import replace
 from typing import Any, cast
 
-from scripts.harness.checkers.operation import FUNCTIONS, MODES, Function, Mode, Operation, Status, Value
+from scripts.harness.checkers.operation import FUNCTIONS, MODES, RETURNS_VALUE, Function, Mode, Operation, Status, Value
 
 
 class HistoryError(ValueError):
@@ -36,6 +36,8 @@ def invoke_line(operation: Operation) -> str:
         "max_age_ms": operation.max_age_ms,
     }
     line.update((name, value) for name, value in optional.items() if value)
+    if operation.copies is not None:
+        line["copies"] = operation.copies
     return json.dumps(line, separators=(",", ":")) + "\n"
 
 
@@ -50,7 +52,7 @@ def completion_line(operation: Operation, at_ns: int) -> str:
         "time": at_ns,
     }
     if operation.status == "ok":
-        has_value = operation.f in ("read", "incr") or not operation.result
+        has_value = operation.f in RETURNS_VALUE or not operation.result
         line["value"] = operation.saw if has_value else operation.value
         line["result"] = operation.result
     optional = {"etag": operation.saw_etag, "node": operation.node, "error": operation.error}
@@ -101,7 +103,7 @@ class Reader:
         if f not in FUNCTIONS:
             raise self._error(f'has "f" {f!r}: expected one of {", ".join(sorted(FUNCTIONS))}')
         if mode not in MODES:
-            raise self._error(f'has "mode" {mode!r}: expected strong or eventual')
+            raise self._error(f'has "mode" {mode!r}: expected strong, quorum or eventual')
         if not isinstance(key, str):
             raise self._error(f'has "key" {key!r}: expected a string')
         self._open[process] = len(self.operations)
@@ -122,6 +124,7 @@ class Reader:
                 client=self._text(line, "client"),
                 session=self._text(line, "session"),
                 max_age_ms=self._integer(line, "max_age_ms") if line.get("max_age_ms") else 0,
+                copies=None if line.get("copies") is None else self._integer(line, "copies"),
             )
         )
 
@@ -136,7 +139,7 @@ class Reader:
         if status == "info":
             self._retired[process] = self._number
         is_ok, result = status == "ok", line.get("result", True) is not False
-        has_value = is_ok and (invoked.f in ("read", "incr") or not result)
+        has_value = is_ok and (invoked.f in RETURNS_VALUE or not result)
         self.operations[at] = replace(
             invoked,
             status=status,

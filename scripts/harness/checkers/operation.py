@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Final, Literal, get_args
 
-Function = Literal["read", "write", "cas", "create", "delete", "incr"]
-Mode = Literal["strong", "eventual"]
+Function = Literal["read", "write", "cas", "create", "delete", "incr", "exists", "touch", "pop", "update", "compute"]
+"""The kinds of operation. docs/development/formats.md says how each call of the client is recorded."""
+Mode = Literal["strong", "quorum", "eventual"]
 Status = Literal["ok", "fail", "info"]
 Value = str | int | None
 """A key's value; None means absent. Workloads write each value only once, which makes the checkers fast and precise."""
 
-FUNCTIONS: Final = frozenset({"read", "write", "cas", "create", "delete", "incr"})
-MODES: Final = frozenset({"strong", "eventual"})
+FUNCTIONS: Final = frozenset(get_args(Function))
+MODES: Final = frozenset(get_args(Mode))
+RETURNS_VALUE: Final = ("read", "incr", "exists", "pop", "update")
+"""The functions whose success sets `saw`."""
+KEEP_TTL: Final = -1
+"""The `ttl_ms` of a write that keeps the key's expiry."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,13 +57,18 @@ class Operation:
     """
     max_age_ms: int = 0
     """How stale the response may be, because it may come from the client's cache (R78)."""
+    copies: int | None = None
+    """The W of a write or the R of a read, unless `mode` implies it. It is 0 for `w="any"`."""
 
     @property
     def is_strong(self) -> bool:
-        """Whether the operation goes through consensus: it was requested as strong, is conditional, or
-        is an increment.
-        """
-        return self.mode == "strong" or self.is_checked or self.f == "incr"
+        """Whether the operation goes through consensus."""
+        return self.mode == "strong" or self.is_dependent
+
+    @property
+    def is_dependent(self) -> bool:
+        """Whether the operation's effect depends on the key's state."""
+        return self.is_checked or self.ttl_ms == KEEP_TTL or self.f in ("incr", "touch", "pop", "update", "compute")
 
     @property
     def is_checked(self) -> bool:
@@ -68,12 +78,12 @@ class Operation:
     @property
     def is_read(self) -> bool:
         """Whether this is a read."""
-        return self.f == "read"
+        return self.f in ("read", "exists")
 
     @property
     def may_change(self) -> bool:
-        """Whether the operation modified the key, may have modified it, or still may."""
-        return self.f != "read" and self.status != "fail" and self.result
+        """Whether the operation changed the key's value, may have changed it, or still may."""
+        return not self.is_read and self.f != "touch" and self.status != "fail" and self.result
 
     @property
     def is_ok(self) -> bool:
@@ -86,16 +96,24 @@ class Operation:
 
 def describe(operation: Operation) -> str:
     """Return a short description of an operation, such as `cas(n1-4) over n2-3 -> refused, saw n2-9`."""
-    text = operation.f if operation.mode == "strong" else f"eventual {operation.f}"
+    text = (
+        operation.f
+        if operation.mode == "strong"
+        else f"{'session' if operation.session else operation.mode} {operation.f}"
+    )
     if operation.value is not None:
         text += f"({operation.value})"
+    if operation.copies is not None:
+        text += f" {'r' if operation.is_read else 'w'}={operation.copies or 'any'}"
+    if operation.ttl_ms:
+        text += " ttl=keep" if operation.ttl_ms == KEEP_TTL else f" ttl={operation.ttl_ms / 1000:g}"
     if operation.etag is not None:
         text += f" over {operation.etag[-8:]}"
     if operation.status != "ok":
         return f"{text} -> {'not applied' if operation.status == 'fail' else 'unknown'}"
     if not operation.result:
         return f"{text} -> refused, saw {_format_value(operation.saw)}"
-    return f"{text} -> {_format_value(operation.saw)}" if operation.f in ("read", "incr") else f"{text} -> ok"
+    return f"{text} -> {_format_value(operation.saw)}" if operation.f in RETURNS_VALUE else f"{text} -> ok"
 
 
 def _format_value(value: Value) -> str:

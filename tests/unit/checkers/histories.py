@@ -121,9 +121,7 @@ class Register:
         return replace(requested, saw_etag=self._etag)
 
     def _change(self, change: Operation) -> None:
-        if change.f != "delete" or self._held is not None:
-            afloat = self._floating
-            self._floating = [w for w in afloat if w.return_ns is None or w.return_ns >= change.call_ns]
+        self._floating = [w for w in self._floating if w.return_ns is None or w.return_ns >= change.call_ns]
         self._held = change.value
         self._etag = None if change.f == "delete" else f"E{change.value}"
 

@@ -1,0 +1,139 @@
+"""Turn the operations on one key into reads and writes, and apply the rules to find what precedes each.
+
+Events are numbered in the order in which they ended, and a set of events is a bitmask. Event 0 writes the key's initial
+absence. An ETag is only a name for the value that it was returned with.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from scripts.harness.checkers.keyed import ABSENT, KeyHistory, returned_ns, value_after
+from scripts.harness.checkers.operation import Operation, Value
+from scripts.harness.checkers.rules import CACHED, COMPUTED, Access, ExtraRule, Rule, Setup
+
+
+class Match(NamedTuple):
+    """The values that a read may have found: `values`, or all others."""
+
+    values: tuple[Value, ...]
+    is_negated: bool = False
+
+    def allows(self, value: Value) -> bool:
+        """Return whether the read may have found `value`."""
+        return (value in self.values) != self.is_negated
+
+
+ANYTHING: Final = Match((), is_negated=True)
+PRESENT: Final = Match((ABSENT,), is_negated=True)
+_START: Final = Operation(-1, -1, "delete", "", call_ns=-(1 << 62), return_ns=-(1 << 62), status="ok")
+
+
+class Event(NamedTuple):
+    """A read or a write. If an operation has both, the read's number is one below the write's."""
+
+    operation: Operation
+    access: Access
+    found: Match = ANYTHING
+
+
+def members(mask: int) -> Iterator[int]:
+    """Yield the events of a set in ascending order."""
+    while mask:
+        lowest = mask & -mask
+        yield lowest.bit_length() - 1
+        mask ^= lowest
+
+
+def amount(incr: Operation) -> int:
+    """Return the number that an increment adds."""
+    return 1 if incr.value is None else int(incr.value)
+
+
+def before_incr(incr: Operation, total: int) -> Match:
+    """Return what an increment with the result `total` has found. An absent key counts as zero."""
+    return Match((total - amount(incr),) if total != amount(incr) else (0, ABSENT))
+
+
+def _reads(operation: Operation, history: KeyHistory) -> Iterator[Match]:
+    """Yield what an operation found or, if its outcome is unknown, what it must have found to take effect."""
+    f, saw = operation.f, operation.saw
+    if not operation.result:
+        yield Match((saw,))
+        if saw is ABSENT if f == "create" else operation.etag is not None and operation.etag == operation.saw_etag:
+            yield Match((saw,), is_negated=True)  # the condition failed at another moment of the call
+    elif f in ("read", "pop", "update") and operation.is_ok:
+        yield Match((saw,))
+    elif f in ("create", "compute") or (f == "exists" and not saw):
+        yield Match((ABSENT,))
+    elif f == "incr" and isinstance(saw, int):
+        yield before_incr(operation, saw)
+    elif operation.etag in history.etags:
+        yield Match((history.etags[operation.etag],))
+    elif f in ("exists", "touch", "pop"):
+        yield PRESENT
+    elif operation.is_dependent:
+        yield ANYTHING
+
+
+class Events(list[Event]):
+    """The events of one key."""
+
+    def __init__(self, history: KeyHistory, setup: Setup) -> None:
+        self.setup = setup
+        for operation in (_START, *sorted(history.operations, key=returned_ns)):
+            if operation.is_ok or (operation.status == "info" and not operation.is_read):
+                for found in _reads(operation, history):
+                    self.append(Event(operation, setup.access(operation, is_write=False), found))
+                if operation.may_change:
+                    self.append(Event(operation, setup.access(operation, is_write=True)))
+        self.ended_ns = [returned_ns(event.operation) for event in self]
+        self.acknowledged = self.where(lambda event: event.operation.is_ok)
+        self.writes = self.where(lambda event: event.access.is_write)
+        self.strong = self.where(lambda event: event.access.is_strong)
+        self.dependent = self.writes & self.where(lambda event: event.operation.is_dependent)
+        self.touches = self.where(lambda event: event.operation.f == "touch" and event.operation.result)
+        self.sums = self.writes & self.where(lambda event: event.operation.f == "incr" and event.operation.saw is None)
+        """The increments whose result no client has received."""
+        self.writers: dict[Value, int] = defaultdict(int)
+        for write in members(self.writes & ~self.sums):
+            self.writers[value_after(self[write].operation)] |= 1 << write
+        self._by_rule: dict[ExtraRule, list[int]] = {}
+
+    def where(self, holds: Callable[[Event], object]) -> int:
+        """Return the set of the events for which `holds` is true."""
+        return int("".join("1" if holds(event) else "0" for event in reversed(self)), 2)
+
+    def predecessors(self, rules: Sequence[Rule | ExtraRule]) -> Iterator[int]:
+        """Yield, for each event, the set of events that `rules` put directly before it."""
+        alike: dict[Access, int] = defaultdict(int)
+        for number, event in enumerate(self):
+            alike[event.access] |= 1 << number
+        orders = [rule.orders for rule in rules if isinstance(rule, Rule)]
+        ordered = {b: sum(alike[a] for a in alike if any(each(a, b) for each in orders)) for b in alike}
+        extras = [self._apply(rule) for rule in rules if isinstance(rule, ExtraRule)]
+        computed = self.writes & self.where(lambda event: event.access.is_computed) if COMPUTED in rules else 0
+        for number, (operation, access, _) in enumerate(self):
+            before = ordered[access] & self._ended_before(operation.call_ns)
+            if access.is_cached and not access.session and any(rule.name == CACHED for rule in rules):
+                before |= self.strong & self._ended_before(operation.call_ns - operation.max_age_ms * 1_000_000)
+            if operation.f == "delete" and access.is_majority and access.client and not operation.is_dependent:
+                before |= sum(1 << at for at in members(computed) if self[at].operation.call_ns < operation.call_ns)
+            for extra in extras:
+                before |= extra[number]
+            yield before
+
+    def _ended_before(self, at_ns: int) -> int:
+        return (1 << bisect_left(self.ended_ns, at_ns)) - 1
+
+    def _apply(self, rule: ExtraRule) -> list[int]:
+        if rule not in self._by_rule:
+            calls = [event.operation for event in self]
+            self._by_rule[rule] = [
+                sum(1 << at for at, a in enumerate(calls) if at and a.call_ns < b.call_ns and rule.orders(a, b))
+                for b in calls
+            ]
+        return self._by_rule[rule]
