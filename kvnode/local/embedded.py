@@ -6,8 +6,10 @@ Python process that started it dies.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import tempfile
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -31,7 +33,7 @@ class LocalCluster:
 
     For example: `with kvnode.LocalCluster() as url, kvclient.sync.connect(url) as kv`. Where a `with` block is
     inconvenient, as in a notebook, call `start` and `stop`. The nodes listen on free ports of 127.0.0.1, without
-    authentication.
+    authentication. `async with` starts and stops the cluster without blocking the event loop.
 
     Args:
         nodes: The number of nodes. None means as many as `config` lists, or else `replicas`, or else one.
@@ -155,6 +157,33 @@ class LocalCluster:
 
     def __exit__(self, *_: object) -> None:
         self.stop()
+
+    async def __aenter__(self) -> str:
+        was_running = self._running is not None
+        try:
+            await _in_thread(self.start)
+        except asyncio.CancelledError:
+            if not was_running:
+                await _in_thread(self.stop)
+            raise
+        return self.url
+
+    async def __aexit__(self, *_: object) -> None:
+        await _in_thread(self.stop)
+
+
+async def _in_thread(work: Callable[[], object]) -> None:
+    """Run `work` in a thread. A cancellation is raised only once it has ended, so that no process is left behind."""
+    future = asyncio.get_running_loop().run_in_executor(None, work)
+    cancellation = None
+    while not future.done():
+        try:
+            await asyncio.wait([future])
+        except asyncio.CancelledError as error:
+            cancellation = error
+    if cancellation is not None:
+        raise cancellation from future.exception()
+    future.result()
 
 
 def _settings(config: Config) -> tuple[object, ...]:

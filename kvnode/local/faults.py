@@ -8,7 +8,7 @@ from itertools import permutations
 from typing import Literal
 
 from kvclient import InvalidRequest
-from kvnode.local.partition import Pair, links_to_cut, parse_sides
+from kvnode.local.partition import Pair, Sides, format_sides, links_to_cut, parse_sides
 
 Action = Literal["kill", "restart", "pause", "resume"]
 DELAY_S_MAX = 60
@@ -69,19 +69,21 @@ class Faults(ABC):
         """
         self._each("resume", nodes)
 
-    def partition(self, sides: str, *, one_way: bool = False) -> None:
+    def partition(self, sides: Sides, *others: Sides, one_way: bool = False) -> None:
         """Partition the network between nodes, replacing any previous partition. Clients still reach every node.
 
         Args:
-            sides: Groups of nodes separated by "/", such as "n1,n2/n3". A single group, such as "n3", is cut off from
-                the rest.
+            sides: Groups of nodes, as in `"n1,n2/n3"` or `[["n1", "n2"], ["n3"]]`. A single group, such as `"n3"` or
+                `["n4", "n5"]`, is cut off from the rest.
+            *others: Further groups, as in `partition(["n1", "n2"], ["n3"])`.
             one_way: Block only the traffic that the first group sends.
 
         Raises:
             ValueError: `sides` is malformed, names an unknown node, or puts all nodes on one side.
         """
+        text = "/".join(map(format_sides, (sides, *others)))
         try:
-            links = links_to_cut(parse_sides(sides, self._nodes), one_way=one_way)
+            links = links_to_cut(parse_sides(text, self._nodes), one_way=one_way)
         except InvalidRequest as error:
             raise ValueError(str(error)) from error
         self._cut(links)

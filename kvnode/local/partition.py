@@ -17,6 +17,16 @@ from kvclient.errors import InvalidRequest
 
 Pair = tuple[str, str]
 """A directed link: (sending node, receiving node)."""
+Sides = str | Iterable[str] | Iterable[Iterable[str]]
+"""Text in the notation, the node names of one side, or those of several sides."""
+
+
+def format_sides(sides: Sides) -> str:
+    """Return `sides` in the notation."""
+    if isinstance(sides, str | bytes) or not isinstance(sides, Iterable):
+        return str(sides)  # `parse_sides` rejects a value of another type as an unknown node
+    parts = list(sides)
+    return ("," if all(isinstance(part, str) for part in parts) else "/").join(map(format_sides, parts))
 
 
 def parse_sides(text: str, names: Sequence[str]) -> list[set[str]]:

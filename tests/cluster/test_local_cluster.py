@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 import kvclient.sync
 import kvnode
-from kvnode.local import embedded
+from kvnode.local import embedded, statefile
 from kvnode.local.statefile import LocalError
 
 FILE = """
@@ -90,3 +92,21 @@ def test_a_cluster_file_with_users_is_refused(tmp_path):
 def test_an_impossible_cluster_is_refused(arguments):
     with pytest.raises(kvclient.ConfigError):
         kvnode.LocalCluster(**arguments).start()
+
+
+@pytest.mark.slow
+async def test_async_with_lets_other_tasks_run_and_stops_a_cancelled_start(tmp_path):
+    cluster, loop, ran = kvnode.LocalCluster(directory=tmp_path), asyncio.get_running_loop(), []
+    loop.call_soon(ran.append, "during the start")
+    async with cluster as url:
+        assert ran == ["during the start"]
+        async with kvclient.connect(url, timeout=30) as kv:
+            await kv.put("k", 1)
+        loop.call_soon(ran.append, "during the stop")
+    assert (ran[-1], statefile.is_supervised(tmp_path)) == ("during the stop", False)
+    first = statefile.load(tmp_path).pid
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0), cluster:
+            pytest.fail("the start was cancelled")
+    assert statefile.load(tmp_path).pid != first
+    assert not statefile.is_supervised(tmp_path)

@@ -6,6 +6,7 @@ import pytest
 
 from kvclient.errors import InvalidRequest
 from kvnode.local.partition import describe, links_to_cut, parse_sides
+from kvnode.local.process_faults import ProcessFaults
 
 THREE = ["n1", "n2", "n3"]
 FIVE = [*THREE, "n4", "n5"]
@@ -43,3 +44,20 @@ def test_in_a_ring_each_node_reaches_its_two_neighbours() -> None:
 def test_an_invalid_partition_is_rejected_with_the_reason(text: str, message: str) -> None:
     with pytest.raises(InvalidRequest, match=message):
         parse_sides(text, THREE)
+
+
+def cut_by(*sides: object) -> str:
+    sent: dict = {}
+    ProcessFaults(["n1", "n2", "n3"], sent.update).partition(*sides)
+    return " ".join(f"{one}>{other}" for one, other in sent["links"])
+
+
+@pytest.mark.parametrize("sides", [(["n1", "n2"],), (["n1", "n2"], ["n3"]), ([("n1", "n2"), {"n3"}],), ("n1,n2", "n3")])
+def test_a_fault_script_may_give_the_sides_as_lists(sides: tuple[object, ...]) -> None:
+    assert cut_by(*sides) == "n1>n3 n2>n3 n3>n1 n3>n2"
+
+
+@pytest.mark.parametrize("sides", [[], ["n9"], [1], None, [["n1"], []]])
+def test_a_wrong_list_is_refused_with_the_names_of_the_nodes(sides: object) -> None:
+    with pytest.raises(ValueError, match="the nodes are n1, n2, n3"):
+        cut_by(sides)
