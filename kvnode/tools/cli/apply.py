@@ -24,6 +24,7 @@ from kvnode.tools.admin import output
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import ClusterOptions, json_option, target_options
 from kvnode.tools.cli.ring import QUERY, REFUSED, START_S, ChangeRequest, ChangeRunner, Stats, change_options
+from kvnode.util import shell
 
 if TYPE_CHECKING:
     from kvnode.config import Config, NodeConfig
@@ -104,12 +105,17 @@ class ApplyRunner(ChangeRunner):
         self._deferred: list[Change] = []
         """The changes of W and R that wait for the new ring."""
         self._extra = {"store_changes": [], "consequences": []}
+        self._unlisted: list[str] = []
+        """The members that the file omits."""
 
     def apply(self) -> None:
         """Preview the file's store settings and its ring, and apply them."""
         before = self._ask(QUERY)
         members = {node["name"] for node in before["nodes"]}
         new_nodes = [node.id for node in self._config.nodes if node.id not in members]
+        listed = {node.id for node in self._config.nodes}
+        self._unlisted = [node["name"] for node in before["nodes"] if node["stays"] and node["name"] not in listed]
+        self._warn_of_unlisted()
         planned = self._send_stores(dry_run=True)
         if not planned.changes and not planned.refused:
             if not self._dry_run:
@@ -139,7 +145,7 @@ class ApplyRunner(ChangeRunner):
             super()._reject(stats)
         if self._shown is not None:  # the ring was to change too, and the store settings are still to be applied
             self._reject_outdated(stats["refused"])
-        text = f"nothing to change: {stats['refused']}"
+        text = f"nothing to change: {stats['refused']}{self._exception()}"
         if self._unchanged_ok:
             self._print_result(text, is_unchanged=True)
             sys.exit(0)
@@ -156,7 +162,21 @@ class ApplyRunner(ChangeRunner):
         elif text:
             output.line(text)
 
+    def _done(self) -> str:
+        return super()._done() + self._exception()
+
+    def _exception(self) -> str:
+        """Return the clause that qualifies a statement that the ring matches the file."""
+        return f", except that it keeps {', '.join(self._unlisted)}" if self._unlisted else ""
+
     # -- consequences
+
+    def _warn_of_unlisted(self) -> None:
+        given = {"--config": self._cluster.config, "--data-dir": self._cluster.data_dir}
+        where = [word for option, path in given.items() if path for word in (option, path)]
+        for name in self._unlisted:
+            leave = shell.command("leave", name, *where)
+            self._warn([f"{name} is not in the file, but remains a member and holds data; remove it with {leave}"])
 
     def _warn_of_settings(self, planned: Outcome) -> None:
         from kvnode.tools.admin import consequences

@@ -388,6 +388,10 @@ class ChangeRunner:
                 output.notice(f"transferred {meter.describe()}")
         return stats
 
+    def _done(self) -> str:
+        """Return the message for a completed change."""
+        return self._request.done
+
     def _print_outcome(self, begun: Stats, ended: Stats) -> None:
         """Print the outcome of the change, and exit with `ABORTED` if it was aborted."""
         if self._supervised:
@@ -398,7 +402,7 @@ class ChangeRunner:
             output.echo(output.as_json({"done": is_done, **ended, **self._extra}))
         else:
             names = ", ".join(node["name"] for node in ended["nodes"])
-            output.line(f"{self._request.done if is_done else 'aborted'}: ring {ended['epoch']} has {names}")
+            output.line(f"{self._done() if is_done else 'aborted'}: ring {ended['epoch']} has {names}")
         if not is_done:
             sys.exit(ABORTED)
 

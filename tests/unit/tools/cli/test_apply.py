@@ -174,3 +174,15 @@ def test_edits_that_a_local_cluster_has_not_copied_are_named():
     assert list(file_differences.of_source(edited, CONFIG)) == [
         "the cluster file has edits that need a restart ([gateway] http_port): run `kvnode down` and `kvnode up`"
     ]
+
+
+@pytest.mark.parametrize(("weight", "code"), [(1.0, 4), (2.0, 0)])
+def test_a_member_that_the_file_omits_is_named(world, capsys, weight, code):
+    stores = {name: store.with_quorums(2, 2, 2) for name, store in CONFIG.stores.items()}
+    assert apply(replace(CONFIG, stores=stores)) == 0
+    capsys.readouterr()
+    edited = replace(file(weight), stores=stores)
+    assert apply(replace(edited, nodes=edited.nodes[:2])) == code
+    text = "".join(capsys.readouterr())
+    assert "remove it with `kvnode leave n3`" in text
+    assert text.count("matches") == text.count("except that it keeps n3") == 1
