@@ -9,9 +9,10 @@ from typing import Any
 from kvnode.config.cluster import Config, format_store
 from kvnode.config.descriptions import INTRODUCTION, Setting, describe
 from kvnode.config.schema import format_table, format_value, to_table
-from kvnode.config.tables import DEFAULT_STORE, TABLES, StoreConfig
+from kvnode.config.tables import DEFAULT_STORE, TABLES, ClusterTable, NodeConfig, StoreConfig
 
 _NODE_KEYS = ("id", "host", "port", "zone")
+_RARE_NODE_KEYS = ("listen", "weight")
 _STORE_KEYS = ("replicas", "w", "r", "consistency", "concurrency")
 _WIDTH = 120
 _METRICS_PORT = 9401
@@ -30,13 +31,16 @@ def cluster_file(config: Config, title: str, *, is_full: bool) -> str:
     All other settings have their defaults, except that a cluster on other machines authenticates its clients.
     """
     default = to_table(config.stores[DEFAULT_STORE])
-    first, *others = ({key: getattr(node, key) for key in _NODE_KEYS} for node in config.nodes)
+    first, *others = map(_node_keys, config.nodes)
     stated: dict[str, dict[str, Any]] = {
         "[cluster]": {"name": config.cluster_name, "partitions": config.partitions},
         "[[nodes]]": first,
         "[stores.NAME]": {key: default[key] for key in _STORE_KEYS},
         "[security]": {} if config.is_local else {"clients": "users"},
     }
+    if not is_full:  # scripts edit these two lines in place; in the full file, they uncomment them
+        stated["[cluster]"]["data_dir"] = ClusterTable.data_dir
+        stated["[stores.NAME]"]["durability"] = StoreConfig.durability
     following = {
         "[[nodes]]": [format_table("[[nodes]]", node) for node in others],
         "[stores.NAME]": [
@@ -62,6 +66,11 @@ def cluster_file(config: Config, title: str, *, is_full: bool) -> str:
             parts.append(format_table(shown, values))
         parts += following.get(heading, [])
     return "\n\n".join(parts) + "\n"
+
+
+def _node_keys(node: NodeConfig) -> dict[str, Any]:
+    rare = [key for key in _RARE_NODE_KEYS if getattr(node, key) != getattr(NodeConfig, key)]
+    return {key: getattr(node, key) for key in (*_NODE_KEYS, *rare)}
 
 
 def _short_table(heading: str, settings: Mapping[str, Setting], values: Mapping[str, Any]) -> str:

@@ -22,7 +22,7 @@ import shlex
 import socket
 import tempfile
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -61,11 +61,12 @@ def make(
     data_dir: Path | None = None,
     nodes: int | None = None,
     replication: Replication = AS_CONFIGURED,
+    stores: Iterable[str] = (),
 ) -> Config:
     """Return the configuration that `kvnode up` should start, with an absolute `data_dir`.
 
     `nodes=AUTO` means one node per core, but at least three and at least as many as the file lists. A cluster that was
-    started before keeps its size, even if the number of cores has changed.
+    started before keeps its size, even if the number of cores has changed. `stores` names further stores to declare.
 
     Raises ConfigError, LocalError or StorageError with a message for the user.
     """
@@ -74,7 +75,14 @@ def make(
     size = max(enough, cores()) if nodes == AUTO else nodes or enough
     config = default(size) if source is None else _load(source)
     config = replace(config, data_dir=(data_dir or config.data_dir).absolute())
-    before = _started_with(config)
+    if stores:
+        config = checked(with_stores(config, stores))
+    before = _started_with(config.data_dir)
+    if before and before.cluster_name != config.cluster_name:
+        raise LocalError(
+            f'{config.data_dir} belongs to the cluster "{before.cluster_name}", not to "{config.cluster_name}":'
+            " keep its name, or choose another --data-dir, or delete that directory with its data"
+        )
     if (served := _from_saved_ring(config, before, source, nodes, replication)) is not None:
         return _with_stored_types(served, before)
     if nodes == AUTO:
@@ -99,6 +107,23 @@ def default(nodes: int) -> Config:
     lettered = [replace(node, zone=letter) for node, letter in zip(config.nodes, ascii_lowercase, strict=False)]
     members = (*lettered, *config.nodes[len(lettered) :])
     return replace(config, nodes=members, partitions=configuration.partitions_for(nodes))
+
+
+def with_stores(config: Config, names: Iterable[str]) -> Config:
+    """Return `config` with the stores `names` declared. Those that are new inherit the default store's settings."""
+    inherited = config.stores[configuration.DEFAULT_STORE].inherited_by
+    added = {name: inherited(name) for name in names if name not in config.stores}
+    return replace(config, stores={**config.stores, **added})
+
+
+def last_served(directory: Path) -> Config | None:
+    """Return the cluster that has its data in `directory`, or None if no node has served there. Raises LocalError."""
+    if (before := _started_with(directory)) is None:
+        return None
+    from kvnode.server.process import bootstrap
+
+    note = bootstrap.latest_snapshot(directory, before.cluster_name, before)
+    return None if note is None else with_ring(before, note)
 
 
 def _from_saved_ring(
@@ -376,26 +401,20 @@ def claim_metrics_port(config: Config, host: str) -> socket.socket:
     raise LocalError(f"no free metrics port at or above {first}; lower [metrics] port")
 
 
-def _started_with(config: Config) -> Config | None:
+def _started_with(directory: Path) -> Config | None:
     """Return the configuration that `kvnode up` last started in the data directory, or None if there is none.
 
-    Raises LocalError if it is unreadable or belongs to a different cluster.
+    Raises LocalError if it is unreadable.
     """
-    path = config.data_dir / CONFIG_FILE
+    path = directory / CONFIG_FILE
     if not path.exists():
         return None
     try:
-        before = saved_config.load(path)
+        return saved_config.load(path)
     except ConfigError as error:
         raise LocalError(
             f"cannot read the configuration saved by an earlier `kvnode up`: {error}; {_REPLACE_COPY}"
         ) from error
-    if before.cluster_name != config.cluster_name:
-        raise LocalError(
-            f'{config.data_dir} belongs to the cluster "{before.cluster_name}", not to "{config.cluster_name}":'
-            " keep its name, or choose another --data-dir, or delete that directory with its data"
-        )
-    return before
 
 
 def check_addresses(config: Config, *, with_gateway: bool = False) -> None:

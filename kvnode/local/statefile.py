@@ -191,6 +191,12 @@ def lock_holder(directory: Path) -> NodeState | None:
     return None
 
 
+def check_child(name: str, known: list[str]) -> None:
+    """Raise LocalError unless `name` is among the `known` names of a cluster's processes."""
+    if name not in known:
+        raise LocalError(f'unknown node "{name}"; the nodes are {", ".join(known)}')
+
+
 def down_command(directory: Path) -> str:
     """Return the command that stops the cluster in `directory`, for a message."""
     return shell.command("down", "--data-dir", directory)

@@ -30,7 +30,7 @@ from typing import Any
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
 from kvnode.config import METRICS_VARIABLE, Config, NodeConfig
-from kvnode.local import plan, statefile
+from kvnode.local import edits, plan, statefile
 from kvnode.local.child import Child, Phase, Reporter
 from kvnode.local.network import Network
 from kvnode.local.statefile import LocalError
@@ -372,7 +372,11 @@ class Supervisor:
                 listed = NodeConfig(**request["listed"]) if request.get("listed") else None
                 await self._start_or_add(str(request["node"]), str(request["like"]), listed)
             case "reload":
+                before = self.config
                 self._reload(str(request["config"]), str(request.get("node", "")))
+                return self.stats() | {
+                    "edits": [*edits.of_stores(before, self.config), *edits.of_users(before, self.config)]
+                }
             case "stores":
                 self._take_file(str(request["config"]), is_reload=False)
             case "restart":
@@ -407,11 +411,9 @@ class Supervisor:
     def _child(self, name: str) -> Child:
         if self._stop.is_set():
             raise LocalError(f"the cluster in {self.directory} is stopping")
-        found = next((child for child in self.children if child.name == name), None)
-        if found is None:
-            names = ", ".join(child.name for child in self.children)
-            raise LocalError(f'unknown node "{name}"; the nodes are {names}')
-        return found
+        children = {child.name: child for child in self.children}
+        statefile.check_child(name, list(children))
+        return children[name]
 
     def _proxied(self) -> Network:
         if self.network is None:

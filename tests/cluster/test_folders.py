@@ -16,6 +16,7 @@ import pytest
 from processes import kvnode
 
 import kvclient.sync
+from kvnode import config as configuration
 from kvnode.local import daemon, discovery, plan, statefile
 from kvnode.local.statefile import LocalError
 from kvnode.tools.admin import target
@@ -142,3 +143,37 @@ def test_git_ignores_data_and_keys_but_not_the_files_of_the_user(shop: Path) -> 
         plan.prepare_directory(directory)
     Path("data/rows").touch()
     assert subprocess.check_output(["git", "ls-files", "--others", "--exclude-standard"]) == b"cluster.toml\n"
+
+
+def must(line: str, code: int = 0) -> str:
+    done = kvnode(*line.split())
+    assert done.returncode == code, done.stderr
+    return done.stdout + done.stderr
+
+
+def test_a_file_that_replaces_the_options_of_up_says_what_changes(shop: Path) -> None:
+    plan.DEFAULT_CONFIG.write_text(plan.on_free_ports(plan.default(2)).to_toml())
+    assert max(map(len, must("up -d --no-gateway -w 2 --store extra").splitlines())) <= 80
+    assert must("reload").splitlines()[1:] == [
+        "[stores.default] w: 2 -> 1, also in 5 other stores",
+        "[stores.extra] is removed",
+    ]
+    must("down")
+    assert "changing [stores.default] r: 1 -> 2" in must("up -d --no-gateway -r 2")
+
+
+def test_a_cluster_without_a_file_grows_through_init_and_apply(shop: Path) -> None:
+    must("up -d --no-gateway")
+    etag = must("put k 1 --concurrency first-write --timeout 30")
+    must("down")
+    plan.DEFAULT_CONFIG.unlink()
+    assert "nodes: 1 -> 3\n  replicas: 1 -> 3" in must("init --nodes 3")
+    plan.DEFAULT_CONFIG.write_text(plan.on_free_ports(configuration.load(plan.DEFAULT_CONFIG)).to_toml())
+    assert "`kvnode apply`" in must("up -d --no-gateway")
+    assert "has n1, n2, n3" in must("apply")
+    must("put k 2 --concurrency first-write --timeout 30", 3)
+    must(f"delete k --concurrency first-write --etag={etag} --timeout 30")
+    assert 'unknown node "n9"' in must("kill n2 n9", 1)
+    assert must("kill n2 n3") == "n2: down\nn3: down\n"
+    assert "n1: down" in must("kill n2 n1", 1)
+    assert must("restart n1 n2 n3").count("serving") == 3

@@ -79,5 +79,5 @@ def test_the_reported_tolerance_is_what_the_calls_show(settings):
 def test_only_stores_that_differ_from_the_default_store_are_named():
     assert store_summary.quorum_lines({"a": {"w": 3}, "b": {}, "default": {}}) == [
         "N=3, W=1, R=1: 2 nodes may be down for default calls, and 1 for strong calls",
-        "store 'a': N=3, W=3, R=1: 0 nodes may be down for default writes, 2 for default reads, and 1 for strong calls",
+        "store 'a': N=3, W=3, R=1: 0 nodes may be down for writes, 2 for reads, 1 for strong calls",
     ]

@@ -37,10 +37,10 @@ def quorum_lines(stores: Mapping[str, Fields]) -> list[str]:
 def _describe(fields: Fields) -> str:
     sizes = quorums(fields)
     writes, reads, strong = sizes["may_fail"].values()
-    default = "default calls" if writes == reads else f"default writes, {reads} for default reads"
+    default = "default calls, and" if writes == reads else f"writes, {reads} for reads,"
     return (
-        f"N={sizes['n']}, W={sizes['w']}, R={sizes['r']}: {output.counted(writes, 'node')} may be down for {default},"
-        f" and {strong} for strong calls"
+        f"N={sizes['n']}, W={sizes['w']}, R={sizes['r']}: {output.counted(writes, 'node')} may be down for {default}"
+        f" {strong} for strong calls"
     )
 
 

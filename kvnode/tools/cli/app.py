@@ -18,6 +18,7 @@ import re
 import signal
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -76,7 +77,7 @@ SECTIONS = {
     "Stores": ("stores", "export", "import", "backup", "restore", "salvage"),
     "Security": ("certs", "token", "reload"),
     "Fault injection": ("kill", "pause", "resume", "restart", "partition", "heal"),
-    "Learning": ("lab",),
+    "Learning": ("lab", "help"),
     "Server processes": ("node", "gateway", "component"),
 }
 _SYNONYMS = {
@@ -88,11 +89,14 @@ _SYNONYMS = {
     "serve": "up",
     "stop": "down",
     "shutdown": "down",
+    "unpause": "resume",
 }
 """Maps command names of other stores to their kvnode equivalents, to suggest one for an unknown command.
 
 A suggestion based on spelling alone would offer `get` for `set`.
 """
+_NODE_COMMANDS = {"up": "restart", "down": "kill"}
+"""For each command that acts on the whole cluster, the one to suggest if a node is named, as in `stop n1`."""
 
 
 class _StdoutClosedError(Exception):
@@ -114,8 +118,11 @@ class _Commands(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Look up a command, and suggest the closest one for an unknown name."""
-        name = args[0]
+        name, node = args[0], "".join(args[1:2])
         near = [_SYNONYMS[name]] if name in _SYNONYMS else difflib.get_close_matches(name, self.commands, 1)
+        if near and near[0] in _NODE_COMMANDS and node and not node.startswith("-"):
+            problem = f"{name} acts on the whole cluster" if name in self.commands else f"unknown command {name}"
+            raise click.UsageError(f"{problem}; did you mean {_NODE_COMMANDS[near[0]]} {node}?", ctx)
         if name not in self.commands and near:
             raise click.UsageError(f"unknown command {name}; did you mean {near[0]}?", ctx)
         return super().resolve_command(ctx, args)
@@ -172,6 +179,17 @@ for _commands in (reads, writes, bulk, ring, apply, faults, gateway, security):
         cli.add_command(_command)
 for _command in (transact, lock, status, usage, hot, init, repair, compact, salvage, lab):
     cli.add_command(_command)
+
+
+@cli.command("help", short_help="Show the help of a command.")
+@click.argument("name", metavar="[COMMAND]", required=False)
+@click.pass_context
+def show_help(context: click.Context, name: str | None) -> None:
+    """Show the help of COMMAND, or list all commands."""
+    context = context.find_root()
+    if name and (found := cli.resolve_command(context, [name])[1]):
+        context = click.Context(found, context, name)
+    output.echo(context.get_help())
 
 
 def main() -> NoReturn:
@@ -322,6 +340,13 @@ def node(node_id: str, config: Path, accept_data_loss: bool, backup: str | None,
     help="Number of nodes; auto means one per core, and at least 3. Default: as configured, or 3.",
 )
 @replication_options
+@click.option(
+    "--store",
+    "stores",
+    metavar="NAME",
+    multiple=True,
+    help="Also declare this store, so that the gateway serves it; may be repeated.",
+)
 @click.option("--config", type=click.Path(path_type=Path), help="The cluster file to start. Default: see above.")
 @click.option(
     "--data-dir",
@@ -329,7 +354,10 @@ def node(node_id: str, config: Path, accept_data_loss: bool, backup: str | None,
     help="Directory for data, logs and the last-used configuration. Default: from the cluster file.",
 )
 @click.option(
-    "--detach", is_flag=True, help="Run in the background; stop with `kvnode down`. Returns once all nodes are serving."
+    "-d",
+    "--detach",
+    is_flag=True,
+    help="Run in the background; stop with `kvnode down`. Returns once all nodes are serving.",
 )
 @click.option("--no-gateway", is_flag=True, help="Do not start the Dapr-compatible API (HTTP on 3500, gRPC on 50001).")
 @click.option("--proxied", is_flag=True, help="Connect the nodes through proxies, as `kvnode partition` requires.")
@@ -344,6 +372,7 @@ def node(node_id: str, config: Path, accept_data_loss: bool, backup: str | None,
 def up(
     nodes: int | None,
     replication: Replication,
+    stores: tuple[str, ...],
     config: Path | None,
     data_dir: Path | None,
     detach: bool,
@@ -369,16 +398,19 @@ def up(
     default store's. Once a cluster has data, `kvnode apply` changes its nodes and replicas. Until then, a file that
     differs in those does not change W and R either.
     """
-    from kvnode.local import plan
+    from kvnode.local import edits, plan
     from kvnode.local import supervisor as supervision
     from kvnode.local.network import Network
 
-    planned = plan.make(config, data_dir, nodes, replication)
+    planned = plan.make(config, data_dir, nodes, replication, stores)
     if nodes == plan.AUTO and len(planned.nodes) < (cores := plan.cores()):
         output.notice(
             f"{planned.data_dir} was created with {len(planned.nodes)} nodes and keeps that size, although there are"
             f" {cores} cores; add a node with `kvnode join NODE`"
         )
+    if not statefile.is_supervised(planned.data_dir) and (before := plan.last_served(planned.data_dir)):
+        for edit in edits.of_stores(before, planned):
+            output.line(f"changing {edit}")
     if backup is not None:
         plan.prepare(planned, with_gateway=not no_gateway)  # a port in use is reported before the long build
         _restore(planned, [each.id for each in planned.nodes], backup)
@@ -392,6 +424,7 @@ def up(
         os.environ[HOLD_REPAIR_VARIABLE] = "1"  # every node inherits it, also one that restarts or joins
     if detach:
         extra_options = [*start_options, *(["--proxied"] if proxied else []), *(["--no-gateway"] if no_gateway else [])]
+        extra_options += [f"--store={name}" for name in stores]
         _up_detached(planned, plan.find_source(config, data_dir), nodes, [*replication.options(), *extra_options])
         return
     network = Network(planned) if proxied else None
@@ -434,13 +467,12 @@ def _print_processes(config: Config, reply: dict[str, Any], warn: Callable[[str]
     """
     from kvnode.tools.admin import store_summary
 
-    directory, children = config.data_dir, statefile.parse_children(reply)
-    rows = [(child.id, child.state, child.address, child.pid or "-", child.log) for child in children]
-    _echo(output.table(("node", "state", "address", "pid", "log"), rows))
+    directory, children = _shortened(config.data_dir), statefile.parse_children(reply)
+    metrics = reply.get("metrics", {})
+    rows = [(child.id, child.state, child.address, child.pid or "-", metrics.get(child.id, "-")) for child in children]
+    _echo(output.table(("node", "state", "address", "pid", "metrics"), rows))
     for line in store_summary.quorum_lines({name: asdict(store) for name, store in config.stores.items()}):
         _echo(line)
-    for name, url in reply.get("metrics", {}).items():
-        _echo(f"metrics of {name}: {url}")
     for child in children:
         if child.state != "serving":
             reason = reply["last_words"].get(child.id) or " and logged nothing"
@@ -448,8 +480,19 @@ def _print_processes(config: Config, reply: dict[str, Any], warn: Callable[[str]
     if reply.get("page"):
         _echo(f"live page: {reply['page']}")
     running = any(child.pid for child in children)
-    _echo(f"cluster in {directory}" if running else f"no node of the cluster in {directory} could be started")
+    if running:
+        _echo(f"cluster in {directory}")
+        _echo(f"logs in {directory / statefile.LOGS}")
+    else:
+        _echo(f"no node of the cluster in {directory} could be started")
     return running
+
+
+def _shortened(directory: Path) -> Path:
+    """Return `directory` relative to the current one if it lies below that."""
+    with suppress(ValueError, FileNotFoundError):
+        return directory.relative_to(Path.cwd())
+    return directory
 
 
 def _up_detached(planned: Config, config: Path | None, nodes: int | None, extra_options: list[str]) -> None:
@@ -462,7 +505,7 @@ def _up_detached(planned: Config, config: Path | None, nodes: int | None, extra_
     options += ["--nodes", str(len(planned.nodes))] if nodes is not None else []
     reply = daemon.start(planned, options + extra_options)
     if _print_processes(planned, reply, output.notice):
-        _echo(f"stop it with {statefile.down_command(directory)}")
+        _echo(f"stop it with {statefile.down_command(_shortened(directory))}")
         warn_about_budgets(directory)
     if any(child.state != "serving" for child in statefile.parse_children(reply)):
         sys.exit(FAILED)

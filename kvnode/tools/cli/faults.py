@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import click
@@ -21,33 +22,46 @@ REQUEST_TIMEOUT_S = 100.0
 
 
 def _node_command(what: str, short_help: str, text: str, timeout_s: float = REQUEST_TIMEOUT_S) -> click.Command:
-    """Build a command that sends the supervisor a request for one node, and prints the node's new state."""
+    """Build a command that sends the supervisor a request for each named node, and prints the node's new state."""
 
     @command(what, short_help=short_help, help=text)
-    @click.argument("node_id", metavar="NODE")
+    @click.argument("names", metavar="NODE...", nargs=-1, required=True)
     @config_option
     @data_dir_option
-    def run(node_id: str, config: Path | None, data_dir: Path | None) -> None:
-        reply = statefile.send_request(target.find_directory(config, data_dir), timeout_s, do=what, node=node_id)
-        state = next((child for child in statefile.parse_children(reply) if child.id == node_id), None)
-        if state is None:  # the supervisor drops a stopped node that had not joined the ring yet
-            output.echo(f"{node_id}: gone")
-        else:
-            output.echo(f"{node_id}: {state.state}" + (f" (pid {state.pid})" if state.pid else ""))
+    def run(names: tuple[str, ...], config: Path | None, data_dir: Path | None) -> None:
+        request = partial(statefile.send_request, target.find_directory(config, data_dir), timeout_s)
+        known = [child.id for child in statefile.parse_children(request(do="status"))]
+        for name in names:  # a mistyped name must not leave half of the fault injected
+            statefile.check_child(name, known)
+        failures = []
+        for name in dict.fromkeys(names):
+            try:
+                children = statefile.parse_children(request(do=what, node=name))
+            except statefile.LocalError as error:
+                failures.append(str(error))
+                continue
+            state = next((child for child in children if child.id == name), None)
+            if state is None:  # the supervisor drops a stopped node that had not joined the ring yet
+                output.echo(f"{name}: gone")
+            else:
+                output.echo(f"{name}: {state.state}" + (f" (pid {state.pid})" if state.pid else ""))
+        if failures:
+            raise statefile.LocalError("\n".join(failures))
 
     return run
 
 
 @command(short_help="Partition the network between nodes.")
-@click.argument("sides", metavar="A,B/C")
+@click.argument("sides", metavar="A,B/C", nargs=-1, required=True)
 @click.option("--one-way", is_flag=True, help="Drop only the traffic from the first side to the others.")
 @config_option
 @data_dir_option
-def partition(sides: str, one_way: bool, config: Path | None, data_dir: Path | None) -> None:
+def partition(sides: tuple[str, ...], one_way: bool, config: Path | None, data_dir: Path | None) -> None:
     """Partition the network between the nodes of a local cluster started with `kvnode up --proxied`.
 
     \b
     n1,n2/n3      two sides; same as n3, because the unlisted nodes form one more side
+    n4 n5         each argument is a side, so this isolates each of the two
     n1,n2/n2,n3   a bridge: n2 reaches both n1 and n3
 
     Two nodes can communicate only if they share a side. Clients still reach every node. A new partition replaces the
@@ -57,7 +71,7 @@ def partition(sides: str, one_way: bool, config: Path | None, data_dir: Path | N
 
     directory = target.find_directory(config, data_dir)
     names = [node.id for node in statefile.running(directory).nodes]
-    cuts = links_to_cut(parse_sides(sides, names), one_way=one_way)
+    cuts = links_to_cut(parse_sides("/".join(sides), names), one_way=one_way)
     reply = statefile.send_request(directory, REQUEST_TIMEOUT_S, do="cut", links=sorted(cuts))
     output.echo(f"cut: {describe(map(tuple, reply['cuts'])) or 'nothing'}; undo this with `kvnode heal`")
 
@@ -74,19 +88,19 @@ def heal(config: Path | None, data_dir: Path | None) -> None:
 COMMANDS = (
     _node_command(
         "kill",
-        "Kill a node.",
-        "Kill a node of a local cluster with SIGKILL. It stays down until `kvnode restart`.",
+        "Kill nodes.",
+        "Kill nodes of a local cluster with SIGKILL. They stay down until `kvnode restart`.",
     ),
     _node_command(
         "pause",
-        "Pause a node.",
-        "Pause a node of a local cluster with SIGSTOP. It keeps its connections open but stops replying.",
+        "Pause nodes.",
+        "Pause nodes of a local cluster with SIGSTOP. They keep their connections open but stop replying.",
     ),
-    _node_command("resume", "Resume a paused node.", "Resume a paused node of a local cluster with SIGCONT."),
+    _node_command("resume", "Resume paused nodes.", "Resume paused nodes of a local cluster with SIGCONT."),
     _node_command(
         "restart",
-        "Restart a node.",
-        "Restart a node of a local cluster, draining it first if it is running. Returns once the node is serving.",
+        "Restart nodes.",
+        "Restart nodes of a local cluster in turn, draining those that are running. Returns once they are serving.",
         RESTART_TIMEOUT_S,
     ),
     partition,

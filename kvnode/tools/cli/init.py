@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 from functools import wraps
 from pathlib import Path
@@ -12,11 +11,10 @@ from typing import Any
 
 import click
 
-from kvclient import ConfigError
 from kvnode import config as configuration
-from kvnode.config import Config, NodeConfig, starter
+from kvnode.config import DEFAULT_STORE, Config, NodeConfig, starter
 from kvnode.config.schema import first_duplicate
-from kvnode.local import plan, saved_config, statefile
+from kvnode.local import plan
 from kvnode.local.replication import Replication
 from kvnode.tools.admin import output
 from kvnode.tools.cli.base import command
@@ -24,6 +22,7 @@ from kvnode.util import destination, shell
 
 _ZONE = re.compile(r"[\w.:/-]{1,64}")
 LOCAL_HOST = "127.0.0.1"
+_LOCAL = "on one machine. `kvnode up` starts it."
 
 
 class NodeCount(click.IntRange):
@@ -87,12 +86,16 @@ def init(
     """Write a cluster file with the nodes, N, W, R and the stores. FILE defaults to ./cluster.toml.
 
     By default the file describes three nodes on this machine, the same cluster that `kvnode up` starts without a file.
+    If the folder already has a cluster, the file describes that one, and the options change it.
+
     With --hosts it describes a cluster on several machines that keeps the replicas of each key on different hosts, with
     one node per core unless --nodes is given. With --zone, the replicas spread over the zones first, and then over the
     hosts of each zone. An existing file is never overwritten.
     """
     if zones and hosts is not None:
         raise click.UsageError("--hosts and --zone cannot be combined; list every host under its --zone")
+    folder = Path() if destination.is_stdout(file) else file.parent
+    existing = None if zones or hosts is not None else plan.last_served(folder / plan.DEFAULT_DATA_DIR)
     enough = max(plan.NODES_DEFAULT, replication.replicas or 0)  # at least one node per replica, even with few cores
     # Data directories are named after nodes, so the options that release 0.5 accepted must keep their names.
     names_by_host = nodes is not None and (nodes == plan.AUTO or nodes >= plan.NODES_DEFAULT) and not replication.given
@@ -103,16 +106,59 @@ def init(
         where = f"{per_host} on each host."
     else:
         count = max(enough, plan.cores()) if nodes == plan.AUTO else nodes or enough
-        config, where = plan.default(count), "on one machine. `kvnode up` starts it."
-        with suppress(ConfigError):  # the file must fit a cluster that was started here, whose partitions are fixed
-            started = saved_config.load(file.parent / plan.DEFAULT_DATA_DIR / statefile.CONFIG_FILE)
-            config = replace(config, partitions=started.partitions)
+        config, where = plan.default(count), _LOCAL
+    if existing is not None:
+        least = len(config.nodes) if nodes == plan.AUTO else replication.replicas or 0
+        config = _based_on(existing, config, nodes or max(least, len(existing.nodes)))
+        where = _LOCAL
     title = f"A cluster of {output.counted(len(config.nodes), 'node')}, {where}"
     text = starter.cluster_file(replication.applied_to(config), title, is_full=full)
     config = configuration.parse(text, file.parent)
     # The file holds no secrets, and the nodes may run as a different user.
     destination.write_new(file, text.encode(), "init", mode=0o644)
-    output.echo(_next_steps(file, config), err=destination.is_stdout(file))
+    report = _next_steps(file, config) if existing is None else _comparison(file, config, existing)
+    output.echo(report, err=destination.is_stdout(file))
+
+
+def _based_on(existing: Config, new: Config, count: int) -> Config:
+    """Return the `existing` cluster with `count` nodes. `new` is what the options describe in an empty folder.
+
+    A store with settings of its own is left out. It came from an earlier file, and a script that rebuilds that file
+    appends its table again.
+    """
+    usual = (each for each in (new.nodes, plan.default(count).nodes) if set(existing.nodes) <= set(each))
+    default = existing.stores[DEFAULT_STORE]
+    stores = {
+        name: store
+        for name, store in existing.stores.items()
+        if name in new.stores or store == default.inherited_by(name)
+    }
+    config = replace(existing, nodes=plan.resized(next(usual, existing.nodes), count), stores=stores)
+    replicas = min(count, plan.NODES_DEFAULT)
+    was_capped = default.replicas == len(existing.nodes) < replicas
+    return Replication(replicas).applied_to(config) if was_capped else config
+
+
+def _comparison(file: Path, config: Config, existing: Config) -> str:
+    """Describe how `config`, the content of the new `file`, differs from the `existing` cluster."""
+    from kvnode.local import edits
+
+    sizes = {
+        "nodes": (len(existing.nodes), len(config.nodes)),
+        "replicas": (existing.stores[DEFAULT_STORE].replicas, config.stores[DEFAULT_STORE].replicas),
+    }
+    lines = [
+        *(f"{name}: {was} -> {now}" for name, (was, now) in sizes.items() if was != now),
+        *edits.of_stores(existing, config),
+        *edits.of_users(existing, config),
+        *(f"{key} has its default" for key in existing.restart_keys(config)),
+    ]
+    title = f"{file} describes the cluster in {file.parent / plan.DEFAULT_DATA_DIR}"
+    if not lines:
+        return title
+    apply = shell.command("apply", *(() if file == plan.DEFAULT_CONFIG else ("--config", file)))
+    changes = [f"  {line}" for line in lines]
+    return output.paragraphs([f"{title}, with these changes:", *changes, f"run {apply} while the cluster is up"])
 
 
 def _on_hosts(hosts: list[tuple[str, str]], nodes: int) -> list[NodeConfig]:

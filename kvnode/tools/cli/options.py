@@ -191,6 +191,11 @@ consistency_option = click.option(
 write_options = _options(
     store_options,
     consistency_option,
+    click.option(
+        "--concurrency",
+        type=click.Choice(["last-write", "first-write"]),
+        help="With first-write, a key that exists changes only with its --etag. Default: the store's setting.",
+    ),
     click.option("--etag", help="Proceed only if this is the key's current ETag; otherwise exit with code 3."),
     click.option("-w", metavar="N|any", help="Number of acknowledgements that an eventual write waits for."),
     json_option,

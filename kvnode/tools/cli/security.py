@@ -113,6 +113,8 @@ def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
     Clients that are no longer authorized are disconnected immediately. Edits of store settings apply to the whole
     cluster, as after a restart. A store whose replicas were edited keeps its N, W and R until `kvnode apply`. On other
     hosts, send SIGHUP to each node.
+
+    The file replaces the options -w, -r and --store of `kvnode up`. The command lists what changes.
     """
     from kvnode.tools.admin.budget_notices import warn_about_budgets
 
@@ -122,6 +124,8 @@ def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
     output.echo(
         f"{node or 'every node'} is reloading its certificates, and the users and stores in {file}; see its log"
     )
+    for edit in reply.get("edits", ()):  # a supervisor of release 0.6 reports none
+        output.line(edit)
     for each in reply["nodes"]:
         if each["state"] in ("down", "paused") and node in ("", each["id"]):
             output.notice(f"{each['id']} is {each['state']} and will reload when it is running again")

@@ -239,8 +239,8 @@ def delete(
         return
     if prefix == "":
         raise click.UsageError("an empty --prefix would delete every key of the store; to do that, use --everything")
-    if "etag" in given:
-        raise click.UsageError("--etag applies to one KEY, so it cannot be combined with --prefix or --everything")
+    if option := next((name for name in ("etag", "concurrency") if name in given), None):
+        raise click.UsageError(f"--{option} applies to one KEY, so it cannot be combined with --prefix or --everything")
     start = prefix or ""
     if not yes and output.is_terminal(sys.stdin) and output.is_terminal(sys.stderr):
         _confirm(cluster, start)

@@ -74,7 +74,7 @@ def test_each_other_way_to_put_has_the_option_or_leaves_it_out_on_purpose(place:
 
 def test_the_command_has_the_option_or_leaves_it_out_on_purpose() -> None:
     flags = {flag.lstrip("-").replace("-", "_") for parameter in command.params for flag in parameter.opts}
-    assert set(OPTIONS) - flags == {"concurrency", "r", "exactly_once", "operation_id"}
+    assert set(OPTIONS) - flags == {"r", "exactly_once", "operation_id"}
 
 
 @pytest.mark.parametrize("option", OPTIONS)

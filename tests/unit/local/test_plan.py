@@ -163,8 +163,9 @@ def run_init(*arguments: str) -> None:
 
 def served(config: configuration.Config) -> None:
     """Create what an older `kvnode up` leaves behind: the cluster file, and a node directory without a saved ring."""
+    name = config.nodes[0].id
     directory = DataDirectory.open(
-        config.data_dir / "n1", cluster=config.cluster_name, node="n1", random_bits=lambda bits: bits, volatile=False
+        config.data_dir / name, cluster=config.cluster_name, node=name, random_bits=lambda bits: bits, volatile=False
     )
     directory.mark_bound()
     directory.close()
@@ -265,3 +266,45 @@ def test_an_exposed_gateway_without_a_token_is_rejected(tmp_path: Path, monkeypa
     assert not config.data_dir.exists()
     monkeypatch.setenv(configuration.TOKEN_VARIABLE, "secret")
     plan.prepare(config, with_gateway=True)
+
+
+@pytest.mark.parametrize("full", [(), ("--full",)])
+@pytest.mark.parametrize(("nodes", "given"), [(1, ()), (3, (3, 2, 2)), (5, (5, 3, 3)), (9, (2, 2))])
+def test_up_init_up_keeps_the_cluster(nodes, given, full, caplog, capsys) -> None:
+    started = plan.make(nodes=nodes, replication=Replication(*given), stores=["redis-store", "sets"])
+    assert (started.stores["redis-store"].w, started.stores["sets"].type) == (started.stores["default"].w, "set")
+    served(started)
+    assert plan.make() == started
+    run_init(*full)
+    assert capsys.readouterr().out == "cluster.toml describes the cluster in .kvnode\n"
+    assert (plan.make(), caplog.text) == (started, "")
+
+
+@pytest.mark.parametrize("first", ["", "--nodes 3", "--nodes 5 --replicas 3"])
+@pytest.mark.parametrize(("second", "count"), [("--nodes 6", 6), ("--replicas 7", 7), ("--nodes 2", 2)])
+def test_init_resizes_the_cluster_of_its_folder(first: str, second: str, count: int) -> None:
+    run_init(*first.split())
+    served(started := plan.make(replication=Replication(w=2)))
+    plan.DEFAULT_CONFIG.unlink()
+    run_init(*second.split())
+    file = configuration.load(plan.DEFAULT_CONFIG)
+    assert (len(file.nodes), file.partitions, file.stores["default"].w) == (count, started.partitions, 2)
+    assert file.nodes[: len(started.nodes)] == started.nodes[:count]
+
+
+def test_init_names_the_settings_of_an_earlier_file_that_it_omits(capsys) -> None:
+    run_init()
+    edits = "[stores.cache]\nttl = 60\n[gateway]\nhttp_port = 3600\n"
+    plan.DEFAULT_CONFIG.write_text(text := plan.DEFAULT_CONFIG.read_text() + edits)
+    served(plan.make())
+    run_init("again.toml")
+    assert Path("again.toml").read_text() + edits == text
+    said = capsys.readouterr().out
+    assert "[stores.cache] is removed" in said
+    assert "[gateway] http_port has its default" in said
+
+
+def test_an_invalid_store_is_refused_also_for_a_stored_cluster() -> None:
+    served(plan.make())
+    with pytest.raises(ConfigError, match="a store name must be"):
+        plan.make(stores=[""])

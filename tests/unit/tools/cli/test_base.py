@@ -41,3 +41,28 @@ def test_version_names_the_build_and_keeps_the_line_that_programs_parse(monkeypa
     out, err = capsys.readouterr()
     assert out == f"kvnode {__version__}{suffix}\n"
     assert ("pure Python" in err, "compiled" in out + err) == (not is_compiled, is_compiled)
+
+
+@pytest.mark.parametrize(
+    ("typed", "suggested"),
+    [
+        ("stop n1", "kill n1"),
+        ("down n1", "kill n1"),
+        ("start n1", "restart n1"),
+        ("stop", "down"),
+        ("start -d", "up"),
+        ("unpause n1", "resume"),
+        ("help set", "put"),
+    ],
+)
+def test_the_suggestion_depends_on_whether_a_node_is_named(typed: str, suggested: str) -> None:
+    with pytest.raises(click.UsageError, match=rf"did you mean {suggested}\?"):
+        cli.main(typed.split(), standalone_mode=False)
+
+
+@pytest.mark.parametrize("name", [[], ["put"], ["lab"]])
+def test_the_help_command_prints_what_the_option_prints(name, capsys) -> None:
+    cli.main([*name, "--help"], standalone_mode=False)
+    expected = capsys.readouterr().out
+    cli.main(["help", *name], standalone_mode=False)
+    assert capsys.readouterr().out == expected
