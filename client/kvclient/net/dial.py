@@ -7,9 +7,7 @@ eyeballs").
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import os
-import socket
 from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any
@@ -18,6 +16,7 @@ from kvclient.errors import ConfigError, NotConnected
 from kvclient.net.addresses import Address
 from kvclient.net.connection import NodeConnection
 from kvclient.net.credentials import Credentials
+from kvclient.net.resolver import ResolveError, resolve
 
 STAGGER_S = 0.25
 """Delay before the host's next IP address is tried in parallel."""
@@ -28,8 +27,13 @@ async def dial(
 ) -> NodeConnection:
     """Connect, perform the handshake, and return the connection; `link.welcomed` holds the node's WELCOME fields.
 
-    Raises NotConnected with the reason. Its `retryable` is True if the failure may be temporary.
+    The name lookup and the connection may each take `timeout_s`. Raises NotConnected with the reason. Its `retryable`
+    is True if the failure may be temporary.
     """
+    try:
+        hosts = await resolve(address.host, timeout_s)
+    except ResolveError as error:
+        raise NotConnected(f"the host of {address} {error}") from error
     deadline_s = asyncio.get_running_loop().time() + timeout_s
 
     async def attempt(host: str) -> NodeConnection | NotConnected:
@@ -40,32 +44,10 @@ async def dial(
         except NotConnected as error:
             return error
 
-    hosts = await _resolve(address, timeout_s)
     outcome = await (attempt(hosts[0]) if len(hosts) == 1 else _race(attempt, hosts))
     if isinstance(outcome, NodeConnection):
         return outcome
     raise outcome
-
-
-async def _resolve(address: Address, timeout_s: float) -> list[str]:
-    """Resolve a host to its IP addresses, in order of preference. Raises NotConnected."""
-    try:
-        ipaddress.ip_address(address.host)
-    except ValueError:
-        pass
-    else:
-        return [address.host]
-    try:
-        async with asyncio.timeout(timeout_s):
-            found = await asyncio.get_running_loop().getaddrinfo(
-                address.host, address.port, type=socket.SOCK_STREAM, proto=socket.IPPROTO_TCP
-            )
-    except TimeoutError as error:
-        raise NotConnected(f"the host of {address} did not resolve within {timeout_s:g} seconds") from error
-    except (OSError, UnicodeError) as error:  # UnicodeError: the host name is malformed
-        reason = getattr(error, "strerror", None) or error
-        raise NotConnected(f"the host of {address} does not resolve ({reason}): check its name") from error
-    return list(dict.fromkeys(str(info[4][0]) for info in found))
 
 
 async def _race(

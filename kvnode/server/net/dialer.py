@@ -30,6 +30,7 @@ from contextlib import AsyncExitStack
 from statistics import median
 from typing import Any, Final, NamedTuple
 
+from kvclient.net.resolver import ResolveError, connect_to_any, resolve
 from kvclient.wire import codes
 from kvnode.config import Limits
 from kvnode.server.messages import WELCOME_FIELDS, HeartbeatReply, Hello, Message, MessageError, Ping, Pong
@@ -422,19 +423,22 @@ class Dialer:
         host, port = peer.host, peer.port
         if peer.failures % 2:
             host, port = self.alternate_addresses.get(peer.index, (host, port))
+        create_connection, timeout_s = asyncio.get_running_loop().create_connection, self._limits.handshake_timeout_s
         try:
-            async with asyncio.timeout(self._limits.handshake_timeout_s):
+            addresses = await resolve(host, timeout_s)
+            async with asyncio.timeout(timeout_s):
                 try:
-                    await asyncio.get_running_loop().create_connection(lambda: self._wrap(link), host, port)
+                    await connect_to_any(addresses, lambda ip: create_connection(lambda: self._wrap(link), ip, port))
                 except BaseException:
                     if link in self._ticker.links:  # it had just connected, and uvloop closes it without a callback
                         link.connection_lost(None)
                     raise
-        except (OSError, UnicodeError) as error:  # includes TimeoutError
+        except (OSError, UnicodeError) as error:  # includes ResolveError and TimeoutError
             if link is peer.successor:  # keep the current link; the next heartbeat retries
                 peer.successor = None
                 return
-            self._retry(peer, str(error) or "connection timed out")
+            reason = f"its host {error}" if isinstance(error, ResolveError) else str(error)
+            self._retry(peer, reason or "connection timed out")
             self._handler.on_unreachable(peer.index)
         finally:
             peer.attempt = None

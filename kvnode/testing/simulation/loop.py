@@ -76,6 +76,9 @@ class SimUnhandledError(SimError):
 class SimLoop(asyncio.AbstractEventLoop):
     """The event loop that runs all simulated processes on virtual time."""
 
+    connects_by_name = True
+    """Makes `kvclient.net.resolver` skip its lookups, because the simulated network addresses hosts by name."""
+
     def __init__(self, rng: random.Random, *, fifo: bool = False) -> None:
         self.fifo = fifo
         self.now_s = EPOCH_S
@@ -394,10 +397,6 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     def run_in_executor(self, *_: Any) -> Any:  # type: ignore[override]
         raise NotImplementedError("threads cannot be simulated deterministically; call the function directly")
-
-    async def getaddrinfo(self, host: Any, port: Any, **_: Any) -> Any:
-        """Return the host name unresolved, because the simulated network addresses hosts by name."""
-        return [(0, 0, 0, "", (host, port))]
 
     async def create_connection(self, protocol_factory: Any, host: Any = None, port: Any = None, **_: Any) -> Any:
         return await self.network.connect(self.current, protocol_factory, (host, port))

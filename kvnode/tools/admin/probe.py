@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-import socket
 import ssl
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple, cast
@@ -17,6 +16,7 @@ from typing import Any, NamedTuple, cast
 from kvclient import AccessDenied
 from kvclient.internal import Table
 from kvclient.net import credentials
+from kvclient.net.resolver import ResolveError, connect_to_any, resolve
 from kvclient.net.tls import certificate_uri, describe_error
 from kvclient.wire import client_messages as m
 from kvclient.wire import codes
@@ -26,6 +26,8 @@ from kvclient.wire.status import NodeStatus
 FRAME_BYTES_MAX = 16 << 20
 _read = m.reader(m.HANDSHAKES, m.CLIENT_REPLIES)
 TIMEOUT_S = 2.0
+LOOKUP_TIMEOUT_S = 6.0
+"""Timeout for a name lookup. The system's resolver waits 5 seconds for a dead name server before it asks the next."""
 CHANGE_TIMEOUT_S = 10.0
 """Timeout for a membership change request.
 
@@ -160,10 +162,13 @@ async def request(host: str, port: int, cluster: str, query: m.Message | None, t
     """Connect to a node, send one client request and return the reply. With None, only connect. Raises ProbeError."""
     address = f"{host}:{port}"
     try:
+        addresses = await resolve(host, max(timeout_s, LOOKUP_TIMEOUT_S))
         async with asyncio.timeout(timeout_s):
             context = (identity := credentials.find()).context()
-            reader, writer = await asyncio.open_connection(host, port, ssl=context)
+            reader, writer = await connect_to_any(addresses, lambda ip: asyncio.open_connection(ip, port))
             try:
+                if context:
+                    await writer.start_tls(context, server_hostname=host)
                 if context and (
                     problem := credentials.check_node_uri(certificate_uri(writer.get_extra_info("peercert")))
                 ):
@@ -177,11 +182,11 @@ async def request(host: str, port: int, cluster: str, query: m.Message | None, t
         raise ProbeError(f"the server at {address} is not a kvnode server: {error}") from error
     except ssl.SSLError as error:
         raise ProbeError(f"TLS connection to {address} failed: {describe_error(error)}") from error
-    except socket.gaierror as error:
-        raise ProbeError(f"the host of {address} does not resolve: {error.strerror}") from error
+    except ResolveError as error:
+        raise ProbeError(f"the host of {address} {error}") from error
     except OSError as error:
         reason = os.strerror(error.errno) if error.errno else error
-        state = "down" if error.errno in (errno.ECONNREFUSED, None) else "unreachable"  # None: several addresses
+        state = "down" if error.errno in (errno.ECONNREFUSED, None) else "unreachable"  # None: closed during TLS
         raise ProbeError(f"cannot connect to {address}: {reason}", state) from error
     except EOFError as error:
         raise ProbeError(f"{address} closed the connection: it is not a kvnode server, or it is stopping") from error

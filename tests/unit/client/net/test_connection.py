@@ -8,6 +8,7 @@ import logging
 from typing import Any
 
 import pytest
+from unit.name_server import name_server
 
 import kvclient
 from kvclient.net import connection, liveness
@@ -86,7 +87,10 @@ async def test_all_refused_is_set_only_if_every_address_refuses_the_connection()
 
 
 async def test_an_unresolvable_host_is_reported_as_such() -> None:
-    with pytest.raises(kvclient.NotConnected, match=r"nowhere\.invalid:7401 does not resolve") as refused:
+    with (
+        name_server(),
+        pytest.raises(kvclient.NotConnected, match=r"nowhere\.invalid:7401 does not resolve") as refused,
+    ):
         await kvclient.connect("nowhere.invalid:7401").once()
     assert "connection refused" not in str(refused.value)
     assert not refused.value.all_refused
@@ -105,22 +109,16 @@ async def test_connect_waits_for_a_cluster_that_is_still_starting(cluster: Any) 
 
 
 @pytest.mark.parametrize("is_refused", [False, True])
-async def test_the_next_ip_address_is_tried_while_the_first_is_unresponsive(
-    cluster: Any, monkeypatch: pytest.MonkeyPatch, is_refused: bool
-) -> None:
+async def test_the_next_ip_address_is_tried_while_the_first_is_unresponsive(cluster: Any, is_refused: bool) -> None:
     """RFC 8305: the first and the last address accept the connection but never respond."""
     port = cluster.nodes[0].port
     silent = [await asyncio.start_server(lambda *_: None, f"127.0.0.{last}", port) for last in (2, 3)]
     if is_refused:
         silent[0].close()
 
-    async def resolve(host: str, port: int, **_: Any) -> list[Any]:
-        assert host == "kvnode.example"
-        return [(0, 0, 0, "", (f"127.0.0.{last}", port)) for last in (2, 1, 3)]
-
-    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", resolve)
-    async with kvclient.connect(f"kvnode.example:{port}", connect_timeout=60) as kv:
-        await kv.put("k", 1)
+    with name_server({"kvnode.example": [f"127.0.0.{last}" for last in (2, 1, 3)]}):
+        async with kvclient.connect(f"kvnode.example:{port}", connect_timeout=60) as kv:
+            await kv.put("k", 1)
     for server in silent:
         server.close()
 

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from unit.fakes import ManualClock, ManualTimers, manual_runtime
+from unit.name_server import name_server
 from unit.server.net import harness
 from unit.server.net.harness import (
     NODE,
@@ -132,7 +135,7 @@ class DialerFixture:
 
 
 @contextlib.asynccontextmanager
-async def open_dialer(*, listen: bool = True, **limits: Any) -> AsyncIterator[DialerFixture]:
+async def open_dialer(*, listen: bool = True, host: str = "127.0.0.1", **limits: Any) -> AsyncIterator[DialerFixture]:
     runtime, clock, timers = manual_runtime()
     calls: asyncio.Queue[RawPeer] = asyncio.Queue()
     remotes: list[RawPeer] = []
@@ -147,7 +150,7 @@ async def open_dialer(*, listen: bool = True, **limits: Any) -> AsyncIterator[Di
     if not listen:
         tcp_server.close()
     handler = RecordingPeerHandler()
-    peers = Dialer({0: ("127.0.0.1", port)}, handler, Limits(**limits), runtime, harness.mode.dialled)
+    peers = Dialer({0: (host, port)}, handler, Limits(**limits), runtime, harness.mode.dialled)
     await peers.start()
     try:
         yield DialerFixture(peers, handler, clock, timers, calls)
@@ -585,3 +588,32 @@ async def test_close_sends_goodbye_on_every_link_and_stops_dialling() -> None:
         assert ("lost", 0, "shutdown") in one.handler.received
         assert one.peers.links == [None]
         assert one._dials_s() == []
+
+
+async def test_a_lookup_that_fails_after_its_attempt_has_timed_out_does_not_reach_the_loop() -> None:
+    raised: list[Any] = []
+    asyncio.get_running_loop().set_exception_handler(lambda loop, context: raised.append(context))
+    host = f"slow-{uuid4()}.test"
+    with name_server() as names:
+        async with open_dialer(host=host, handshake_timeout_s=0.01) as dialer:
+
+            async def next_error() -> str:
+                before = dialer.handler.unreachable
+                dialer.peers.nudge(0)
+                await dialer.handler.until(lambda: dialer.handler.unreachable > before)
+                return dialer.peers.outage(0).last_error
+
+            for _ in range(3):
+                assert "its host did not resolve within" in await next_error()
+            assert names.lookups[host] <= 1
+            names.replies.set()
+            while "its host does not resolve" not in await next_error():
+                pass
+    gc.collect()
+    assert not raised
+
+
+async def test_the_next_address_of_a_peer_is_tried_if_the_first_refuses() -> None:
+    with name_server({"two-families.test": ["::1", "127.0.0.1"]}):
+        async with open_dialer(host="two-families.test") as dialer:
+            await dialer.established()
