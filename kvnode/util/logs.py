@@ -13,8 +13,10 @@ import re
 import sys
 from contextlib import suppress
 from datetime import UTC, datetime
+from types import TracebackType
 
 from kvnode import __version__, is_compiled
+from kvnode.util.log_writer import LogWriter
 from kvnode.util.sanitize import sanitize, sanitize_line
 
 LEVELS = ("debug", "info", "warning", "error")
@@ -70,13 +72,16 @@ def _trace(formatter: logging.Formatter, record: logging.LogRecord) -> str:
     return formatter.formatException(record.exc_info) if record.exc_info and record.exc_info[0] else ""
 
 
-def configure(name: str, level: str, *, as_json: bool, is_kept: bool) -> None:
+def configure(name: str, level: str, *, as_json: bool, is_kept: bool, is_server: bool = False) -> None:
     """Configure logging for this process, labelling each line with `name`, such as the node's name.
 
     `is_kept` is true if stderr is saved as a log for later reading. In that case, a fatal error must also be written as
-    a log record.
+    a log record. With `is_server`, the process drops lines instead of waiting for the reader of stderr (`LogWriter`).
     """
-    handler = logging.StreamHandler(sys.stderr)
+    handler: logging.Handler = logging.StreamHandler(sys.stderr)
+    if is_server and sys.stderr is sys.__stderr__ and sys.stderr is not None:  # a substitute may have no descriptor
+        handler = LogWriter(sys.stderr)
+        sys.excepthook, sys.unraisablehook = _log_uncaught, _log_unraisable  # Python's own hooks write to stderr
     handler.setFormatter((_Json if as_json else _Text)(name, is_kept=is_kept))
     root = logging.getLogger()
     root.handlers[:] = [handler]
@@ -87,6 +92,25 @@ def configure(name: str, level: str, *, as_json: bool, is_kept: bool) -> None:
     os.environ.setdefault("GRPC_VERBOSITY", "INFO" if level == "debug" else "NONE")
     for library in _LIBRARIES:
         logging.getLogger(library).setLevel(logging.NOTSET if level == "debug" else logging.WARNING)
+
+
+def _log_uncaught(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    logging.getLogger("kvnode").critical("unexpected exception: %r", error, exc_info=(kind, error, trace))
+
+
+def _log_unraisable(event: sys.UnraisableHookArgs) -> None:
+    logging.getLogger("kvnode").error("%s", event.err_msg or "exception ignored", exc_info=event.exc_value)
+
+
+def flush() -> None:
+    """Wait for a limited time until the queued lines are written."""
+    for handler in logging.getLogger().handlers:
+        handler.flush()
+
+
+def writer() -> LogWriter | None:
+    """Return the handler through which this process writes to stderr and stdout, if it is a server."""
+    return next((one for one in logging.getLogger().handlers if isinstance(one, LogWriter)), None)
 
 
 def is_kept() -> bool:
@@ -122,5 +146,8 @@ def announce(message: str) -> None:
     A parent process waits for that line.
     """
     logging.getLogger("kvnode").info("%s", message)
+    if queue := writer():
+        queue.print(message)
+        return
     with suppress(OSError):  # the parent process may have exited
         os.write(1, f"{message}\n".encode())

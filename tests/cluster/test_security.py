@@ -338,11 +338,13 @@ def test_direct_connections_and_those_for_large_values_are_authenticated(guarded
         assert kv.put("over-tls", bytes(1 << 20), consistency="strong") == kv.get("over-tls", consistency="strong")
 
 
-def test_the_audit_log_records_admissions_and_denials(guarded: RealCluster) -> None:
+async def test_the_audit_log_records_admissions_and_denials(guarded: RealCluster) -> None:
     """S12"""
     how = {"ca": str(guarded.config.ca), "token": TOKEN}
-    with kvclient.sync.connect(guarded.addresses, **how) as kv, pytest.raises(kvclient.AccessDenied):
-        kv.get("secret")
+    async with kvclient.connect(guarded.addresses, **how) as kv:
+        with pytest.raises(kvclient.AccessDenied):
+            await kv.get("secret")
+    await until(lambda: any(note["user"] == "shop" for note in audit_entries(guarded, "denied")))
     notes = audit_entries(guarded)
     assert {(note["event"], note["user"]) for note in notes if note.get("user") == "shop"} >= {("admitted", "shop")}
     assert any(note["event"] == "denied" and note["address"] == "127.0.0.1" for note in notes)

@@ -4,7 +4,7 @@ Each connection carries one request without a body, which rules out request smug
 `prometheus_client` and the standard library are not used because they start an unlimited number of threads.
 
 Invariants:
-- No exception reaches the event loop, where it would stop the node.
+- An exception fails only its connection, and never stops the node.
 - Handshakes, parsing and responses take at most the fraction `SHARE` of the node's time.
 """
 

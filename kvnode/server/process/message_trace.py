@@ -32,8 +32,8 @@ class TraceRecord(NamedTuple):
 
 
 def append(path: Path, record: TraceRecord) -> None:
-    """Append a record to the trace file, unless the file is missing or has reached its size limit."""
-    with suppress(FileNotFoundError), open(os.open(path, os.O_WRONLY | os.O_APPEND), "ab", buffering=0) as file:
+    """Append a record to the trace file, unless the file is missing, is not writable or has reached its size limit."""
+    with suppress(OSError), open(os.open(path, os.O_WRONLY | os.O_APPEND), "ab", buffering=0) as file:
         if file.tell() < TRACE_BYTES_MAX:
             file.write(msgpack.encode(record))
 

@@ -4,9 +4,8 @@ The process locks the directory and increments the incarnation (R1), opens the s
 SIGINT, drains, and marks the directory as cleanly closed. If the start fails, for example because the port is taken,
 the directory is also closed cleanly. An older release can then still open it.
 
-A damaged row, a failed sync, a broken invariant or any other exception that reaches the event loop terminates the
-process immediately. The reason is logged and the directory is not marked clean, because a node whose state may be wrong
-must not continue (R45-R47).
+A damaged row, a failed sync, a broken invariant or an unexpected exception terminates the process immediately
+(`fatal`), because a node whose state may be wrong must not continue (R45-R47).
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from contextlib import asynccontextmanager, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from kvclient.errors import ConfigError
 from kvclient.net.files import read_json
@@ -39,6 +38,7 @@ from kvnode.server.node.incumbents import IS_CLONE
 from kvnode.server.node.lifecycle import NodeState, ProcessHooks
 from kvnode.server.node.node import Node
 from kvnode.server.process import bootstrap, systemd
+from kvnode.server.process.fatal import ExceptionHandler, die
 from kvnode.server.process.fd_limits import fit_limits
 from kvnode.server.runtime import RealClock, Runtime, real_runtime
 from kvnode.server.security.credentials import Credentials
@@ -129,7 +129,7 @@ async def run(
         logs.log_version(f"node {node_id} of cluster {config.cluster_name}, data in {directory.path}")
         if directory.may_have_lost:
             _log.warning("%s", _loss_text(directory))
-        loop.set_exception_handler(_die_of_exception)
+        loop.set_exception_handler(ExceptionHandler())
         first = bootstrap.first_epoch(config, node_id)
         config = bootstrap.keep_value_stores(config, engine, first.ring.partitions)
         bootstrap.check_store_types(replace(config, partitions=first.ring.partitions), engine)
@@ -269,12 +269,13 @@ def _reload(node: Node, credentials: Credentials, reread: Callable[[], Config] |
     The two are reloaded independently, so that a broken certificate cannot prevent the removal of a user.
     """
     reloaded = []
-    with _keep_previous_on_error():
+    with _keep_previous_on_error(Exception):  # the libraries raise many types, and `renew` changes nothing if it fails
         if credentials.renew():
-            node.dialer.renew()
             reloaded.append("certificates")
+    if reloaded:
+        node.dialer.renew()
     if reread:
-        with _keep_previous_on_error():
+        with _keep_previous_on_error(ConfigError, OSError):
             config = reread()
             node.config.check_reload(config)
             node.reload(config)
@@ -286,10 +287,10 @@ def _reload(node: Node, credentials: Credentials, reread: Callable[[], Config] |
 
 
 @contextmanager
-def _keep_previous_on_error() -> Iterator[None]:
+def _keep_previous_on_error(*errors: type[Exception]) -> Iterator[None]:
     try:
         yield
-    except (ConfigError, OSError) as error:
+    except errors as error:
         _log.error("reload failed, keeping the previous settings: %s", error)
 
 
@@ -405,14 +406,6 @@ def _security_stats(config: Config, credentials: Credentials) -> NodeStatus:
     return stats
 
 
-def die(reason: str) -> NoReturn:
-    """Log `reason` and exit immediately, without flushing data or marking the directory clean (R45-R47)."""
-    _log.critical("fatal error, stopping this node: %s", reason)
-    logging.shutdown()
-    sys.stderr.flush()
-    os._exit(1)
-
-
 def _die_of_refusal(directory: DataDirectory, reason: str) -> NoReturn:
     if IS_CLONE in reason:
         try:
@@ -420,9 +413,3 @@ def _die_of_refusal(directory: DataDirectory, reason: str) -> NoReturn:
         except StorageError as error:
             _log.error("%s", error)
     die(reason)
-
-
-def _die_of_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    error = context.get("exception")
-    _log.critical("%s", context.get("message"), exc_info=error)
-    die(f"an exception reached the event loop: {error or context.get('message')}")

@@ -17,6 +17,7 @@ from typing import IO, Any
 
 import click
 
+from kvnode.util import logs
 from kvnode.util.sanitize import sanitize, sanitize_line
 
 Row = Sequence[object]
@@ -99,6 +100,9 @@ def echo(text: str = "", *, err: bool = False) -> None:
         text = sanitize(text)
     if is_ascii_only:
         text = _NOT_ASCII.sub(lambda found: _json_escaped(found[0]), text)
+    if not err and (queue := logs.writer()):  # a supervisor prints on its event loop
+        queue.print(text)
+        return
     # During a progress bar, rich's proxy prints above the bar. click would bypass it, and append the text to the bar.
     click.echo(text, stream if err and hasattr(stream, "rich_proxied_file") else None, err=err, color=True)
 

@@ -62,8 +62,14 @@ class Command(click.Command):
         process = _PROCESSES.get(self.name or "")
         name = ctx.params.get("node_id") if process == "node" else process
         is_kept = process is not None and process != "supervisor"
-        logs.configure(name or "kvnode", level or ("info" if process else "warning"), as_json=as_json, is_kept=is_kept)
-        return super().invoke(ctx)
+        is_server = process is not None and not ctx.params.get("detach")
+        level = level or ("info" if process else "warning")
+        logs.configure(name or "kvnode", level, as_json=as_json, is_kept=is_kept, is_server=is_server)
+        try:
+            return super().invoke(ctx)
+        finally:
+            if is_server:
+                logs.flush()  # an error message must follow the log
 
 
 command: Callable[..., Callable[[Callable[..., Any]], Command]] = partial(click.command, cls=Command)
