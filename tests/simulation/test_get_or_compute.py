@@ -346,3 +346,21 @@ def test_a_mutant_is_caught(mutant, test, monkeypatch):
     mutant(monkeypatch)
     with pytest.raises(AssertionError):
         test()
+
+
+@pytest.mark.parametrize("level", ["eventual", "strong"])
+def test_waiters_return_a_value_that_is_written_during_the_computation(level):
+    """R206."""
+
+    async def scenario(sim):
+        async with kvclient.connect(sim.address) as first, kvclient.connect(sim.address) as second:
+            function = Function(20)
+            slow = await start(first.get_or_compute("k", function))
+            waiters = await start(asyncio.gather(*(kv.get_or_compute("k", function) for kv in [first, second] * 10)))
+            assert sum(link.watchers for link in first._pool.links.values()) == 1
+            await second.put("k", "fresh", consistency=level)
+            assert {item.value for item in await asyncio.wait_for(waiters, 1)} == {"fresh"}
+            assert ((await slow).value, function.calls) == ("fresh", 1)
+            assert not any(link.watchers for kv in (first, second) for link in kv._pool.links.values())
+
+    simulate(scenario)

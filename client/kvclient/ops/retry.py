@@ -242,7 +242,7 @@ class Failover:
                     return latest.result()
                 await asyncio.wait([latest, *self._awaited()], return_when=asyncio.FIRST_COMPLETED)
         finally:
-            _discard(latest)
+            discard(latest)
 
     async def wait_for_earlier(self, on_earlier: Callable[[Reply], bool]) -> Won | None:
         """Wait for the earlier attempts of this request that are still pending on other nodes.
@@ -284,7 +284,7 @@ class Won(NamedTuple):
     reply: Reply
 
 
-def _discard(future: asyncio.Future[Any]) -> None:
+def discard(future: asyncio.Future[Any]) -> None:
     """Stop waiting for a future, without leaving its exception unretrieved."""
     if not future.cancel() and not future.cancelled():
         future.exception()

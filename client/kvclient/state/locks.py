@@ -42,6 +42,8 @@ class Turn:
         self.ended = asyncio.Event()
         self.saw_computation = False
         """Whether a computation, in any client, ended with this turn."""
+        self.watch: asyncio.Task[None] | None = None
+        """The task that ends the turn early if the key is written. It runs once a caller has had to wait."""
 
 
 class Locks:

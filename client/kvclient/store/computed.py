@@ -1,26 +1,28 @@
 """`get_or_compute`: cache-aside with a lease against stampedes, as in Facebook's memcache.
 
 A missing value is computed under a lock. Within one client, only one caller at a time tries to take that lock. A client
-that finds it held watches it, and reads the value again once it is free. The client does not join the lock's queue,
-because queued waiters would be woken one by one. The lock needs no fencing token, because the result is written only if
-the key has not changed (`ops.fill_lease`).
+that finds it held watches it, and reads the value again once it is free. It also watches the key, which any writer
+may fill. The client does not join the lock's queue, because queued waiters would be woken one by one. The lock needs no
+fencing token, because the result is written only if the key has not changed (`ops.fill_lease`).
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from inspect import isawaitable
 from typing import Final, NamedTuple, cast
 
-from kvclient.errors import InvalidRequest, LockNotAcquired
+from kvclient.errors import InvalidRequest, KvError, LockNotAcquired
 from kvclient.item import Item, V
 from kvclient.ops import lock
 from kvclient.ops.atomically import note_write
 from kvclient.ops.call import StrongKeyWrite
 from kvclient.ops.fill_lease import FillLease
 from kvclient.ops.results import new_item
+from kvclient.ops.retry import discard
+from kvclient.ops.watch import watch
 from kvclient.options import Seconds, Ttl, parse_ttl_ms
 from kvclient.state.locks import Turn
 from kvclient.store.keys import KeyCalls
@@ -133,12 +135,10 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
                 if failures == FAILURES_MAX:
                     found = await self._begin_computing(held, call)
                 elif name in turns:
-                    await self._wait_for_other(call, turn.ended.wait(), until_s)
-                    found = await self._read_again(call)
+                    found = await self._wait_for_other(call, turn, until_s)
                 else:
                     turns[name] = turn
-                    held.callback(turn.ended.set)
-                    held.callback(turns.pop, name)
+                    held.callback(self._end_turn, call, turn)
                     found = await self._take_turn(held, turn, call, request, until_s)
                 if found is not None:
                     yield found
@@ -157,8 +157,8 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
         else:
             turn.saw_computation = True
             return await self._begin_computing(held, call)
-        await self._wait_for_other(call, self._until_released(request.key, holder), until_s)
-        if (item := await self._read_again(call)) is None:  # the watch may have been outdated
+        item = await self._wait_for_other(call, turn, until_s, self._until_released(request.key, holder))
+        if item is None:  # the watch may have been outdated
             current = await self._plain().get(request.key, consistency="strong", max_age=0, timeout=request.timeout_s)
             turn.saw_computation = not _is_same_holder(holder, current)
         return item
@@ -169,15 +169,45 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
         item = await self._read_again(call)  # another caller may have just finished
         return fill_lease if item is None else item
 
-    async def _wait_for_other(self, call: Computation, ended: Awaitable[object], until_s: float | None) -> None:
+    def _end_turn(self, call: Computation, turn: Turn) -> None:
+        if not turn.ended.is_set():
+            del self._context.locks.computations[self._defaults.row_name(call.key)]
+            turn.ended.set()
+            if turn.watch is not None:
+                turn.watch.cancel()
+
+    async def _wait_for_other(
+        self, call: Computation, turn: Turn, until_s: float | None, *events: Awaitable[object]
+    ) -> Item[V] | None:
+        """Wait for the end of `turn` or for one of `events`, and then read the key.
+
+        Raises LockNotAcquired if the key is still missing at `until_s`.
+        """
+        waits = [asyncio.ensure_future(event) for event in (turn.ended.wait(), *events)]
         try:
-            async with asyncio.timeout_at(until_s):
-                await ended
-        except TimeoutError:
+            if turn.watch is None and not turn.ended.is_set():
+                turn.watch = self._pool.start(self._end_when_written(call, turn))
+            left_s = None if until_s is None else until_s - self._loop.time()
+            done, _ = await asyncio.wait(waits, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for wait in waits:
+                discard(wait)
+        for wait in done:
+            wait.result()
+        if (item := await self._read_again(call)) is None and not done:
             raise LockNotAcquired(
                 f"another caller is still computing {call.key!r:.80} in store {self._name!r}: retry later, or"
                 " increase wait"
-            ) from None
+            )
+        return item
+
+    async def _end_when_written(self, call: Computation, turn: Turn) -> None:
+        name, timeout_s = self._defaults.row_name(call.key), self._defaults.timeout(call.timeout)
+        with suppress(KvError):  # each waiter gets a lasting error from its own read
+            async for item in watch(self._context, self._seen.note, call.key, name, timeout_s, wait_for_cluster=True):
+                if item is not None:
+                    self._end_turn(call, turn)
+                    return
 
     async def _until_released(self, lock_key: str, holder: Item | None) -> None:
         async for current in self._plain().watch(lock_key):
