@@ -125,7 +125,11 @@ def _run(
         disk = "a tmpfs in a user namespace" if chaos_cluster.small_disk else "simulated"
         run_log = run.RunLog(plan, nodes, disk, converge_s=converge_s)
         log(f"seed {plan.seed}: {nodes} nodes, {len(plan.windows)} fault windows, about {plan.seconds:.0f} s")
-        asyncio.run(run.run(chaos_cluster, run_log, Recorder(time.monotonic_ns, out), clients, log))
+        try:
+            asyncio.run(run.run(chaos_cluster, run_log, Recorder(time.monotonic_ns, out), clients, log))
+        finally:  # a dead node can end the run before its verdict
+            for node_exit in chaos_cluster.unexpected_exits():
+                log(sanitize_line(f"unexpected exit: {node_exit.message}"))
     if out is not None:
         out.close()
     return run_log

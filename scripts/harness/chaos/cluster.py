@@ -184,6 +184,7 @@ def plan_cluster(directory: Path, nodes: int, *, is_evicting: bool = False) -> C
         config.limits,
         disk_reserve_bytes=16 << 20,
         write_buffer_bytes=1 << 20,
+        register_bytes_max=16 << 20,  # a few large values reach the limit on loaded rows (R192)
         repair_interval_s=REPAIR_INTERVAL_S,
         hint_age_s=GC_GRACE_S / 2,
     )

@@ -24,7 +24,7 @@ from kvnode.server.storage.log_format import (
     record_at,
 )
 
-SMALL_DISK_BYTES = 192 << 20
+SMALL_DISK_BYTES = 512 << 20
 _ENTER = ("unshare", "--user", "--map-root-user", "--mount")
 _INSIDE = "KVNODE_CHAOS_NAMESPACE"
 _FILL_ATTEMPTS = 20

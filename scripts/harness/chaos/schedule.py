@@ -22,6 +22,7 @@ PRIORITY_PAIRS = (
     ("rolling-restart", "slow-links"),
     ("kill-all", "one-way"),
     ("slow-sync", "partition"),
+    ("large-calls", "kill-one"),
 )
 _SHORT = tuple(name for name, nemesis in NEMESES.items() if not nemesis.is_long)
 
