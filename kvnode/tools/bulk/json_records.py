@@ -1,4 +1,4 @@
-"""Read JSON records, such as the rows that a database exports, with one of their fields as the key."""
+"""Read JSON records, such as the rows that a database exports, with some of their fields as the key."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvclient.content import raw_json_at
 from kvnode.tools.bulk import json_stream, jsonl, streams
 from kvnode.tools.bulk.json_stream import JsonStream
 from kvnode.tools.bulk.jsonl import Line
-from kvnode.tools.bulk.tables import Columns
+from kvnode.tools.bulk.tables import Columns, join_key
 
 _MEMBERS_MAX = 100_000
 """Maximum number of members in an oversized record that is still split into fields. It bounds the memory for that."""
@@ -25,7 +25,7 @@ class RecordParser:
         """Create the parser. Raises InvalidRequest if `columns` has options that apply only to CSV and TSV."""
         if columns.quoting or not columns.has_header:
             raise InvalidRequest("the file is JSON, but --quoting and --no-header apply only to CSV and TSV")
-        self._key = columns.key or "key"
+        self._keys = columns.keys or ("key",)
         self._values = columns.values
         self._value_bytes_max = value_bytes_max
 
@@ -33,7 +33,7 @@ class RecordParser:
         """Return a text for the user that says which fields of a record become the key and the value."""
         shape = "" if len(self._values) == 1 else "a JSON object of "
         fields = jsonl.field_names(self._values) if self._values else "the other fields"
-        return f"JSON records, key from field {jsonl.field_names([self._key])}, value from {shape}{fields}"
+        return f"JSON records, key from field {jsonl.field_names(self._keys)}, value from {shape}{fields}"
 
     def parse(self, raw: bytes) -> Line:
         """Parse one record. Raises InvalidRequest."""
@@ -47,13 +47,13 @@ class RecordParser:
         stream = JsonStream(io.StringIO(raw.decode(streams.VIEW), newline=""), self._value_bytes_max)
         fields = [(streams.decode(name), streams.decode(stream.value())) for name in stream.members()]
         names = [json.loads(name) for name, _ in fields]
-        key_at = _index(names, self._key)
-        chosen = [_index(names, name) for name in self._values] or [at for at in range(len(names)) if at != key_at]
+        keys = [_index(names, name) for name in self._keys]
+        chosen = [_index(names, name) for name in self._values] or [at for at in range(len(names)) if at not in keys]
         if len(self._values) == 1:
             value = fields[chosen[0]][1]
         else:
             value = "{" + ",".join(":".join(fields[at]) for at in chosen) + "}"
-        return Line(self._as_key(fields[key_at][1]), raw_json_at(value, 0)[0])
+        return Line(join_key([_key_text(names[at], fields[at][1]) for at in keys]), raw_json_at(value, 0)[0])
 
     def _without_unused_fields(self, raw: bytes) -> bytes:
         """Remove the fields that are not stored, so that they do not count towards the size limit."""
@@ -64,13 +64,14 @@ class RecordParser:
         except (ValueError, RecursionError, msgspec.DecodeError):  # the general parser reports the error
             return raw
         names = list(fields)
-        used = {names[_index(names, name)] for name in (self._key, *self._values)}
+        used = {names[_index(names, name)] for name in (*self._keys, *self._values)}
         return msgspec.json.encode({name: fields[name] for name in used})
 
-    def _as_key(self, text: str) -> str:
-        if text[0] not in '"-0123456789':
-            raise InvalidRequest(f'the key field "{self._key:.80}" must be a string or a number, not {text!r:.40}')
-        return json.loads(text) if text[0] == '"' else text
+
+def _key_text(name: str, text: str) -> str:
+    if text[0] not in '"-0123456789':
+        raise InvalidRequest(f'the key field "{name:.80}" must be a string or a number, not {text!r:.40}')
+    return json.loads(text) if text[0] == '"' else text
 
 
 def _index(names: list[str], wanted: str) -> int:

@@ -10,7 +10,7 @@ import csv
 import io
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
 from typing import IO, Any, NamedTuple
@@ -31,25 +31,41 @@ COLUMNS_MAX = 16_384
 """Maximum number of columns in a row. It equals the column limit of a spreadsheet."""
 ROW_LINES_MAX = 100_000
 _ATTRIBUTES = ("store", "expires_at")
+_ESCAPED_QUOTE = re.compile(r'\\"(?:"")*+(?!")')
+"""Matches a quote after a backslash, unless CSV's own doubling explains it."""
+_BACKSLASH_ADVICE = 'if \\" stands for a quote, as in an export of Cassandra, pass --quoting backslash'
 _EXCEL_HINT = re.compile(r'"?sep=(.)"?[\r\n]')
 
 
 class Columns(NamedTuple):
     """The user's choice of columns, by name. Without a header, the names are "1", "2" and so on."""
 
-    key: str | None = None
+    keys: tuple[str, ...] = ()
     values: tuple[str, ...] = ()
     has_header: bool = True
     quoting: str | None = None
-    """How to read quotes: "csv" if they may enclose cells, or "none" if they are ordinary characters.
+    """How to read quotes: "csv" or "backslash" if they may enclose cells, or "none" if they are ordinary characters.
 
-    The default, None, acts like "csv", but the user is told if "none" would give a different result.
+    The default, None, acts like "csv", but the user is told if another choice would give a different result.
     """
 
-    @property
-    def csv_quoting(self) -> Any:
-        """The `quoting` argument for the `csv` module."""
-        return csv.QUOTE_NONE if self.quoting == "none" else csv.QUOTE_MINIMAL
+    def reader(self, lines: Iterable[str], delimiter: str, **dialect: Any) -> Any:
+        """Return a `csv.reader` of `lines` with this quoting."""
+        if self.quoting == "none":
+            dialect["quoting"] = csv.QUOTE_NONE
+        elif self.quoting == "backslash":
+            dialect["escapechar"] = "\\"
+            # The csv module would drop the backslash of any other escape, and so turn "\n" into "n".
+            escapes = re.compile(rf'(\\["\\\r\n{re.escape(delimiter)}])|\\')
+            lines = (escapes.sub(lambda found: found[1] or r"\\", line) for line in lines)
+        return csv.reader(lines, delimiter=delimiter, **dialect)
+
+
+def join_key(parts: list[str]) -> str:
+    """Return the key for the cells of a row's key columns. Different cells never give the same key."""
+    if len(parts) == 1 or not any(parts):
+        return parts[0]
+    return "/".join(part.replace("%", "%25").replace("/", "%2F") for part in parts)
 
 
 class Header(NamedTuple):
@@ -68,7 +84,7 @@ class Header(NamedTuple):
 def find_header(head: str, delimiters: str, columns: Columns) -> Header:
     """Find the header in the start of a file, trying each of `delimiters`. Raises InvalidRequest."""
     hint = _EXCEL_HINT.match(head)
-    key = _folded(columns.key or "key")
+    key = columns.keys[0] if columns.keys else "key"
     first_rows, headers, doubtful = [], [], []
     first_line_delimiters = set(delimiters) & set(head.lstrip().partition("\n")[0])
     for delimiter in hint[1] if hint else delimiters:
@@ -77,10 +93,10 @@ def find_header(head: str, delimiters: str, columns: Columns) -> Header:
             names, width = header.names, sum(map(bool, header.names))
             if not header.has_title:
                 first_rows.append(header)
-            if len(names) > 1 and key in map(_folded, names):
+            if len(names) > 1 and _folded(key) in map(_folded, names):
                 # A cell "key" alone may be data: below a row that is as wide, or in a list within another table's cell.
                 may_be_data = header.has_title and (width <= widest or others & set("".join(names)))
-                if not may_be_data or columns.key or any(_folded(name) in jsonl.CONTENTS for name in names):
+                if not may_be_data or columns.keys or any(_folded(name) in jsonl.CONTENTS for name in names):
                     headers.append(header)
                     break
                 doubtful.append(header.line)
@@ -96,7 +112,7 @@ def find_header(head: str, delimiters: str, columns: Columns) -> Header:
         unnamed = "" if _checked(first).names[0] else " (1 is the first column, which has no name)"
         below = f"; if line {min(doubtful)} is the header, pass --key-column key" if doubtful else ""
         raise InvalidRequest(
-            f'line {first.line}: the CSV header has no column "{columns.key or "key":.80}", only'
+            f'line {first.line}: the CSV header has no column "{key:.80}", only'
             f" {jsonl.field_names(first.names)}; choose one with --key-column NAME{unnamed}, or pass --no-header if"
             f" this line is data{below}"
         )
@@ -115,14 +131,14 @@ def _first_rows(head: str, delimiter: str, columns: Columns, *, skips_hint: bool
     """
     csv.field_size_limit(max(csv.field_size_limit(), HEADER_BYTES_MAX))
     text = io.StringIO(head[:HEADER_BYTES_MAX], newline="")
-    reader = csv.reader(text, delimiter=delimiter, quoting=columns.csv_quoting)
+    reader = columns.reader(text, delimiter)
     rows = (row for row in reader if any(map(str.strip, row)) and not (skips_hint and reader.line_num == 1))
     for index, row in enumerate(islice(rows, HEADER_ROWS_MAX)):
         names = [cell.encode(streams.VIEW).decode(errors="surrogateescape").strip() for cell in row[: COLUMNS_MAX + 1]]
         is_padded = all(cell.startswith(" ") for cell in row[1:])
         if is_padded and columns.quoting != "none":
             names = [name.strip('"') for name in names]
-        if not names[0] and all(names[1:]) and "1" not in names and "1" in (columns.key, *columns.values):
+        if not names[0] and all(names[1:]) and "1" not in names and "1" in (*columns.keys, *columns.values):
             names[0] = "1"  # the index of pandas, or the row names of R
         yield Header(delimiter, names, reader.line_num, index > 0, is_padded, text.tell() >= HEADER_BYTES_MAX)
 
@@ -161,14 +177,15 @@ class TableReader:
         self._note = note
         self._row_line = 1
         self._row_bytes = 0
+        self._has_escapes = False
         self._columns = columns
         self._indexes = defaultdict[str, list[int]](list)
         for at, name in enumerate(header.names):
             self._indexes[_folded(name)].append(at)
         self._first_named = next(at for at, name in enumerate(header.names) if name)
-        self._key = self._index(columns.key or ("key" if columns.has_header else "1"))
+        self._keys = [self._index(name) for name in columns.keys or ["key" if columns.has_header else "1"]]
         chosen = [self._index(name) for name in columns.values]
-        taken = {self._key, *chosen}
+        taken = {*self._keys, *chosen}
         others = {at: _folded(name) for at, name in enumerate(header.names) if name and at not in taken}
         named = [name for name in others.values() if name in jsonl.CONTENTS]
         # "store" and "expires_at" have their meaning from JSON Lines only in a table with the same fields.
@@ -180,7 +197,7 @@ class TableReader:
                 " with --value-column NAME, and repeat it to store several columns as a JSON object"
             )
         self._values = [self._index(header.names[at]) for at in chosen or rest]
-        self._last_needed = max(self._key, *self._values)
+        self._last_needed = max(*self._keys, *self._values)
         self._ignored = rest if chosen else []
         self._content = _folded(header.names[self._values[0]]) if len(self._values) == 1 else ""
         if self._content in ("json", "base64") and kind is None:
@@ -192,7 +209,7 @@ class TableReader:
         """Return a text for the user that says which columns become the key and the value."""
         kind = "bytes" if self._kind == "base64" else self._kind
         shape = "a JSON object of " if len(self._values) > 1 else ""
-        text = f"key from column {self._names([self._key])}, value from {shape}{self._names(self._values)} as {kind}"
+        text = f"key from column {self._names(self._keys)}, value from {shape}{self._names(self._values)} as {kind}"
         text += "".join(f", {name} from {self._names([at])}" for name, at in self._attributes.items())
         text += f", quoting {self._columns.quoting}" if self._columns.quoting else ""
         return text + (f", ignoring {self._names(self._ignored)}" if self._ignored else "")
@@ -206,12 +223,8 @@ class TableReader:
         if header.has_title:
             self._note(f"the lines above the header in line {header.line} are not imported")
         csv.field_size_limit(max(csv.field_size_limit(), self._row_bytes_max))
-        reader = csv.reader(
-            self._lines(stream),
-            delimiter=header.delimiter,
-            quoting=self._columns.csv_quoting,
-            skipinitialspace=header.is_padded,
-            strict=True,
+        reader = self._columns.reader(
+            self._lines(stream), header.delimiter, skipinitialspace=header.is_padded, strict=True
         )
         try:
             for row in reader:
@@ -219,9 +232,12 @@ class TableReader:
                 if any(map(str.strip, row)):
                     yield Entry(self._row_line, self._row_line, partial(self._parse, row))
         except csv.Error as error:
+            remedy = (
+                _BACKSLASH_ADVICE if self._has_escapes else "if quotes are ordinary characters, pass --quoting none"
+            )
             raise InvalidRequest(
                 f"line {self._row_line}: not valid CSV ({error}); a cell that starts with a quote must end with one,"
-                " and quotes inside it must be doubled; if quotes are ordinary characters, pass --quoting none"
+                f" and quotes inside it must be doubled; {remedy}"
             ) from error
 
     def _lines(self, stream: IO[str]) -> Iterator[str]:
@@ -229,7 +245,7 @@ class TableReader:
 
         Raises InvalidRequest if a row exceeds a size limit. One row may span several lines.
         """
-        delimiter, last = self._header.delimiter, self._header.line
+        delimiter, last, key = self._header.delimiter, self._header.line, self._keys[0]
         blank, whole_lines, hides_delimiter = f" \r\n{delimiter}", 0, False
         for number, line in enumerate(iter(partial(stream.readline, self._row_bytes_max + 1), ""), 1):
             if not self._row_bytes:
@@ -248,7 +264,7 @@ class TableReader:
                 self._check_width(line)
             if self._columns.quoting is None and (self._row_bytes or '"' in line):
                 count = line.count(delimiter)
-                if count >= self._last_needed and line.split(delimiter, self._key + 1)[self._key].strip():
+                if count >= self._last_needed and line.split(delimiter, key + 1)[key].strip():
                     whole_lines += 1
                     hides_delimiter |= count > _count_unquoted(line, delimiter, is_quoted=self._row_bytes > 0)
                 self._check_quotes(line, number, joins_rows=whole_lines > 1 and hides_delimiter)
@@ -257,6 +273,8 @@ class TableReader:
             yield line
 
     def _check_width(self, line: str) -> None:
+        if self._columns.quoting == "backslash":
+            line = re.sub(r"\\.", "", line)
         line = line.replace('"', "") if self._columns.quoting == "none" else line
         if _count_unquoted(line, self._header.delimiter, is_quoted=self._row_bytes > 0) >= COLUMNS_MAX:
             raise InvalidRequest(f"line {self._row_line}: the row has more than {COLUMNS_MAX:,} columns")
@@ -270,6 +288,9 @@ class TableReader:
         lines have a key and enough cells, and that one line has a delimiter within the quotes. Such a cell is an error
         in TSV. In CSV it causes only a warning, because quoting is standard there.
         """
+        self._has_escapes = self._has_escapes or '\\"' in line
+        if self._has_escapes and _ESCAPED_QUOTE.search(line):
+            self._note(f"the backslashes before some quotes are kept; {_BACKSLASH_ADVICE}")
         is_tsv = self._header.delimiter == "\t"
         if joins_rows and is_tsv:
             raise InvalidRequest(
@@ -309,10 +330,10 @@ class TableReader:
             raise InvalidRequest(f"the row has only {len(row)} of {len(names)} columns")
         if (size := sum(len(row[at]) for at in self._values)) > self._value_bytes_max * 4 // 3 + 4:  # allows base64
             raise InvalidRequest(f"the value is too large: {size:,} bytes, limit {self._value_bytes_max:,}")
-        if len(row[self._key]) > KEY_BYTES_MAX:
-            raise InvalidRequest(f"the key is too long: {len(row[self._key]):,} bytes, limit {KEY_BYTES_MAX:,}")
+        if (size := sum(len(row[at]) for at in self._keys)) > KEY_BYTES_MAX:
+            raise InvalidRequest(f"the key is too long: {size:,} bytes, limit {KEY_BYTES_MAX:,}")
         cells = [streams.decode(cell) for cell in row] + [""] * (len(names) - len(row))
-        key = cells[self._key]
+        key = join_key([cells[at] for at in self._keys])
         if self._columns.has_header and all(
             cell.strip("\ufeff ") == name for cell, name in zip(cells, names, strict=False)
         ):

@@ -1,14 +1,16 @@
-"""The base class of all commands: logging options, and a helpful error for values that look like options."""
+"""The base class of all commands: logging options, repeated options, and values that look like options."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from copy import copy
 from functools import partial
 from typing import Any
 
 import click
 
+from kvnode.tools.admin.output import notice
 from kvnode.util import logs
 
 _PROCESSES = {"node": "node", "up": "supervisor", "gateway": "gateway", "component": "component"}
@@ -16,6 +18,14 @@ _PROCESSES = {"node": "node", "up": "supervisor", "gateway": "gateway", "compone
 
 These commands log at the level "info" by default, and all others at "warning".
 """
+_SELECTING = {
+    "import": ("--match",),
+    "export": ("--store",),
+    "restore": ("--store", "--prefix", "--only", "--since", "--until"),
+    "up": ("--restore",),
+    "node": ("--restore",),
+}
+"""The options that select the data which a command copies. A second value is refused, or the copy would lack a part."""
 
 
 class Command(click.Command):
@@ -41,7 +51,7 @@ class Command(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments. If an unknown option may be a value that starts with a dash, suggest `--`."""
         try:
-            return super().parse_args(ctx, args[:])
+            rest = super().parse_args(ctx, args[:])
         except click.NoSuchOption as error:
             if error.possibilities or not any(isinstance(param, click.Argument) for param in self.params):
                 raise
@@ -51,6 +61,24 @@ class Command(click.Command):
                 f" options before that: `{ctx.command_path} ... -- {value:.40}`",
                 ctx,
             ) from error
+        if not ctx.resilient_parsing:
+            self._check_repeats(ctx, args)
+        return rest
+
+    def _check_repeats(self, ctx: click.Context, args: list[str]) -> None:
+        """Refuse or warn if an option for one value has several, of which click keeps only the last."""
+        params = [copy(param) for param in self.params]
+        single = [each for each in params if isinstance(each, click.Option) and not (each.multiple or each.is_flag)]
+        for option in single:
+            option.multiple = True
+        given, _, _ = click.Command(self.name, params=params).make_parser(ctx).parse_args(args[:])
+        for option in single:
+            name, values = max(option.opts, key=len), given.get(option.name or "", [])
+            if len(set(values)) < 2:
+                continue
+            if name in _SELECTING.get(self.name or "", ()):
+                raise click.UsageError(f"{name} takes one value, but got {len(values)}; pass one in each run", ctx)
+            notice(f"warning: {name} takes one value, but got {len(values)}; only the last is used")
 
     def invoke(self, ctx: click.Context) -> Any:
         """Configure logging, then run the command."""

@@ -56,7 +56,10 @@ def _checked_serializer(context: click.Context, parameter: click.Parameter, name
     help="Store values as this type. Default: text for CSV and TSV, bytes for Redis, Consul and etcd.",
 )
 @click.option(
-    "--key-column", metavar="NAME", help="Column, or field of JSON records, that holds the key. Default: key."
+    "--key-column",
+    metavar="NAME",
+    multiple=True,
+    help="Column, or field of JSON records, that holds the key; repeat it to join several with a slash. Default: key.",
 )
 @click.option(
     "--value-column",
@@ -67,9 +70,9 @@ def _checked_serializer(context: click.Context, parameter: click.Parameter, name
 @click.option("--no-header", is_flag=True, help="The CSV or TSV file has no header; its columns are named 1, 2, ...")
 @click.option(
     "--quoting",
-    type=click.Choice(["csv", "none"]),
-    help="Whether a CSV or TSV cell may be in quotes, or quotes are ordinary characters. Default: csv, unless that"
-    " would join rows of a TSV file.",
+    type=click.Choice(["csv", "backslash", "none"]),
+    help="How a CSV or TSV cell in quotes writes a quote: doubled (csv), or after a backslash, as from Cassandra. With"
+    " none, quotes are ordinary characters. Default: csv, unless that would join rows of a TSV file.",
 )
 @click.option(
     "--match", metavar="PATTERN", help="Import only the Redis keys that match this pattern, such as 'user:*'."
@@ -109,7 +112,7 @@ def import_(
     format_: str | None,
     encoding: str | None,
     kind: str | None,
-    key_column: str | None,
+    key_column: tuple[str, ...],
     value_column: tuple[str, ...],
     no_header: bool,
     quoting: str | None,
@@ -146,7 +149,7 @@ def import_(
 
     tried_s = importer.TIMEOUT_S if cluster.timeout is None else cluster.timeout
     others = click.get_current_context().get_parameter_source("store") is not ParameterSource.COMMANDLINE
-    columns = tables.Columns(key_column, value_column, not no_header, quoting)
+    columns = tables.Columns(tuple(dict.fromkeys(key_column)), value_column, not no_header, quoting)
     choices["reading"] = formats.ReadOptions(format_, encoding, kind, columns, match, convert, serializer)
     job = importer.ImportJob(file=file, store=cluster.store, allows_other_stores=others, timeout=tried_s, **choices)
     report = importer.run_import(job, cluster.target)

@@ -9,9 +9,10 @@ import json
 import tracemalloc
 from base64 import b64encode
 from typing import Any
+from urllib.parse import unquote
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from kvclient.content import decode, encode
@@ -102,8 +103,8 @@ def test_the_output_of_scan_is_imported_without_its_etags() -> None:
 
 def test_columns_are_chosen_by_name_or_number() -> None:
     table = 'id,name,age\n1,"Ada,\n""L""",36\n'
-    assert values(table, columns=Columns("id")) == {"1": {"name": 'Ada,\n"L"', "age": "36"}}
-    assert values(table, columns=Columns("id", ("age",)), kind="json") == {"1": 36}
+    assert values(table, columns=Columns(("id",))) == {"1": {"name": 'Ada,\n"L"', "age": "36"}}
+    assert values(table, columns=Columns(("id",), ("age",)), kind="json") == {"1": 36}
     assert values("a;1\nb;2\n", columns=Columns(has_header=False)) == {"a": "1", "b": "2"}
     assert values("key,value\nk,é\n".encode("cp1252"), encoding="cp1252") == {"k": "é"}
     assert read("store,key,base64,expires_at\ns,k,AA==,\n")[1] == [jsonl.Line("k", b"\0", "s")]
@@ -176,10 +177,10 @@ def test_a_list_in_a_cell_is_not_taken_for_the_header(table: str) -> None:
 
 def test_column_names_are_decoded_like_cells() -> None:
     table = "clé;année;prix\nk;1;2\n".encode("cp1252")
-    assert values(table, encoding="cp1252", columns=Columns("clé")) == {"k": {"année": "1", "prix": "2"}}
+    assert values(table, encoding="cp1252", columns=Columns(("clé",))) == {"k": {"année": "1", "prix": "2"}}
     for key in (None, "clé", "prix"):
         with pytest.raises(InvalidRequest, match=r"line 1: not UTF-8.*--encoding"):
-            read(table, columns=Columns(key))
+            read(table, columns=Columns((key,) if key else ()))
 
 
 @pytest.mark.parametrize(
@@ -207,7 +208,7 @@ def test_row_names_are_skipped_or_used_only_on_request() -> None:
     assert values(table, columns=Columns(values=("value",))) == {"a": "b"}
     with pytest.raises(InvalidRequest, match="1 is the first column"):
         read(",value\nada,é\n")
-    assert values(",value\nada,é\n", columns=Columns("1")) == {"ada": "é"}
+    assert values(",value\nada,é\n", columns=Columns(("1",))) == {"ada": "é"}
 
 
 @pytest.mark.parametrize("above", ["Staff\n", "Staff,,\nExported,2030\n\n", " , \n"])
@@ -219,7 +220,7 @@ def test_a_title_as_wide_as_the_header_needs_an_option() -> None:
     table = "Staff,2030\nkey,name\n1,Ada\n"
     with pytest.raises(InvalidRequest, match="if line 2 is the header, pass --key-column key"):
         read(table)
-    assert values(table, columns=Columns("key")) == {"1": "Ada"}
+    assert values(table, columns=Columns(("key",))) == {"1": "Ada"}
 
 
 def test_empty_rows_are_skipped_in_a_table_without_a_header() -> None:
@@ -413,14 +414,14 @@ RECORDS = [{"ID": 7, "name": "é", "tags": [1]}, {"name": None, "ID": "b"}]
     [json.dumps(RECORDS), json.dumps(RECORDS, indent=2, ensure_ascii=False), "\n".join(map(json.dumps, RECORDS))],
 )
 def test_json_records_are_read_like_a_table(text: str) -> None:
-    assert values(text, columns=Columns("id")) == {"7": {"name": "é", "tags": [1]}, "b": {"name": None}}
-    assert values(text, columns=Columns("id", ("name",))) == {"7": "é", "b": None}
+    assert values(text, columns=Columns(("id",))) == {"7": {"name": "é", "tags": [1]}, "b": {"name": None}}
+    assert values(text, columns=Columns(("id",), ("name",))) == {"7": "é", "b": None}
     with pytest.raises(InvalidRequest, match="pass --key-column NAME"):
         read(text)
 
 
 def test_the_numbers_of_a_record_keep_their_digits() -> None:
-    (line,) = read('[{"id": 12345678901234567890123, "price": 1.10}]', columns=Columns("id"))[1]
+    (line,) = read('[{"id": 12345678901234567890123, "price": 1.10}]', columns=Columns(("id",)))[1]
     assert line[:2] == ("12345678901234567890123", '{"price":1.10}')
 
 
@@ -435,7 +436,7 @@ def test_the_numbers_of_a_record_keep_their_digits() -> None:
 )
 def test_a_record_without_one_key_is_invalid(text: str, message: str) -> None:
     with pytest.raises(InvalidRequest, match=message):
-        read(text, columns=Columns("id"))
+        read(text, columns=Columns(("id",)))
 
 
 def test_indentation_does_not_count_towards_the_limit() -> None:
@@ -447,7 +448,7 @@ def test_unused_fields_do_not_count_towards_the_limit(layout: str, monkeypatch) 
     monkeypatch.setattr("kvnode.tools.bulk.json_stream.entry_bytes_max", lambda _: 8 << 20)
     large = '{"id": 2, "other": [' + "1234567890," * 500_000 + r'1], "v": "\"}"}'
     text = layout.format('{"id": 1, "v": 1}', large, '{"id": 3, "v": 3}')
-    assert values(text, columns=Columns("id", ("v",))) == {"1": 1, "2": '"}', "3": 3}
+    assert values(text, columns=Columns(("id",), ("v",))) == {"1": 1, "2": '"}', "3": 3}
 
 
 def test_text_is_measured_in_the_encoding_that_is_stored() -> None:
@@ -457,5 +458,32 @@ def test_text_is_measured_in_the_encoding_that_is_stored() -> None:
 
 
 def test_a_row_with_several_value_columns_has_its_stored_size() -> None:
-    (line,) = read("id;name;age\n1;Zoë;36\n", "people.csv", columns=Columns("id"))[1]
+    (line,) = read("id;name;age\n1;Zoë;36\n", "people.csv", columns=Columns(("id",)))[1]
     assert line.size == len(encode({"name": "Zoë", "age": "36"})) - 1
+
+
+@given(st.lists(st.tuples(*[st.text("a/%2F", min_size=1, max_size=4)] * 2), unique=True, min_size=1))
+@example([("a/a", "a"), ("a", "a/a"), ("a%2Fa", "a")])
+def test_rows_that_differ_in_any_key_column_get_different_keys(pairs):
+    rows, columns = [{"p": p, "s": s, "v": "1"} for p, s in pairs], Columns(("p", "s"), ("v",))
+    from_table = values("p,s,v\n" + "".join(f"{p},{s},1\n" for p, s in pairs), columns=columns)
+    assert from_table == values(json.dumps(rows), columns=columns)
+    assert [tuple(map(unquote, key.split("/"))) for key in from_table] == pairs
+
+
+@pytest.mark.parametrize(
+    ("cell", "value"),
+    [(r'"a \"big\", red box"', 'a "big", red box'), (r"12\" pizza", '12" pizza'), (r'"a, 12\""', 'a, 12"')],
+)
+def test_quotes_after_a_backslash_are_read_with_the_option_that_the_default_advises(cell, value):
+    table = f"value,key\n{cell},7\n"
+    assert values(table, columns=Columns(quoting="backslash")) == {"7": value}
+    try:
+        messages = read(table)[2]
+    except InvalidRequest as error:
+        messages = [str(error)]
+    assert "--quoting backslash" in messages[0]
+
+
+def test_other_escapes_keep_their_backslash():
+    assert values('key,value\nk,"a\\nb \\\\"\n', columns=Columns(quoting="backslash")) == {"k": "a\\nb \\"}

@@ -6,7 +6,7 @@ import click
 import pytest
 
 from kvnode import __version__
-from kvnode.tools.cli import app
+from kvnode.tools.cli import app, base
 from kvnode.tools.cli.app import _exit_code, cli
 
 
@@ -66,3 +66,22 @@ def test_the_help_command_prints_what_the_option_prints(name, capsys) -> None:
     expected = capsys.readouterr().out
     cli.main(["help", *name], standalone_mode=False)
     assert capsys.readouterr().out == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "option"), [(name, each) for name in base._SELECTING for each in base._SELECTING[name]]
+)
+def test_a_command_that_copies_data_refuses_a_second_selection(name, option, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for value in ("1h", "2h"):
+        (tmp_path / value).touch()
+    command, arguments = cli.get_command(click.Context(cli), name), [] if name == "up" else ["a"]
+    command.make_context(name, [*arguments, option, "1h", option, "1h"])
+    with pytest.raises(click.UsageError, match=f"{option} takes one value, but got 2"):
+        command.make_context(name, [*arguments, option, "1h", f"{option}=2h"])
+
+
+def test_other_commands_keep_the_last_value_and_warn(capsys):
+    arguments = ["--prefix", "a", "--prefix", "b", "--address", "a:1", "--address", "b:1"]
+    assert cli.get_command(click.Context(cli), "delete").make_context("delete", arguments).params["prefix"] == "b"
+    assert capsys.readouterr().err == "kvnode: warning: --prefix takes one value, but got 2; only the last is used\n"
