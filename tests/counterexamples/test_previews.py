@@ -6,6 +6,7 @@ import asyncio
 import io
 import json
 from dataclasses import replace
+from datetime import timedelta
 from unittest.mock import patch
 
 import pytest
@@ -43,11 +44,11 @@ def without_repair(nodes=3, kind="value", spares=0):
 class Shop:
     """A store of orders and its backup. Each command has its own client, as on the command line."""
 
-    async def open(self, world, value=450):
+    async def open(self, world, value=450, ttl=None):
         self.world, self.file = world, io.BytesIO()
         kv = await kvclient.connect(world.addresses)
         self.orders = kv.store("orders", consistency="strong")
-        await self.orders.put_many(dict.fromkeys(KEYS, value), raise_errors=True)
+        await self.orders.put_many(dict.fromkeys(KEYS, value), ttl=ttl, raise_errors=True)
         self.summary = await backup.Backup(kv, self.file, 1.0, can_restart=True).run(require_snapshot=True)
         await asyncio.sleep(1)
         return self
@@ -61,10 +62,10 @@ class Shop:
                 )
         return {each.key: differences.as_json(each) for each in self.found}
 
-    async def restore(self, lines):
+    async def restore(self, lines, encoding="utf-8"):
         async with kvclient.connect(self.world.addresses) as kv:
             with sorted_part(self.file, "orders", "") as saved:
-                differences.select("undo", io.BytesIO("\n".join(lines).encode()), saved, "orders")
+                differences.select("undo", io.BytesIO("\n".join(lines).encode(encoding)), saved, "orders")
                 return await restore_selected(kv, Target((), ()), JOB, saved, self.summary, Part("orders"))
 
     async def values(self):
@@ -190,7 +191,7 @@ async def test_nothing_is_written_if_any_line_was_edited(world):
     await shop.orders.put_many(dict.fromkeys(KEYS[:2], 0))
     first, second = (await shop.preview()).values()
     edits = [(":450", ":451"), ("orders", "users"), (KEYS[1], "other"), ('"etag":"', '"etag":"x'), ("etag", "tag")]
-    for old, new in [*edits, ("}", ""), (KEYS[1], KEYS[0])]:
+    for old, new in [*edits, ("}", ""), (KEYS[1], KEYS[0]), (second, differences.INCOMPLETE_LINE)]:
         with pytest.raises(kvclient.InvalidRequest, match=r"undo, line 2: .*nothing was written"):
             await shop.restore([first, second.replace(old, new)])
     assert (await shop.values())[:2] == [0, 0]
@@ -235,3 +236,45 @@ async def test_a_preview_misses_nothing_if_a_listing_fails_or_the_ring_changes(w
     assert [each.live.value for each in shop.found] == [0] * len(KEYS)
     assert (faults, shop.report.exit_code) == ([], 0)
     assert ("could not be read" in capsys.readouterr().err) == (fault == "crash")
+
+
+@inside(without_repair)
+async def test_a_renewed_key_is_listed_and_restored_with_its_live_expiry(world):
+    shop = await Shop().open(world, ttl=5)
+    await shop.orders.put_many({KEYS[0]: 0, KEYS[1]: 450}, ttl=3600, raise_errors=True)
+    expires_at = (await shop.orders.get(KEYS[0])).expires_at
+    await asyncio.sleep(6)
+    lines = await shop.preview()
+    assert shop.report.counts == {"different": 1, "equal": 1, "kept": 2, "expired": len(KEYS) - 2}
+    assert (await shop.restore(lines.values())).counts == {"replaced": 1}
+    restored = await shop.orders.get(KEYS[0])
+    assert (restored.value, restored.expires_at) == (450, expires_at)
+
+
+@pytest.mark.parametrize(
+    ("rewrite", "encoding"),
+    [
+        (lambda lines: lines, "utf-16"),
+        (lambda lines: ["\ufeff" + line + "\r" for line in lines], "utf-8"),
+        (lambda lines: [json.dumps(json.loads(line), indent=2, sort_keys=True) for line in lines], "utf-8"),
+        (lambda lines: [f"[{','.join(lines)}]"], "utf-8"),
+        (lambda lines: [line.replace(r"\ud83d", "\ufffd").replace("+00:00", "Z") for line in lines], "utf-8"),
+    ],
+    ids=["PowerShell", "joined files", "indented", "array", "normalized"],
+)
+@inside(without_repair)
+async def test_a_preview_of_any_stored_json_is_restored_however_it_was_saved(world, rewrite, encoding):
+    saved = kvclient.RawJson(r'["é\ud83d", 1.10]')
+    shop = await Shop().open(world, saved, ttl=3600)
+    await shop.orders.put_many(dict.fromkeys(KEYS[:2], kvclient.RawJson(r'"\ude00"')), raise_errors=True)
+    lines = list((await shop.preview()).values())
+    assert (await shop.restore(rewrite(lines), encoding)).counts == {"replaced": 2}
+    assert (await shop.orders.get(KEYS[1])).text == saved
+
+
+@inside(without_repair)
+async def test_a_window_lists_a_changed_key_whose_time_precedes_the_backup(world):
+    shop = await Shop().open(world)
+    await shop.orders.put(KEYS[0], 0)
+    shop.summary.snapshot_at = later = (await shop.orders.get(KEYS[0])).created_at + timedelta(seconds=1)
+    assert list(await shop.preview(Window(later))) == KEYS[:1]

@@ -3,24 +3,26 @@
 from __future__ import annotations
 
 import json
-from datetime import UTC, datetime
+import re
+from datetime import UTC
 from os.path import commonprefix
-from typing import IO, NamedTuple
-
-import msgspec
+from typing import IO, Any, NamedTuple
 
 from kvclient import InvalidRequest, Item
 from kvclient.wire.values import parse_etag
 from kvnode.tools.admin import output
-from kvnode.tools.bulk import importer, jsonl, streams
+from kvnode.tools.bulk import jsonl, streams
+from kvnode.tools.bulk.json_stream import JsonStream
 from kvnode.tools.bulk.sorted_part import SortedPart
 
 TABLE_ROWS_MAX = 1000
 """Number of rows after which a table is printed and the next one begins."""
+INCOMPLETE_LINE = f'{{"{jsonl.INCOMPLETE}":"the preview failed or was interrupted"}}'
 _CELL_CHARACTERS = 60
 _VALUE_FIELDS = (*jsonl.CONTENTS, "siblings")
-_Side = dict[str, msgspec.Raw]
-"""A value and its expiry time, in the fields of an export."""
+_Side = dict[str, str]
+"""The JSON text of a value and of its expiry time, by their fields in an export."""
+_SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 class Difference(NamedTuple):
@@ -33,30 +35,40 @@ class Difference(NamedTuple):
     live: Item | None
 
 
-class _Line(msgspec.Struct):
-    store: str
-    key: str
-    backup: _Side
-    live: _Side | None
-    written_at: datetime | None
-    etag: str | None
-
-
 def _side(exported: bytes) -> _Side:
-    fields = msgspec.json.decode(exported, type=_Side)
+    fields = jsonl.members(exported.decode())
     return {name: fields[name] for name in (*_VALUE_FIELDS, "expires_at") if name in fields}
 
 
-def _line(difference: Difference) -> _Line:
-    store, key, saved, live = difference
-    if live is None:
-        return _Line(store, key, _side(saved), None, None, None)
-    return _Line(store, key, _side(saved), _side(jsonl.dump_all(store, [live])[0]), live.created_at, live.etag)
+def _sides(difference: Difference) -> list[_Side]:
+    """Return the side of the backup, and that of the cluster unless the key is missing."""
+    store, _, saved, live = difference
+    return [_side(line) for line in (saved, *jsonl.dump_all(store, [] if live is None else [live]))]
+
+
+def _written(live: Item | None, timespec: str) -> str | None:
+    if live is None or live.created_at is None:
+        return None
+    return live.created_at.astimezone(UTC).isoformat(timespec=timespec).replace("+00:00", "Z")
+
+
+def _object(members: dict[str, str]) -> str:
+    return "{" + ",".join(f'"{name}":{text}' for name, text in members.items()) + "}"
 
 
 def as_json(difference: Difference) -> str:
     """Format a difference as one line of JSON, which `select` reads."""
-    return output.JsonText(msgspec.json.encode(_line(difference)).decode())
+    store, key, _, live = difference
+    sides = [_object(side) for side in _sides(difference)]
+    members = {
+        "store": jsonl.compact(store),
+        "key": jsonl.compact(key),
+        "backup": sides[0],
+        "live": "null" if live is None else sides[1],
+        "written_at": jsonl.compact(_written(live, "auto")),
+        "etag": jsonl.compact(None if live is None else live.etag),
+    }
+    return output.JsonText(_object(members))
 
 
 class Table:
@@ -67,17 +79,15 @@ class Table:
 
     def add(self, difference: Difference) -> None:
         """Add a row. Long values are shortened to the place where they begin to differ."""
-        line = _line(difference)
-        sides = [line.backup] if line.live is None else [line.backup, line.live]
+        sides = _sides(difference)
         texts = [_value_text(side) for side in sides]
         start = max(0, len(commonprefix(texts)) - _CELL_CHARACTERS // 3) if len(set(texts)) > 1 else 0  # noqa: RUF071
         cells = [_shortened(text, start) for text in texts]
-        expiries = [json.loads(bytes(side.get("expires_at", b"null"))) or "never" for side in sides]
+        expiries = [json.loads(side.get("expires_at", "null")) or "never" for side in sides]
         if len(set(expiries)) > 1:
             cells = [f"{cell} (expires {expiry})" for cell, expiry in zip(cells, expiries, strict=True)]
-        written = line.written_at and line.written_at.astimezone(UTC).isoformat(timespec="milliseconds")
-        live = "(missing)" if line.live is None else cells[1]
-        self._rows.append((line.key, cells[0], live, written.replace("+00:00", "Z") if written else "-"))
+        live = "(missing)" if difference.live is None else cells[1]
+        self._rows.append((difference.key, cells[0], live, _written(difference.live, "milliseconds") or "-"))
         if len(self._rows) == TABLE_ROWS_MAX:
             self.flush()
 
@@ -90,7 +100,7 @@ class Table:
 
 def _value_text(side: _Side) -> str:
     name, raw = next(iter(side.items()))
-    return ("" if name == "value" else f"{name}:") + bytes(raw).decode()
+    return ("" if name == "value" else f"{name}:") + raw
 
 
 def _shortened(text: str, start: int) -> str:
@@ -102,31 +112,51 @@ def _shortened(text: str, start: int) -> str:
 
 def select(name: str, file: IO[bytes], part: SortedPart, store: str) -> None:
     """Select the keys of `part` that the saved preview `file` lists. Raises InvalidRequest if any line is invalid."""
-    for number, raw in streams.lines(streams.open_text(file).stream, importer.LINE_BYTES_MAX):
-        try:
-            _select(number, msgspec.json.decode(raw, type=_Line), part, store)
-        except (ValueError, RecursionError, msgspec.DecodeError) as error:
-            raise InvalidRequest(
-                f"{name}, line {number:,}: {error}; nothing was written: save a preview of this backup and store with"
-                " --dry-run --jsonl, and only remove lines from it"
-            ) from error
+    try:
+        stream = JsonStream(streams.open_text(file).stream, 4 * jsonl.VALUE_BYTES_MAX)  # two values, perhaps escaped
+        for _ in stream.records():
+            number, text = stream.line, stream.value()
+            try:
+                _select(number, _parsed(text.encode(streams.VIEW).decode()), part, store)
+            except UnicodeDecodeError as error:
+                raise InvalidRequest(f"line {number}: not UTF-8; save the file as UTF-8") from error
+            except ValueError as error:
+                raise InvalidRequest(f"line {number}: {error}") from error
+    except InvalidRequest as error:
+        raise InvalidRequest(
+            f"{name}, {error}; nothing was written: save a preview of this backup and store with --dry-run --jsonl,"
+            " and only remove entries from it"
+        ) from error
     if next(part.selected(), None) is None:
         output.notice(f"warning: {name} lists no keys")
 
 
-def _select(number: int, line: _Line, part: SortedPart, store: str) -> None:
-    if line.store != store:
-        raise ValueError(f"it is for store {line.store!r:.80}, not {store!r}")
-    if not (saved := part.line(line.key)):
-        raise ValueError(f"the restored part of the backup has no key {line.key!r:.80}")
-    if line.backup != (side := _side(saved)) and _parsed(line.backup) != _parsed(side):
-        raise ValueError(f"the backup has another value or expiry time for key {line.key!r:.80}")
-    if line.etag is not None and parse_etag(line.etag) is None:
+def _select(number: int, entry: object, part: SortedPart, store: str) -> None:
+    match entry:
+        case {jsonl.INCOMPLETE: _}:
+            raise ValueError("the preview failed or was interrupted, so it may lack keys")
+        case {"store": other} if other != store:
+            raise ValueError(f"it is for store {other!r:.80}, not {store!r}")
+        case {"store": _, "key": str(key), "backup": dict(backup), "etag": str() | None as etag}:
+            pass
+        case _:
+            raise ValueError('an entry needs the fields "store", "key", "backup" and "etag" of a preview')
+    if not (saved := part.line(key)):
+        raise ValueError(f"the restored part of the backup has no key {key!r:.80}")
+    if _normalized(backup) != _normalized(_parsed(_object(_side(saved)))):
+        raise ValueError(f"the backup has another value or expiry time for key {key!r:.80}")
+    if etag is not None and parse_etag(etag) is None:
         raise ValueError("its ETag is malformed")
-    if not part.select(number, line.key, line.etag):
-        raise ValueError(f"key {line.key!r:.80} is listed twice, with different ETags")
+    if not part.select(number, key, etag):
+        raise ValueError(f"key {key!r:.80} is listed twice, with different ETags")
 
 
-def _parsed(side: _Side) -> object:
-    """Parse a side with all numbers as floats, because filters such as jq reformat and round them."""
-    return json.loads(msgspec.json.encode(side), parse_int=float)
+def _parsed(text: str) -> Any:
+    """Parse JSON with all numbers as floats, because filters such as jq reformat and round them."""
+    return json.loads(text, parse_int=float)
+
+
+def _normalized(side: dict[str, Any]) -> object:
+    """Undo what else a filter may change: the form of the expiry time, and halves of surrogate pairs."""
+    text = jsonl.compact(side | {"expires_at": jsonl.parse_expiry(side)})
+    return json.loads(_SURROGATE.sub("\N{REPLACEMENT CHARACTER}", text))

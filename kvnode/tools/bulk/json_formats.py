@@ -58,7 +58,7 @@ class JsonReader:
 
     def array(self, parse: Callable[[bytes], Line] | None = None) -> Iterator[Entry]:
         """Yield an entry for each object of a JSON array, or of a sequence of indented objects as jq prints them."""
-        return self._entries(self._elements_or_sequence(), parse or self._parse_line, is_record=parse is not None)
+        return self._entries(self._json.records(), parse or self._parse_line, is_record=parse is not None)
 
     def mapping(self) -> Iterator[Entry]:
         """Read one object whose members are the keys and values."""
@@ -71,7 +71,7 @@ class JsonReader:
 
         Consul's HTTP API returns the same with capitalized names and more fields.
         """
-        return self._entries(self._elements_or_sequence(), self._parse_consul)
+        return self._entries(self._json.records(), self._parse_consul)
 
     def etcd(self) -> Iterator[Entry]:
         """Read the output of `etcdctl get -w json`: an object whose "kvs" have a base64 "key" and "value"."""
@@ -84,13 +84,6 @@ class JsonReader:
             line = self._json.line
             raw = json_stream.unindent(self._json.value(is_record=is_record)).encode(streams.VIEW)
             yield Entry(number, line, partial(parse, raw))
-
-    def _elements_or_sequence(self) -> Iterator[None]:
-        while first := self._json.peek():
-            if first == "[":
-                yield from self._json.elements()
-            else:
-                yield
 
     def _etcd_elements(self) -> Iterator[None]:
         has_keys, count = False, "0"

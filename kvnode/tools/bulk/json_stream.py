@@ -20,6 +20,7 @@ from kvnode.tools.bulk import streams
 _WRAPPER_BYTES_MAX = 16 << 10
 """Bytes that an imported JSON entry may use in addition to its value, for the key, the store and other fields."""
 _SIBLINGS_BYTES_MAX = 4 << 20
+_BYTE_ORDER_MARK = "\xef\xbb\xbf"
 _decoder = json.JSONDecoder(parse_int=len, parse_float=len)
 _INDENTATION = re.compile(r"[\r\n][ \t\r\n]*")
 _NOT_SPACE = re.compile(r"[^ \t\r\n]")
@@ -183,6 +184,17 @@ class JsonStream:
         At each yield the cursor is at the element, and the caller must consume it.
         """
         return self._items("[", "]")
+
+    def records(self) -> Iterator[None]:
+        """Like `elements`, for all that remains: arrays, or values that follow each other, as jq prints them."""
+        while first := self.peek():
+            if first == "[":
+                yield from self.elements()
+            elif first == _BYTE_ORDER_MARK[0]:  # files that were joined can each have one
+                for character in _BYTE_ORDER_MARK:
+                    self._take(character, "a value")
+            else:
+                yield
 
     def members(self) -> Iterator[str]:
         """Iterate over the JSON object at the cursor, and yield each member's name as JSON text.

@@ -37,13 +37,16 @@ LINE_FIELDS = {"key", *CONTENTS, "siblings", "store", "expires_at", "created_at"
 BEGIN, END = "backup", "end_of_backup"
 """The field names that mark a backup's header line (`BEGIN`) and its final summary line (`END`)."""
 INCOMPLETE = "incomplete"
-"""The only field of the marker line that ends an interrupted export."""
+"""The only field of the marker line that ends an interrupted export or preview."""
 NEVER = 0
 VALUE_BYTES_MAX = 64 << 20
 """The largest size of a value, in bytes, that a cluster can be configured to allow."""
 _NAMES_SHOWN_MAX = 8
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
+_ZONE = re.compile(r" ?(?:UTC|GMT)$| ([+-][\d:]{2,5})$")
+_DASHED_TIME = re.compile(r"(?!\d{8}T\d{4})[^:]*-\d+")
+"""Matches a time as in the file name 2030-12-31_14-10, whose last part `fromisoformat` would take for a UTC offset."""
 _PLAIN_TEXT = r'"([^"\\\x00-\x1f]*+)"'
 _usual_head = re.compile(rf'\{{(?:"store": ?{_PLAIN_TEXT}, ?)?"key": ?{_PLAIN_TEXT}, ?"(value|base64)": ?').match
 _usual_tail = re.compile(rf'(, ?"expires_at": ?null)?(?:,"created_at":{_PLAIN_TEXT})?\}}\r?\n?').fullmatch
@@ -263,19 +266,18 @@ def parse_content(fields: dict[str, Any], text: str) -> bytes | RawJson:
 
 
 def _raw_member(text: str, member: str) -> RawJson:
-    """Return the verbatim JSON of one member. `text` must be a valid JSON object that has this member."""
-    found, at = RawJson(), text.index("{") + 1
-    while True:
-        name, at = _skimming.raw_decode(text, _after_space(text, at))
-        at = _after_space(text, _after_space(text, at) + 1)
-        if name == member:  # the last duplicate wins, as in `json.loads`
-            found, at = raw_json_at(text, at)
-        else:
-            _, at = _skimming.raw_decode(text, at)
-        at = _after_space(text, at)
-        if text[at] == "}":
-            return found
-        at += 1
+    return raw_json_at(members(text)[member], 0)[0]
+
+
+def members(text: str) -> dict[str, str]:
+    """Return the verbatim JSON of each member by its name. `text` must be a valid JSON object with a member."""
+    found, at = {}, text.index("{")
+    while text[at] != "}":
+        name, at = _skimming.raw_decode(text, _after_space(text, at + 1))
+        start = _after_space(text, _after_space(text, at) + 1)
+        _, end = _skimming.raw_decode(text, start)
+        found[name], at = text[start:end], _after_space(text, end)  # the last duplicate wins, as in `json.loads`
+    return found
 
 
 _skimming = json.JSONDecoder(parse_int=len)
@@ -284,6 +286,15 @@ _skimming = json.JSONDecoder(parse_int=len)
 def _after_space(text: str, at: int) -> int:
     match = _space(text, at)
     return match.end() if match else at
+
+
+def parse_time(text: str) -> datetime:
+    """Parse an ISO 8601 time that ends in a UTC offset, "Z" or "UTC". Raises ValueError."""
+    text = _ZONE.sub(lambda zone: zone[1] or "Z", text.strip().upper())
+    time = datetime.fromisoformat(text)
+    if time.tzinfo is None or _DASHED_TIME.fullmatch(text):
+        raise ValueError("the time has no zone")
+    return time
 
 
 def parse_expiry(fields: dict[str, Any]) -> int | None:
@@ -297,8 +308,8 @@ def parse_expiry(fields: dict[str, Any]) -> int | None:
     if value is None:
         return NEVER
     try:
-        return max(1, (datetime.fromisoformat(value) - _EPOCH) // _MS)
-    except (TypeError, ValueError) as error:  # also raised for a time without a UTC offset
+        return max(1, (parse_time(str(value)) - _EPOCH) // _MS)
+    except ValueError as error:
         raise InvalidRequest(
             f'"expires_at" must be a time like "2030-12-31T23:59:59+00:00", or null, not {value!r:.80}'
         ) from error

@@ -49,11 +49,11 @@ async def preview(
 ) -> PartReport:  # fmt: skip
     """Pass each key that differs to `show`, in key order, and return the counts that a restore of `part` would have.
 
-    With a `window`, only the keys that were last written in it are shown. Raises the errors of `restore_part.prepare`.
+    With a `window`, only the keys that may have been last written in it are shown. Raises as `restore_part.prepare`.
     """
     began_s, report = time.monotonic(), Report(part.destination, remedy="run the same command again")
     summary, is_new = await restore_part.prepare(kv, target, summary, part, is_dry_run=True)
-    comparison = _Comparison(kv, job, saved, part, summary.stores[part.destination].lock_tokens, show, window)
+    comparison = _Comparison(kv, job, saved, part, summary, show, window)
     try:
         await comparison.run(is_refused=is_new and await _is_refused(kv, part))
         report.is_complete = True
@@ -79,14 +79,15 @@ async def _is_refused(kv: Kv, part: Part) -> bool:
 
 class _Comparison:
     def __init__(
-        self, kv: Kv, job: ImportJob, saved: SortedPart, part: Part, lock_tokens: int | None,
+        self, kv: Kv, job: ImportJob, saved: SortedPart, part: Part, summary: Summary,
         show: Callable[[Difference], None], window: Window | None,
     ) -> None:  # fmt: skip
         self._kv = kv
         self._timeout_s = job.timeout
         self._saved = saved
         self._part = part
-        self._lock_tokens = lock_tokens
+        self._lock_tokens = summary.stores[part.destination].lock_tokens
+        self._backed_up = summary.snapshot_at or summary.since
         self._show = show
         self._window = window
         self.replicas = Partitions(kv).all_replicas(part.destination, job.timeout)
@@ -140,11 +141,20 @@ class _Comparison:
             line = jsonl.parse(self._saved.line(key))
             if line and (reason := restore_part.reason_to_skip(line, live, now_ms)):
                 return reason
-        if live is not None and fingerprint(restore.item_values(live), live_expires_ms) == expected:
+        is_renewed = 0 < expires_ms <= now_ms  # only its value can be restored
+        compared_ms = expires_ms if is_renewed else live_expires_ms
+        if live is not None and fingerprint(restore.item_values(live), compared_ms) == expected:
             self.counts["equal"] += 1
-        elif self._window is None or (live and live.created_at and self._window.includes(live.created_at)):
+        elif self._may_be_in_window(live):
             self.counts["different"] += 1
             self._show(Difference(self._part.destination, key, self._saved.line(key), live))
         else:
             self.counts["undated" if live is None else "outside"] += 1
-        return "created" if live is None else "replaced" if self._part.overwrite else "kept"
+        return "created" if live is None else "replaced" if self._part.overwrite and not is_renewed else "kept"
+
+    def _may_be_in_window(self, live: Item | None) -> bool:
+        if self._window is None or live is None:
+            return self._window is None
+        written = live.created_at
+        # The key differs from the backup, so a time before the backup cannot be that of its last change.
+        return written is None or written <= self._backed_up or self._window.includes(written)

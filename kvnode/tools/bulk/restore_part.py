@@ -214,7 +214,7 @@ def warn_of_missed(replicas: AllReplicas) -> None:
 
 def reason_to_skip(line: Line, current: Item | None, now_ms: int) -> str:
     """Return "expired" or "locks" if a restore must leave the key alone, and otherwise an empty string."""
-    if ttl_of(line, now_ms) == EXPIRED:
+    if current is None and ttl_of(line, now_ms) == EXPIRED:
         return "expired"
     is_lock = (line.expires_ms and _is_lock(line.value)) or (current and current.expires_at and _is_lock(current.text))
     return "locks" if is_lock else ""
@@ -283,11 +283,16 @@ class _PartRestorer(Importer):
         self.counts[outcome] += 1
 
     async def _restore(self, store: Store, line: Line, current: Item | None) -> str:
+        if self._has_expired(line):
+            return "expired" if current is None else "kept"
         if self._part.overwrite:
             return await self._put_line(store, line, current, concurrency="last-write")
         if current is None:
             return await self._put_line(store, line, current, create=True)
         return "created" if self._is_resumed and await self._add_siblings(store, line, current) else "kept"
+
+    def _has_expired(self, line: Line) -> bool:
+        return ttl_of(line, self._kv.new_operation_id().issued_at_ms) == EXPIRED
 
     async def _put_line(self, store: Store, line: Line, current: Item | None, **options: Any) -> str:
         """Write a backup line's values. Return what happened: "created", "replaced", "kept" or "expired"."""
@@ -343,7 +348,8 @@ class _SelectionRestorer(_PartRestorer):
     """Restores the selected keys by compare-and-swap. It needs no checkpoint, because a second run finds them equal."""
 
     def __init__(self, job: ImportJob, kv: Kv, saved: SortedPart, part: Part, lock_tokens: int | None) -> None:
-        entries = (Entry(number, number, partial(jsonl.parse, raw)) for number, raw in saved.selected())
+        selected = enumerate(saved.selected(), 1)
+        entries = (Entry(number, line, partial(jsonl.parse, raw)) for number, (line, raw) in selected)
         super().__init__(job, kv, Checkpoint(None, Source("", 0, "", job.consistency, {})), entries, part, lock_tokens)
         self._saved = saved
         self.replicas = Partitions(kv).all_replicas(part.destination, job.timeout)
@@ -352,6 +358,8 @@ class _SelectionRestorer(_PartRestorer):
         return self.replicas.get(key)
 
     async def _restore(self, store: Store, line: Line, current: Item | None) -> str:
+        if current is not None and self._has_expired(line):  # the key was renewed after the backup
+            line = line._replace(expires_ms=item_expires_ms(current))
         wanted = restore.line_values(line), line.expires_ms or 0
         if current is not None and (restore.item_values(current), item_expires_ms(current)) == wanted:
             return "equal"

@@ -53,7 +53,7 @@ class SortedPart:
 
     def selected(self) -> Iterator[tuple[int, bytes]]:
         """Yield the preview's line number and the backup's line for each selected key."""
-        for number, key in self._execute("SELECT number, key FROM selected ORDER BY number"):
+        for number, key in self._execute("SELECT number, key FROM selected ORDER BY rowid"):
             yield number, self.line(key)
 
 
@@ -69,7 +69,7 @@ def sorted_part(file: IO[bytes], store: str, prefix: str) -> Iterator[SortedPart
             database.executescript(
                 "PRAGMA journal_mode = OFF; PRAGMA temp_store = FILE;"
                 "CREATE TABLE lines (key TEXT, expires_ms INTEGER, fingerprint BLOB, line BLOB);"
-                "CREATE TABLE selected (number INTEGER PRIMARY KEY, key TEXT UNIQUE, etag TEXT);"
+                "CREATE TABLE selected (number INTEGER, key TEXT UNIQUE, etag TEXT);"
             )
             database.executemany("INSERT INTO lines VALUES (?, ?, ?, ?)", _rows(file, store, prefix))
             database.execute("CREATE INDEX by_key ON lines (key, expires_ms, fingerprint)")

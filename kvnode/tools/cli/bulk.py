@@ -121,13 +121,14 @@ def backup(file: Path, cluster: ClusterOptions, pace: int, require_snapshot: boo
 
 def _time(context: click.Context, option: click.Parameter, text: str | None) -> datetime | None:
     """Parse a time with a UTC offset, or a duration before now."""
+    from kvnode.tools.bulk.jsonl import parse_time
+
     if text is None:
         return None
     with suppress(ValueError, OverflowError):
         if text.islower() and (ago_s := parse_seconds(text)) is not None:  # "6M" could mean months
             return datetime.now(UTC) - timedelta(seconds=ago_s)
-        if (time := datetime.fromisoformat(text)).tzinfo is not None:
-            return time
+        return parse_time(text)
     raise click.BadParameter(
         f"{text!r:.80} is neither a time with its zone, such as 2030-12-31T14:05Z or 2030-12-31T15:05+01:00, nor a"
         " duration before now, such as 90m"
@@ -266,10 +267,16 @@ def _preview(
         elif not is_quiet:
             table.add(difference)
 
-    with sorted_part(file, part.store, part.prefix) as saved:
-        done = cluster.run(
-            lambda kv: preview(kv, cluster.target, job, saved, summary, part, show, window), is_bulk=True
-        )
+    is_complete = False
+    try:
+        with sorted_part(file, part.store, part.prefix) as saved:
+            done = cluster.run(
+                lambda kv: preview(kv, cluster.target, job, saved, summary, part, show, window), is_bulk=True
+            )
+        is_complete = done.run.is_complete
+    finally:
+        if as_lines and not is_complete:
+            echo(differences.INCOMPLETE_LINE)
     table.flush()
     return done
 

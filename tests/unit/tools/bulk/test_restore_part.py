@@ -87,7 +87,17 @@ async def test_an_unpacked_backup_is_restored_under_another_name(
         await restored(cluster, file, "orders")
 
 
-@pytest.mark.parametrize("time", ["2030-12-31T14:05", "14:05", "6M", "2030", "9" * 12 + "d", ""])
+@pytest.mark.parametrize(
+    "time", ["2030-12-31 14:05:00.000 UTC", "2030-12-31 15:05:00 +0100", "2030-12-31 04:05-10", "20301231T0405-1000"]
+)
+def test_a_time_is_read_as_kvnode_and_other_programs_print_it(time: str) -> None:
+    context = bulk.restore.make_context("restore", ["missing.gz", "--since", time])
+    assert context.params["since"].timestamp() == 1924956300
+
+
+@pytest.mark.parametrize(
+    "time", ["2030-12-31_14-10", "20301231_1410-05", "2030-12-31T14:05", "14:05", "6M", "2030", "9" * 12 + "d", ""]
+)
 def test_an_ambiguous_or_invalid_time_is_refused(time: str) -> None:
     result = CliRunner().invoke(bulk.restore, ["missing.gz", "--store", "a", "--dry-run", "--since", time])
     assert (result.exit_code, "a time with its zone" in result.output) == (2, True)
@@ -151,7 +161,7 @@ async def test_a_key_keeps_its_expiry_time_and_an_expired_one_changes_nothing(
     await kv.delete("lasting", consistency="strong")
     await kv.put("brief", 2, consistency="strong")
     cluster.clock_ahead_ms = 20_000
-    assert (await restored(cluster, file, "default", overwrite=True)).counts == {"created": 1, "expired": 1}
+    assert (await restored(cluster, file, "default", overwrite=True)).counts == {"created": 1, "kept": 1}
     later = await cluster.connect(consistency="strong")
     assert (await later.get("lasting")).expires_at == lasting.expires_at
     assert (await later.get("brief")).value == 2
