@@ -9,8 +9,9 @@ from __future__ import annotations
 import gc
 import os
 import sys
+import tempfile
 from collections import defaultdict
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import fast_tier
@@ -26,6 +27,19 @@ settings.register_profile("ci", derandomize=True, deadline=None, database=None)
 settings.register_profile("sample", settings.get_profile("ci"), max_examples=25)
 settings.register_profile("fast", settings.get_profile("ci"), max_examples=fast_tier.EXAMPLES_MAX)
 settings.register_profile("explore", deadline=None, max_examples=5000)
+
+
+@pytest.fixture(scope="session")
+def short_paths() -> Iterator[Path]:
+    """A directory for Unix sockets, whose paths are limited to about 100 bytes. A Mac's TMPDIR alone takes 56."""
+    with tempfile.TemporaryDirectory(prefix="kvnode-", dir="/tmp") as directory:
+        yield Path(directory)
+
+
+@pytest.fixture
+def short_path(short_paths: Path) -> Path:
+    """Like `tmp_path`, but short enough for a Unix socket."""
+    return Path(tempfile.mkdtemp(dir=short_paths))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from crc32c import crc32c
 
@@ -617,8 +618,7 @@ def test_a_node_that_is_not_in_the_cluster_file_is_rejected(tmp_path: Path, comm
 
 
 def test_an_empty_node_uses_little_memory(shared_cluster: Any) -> None:
-    pages = int(Path(f"/proc/{shared_cluster.node('n1').pid}/statm").read_text().split()[1])
-    assert pages * os.sysconf("SC_PAGE_SIZE") < 80 << 20
+    assert psutil.Process(shared_cluster.node("n1").pid).memory_info().rss < 80 << 20
 
 
 @pytest.mark.parametrize(

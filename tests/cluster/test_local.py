@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from processes import kvnode
 
@@ -128,7 +129,7 @@ async def test_kill_pause_and_resume_affect_only_the_named_node(config: Config) 
     async with supervised(config) as running:
         await running.request(do="pause", node="n1")
         async with asyncio.timeout(60):  # the kernel delivers SIGSTOP asynchronously
-            while Path(f"/proc/{running.node('n1').pid}/stat").read_text().rpartition(")")[2].split()[0] not in "Tt":
+            while psutil.Process(running.node("n1").pid).status() != psutil.STATUS_STOPPED:
                 await asyncio.sleep(0.01)
         assert running.node("n1").state == "paused"
         await running.request(do="resume", node="n1")

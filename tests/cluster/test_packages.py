@@ -123,9 +123,9 @@ def test_systemd_accepts_the_unit_file(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs abstract sockets")
 @pytest.mark.slow
-def test_a_node_notifies_systemd_when_it_starts_serves_and_stops(tmp_path: Path) -> None:
-    file = tmp_path / "cluster.toml"
-    file.write_text(plan.on_free_ports(configuration.local(3, tmp_path / "data")).to_toml())
+def test_a_node_notifies_systemd_when_it_starts_serves_and_stops(short_path: Path) -> None:
+    file = short_path / "cluster.toml"
+    file.write_text(plan.on_free_ports(configuration.local(3, short_path / "data")).to_toml())
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager, ExitStack() as stack:
 
         def start(name: str, address: str) -> subprocess.Popen[bytes]:

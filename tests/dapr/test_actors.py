@@ -30,15 +30,15 @@ App = tuple[httpx.Client, IO[str]]
 
 
 @pytest.fixture
-def run_app(cluster: RealCluster, tmp_path: Path) -> Iterator[Callable[..., Any]]:
+def run_app(cluster: RealCluster, short_path: Path) -> Iterator[Callable[..., Any]]:
     """A factory that runs a program from docs/examples with its own sidecar, and kills both when the block ends."""
     [file] = re.findall(r"^```yaml\n(.*?)^```", SECTION, re.MULTILINE | re.DOTALL)
-    with run_component(tmp_path, cluster, file), run_actor_services(tmp_path) as services:
+    with run_component(short_path, cluster, file), run_actor_services(short_path) as services:
 
         @contextmanager
         def run(program: str, *arguments: str, has_port: bool = False) -> Iterator[App]:
             command = [sys.executable, str(ROOT / "docs/examples" / program), *arguments]
-            with run_sidecar(tmp_path, "example", has_port=has_port, **services) as sidecar:
+            with run_sidecar(short_path, "example", has_port=has_port, **services) as sidecar:
                 environment = os.environ | sidecar.environment
                 with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as app:
                     assert app.stdout is not None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import tempfile
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -42,9 +43,9 @@ async def init(client: Client, **properties: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def settings(real_cluster: RealCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ComponentSettings]:
+def settings(real_cluster: RealCluster, short_paths: Path) -> Iterator[ComponentSettings]:
     """The settings of a running component, shared by the tests that do not stop it."""
-    chosen = make_settings(real_cluster, tmp_path_factory.mktemp("component"))
+    chosen = make_settings(real_cluster, Path(tempfile.mkdtemp(dir=short_paths)))
     with run_process("kvnode.dapr.component.service", chosen) as (_, line):
         assert line == f"kvnode component serves state.kvnode at {chosen.socket}\n"
         yield chosen
@@ -86,9 +87,9 @@ async def test_the_component_serves_a_sidecars_full_call_sequence(
 
 
 async def test_a_killed_component_restarts_with_its_socket_and_instances(
-    real_cluster: RealCluster, tmp_path: Path, key: str
+    real_cluster: RealCluster, short_path: Path, key: str
 ) -> None:
-    settings = make_settings(real_cluster, tmp_path)
+    settings = make_settings(real_cluster, short_path)
     with run_process("kvnode.dapr.component.service", settings) as (process, _):
         async with connected(settings) as client:
             await init(client, store="carts")
@@ -112,9 +113,9 @@ async def test_a_killed_component_restarts_with_its_socket_and_instances(
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 async def test_a_signal_removes_the_socket_and_stops_the_process(
-    real_cluster: RealCluster, tmp_path: Path, number: signal.Signals
+    real_cluster: RealCluster, short_path: Path, number: signal.Signals
 ) -> None:
-    settings = make_settings(real_cluster, tmp_path)
+    settings = make_settings(real_cluster, short_path)
     assert settings.socket is not None
     with run_process("kvnode.dapr.component.service", settings) as (process, _):
         async with connected(settings) as client:

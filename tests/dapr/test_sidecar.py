@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import Iterator
+from pathlib import Path
 
 import httpx
 import pytest
@@ -30,9 +32,9 @@ pytestmark = needs("daprd")
 
 
 @pytest.fixture(scope="module")
-def sidecar(real_cluster: RealCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[httpx.Client]:
+def sidecar(real_cluster: RealCluster, short_paths: Path) -> Iterator[httpx.Client]:
     """An HTTP client of a sidecar whose store `orders` is backed by the cluster."""
-    directory = tmp_path_factory.mktemp("sidecar")
+    directory = Path(tempfile.mkdtemp(dir=short_paths))
     with (
         run_component(directory, real_cluster, COMPONENT),
         run_sidecar(directory, "checkout", placement_host_address="") as sidecar,

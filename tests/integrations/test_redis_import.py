@@ -271,11 +271,10 @@ def test_a_batch_stays_bounded_although_redis_stores_values_compactly(redis, url
     assert max(map(sum, sizes)) <= LIMIT
 
 
-def test_the_url_may_name_a_unix_socket(tmp_path_factory) -> None:
-    tmp_path = tmp_path_factory.mktemp("u")  # the path of a socket is limited to about 100 bytes
-    with redis_server(tmp_path, "--unixsocket", "socket") as port, connect(f"redis://127.0.0.1:{port}/2") as client:
+def test_the_url_may_name_a_unix_socket(short_path) -> None:
+    with redis_server(short_path, "--unixsocket", "socket") as port, connect(f"redis://127.0.0.1:{port}/2") as client:
         client.set("a", 1)
-        assert read(f"unix://{tmp_path}/socket?db=2") == {'key "a"': b"1"}
+        assert read(f"unix://{short_path}/socket?db=2") == {'key "a"': b"1"}
 
 
 def test_the_password_may_be_in_the_environment(redis, port, monkeypatch) -> None:

@@ -68,8 +68,8 @@ class Process:
 
 
 @pytest.fixture
-def process(cluster: Any, tmp_path: Path) -> Process:
-    return Process(cluster, tmp_path)
+def process(cluster: Any, short_path: Path) -> Process:
+    return Process(cluster, short_path)
 
 
 @pytest.fixture
@@ -204,8 +204,8 @@ async def test_a_regular_file_at_the_socket_path_is_not_removed(process: Process
     assert process.path.read_text() == "precious"
 
 
-async def test_an_overlong_socket_path_is_rejected(cluster: Any, tmp_path: Path) -> None:
-    process = Process(cluster, tmp_path / ("x" * 100))
+async def test_an_overlong_socket_path_is_rejected(cluster: Any, short_path: Path) -> None:
+    process = Process(cluster, short_path / ("x" * 100))
     with pytest.raises(ConfigError, match="104 bytes"):
         async with process.running():
             pass
@@ -350,10 +350,10 @@ async def test_an_unreadable_instances_file_is_a_startup_error(process: Process,
     assert not process.path.exists()
 
 
-async def test_only_one_component_can_use_a_directory(process: Process, cluster: Any, tmp_path: Path) -> None:
-    other = Process(cluster, tmp_path)
+async def test_only_one_component_can_use_a_directory(process: Process, cluster: Any, short_path: Path) -> None:
+    other = Process(cluster, short_path)
     other.settings = ComponentSettings(
-        process.settings.seeds, "test", process.settings.directory, tmp_path / "sockets" / "other.sock"
+        process.settings.seeds, "test", process.settings.directory, short_path / "sockets" / "other.sock"
     )
     async with process.running():
         with pytest.raises(ConfigError, match="in use by another component"):

@@ -20,8 +20,8 @@ JSON = {"contentType": "application/json"}
 
 
 @pytest.fixture
-async def client(cluster: Any, tmp_path: Path) -> AsyncIterator[Client]:
-    async with Process(cluster, tmp_path).running() as made:
+async def client(cluster: Any, short_path: Path) -> AsyncIterator[Client]:
+    async with Process(cluster, short_path).running() as made:
         await init(made, store="users", consistency="eventual")
         yield made
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -66,6 +67,7 @@ def test_every_start_has_the_same_id_and_a_greater_incarnation(start: Opener) ->
     assert [(one.identity.node_id, one.identity.incarnation) for one in starts] == [(1, 1), (1, 2), (1, 3), (1, 4)]
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_the_incarnation_is_durable_before_open_returns(start: Opener, monkeypatch: Any) -> None:
     """R1: both the file and its directory are synced."""
     synced: list[str] = []
@@ -251,6 +253,7 @@ def test_a_clean_stop_or_synced_stores_or_the_same_boot_lose_nothing(
     assert not start(boot_id=boot_id, volatile=volatile).may_have_lost
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_the_boot_id_defaults_to_the_kernels(start: Opener) -> None:
     start.run_once(boot_id=None)
     assert identity(start.path)["boot_id"] == Path("/proc/sys/kernel/random/boot_id").read_text().strip()
