@@ -44,6 +44,12 @@ RPCS_PER_REQUEST = 2
 
 It is above 1 so that excess calls are rejected by our admission control, which gives a descriptive error.
 """
+KEEPALIVE_MS = 30_000
+"""Interval of the HTTP/2 pings that keep a firewall from forgetting a quiet connection, such as a subscription's."""
+KEEPALIVE_TIMEOUT_MS = 600_000
+"""How long a client may take to answer a ping. It is long, because Dapr's SDKs do not subscribe again after a pause."""
+CLIENT_PING_MS_MIN = 5_000
+"""A client that keeps pinging faster is disconnected. This is half the documented 10 s, to allow for jitter."""
 
 Trailers = tuple[tuple[str, str | bytes], ...]
 
@@ -194,6 +200,12 @@ def make_server(services: Iterable[grpc.GenericRpcHandler], bounds: Bounds) -> g
         ("grpc.absolute_max_metadata_size", bounds.header_bytes_max),
         ("grpc.max_concurrent_streams", bounds.requests_in_flight_max),
         ("grpc.server_handshake_timeout_ms", int(bounds.request_timeout_s * 1000)),
+        ("grpc.keepalive_time_ms", KEEPALIVE_MS),
+        ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
+        ("grpc.http2.ping_timeout_ms", KEEPALIVE_TIMEOUT_MS),
+        ("grpc.keepalive_permit_without_calls", 1),
+        ("grpc.http2.max_pings_without_data", 0),
+        ("grpc.http2.min_ping_interval_without_data_ms", CLIENT_PING_MS_MIN),
         ("grpc.so_reuseport", 0),  # Make a second server on the same port fail instead of sharing the port.
     ]
     server = grpc.aio.server(options=options, maximum_concurrent_rpcs=RPCS_PER_REQUEST * bounds.requests_in_flight_max)
