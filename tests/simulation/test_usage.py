@@ -218,7 +218,8 @@ async def test_requests_hits_and_misses_are_counted_once_and_only_declared_store
     }
     assert {store for _, store in series} == set(STORES)
     assert series["kvnode_store_live_bytes", "cache"] == 1000
-    assert series["kvnode_store_budget_used_ratio", "cache"] == pytest.approx(0.01 / node.usage.share("cache"))
+    assert series["kvnode_store_budget_used_ratio", "cache"] == pytest.approx(0.01)
+    assert node.usage.share("cache") < 1, "the ratio must not depend on the node's share of the partitions"
 
 
 @inside(lambda: serving(THREE))

@@ -194,7 +194,7 @@ class _NodeCollector(Collector):
 
 def _store_metrics(node: Node, *, is_counted: bool) -> Iterator[Metric]:
     """Yield the metrics of the declared stores (R134). Sizes are absent until the node has counted all its rows."""
-    usage, stores = node.usage, node.view.stores
+    usage, stores, budgets = node.usage, node.view.stores, node.budgets.stats()
     counts = {(name,): usage.of(name) for name in stores if is_counted}
     traffic = {(name,): each for name, each in node.view.traffic.items()}
     yield _family(
@@ -219,11 +219,11 @@ def _store_metrics(node: Node, *, is_counted: bool) -> Iterator[Metric]:
     )
     yield _family(
         "kvnode_store_budget_used_ratio store when_full",
-        "The store's size on this node, divided by this node's share of its budget. 0 without a budget.",
+        "The store's size in the whole cluster, as this node knows it, divided by its budget. 0 without a budget.",
         {
-            (name, store.when_full): usage.of(name).live_bytes / (share * store.bytes_max) if store.bytes_max else 0
+            (name, store.when_full): budget["bytes"] / budget["bytes_max"] if (budget := budgets.get(name)) else 0
             for name, store in stores.items()
-            if is_counted and (share := usage.share(name))
+            if is_counted
         },
     )
     yield _family(
