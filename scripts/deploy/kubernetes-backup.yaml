@@ -1,6 +1,6 @@
 # A daily backup. Requires kubernetes.yaml, the Secret "kvnode-backup" and the volume claim "kvnode-backups".
 # Set the image in your copy; see docs/how-to/deploy-on-kubernetes.md.
-# Generated from the Helm chart by scripts/deploy/generate.py (checksum 83c1899991816dfb).
+# Generated from the Helm chart by scripts/deploy/generate.py (checksum 783a583ae83b0a32).
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -41,7 +41,7 @@ spec:
                   # The top of the volume belongs to the release that .owner names. Any other release has the directory NAME.NAMESPACE.
                   set -eu
                   volume=$1 release=$2
-                  may_own() { # A backup does not name its cluster, but the nodes record when their last one was completed.
+                  may_own() { # An old backup does not name its cluster, but the nodes record when their last one was completed.
                       newest=$$(ls -t "$volume" | grep -m 1 '^...\.jsonl\.gz$') || return 0
                       written_s=$$(date -r "$volume/$newest" +%s) || exit
                       reports=$$(kvnode status --json | grep -o '"last_backup_ms":[0-9]*') || {

@@ -1,6 +1,6 @@
 # A three-node cluster. Requires your image, the ConfigMap "kvnode" and the Secret "kvnode-certs".
 # Set the image in your copy; see docs/how-to/deploy-on-kubernetes.md.
-# Generated from the Helm chart by scripts/deploy/generate.py (checksum 9367d12036fd650d).
+# Generated from the Helm chart by scripts/deploy/generate.py (checksum d552622e69249fad).
 apiVersion: v1
 kind: Service
 metadata:

@@ -28,6 +28,6 @@ async def test_a_deleted_prefix_is_restored_from_a_snapshot_with_one_node_dead(c
             0,
             "store 'orders', prefix 'eu/': 1 key created, 1 kept, 0 replaced\n",
         )
-        assert "a snapshot at" in done.stderr
+        assert f"of cluster {cluster.config.cluster_name!r}, a snapshot at" in done.stderr
         found = {item.key: item.value async for item in orders.scan(complete=True)}
         assert found == {"eu/1": "paid", "eu/2": "open", "us/1": "open"}

@@ -166,15 +166,22 @@ class TestSharedBackupVolume:
 @needs_helm
 class TestWithHelm:
     @pytest.mark.parametrize(
-        ("file", "read"), [("a, $b.gz", "a, $b.gz"), ("Mon.gz", "kv.shop/Mon.gz"), ("./Mon.gz", "./Mon.gz")]
+        ("directory", "file", "read"),
+        [
+            ("kv.shop", "Mon.gz", "volume/kv.shop/Mon.gz"),
+            ("kv.shop", "./Mon.gz", "volume/./Mon.gz"),
+            ("other.shop", "a, $b.gz", "volume/a, $b.gz"),
+        ],
     )
-    def test_a_bare_file_name_prefers_the_backup_of_the_same_release(self, tmp_path, kvnode_program, file, read):
-        (tmp_path / "kv.shop").mkdir()
-        (tmp_path / "kv.shop/Mon.gz").touch()
+    def test_a_release_with_its_own_directory_never_falls_back_to_the_top(
+        self, tmp_path, kvnode_program, directory, file, read
+    ):
+        (tmp_path / "volume" / directory).mkdir(parents=True)
+        (tmp_path / "volume" / file).touch()
         kvnode_program('printf "%s\\n" "$@"')
         nodes = objects("nodes.yaml", {"restore": {"file": file, "volume": VOLUME}})["StatefulSet"]
         (container,) = nodes["spec"]["template"]["spec"]["containers"]
-        line = [word.removeprefix("/restore/") for word in container["command"] + container["args"]]
+        line = [word.replace("/restore", "volume") for word in container["command"] + container["args"]]
         given = subprocess.check_output(line, cwd=tmp_path, text=True).splitlines()
         assert given == [*container["args"], "--restore", read]
 

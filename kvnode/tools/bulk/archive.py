@@ -134,6 +134,8 @@ class Summary(msgspec.Struct, omit_defaults=True):
 
     Older backups have none, and those from `kvnode salvage` have only `hash_tags`.
     """
+    cluster: str = ""
+    """The name of the cluster that the backup was taken from. Backups of releases before 0.7 have none."""
 
     @property
     def keys(self) -> int:
@@ -152,13 +154,14 @@ class Summary(msgspec.Struct, omit_defaults=True):
 
     def describe(self) -> str:
         """Return the summary as one human-readable line."""
+        keys = self.describe_keys() + (f" of cluster {self.cluster!r:.200}" if self.cluster else "")
         if self.salvaged:
-            return f"{self.describe_keys()}, salvaged at {self.until:%F %T} UTC; {SALVAGE_WARNING}"
+            return f"{keys}, salvaged at {self.until:%F %T} UTC; {SALVAGE_WARNING}"
         if self.snapshot_at is not None:
             instant = f"{self.snapshot_at:%F %T}.{self.snapshot_at.microsecond // 1000:03}"
-            return f"{self.describe_keys()}, a snapshot at {instant} UTC"
+            return f"{keys}, a snapshot at {instant} UTC"
         return (
-            f"{self.describe_keys()}, taken from {self.since:%F %T} to {self.until:%F %T} UTC; not a snapshot: writes"
+            f"{keys}, taken from {self.since:%F %T} to {self.until:%F %T} UTC; not a snapshot: writes"
             " made during that time may or may not be included"
         )
 
@@ -194,12 +197,15 @@ class Writer:
         salvaged: bool = False,
         snapshot_at: datetime | None = None,
         settings: dict[str, dict[str, Any]] | None = None,
+        cluster: str = "",
     ) -> Summary:
         """Write the summary line, flush the compressor and return the summary.
 
         Raises ConfigError if there are so many stores that `check` would reject the backup.
         """
-        summary = Summary(since, until, stores, self._checksum.hexdigest(), salvaged, snapshot_at, settings or {})
+        summary = Summary(
+            since, until, stores, self._checksum.hexdigest(), salvaged, snapshot_at, settings or {}, cluster
+        )
         line = msgspec.json.encode({jsonl.END: summary}) + b"\n"
         if len(line) > SUMMARY_BYTES_MAX:
             raise ConfigError(f"{len(stores):,} stores are too many for a backup; use `kvnode export --all`")

@@ -114,9 +114,9 @@ class Backup:
 
     async def _end(self, stores: dict[str, Tally], snapshot_at: datetime | None) -> Summary:
         until, settings = datetime.now(UTC), current_settings(self._kv)
-        summary = await self._output(
-            partial(self._writer.end, self._since, until, stores, snapshot_at=snapshot_at, settings=settings)
-        )
+        cluster = Partitions(self._kv).table.cluster
+        end = partial(self._writer.end, snapshot_at=snapshot_at, settings=settings, cluster=cluster)
+        summary = await self._output(partial(end, self._since, until, stores))
         await self._output(self._file.flush)
         return summary
 

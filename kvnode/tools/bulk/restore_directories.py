@@ -70,7 +70,7 @@ def restore(config: Config, names: Sequence[str], backup: str) -> None:
             )
         outdated = {name: path for name, path in paths.items() if data_dir.restored_digest(path) != state.digest}
         if outdated:
-            _log.info("restoring %s", summary.describe())
+            _log.info("restoring %s: %s", backup, summary.describe())
             _build(config, outdated, state, file, summary)
             _report(config, list(outdated), state, summary)
 

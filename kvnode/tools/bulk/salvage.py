@@ -25,6 +25,7 @@ from kvclient.wire.values import body_tag
 from kvnode.core.model.record import Entry, KeyState
 from kvnode.server.coordinator.hints.store import PREFIX, parse_hint
 from kvnode.server.process.fd_limits import raise_limit
+from kvnode.server.storage import data_dir
 from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.offline import Damage, OfflineRows, read_stopped
 from kvnode.tools.admin import output
@@ -151,8 +152,9 @@ def _merge(nodes: dict[Path, OfflineRows], outdated: list[Path], tagged: list[st
             transactions.examine(key, survivors)
     for key, survivors, intent in locked:
         backup.add(key, *transactions.resolve(survivors, intent))
+    cluster = next(filter(None, map(data_dir.cluster_name, nodes)), "")
     return Salvaged(
-        backup.end(tagged), backup.unconfirmed, list(transactions.doubts()), damage, backup.expired, outdated
+        backup.end(tagged, cluster), backup.unconfirmed, list(transactions.doubts()), damage, backup.expired, outdated
     )
 
 
@@ -187,7 +189,7 @@ class _Backup:
             tally.type = _TYPE_NAMES.get(body_tag(body), tally.type)
             self.writer.add([item], tally.add(store, [item]))
 
-    def end(self, tagged: list[str]) -> Summary:
+    def end(self, tagged: list[str], cluster: str) -> Summary:
         stores = dict(sorted(self.stores.items()))
         settings = {store: {"hash_tags": True} for store in tagged if store in stores}
-        return self.writer.end(self.since, datetime.now(UTC), stores, salvaged=True, settings=settings)
+        return self.writer.end(self.since, datetime.now(UTC), stores, salvaged=True, settings=settings, cluster=cluster)

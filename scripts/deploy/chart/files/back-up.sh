@@ -3,7 +3,7 @@
 set -eu
 volume=$1 release=$2
 
-may_own() { # A backup does not name its cluster, but the nodes record when their last one was completed.
+may_own() { # An old backup does not name its cluster, but the nodes record when their last one was completed.
     newest=$(ls -t "$volume" | grep -m 1 '^...\.jsonl\.gz$') || return 0
     written_s=$(date -r "$volume/$newest" +%s) || exit
     reports=$(kvnode status --json | grep -o '"last_backup_ms":[0-9]*') || {

@@ -38,15 +38,16 @@ spec:
         - name: kvnode
           {{- include "kvnode.container" . | nindent 10 }}
           {{- with .Values.restore.file }}
-          {{- /* A bare file name is first looked up in the release's own directory (see files/back-up.sh). */}}
-          {{- $own := contains "/" . | ternary . (printf "%s.%s/%s" $name $.Release.Namespace .) }}
+          {{- /* A bare file name is in the release's own directory, if it has one (see files/back-up.sh). */}}
+          {{- $own := contains "/" . | ternary "" (printf "/%s.%s" $name $.Release.Namespace) }}
           command:
             - sh
             - -c
-            - file=$1; [ -e "$file" ] || file=$2; shift 2; exec kvnode "$@" --restore "$file"
+            - from=$1; [ -d "$from" ] || from=$2; file=$from/$3; shift 3; exec kvnode "$@" --restore "$file"
             - restore
-            - {{ print "/restore/" $own | toJson }}
-            - {{ print "/restore/" . | toJson }}
+            - {{ print "/restore" $own | toJson }}
+            - /restore
+            - {{ toJson . }}
           {{- end }}
           args: [node, $(POD_NAME), --reload-on-change, --log-json]
           env:
