@@ -95,6 +95,13 @@ class Config:
         port = self.metrics.port + neighbours.index(node) if self.metrics.port > 0 else 0
         return self.metrics.host or node.listens_on, port
 
+    def bind_host(self, host: str) -> str:
+        """Return the host to which a node binds for the listen address `host`; "" means all of IPv4 and IPv6.
+
+        An open cluster gets only the family that it names, because its firewall may not cover the other (S4).
+        """
+        return "" if host in _ANYWHERE and self.security.clients == "users" else host
+
     @property
     def ca(self) -> Path:
         """Path of the file that holds the cluster's CA certificates."""

@@ -228,7 +228,9 @@ class NodeConfig:
     port: int = port()
     """TCP port for both clients and other nodes."""
     listen: str = text(0, 255, "")
-    """Address to listen on, such as "0.0.0.0" in a container or behind NAT. If empty, the node listens on `host`."""
+    """Address to listen on, such as "0.0.0.0" in a container or behind NAT. If empty, the node listens on `host`.
+    With `clients = "users"`, "0.0.0.0" and "::" each cover both IPv4 and IPv6.
+    """
     zone: str = text(0, 64, "")
     """Failure domain, or empty for none. The replicas of a key are spread across zones, then across the hosts of a
     zone.
@@ -318,7 +320,7 @@ class GatewayConfig:
     """The [gateway] table: the listen address and the limits of the Dapr-compatible API."""
 
     host: str = text(1, 255, "127.0.0.1")
-    """Name or address to listen on; a non-loopback address requires DAPR_API_TOKEN."""
+    """Name or address to listen on; a non-loopback address requires DAPR_API_TOKEN. "0.0.0.0" includes IPv6."""
     http_port: int = port(3500)
     """Port of the HTTP API, by default the one that Dapr's SDKs expect."""
     grpc_port: int = port(50001)

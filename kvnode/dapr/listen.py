@@ -6,6 +6,7 @@ import errno
 import socket
 
 BACKLOG = 1024
+_NO_IPV6 = (errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT, errno.EADDRNOTAVAIL)
 
 
 class AddressError(Exception):
@@ -15,16 +16,24 @@ class AddressError(Exception):
 def listen(host: str, port: int, setting: str) -> list[socket.socket]:
     """Return a listening socket for every address of `host`. Port 0 selects any free port.
 
+    As in gRPC, a wildcard covers IPv4 and, if the machine has it, IPv6.
+
     Raises AddressError, whose message names `setting`, the configuration key of the port.
     """
     sockets: list[socket.socket] = []
     try:
-        for family, _, _, _, address in socket.getaddrinfo(
-            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        ):
+        name = None if host in ("0.0.0.0", "::") else host
+        found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        has_ipv4 = any(family == socket.AF_INET for family, *_ in found)
+        for family, _, _, _, address in found:
             if sockets and port == 0:
                 break
-            opened = socket.create_server((str(address[0]), int(address[1])), family=family, backlog=BACKLOG)
+            try:
+                opened = socket.create_server((str(address[0]), int(address[1])), family=family, backlog=BACKLOG)
+            except OSError as error:
+                if has_ipv4 and family == socket.AF_INET6 and error.errno in _NO_IPV6:
+                    continue
+                raise
             sockets.append(opened)
             # Accepted connections inherit TCP_NODELAY. A response takes two writes, and with Nagle's algorithm the
             # second would wait for an ACK that clients delay by 40 ms. asyncio sets the option only on sockets that it

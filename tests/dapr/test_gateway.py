@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import signal
 import socket
 import threading
@@ -11,6 +12,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -110,6 +112,19 @@ def test_an_unusable_host_gives_a_one_line_error(settings: Any) -> None:
     for host in ("192.0.2.1", "no.such.host.invalid", "a" * 300):
         with pytest.raises(AddressError, match=f"cannot listen on {host}:0: .*; choose another host$"):
             asyncio.run(process.serve(replace(settings, host=host), asyncio.Event(), lambda *addresses: None))
+
+
+@pytest.mark.parametrize("families", [{socket.AF_INET}, {socket.AF_INET, socket.AF_INET6}])
+def test_a_wildcard_covers_the_families_that_the_machine_has(
+    families: set[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def create_server(address: Any, family: int, backlog: int) -> Mock:
+        if family not in families:
+            raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
+        return Mock(family=family)
+
+    monkeypatch.setattr(socket, "create_server", create_server)
+    assert {each.family for each in listen("0.0.0.0", 3500, "http_port")} == families
 
 
 def test_accepted_connections_have_tcp_nodelay() -> None:

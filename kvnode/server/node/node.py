@@ -180,8 +180,9 @@ class Node:
         nodes, view, limits, runtime = self.config.nodes, self.view, self.config.limits, self.runtime
         local, credentials = nodes[view.local], self._credentials
         queue = FairQueue(self.on_requests, runtime.timers.call_soon)
+        host = self.config.bind_host(local.listens_on)
         self.listener = Listener(
-            local.listens_on, local.port, self, queue, limits, runtime, credentials.accepted, self._on_tls_failure
+            host, local.port, self, queue, limits, runtime, credentials.accepted, self._on_tls_failure
         )
         self._dialled = dialled
         self.dialer = Dialer(

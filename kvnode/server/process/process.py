@@ -201,7 +201,7 @@ async def _monitored(node: Node, credentials: Credentials, host: str, port: int)
         yield
         return
     server = Server(Routes(node).handle, lambda: credentials.accepting, node.config.limits.handshake_timeout_s)
-    with closing(await server.listen(host, port)):
+    with closing(await server.listen(node.config.bind_host(host), port)):
         _log.info("serving /metrics, /livez and /readyz on %s, port %d", host, port)
         yield
 

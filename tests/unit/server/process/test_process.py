@@ -44,3 +44,17 @@ def test_node_with_authentication_does_not_warn_of_exposure(caplog: pytest.LogCa
     view, listener = SimpleNamespace(local=0), SimpleNamespace(addresses=["192.0.2.1"])
     process._warn_of_exposure(SimpleNamespace(config=config, view=view, listener=listener))  # type: ignore[arg-type]
     assert not caplog.records
+
+
+@pytest.mark.parametrize(
+    ("clients", "listen", "bound"),
+    [
+        ("users", "0.0.0.0", ""),
+        ("users", "::", ""),
+        ("users", "192.0.2.1", "192.0.2.1"),
+        ("open", "0.0.0.0", "0.0.0.0"),
+    ],
+)
+def test_a_wildcard_covers_both_families_only_with_authentication(clients: str, listen: str, bound: str) -> None:
+    """S4"""
+    assert replace(configuration.local(1), security=SecurityConfig(clients=clients)).bind_host(listen) == bound
