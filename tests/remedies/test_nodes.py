@@ -204,7 +204,7 @@ def test_the_port_of_a_node_is_opened(site):
         wire.is_refused = False
 
 
-@pytest.mark.remedy("does not know yet whether")
+@pytest.mark.remedy("does not know yet whether", "this node has restarted")
 def test_a_node_stops_waiting_for_a_silent_peer(site):
     site.up()
     site.stop("n3")
@@ -217,6 +217,7 @@ def test_a_node_stops_waiting_for_a_silent_peer(site):
         assert len(reasons) < 1000
         site.wait(0.02)
     assert "does not know yet whether" in str(set(reasons))
+    assert "this node has restarted" in str(set(reasons))
     site.start("n2")
 
 

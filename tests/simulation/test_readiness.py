@@ -87,8 +87,8 @@ async def drain_with_stale_names(made):
         await made.write()
         made.start(index, unreachable_from=everyone)
         asyncio.get_running_loop().call_later(5, made.resolve, index, [0])
-        asyncio.get_running_loop().call_later(9, made.resolve, index)
-        assert await made.unready_during(8.9) == {made.hosts[index].name}
+        asyncio.get_running_loop().call_later(20, made.resolve, index)  # after it has stopped awaiting hints
+        assert await made.unready_during(19.8) == {made.hosts[index].name}
         await made.until_ready()
     await made.world.stop(0)
     await made.write()
@@ -102,6 +102,17 @@ async def restart_beside_a_dead_node(made):
     made.start(2)
     await made.until_ready()
     await made.write()
+
+
+async def restart_after_missed_writes(made, value_bytes=30_000, *, loses_a_peer=False):
+    await made.start_all()
+    await made.world.stop(2)
+    await made.write(b"x" * value_bytes)
+    if loses_a_peer:
+        made.world.crash(0)
+    made.start(2)
+    await made.until_ready(60)
+    assert await made.unready_during(15) == {""}
 
 
 async def rebuild(made):
@@ -244,11 +255,20 @@ def test_a_full_disk_makes_a_node_unready_unless_most_are_full():
     simulate(scenario)
 
 
+@pytest.mark.parametrize("loses_a_peer", [False, True])
+@pytest.mark.parametrize("value_bytes", [1, 30_000])
+def test_a_restarted_node_is_not_ready_until_it_has_caught_up(value_bytes, loses_a_peer):
+    simulate(
+        lambda made: restart_after_missed_writes(made, value_bytes, loses_a_peer=loses_a_peer), limits=SLOW_STREAMS
+    )
+
+
 @pytest.mark.patches
 @pytest.mark.parametrize(
     ("mutant", "scenario"),
     [
         (readiness.only_outbound_links_count, drain_with_stale_names),
+        (readiness.missed_writes_are_ignored, restart_after_missed_writes),
         (readiness.rebuild_is_ignored, rebuild),
         (readiness.dead_node_is_awaited, restart_beside_a_dead_node),
     ],

@@ -164,7 +164,7 @@ class Node:
             self.acceptor, self.background,
         )  # fmt: skip
         self._readiness = Readiness(
-            self.rpcs, self.dialer, engine, clock, limits, self.background.reconfiguration.report
+            self.rpcs, self.dialer, engine, clock, limits, self.catch_up, self.background.reconfiguration.report
         )
         self._table.update(self._handlers())
         self._table.update(sliced(self._table, self.rpcs, self.registers, self.background.streaming.is_filling))

@@ -1,8 +1,8 @@
 """Decide whether a serving node is *ready*: whether the cluster can rely on it if another node stops (R152).
 
 In a rolling restart, an orchestrator stops the next node once all are ready. A node is therefore not ready while some
-running node cannot count on its vote. Readiness never depends on a node that is down, or on another node's readiness,
-because either would block every restart.
+running node cannot count on its vote, or while it may lack writes. Readiness never requires a node that is down, or
+another node's readiness, because either would block every restart.
 
 A peer counts as connected once it has sent `GenerationUpdate`, which is its first message on every connection that it
 uses. A node with no connection to this one may still be running. To find out, this node sends `Progress` to its other
@@ -23,6 +23,7 @@ from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps
 from kvnode.server.cluster.timings import REPORT_S, reconnection_s
 from kvnode.server.net.dialer import Dialer
+from kvnode.server.repair.catch_up import CatchUp
 from kvnode.server.runtime import Clock
 from kvnode.server.storage.engine import Engine
 
@@ -58,6 +59,7 @@ class Readiness:
         engine: Engine,
         clock: Clock,
         limits: Limits,
+        catch_up: CatchUp,
         progress: Callable[[], dict[str, Any]],
     ) -> None:
         """Create the readiness check. The callback `progress` returns this node's progress in a membership change."""
@@ -67,6 +69,7 @@ class Readiness:
         self._dialer = dialer
         self._engine = engine
         self._clock = clock
+        self._catch_up = catch_up
         self._progress = progress
         self._survey_interval_s = limits.heartbeat_s
         self._grace_s = reconnection_s(limits)
@@ -127,7 +130,11 @@ class Readiness:
         if not reason:
             self._usable_s = now_s
         # Links open and close one at a time whenever another node starts or stops, which says nothing about this one.
-        return reason if now_s > self._usable_s + self._grace_s else ""
+        if reason and now_s > self._usable_s + self._grace_s:
+            return reason
+        if self._catch_up.is_returning() and not self._are_most_behind():
+            return "this node has restarted, and may still lack writes that it has missed"
+        return ""
 
     def _are_most_behind(self) -> bool:
         """Return whether most nodes, counting this one, are behind. Load balancers then need all of them."""

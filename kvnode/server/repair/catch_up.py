@@ -105,6 +105,13 @@ class CatchUp:
         """Return the handlers for backlog queries and reports, by message type."""
         return {m.BacklogQuery: self._on_query, m.BacklogReport: self._on_report, m.BacklogOverdue: self._on_overdue}
 
+    def is_returning(self) -> bool:
+        """Return whether the node has just restarted and still awaits a peer.
+
+        This ends with the grace period, when a node that still lacks writes reports itself as degraded.
+        """
+        return self._is_starting and bool(self._after_start)
+
     def check_for_freeze(self) -> None:
         """Start catching up on missed writes if the process has just resumed from a freeze.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvnode.server.node.readiness import Readiness
+from kvnode.server.repair.catch_up import CatchUp
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -19,3 +20,8 @@ def rebuild_is_ignored(patch: Patcher) -> None:
 def dead_node_is_awaited(patch: Patcher) -> None:
     """Wait for a link from every member, even one that no node reaches."""
     patch.setattr(Readiness, "_running", Readiness._others)
+
+
+def missed_writes_are_ignored(patch: Patcher) -> None:
+    """Report a restarted node as ready until a peer says that its hints are overdue."""
+    patch.setattr(CatchUp, "is_returning", lambda self: False)
