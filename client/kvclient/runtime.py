@@ -9,6 +9,7 @@ import os
 import random
 import sys
 import time
+import weakref
 from collections.abc import Callable
 from importlib.util import module_from_spec
 
@@ -54,6 +55,11 @@ def is_frozen(clock: Callable[[], float]) -> bool:
 def sleep(seconds: float) -> None:
     """Block the calling thread, which must not run an event loop."""
     time.sleep(seconds)
+
+
+def when_collected(target: object, callback: Callable[[object], None]) -> object:
+    """Run `callback`, on any thread, when `target` is garbage collected. The caller must keep the result until then."""
+    return weakref.ref(target, callback)
 
 
 def fraction() -> float:

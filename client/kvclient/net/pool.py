@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -70,6 +71,10 @@ def task_failure(error: BaseException) -> KvError:
     return failure
 
 
+class _Owner:
+    """The target of a weak reference, which a compiled class cannot be."""
+
+
 class ConnectionPool:
     """One client's connections and routing table. Create it with `await ConnectionPool.open(...)`."""
 
@@ -107,6 +112,7 @@ class ConnectionPool:
         self._tasks: dict[asyncio.Task[None], None] = {}
         """The background tasks. Unlike a set, a dictionary keeps the order of their cancellation deterministic."""
         self._is_closing = False
+        self._owner_reference: object = None
         self._reconnect_tasks: dict[Address, asyncio.Task[None]] = {}
         self._failures: dict[Address, NotConnected | None] = {}
         """Error of the latest connection attempt to each address; None if it succeeded."""
@@ -166,19 +172,34 @@ class ConnectionPool:
             if finish is not None:
                 await finish()
         finally:
-            await self._end()
+            was_closed = self.is_closed
+            self._end()
+            if self._tasks and not was_closed:
+                await asyncio.wait(self._tasks)
 
-    async def _end(self) -> None:
-        was_closed, self.is_closed = self.is_closed, True
+    def new_owner(self) -> object:
+        """Return an object whose garbage collection closes the pool."""
+        owner, process = _Owner(), os.getpid()
+
+        def on_collected(_: object) -> None:
+            if self._tasks and process == os.getpid():  # a forked child leaves its parent's sockets alone
+                with suppress(RuntimeError):  # the loop is closed
+                    self.loop.call_soon_threadsafe(self._end)
+
+        self._owner_reference = runtime.when_collected(owner, on_collected)
+        return owner
+
+    def _end(self) -> None:
+        if self.is_closed:
+            return
+        self.is_closed = self._is_closing = True
         for link in [*self.links.values(), *self._lanes]:
             link.close("the client was closed")
         if self.direct is not None:
             self.direct.close()
         self.on_change()
-        if self._tasks and not was_closed:
-            for task in self._tasks:
-                task.cancel()
-            await asyncio.wait(self._tasks)
+        for task in self._tasks:
+            task.cancel()
 
     def check_loop(self) -> None:
         """Raise InvalidRequest unless the caller runs on the client's event loop.
@@ -202,7 +223,7 @@ class ConnectionPool:
     def use_direct_connections(self) -> None:
         """Let the threads of a sync client send requests on sockets of their own, bypassing the event loop.
 
-        Retries still run on the loop, whose clock must be `time.monotonic`.
+        Retries still run on the loop, whose clock must be `runtime.monotonic_s`.
         """
         self.direct = DirectPool(self.table.cluster, self._credentials, self._dial_s)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from kvclient.net.connection import BULK_BYTES, NodeConnection
 from kvclient.net.direct import DirectPool
@@ -41,13 +42,9 @@ class ClientContext:
         self.locks = Locks()
         self.store_names = StoreNames()
         self.batch_warnings = BatchWarnings()
-        pool.on_new_cluster = self._forget_cluster
-
-    def _forget_cluster(self) -> None:
-        """Drop the key versions and cached values, and check the leases, after a switch to another cluster (R154)."""
-        self.seen.clear()
-        self.cache.clear()
-        self.locks.renew_all()
+        self._owner = pool.new_owner()
+        """Closes the connections once no store, call or lease uses this context. The pool must not refer to it."""
+        pool.on_new_cluster = partial(_forget_cluster, self.seen, self.cache, self.locks)
 
     def allow_threads(self) -> None:
         """Prepare the client for calls that start on threads other than the event loop's.
@@ -76,3 +73,10 @@ class ClientContext:
             if self.direct is not None:
                 fresh.allow_threads()
             self.series = fresh
+
+
+def _forget_cluster(seen: SessionVersions, cache: ReadCache, locks: Locks) -> None:
+    """Drop the key versions and cached values, and check the leases, after a switch to another cluster (R154)."""
+    seen.clear()
+    cache.clear()
+    locks.renew_all()

@@ -448,6 +448,10 @@ class SimWorld:
             patch.object(client_runtime, "random_bytes", on_this_thread(client_runtime.random_bytes, random_bytes)),
             patch.object(client_runtime, "now_s", on_this_thread(client_runtime.now_s, loop.time)),
             patch.object(client_runtime, "slept_s", on_this_thread(client_runtime.slept_s, lambda: 0.0)),
+            # The time of a garbage collection does not follow from the seed.
+            patch.object(
+                client_runtime, "when_collected", on_this_thread(client_runtime.when_collected, lambda *_: None)
+            ),
         ):
             yield
 
