@@ -43,6 +43,7 @@ COMPILED = (
     "client/kvclient/net/replies.py",
     "client/kvclient/net/request_table.py",
     "client/kvclient/net/router.py",
+    "client/kvclient/net/send_queue.py",
     "client/kvclient/net/threads.py",
     "client/kvclient/net/zone_router.py",
     "client/kvclient/ops/batch.py",

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
+from datetime import date
 from importlib import import_module
 from typing import Any, Final, cast, get_args
 
@@ -18,6 +19,7 @@ from kvclient import content as contents
 from kvclient.errors import InvalidRequest, KvError
 from kvclient.item import Item, TypedItem
 from kvclient.model_changes import MASK, Change, changes, is_equal
+from kvclient.wire.builtin_types import to_builtin
 
 Parse = Callable[[bytes], Any]
 _MASK_BYTES: Final = MASK.encode()
@@ -27,7 +29,8 @@ _warned: Final[set[str]] = set()
 
 def _to_plain(value: Any) -> Any:
     if not hasattr(value, "model_dump"):
-        raise TypeError(f"cannot serialize type {type(value).__name__}")
+        # msgspec rejects subclasses, such as the dates of freezegun and pandas.
+        return value.isoformat() if isinstance(value, date) else to_builtin(value)
     return value.model_dump(mode="json", by_alias=True, round_trip=True)
 
 

@@ -55,6 +55,7 @@ class BulkLane(NodeConnection):
         super()._on_end(unsent)
 
     def _on_expired(self) -> None:
+        super()._on_expired()
         self._has_expired = True
         if not self.is_open:  # expired requests must not be sent when the handshake completes
             self._out = [message for message in self._out if message.number in self.requests.pending]

@@ -5,7 +5,7 @@
 - If a reply is overdue and the request may be hedged (also sent to another replica), the request first gets the interim
   result `Late`.
 - At most `in_flight_max` requests, and `LARGE_BYTES_MAX` bytes of large values, are in flight. Beyond that, and while
-  the transport is full, requests fail with Overloaded and are not sent.
+  the transport is full, requests wait in a `SendQueue`.
 - The requests of one event-loop iteration are sent in one socket write. If requests come strictly one at a time, each
   is written at once instead, which saves an iteration and its system call.
 - When the node is suspected of having failed, pending requests that can be retried elsewhere complete with LOST, and
@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from kvclient.errors import NotConnected, Overloaded
 from kvclient.net.addresses import Address
-from kvclient.net.framing import FLUSH_BYTES, OUTBOX_BYTES_MAX, FramedProtocol
+from kvclient.net.framing import FLUSH_BYTES, FramedProtocol
 from kvclient.net.hedge_timer import HedgeTimer
 from kvclient.net.hedging import NEVER, READ, WRITE
 from kvclient.net.liveness import DEAD_TICKS, IDLE_TICKS, TICK_S, WATCH_TICKS, Action, Liveness
@@ -28,6 +28,7 @@ from kvclient.net.node_clock import NodeClock
 from kvclient.net.node_health import NodeHealth
 from kvclient.net.replies import LOST, UNSENT, ClientRequest, Pending, Reply
 from kvclient.net.request_table import RequestTable
+from kvclient.net.send_queue import SendQueue, Waiting
 from kvclient.net.welcome import check_welcome, hello
 from kvclient.wire import client_messages as m
 from kvclient.wire import codes
@@ -50,7 +51,6 @@ _FINAL_REPLIES: Final = frozenset(m.CLIENT_REPLIES) - {m.TimestampReply}
 """Reply types that complete a request. A `TimestampReply` does not: the write follows it (see `send_request`)."""
 _TIMESTAMP_REPLY: Final = m.TimestampReply
 _NO_CREDENTIALS: Final[Mapping[str, str]] = {}
-_FULL: Final = f"the send buffer is full ({OUTBOX_BYTES_MAX} bytes): send less data at once"
 
 
 class NodeConnection(FramedProtocol):
@@ -83,6 +83,7 @@ class NodeConnection(FramedProtocol):
         self.hedges = HedgeTimer(
             self.loop, self.requests, self.health.outlier, self._is_node_avoided, self._is_transferring
         )
+        self._small, self._large = SendQueue(self.loop), SendQueue(self.loop)
         self.watchers = 0
         """Number of pending requests that are watches."""
         self.borrowed = 0
@@ -124,7 +125,7 @@ class NodeConnection(FramedProtocol):
         wait_for_reply: bool = False,
         write: m.Write | None = None,
     ) -> asyncio.Future[Reply]:
-        """Assign a number to a request, send it, and return a future for its reply.
+        """Send a request as soon as the connection has room for it, and return a future for its reply.
 
         Args:
             message: The request.
@@ -136,22 +137,31 @@ class NodeConnection(FramedProtocol):
                 future then resolves to the reply to that write.
 
         Raises:
-            Overloaded: A limit of this connection is reached. Nothing was sent.
+            Overloaded: The connection is full, and the request cannot wait. Nothing was sent.
         """
         if size > BULK_BYTES and self.is_open and (open_lane := self.open_lane) is not None and self._may_use_lane():
             lane = self.lane
             if lane is None or lane.lost.done():
                 lane = self.lane = open_lane(self)
             return lane.send_request(message, deadline_s, size, hedge, wait_for_reply, write)
-        requests = self.requests
-        others = len(requests.pending)
-        if others >= self.in_flight_max or self._is_full or size > FLUSH_BYTES:
-            self._check_limits(0 if hedge == READ else size)
         future: asyncio.Future[Reply] = self._create_future()
         if not self.is_open and self.lost.done():
             future.set_result(UNSENT)
             return future
         entry = Pending(future, deadline_s, hedge, wait_for_reply, write)
+        if len(self.requests.pending) >= self.in_flight_max or self._is_full or size > FLUSH_BYTES:
+            sent_bytes = 0 if hedge == READ else size
+            queue = self._queue(sent_bytes)
+            if queue.count or not self._has_room(sent_bytes):
+                queue.add(Waiting(entry, message, size, sent_bytes), self.name)
+                return future
+        self._start(entry, message, size)
+        return future
+
+    def _start(self, entry: Pending, message: ClientRequest, size: int) -> None:
+        """Assign a number to a request, and send it."""
+        requests, hedge = self.requests, entry.hedge
+        others = len(requests.pending)
         message.number = number = requests.add(entry)
         hedges = self.hedges
         if hedge:
@@ -163,30 +173,52 @@ class NodeConnection(FramedProtocol):
             hedges.needs_sample, entry.sent_s = False, self.loop.time()
         was_alone, self._is_alone = self._is_alone, others <= self.watchers
         self._send(message, (was_alone and self._is_alone) or size > FLUSH_BYTES)
-        return future
 
     def send_watch(self, message: ClientRequest, deadline_s: float) -> asyncio.Future[Reply]:
         """Send a watch's long-poll request, and return a future for its reply.
 
         The request is queued until the next event-loop iteration, so watches that start together share one socket
         write. The caller must include the request in the count `self.watchers`.
+
+        Raises Overloaded if the connection is full, because the caller needs the request's number at once.
         """
+        if not self._has_room(0):
+            raise Overloaded(f"the connection to {self.name} is full")
         self._is_alone = False
         return self.send_request(message, deadline_s)
 
     def _may_use_lane(self) -> bool:
         return not self.no_lane_until_s or self.no_lane_until_s <= self.loop.time()
 
-    def _check_limits(self, size: int) -> None:
-        """Raise Overloaded unless there is room for a request that sends `size` bytes."""
-        if (count := len(self.requests.pending)) >= self.in_flight_max:
-            raise Overloaded(f"{count} requests are in flight to {self.name}, which is its limit: send fewer at once")
-        if self._is_full:
-            raise Overloaded(
-                f"the send buffer for {self.name} is full ({OUTBOX_BYTES_MAX} bytes): send less data at once"
-            )
-        if size and (total := self.requests.large_write_bytes()) and total + size > LARGE_BYTES_MAX:
-            raise Overloaded(f"{total} bytes of values are in flight to {self.name}: send fewer large values at once")
+    def _queue(self, sent_bytes: int) -> SendQueue:
+        return self._large if sent_bytes > FLUSH_BYTES else self._small
+
+    def _has_room(self, sent_bytes: int) -> bool:
+        if len(self.requests.pending) >= self.in_flight_max or self._is_full:
+            return False
+        total = self.requests.large_write_bytes() if sent_bytes > FLUSH_BYTES else 0
+        return not total or total + sent_bytes <= LARGE_BYTES_MAX
+
+    def _send_waiting(self) -> None:
+        for queue in [self._large, self._small]:
+            while queue.count and self._has_room(queue.first().sent_bytes):
+                waiting = queue.first()
+                queue.remove(waiting)
+                entry, message = waiting.entry, waiting.message
+                if entry.future.done():
+                    continue
+                if isinstance(message, m.Get | m.GetMany | m.SessionGet | m.GetTimestamp | m.Write | m.Merge):
+                    message.timeout_ms = min(message.timeout_ms, self._left_ms(entry))
+                self._start(entry, message, waiting.size)
+
+    def _fail_over_waiting(self) -> None:
+        self._large.fail_over()
+        self._small.fail_over()
+
+    def resume_writing(self) -> None:
+        """Send the requests that were waiting for the send buffer."""
+        super().resume_writing()
+        self.loop.call_soon(self._send_waiting)
 
     def cancel_watch(self, number: int) -> None:
         """End a pending watch with LOST, and free its place on the node."""
@@ -200,6 +232,12 @@ class NodeConnection(FramedProtocol):
     def in_flight(self) -> int:
         """The number of pending requests."""
         return len(self.requests.pending) + self.borrowed
+
+    @property
+    def has_waiting(self) -> bool:
+        """True while requests to this node wait for room."""
+        lane = self.lane
+        return self._small.count + self._large.count > 0 or (lane is not None and lane.has_waiting)
 
     @property
     def has_requests(self) -> bool:
@@ -257,6 +295,7 @@ class NodeConnection(FramedProtocol):
         elif action is Action.SUSPECT and not health.is_suspect:
             health.is_suspect = True
             self.requests.fail_over()
+            self._fail_over_waiting()
             self._end_confirming()
             self._on_change()
 
@@ -310,6 +349,8 @@ class NodeConnection(FramedProtocol):
                 self.on_timestamp(message.number, message)
             elif not self._receive_other(message):
                 return
+        if self._small.count or self._large.count:
+            self._send_waiting()
 
     def _receive_other(self, message: m.Message) -> bool:
         """Handle a message that does not complete a request. Return False if the connection was closed."""
@@ -350,17 +391,34 @@ class NodeConnection(FramedProtocol):
         if write is None or entry.future.done():
             self.requests.resolve(number, reply)
             return
-        if self._is_full:
-            self.requests.resolve(number, m.Failed(number, codes.OVERLOADED, "not applied", 0, _FULL))
-            return
         entry.write, entry.is_adopted = None, False
         write.number, write.stamp = number, reply.stamp
-        left_ms = int((entry.deadline_s - self.loop.time()) * 1000)
-        write.timeout_ms = left_ms if left_ms > 0 else 1
+        if self._is_full:
+            self._postpone(number, entry, write)
+            return
+        write.timeout_ms = self._left_ms(entry)
         self._send(write, self._is_alone)
 
+    def _postpone(self, number: int, entry: Pending, write: m.Write) -> None:
+        """Make a write that has received its timestamp wait for the send buffer."""
+        size = len(write.content)
+        try:
+            self._queue(size).add(Waiting(entry, write, size, size), self.name)
+        except Overloaded as error:
+            self.requests.resolve(number, m.Failed(number, error.code, "not applied", 0, str(error)))
+        else:
+            self.requests.withdraw(number)
+
+    def _left_ms(self, entry: Pending) -> int:
+        left_ms = int((entry.deadline_s - self.loop.time()) * 1000)
+        return left_ms if left_ms > 0 else 1
+
+    def _on_invalid(self, message: ClientRequest, error: Exception) -> None:
+        text = f"an argument cannot be sent to the node: {error}"
+        self.requests.resolve(message.number, m.Failed(message.number, codes.INVALID_REQUEST, "not applied", 0, text))
+
     def _on_expired(self) -> None:
-        """A hook for subclasses that runs after requests have timed out. By default it does nothing."""
+        self.loop.call_soon(self._send_waiting)  # not at once, because the table is about to set its next timer
 
     # -- the handshake and the end
 
@@ -402,6 +460,7 @@ class NodeConnection(FramedProtocol):
         self.health.is_serving = False
         has_all_replies = self.goodbye_code in (codes.IDLE, codes.DRAINED)
         self.requests.close({message.number for message in unsent}, has_all_replies=has_all_replies)
+        self._fail_over_waiting()
         self._end_confirming()
         self.lost.set_result(self._reason)
         self._on_change()

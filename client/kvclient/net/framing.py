@@ -20,13 +20,14 @@ FLUSH_BYTES: Final = 64 * 1024
 The transport's back-pressure then takes effect within the same event-loop iteration.
 """
 OUTBOX_BYTES_MAX: Final = 16 * 1024 * 1024
+_ENCODING_ERRORS: Final = (TypeError, ValueError, OverflowError, frames.FrameError)
 read_replies: Final = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REPLIES, (m.Contended,))
 
 
 class FramedProtocol(asyncio.Protocol):
     """An asyncio protocol that exchanges framed messages with one node.
 
-    A subclass implements `_receive`, `_on_activity` and `_on_end`.
+    A subclass implements `_receive`, `_on_activity`, `_on_invalid` and `_on_end`.
     """
 
     def __init__(self) -> None:
@@ -55,6 +56,10 @@ class FramedProtocol(asyncio.Protocol):
 
     def _on_activity(self) -> None:
         """A hook that runs when bytes arrive for the first time since the last call of `_has_progressed`."""
+        raise NotImplementedError
+
+    def _on_invalid(self, message: ClientRequest, error: Exception) -> None:
+        """Handle a request that cannot be encoded, and is therefore not sent."""
         raise NotImplementedError
 
     def _on_end(self, unsent: list[ClientRequest]) -> None:
@@ -89,7 +94,7 @@ class FramedProtocol(asyncio.Protocol):
         transport.set_write_buffer_limits(high=OUTBOX_BYTES_MAX, low=OUTBOX_BYTES_MAX // 4)
 
     def pause_writing(self) -> None:
-        """Reject new requests, because the node is reading too slowly."""
+        """Hold back new requests, because the node is reading too slowly."""
         self._is_full = True
 
     def resume_writing(self) -> None:
@@ -136,8 +141,20 @@ class FramedProtocol(asyncio.Protocol):
         if not self.is_open:
             return
         out, self._out = self._out, []
-        if out and self._transport is not None:
-            self._transport.write(frames.encode(out, self._frame_bytes_max))
+        transport = self._transport
+        if out and transport is not None:
+            try:
+                data = frames.encode(out, self._frame_bytes_max)
+            except _ENCODING_ERRORS:  # one call's argument must not hurt the others
+                data = b"".join([self._encode_alone(message) for message in out])
+            transport.write(data)
+
+    def _encode_alone(self, message: ClientRequest) -> bytes:
+        try:
+            return frames.encode([message], self._frame_bytes_max)
+        except _ENCODING_ERRORS as error:
+            self._on_invalid(message, error)
+            return b""
 
     def _write(self, message: m.Message) -> None:
         """Send a message at once, ahead of the queued requests."""

@@ -58,6 +58,11 @@ class RequestTable:
         except asyncio.InvalidStateError:  # the caller has given up or failed over
             return
 
+    def withdraw(self, number: int) -> None:
+        """Remove a request without a result, so that it can be added again later."""
+        del self.pending[number]
+        self.large.pop(number, None)
+
     def was_used(self) -> bool:
         """Return whether a request is pending, or was added since the previous call."""
         before, self._checked_count = self._checked_count, self.count

@@ -19,6 +19,7 @@ from kvclient.errors import InvalidRequest, KvError, Overloaded
 from kvclient.net.connection import NodeConnection
 from kvclient.net.hedging import READ
 from kvclient.net.replies import UNSENT, Late, NoReply, Reply
+from kvclient.net.send_queue import may_wait
 from kvclient.ops import write
 from kvclient.ops.call import Call, Read
 from kvclient.wire.client_messages import (
@@ -242,7 +243,7 @@ def _may_share(link: NodeConnection, call: Call[Any], size: int) -> bool:
 
 
 def _send_reads(link: NodeConnection, reads: list[Read]) -> asyncio.Future[Reply] | None:
-    """Send `reads` as one request, or return None if the connection is at a limit."""
+    """Send `reads` as one request, or return None if the connection's queue is full."""
     first = reads[0].message
     message = GetMany(0, [read.name for read in reads], first.strong, first.r, first.timeout_ms)
     try:
@@ -280,6 +281,7 @@ class _Batch(Generic[Key, Result]):
     async def work(self) -> None:
         """Process keys until none are left."""
         self._workers += 1
+        may_wait.set(self._is_last_worker)
         for key in self._todo:
             while not await self._is_done(key):
                 await self._progress()
@@ -293,10 +295,13 @@ class _Batch(Generic[Key, Result]):
             self.results[key] = await self._one(key)
         except Overloaded as error:
             self.results[key] = error
-            return len(self._waiting) + 1 >= self._workers
+            return self._is_last_worker()
         except KvError as error:
             self.results[key] = error
         return True
+
+    def _is_last_worker(self) -> bool:
+        return len(self._waiting) + 1 >= self._workers
 
     async def _progress(self) -> None:
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -7,7 +7,7 @@
   waiting for the deadline. If all nodes report that there is no quorum, the client trusts them.
 - **Overloaded** is retried on the same node, which is the best one for the key, up to `OVERLOADS_MAX` times with
   exponential backoff. This absorbs bursts. It is raised at once if the node recently rejected most requests, because
-  retries would add to the load, or if one of the client's own limits is reached.
+  retries would add to the load, or if the connection's `SendQueue` is full.
 - **An operation that may have been applied** is retried with the same id until its outcome is definite or the deadline
   passes, regardless of rejections. It then raises OutcomeUnknown, never a definite failure. Retrying stops early if a
   node reports that the outcome can no longer be determined.
@@ -217,6 +217,8 @@ class Failover:
         """
         for other in () if late.reply.done() else self._context.router.replicas(self._name):
             if other is link or other in self.overdue or other.name in self._refusals or other.is_avoided:
+                continue
+            if other.has_waiting:  # the hedge would only join its queue
                 continue
             with suppress(Overloaded, NotConnected):  # the client is at a limit or is closing, so nothing was sent
                 sending = attempt(other)

@@ -22,6 +22,7 @@ from kvclient.ops.mutation import reads_value
 from kvclient.ops.write import Mutation
 from kvclient.state.session import SessionVersions
 from kvclient.transaction import OPERATIONS_MAX
+from kvclient.wire.builtin_types import to_builtin
 from kvclient.wire.client_messages import (
     ADD,
     ATOMIC,
@@ -40,7 +41,7 @@ from kvclient.wire.client_messages import (
 from kvclient.wire.values import BODY_HEADER_BYTES
 
 Step = tuple[int, int, str, bytes, int]
-_pack: Final = msgpack.Encoder(enc_hook=str).encode  # an ETag may be an instance of a subclass of str
+_pack: Final = msgpack.Encoder(enc_hook=to_builtin).encode
 _MIN_VERSIONS: Final = {ADD: add.VERSION, KEEP: MIN_VERSION_ATOMIC, PUT_KEEP_TTL: MIN_VERSION_EXPIRY}
 
 

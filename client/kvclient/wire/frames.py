@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from msgspec import DecodeError, ValidationError, msgpack
 
+from kvclient.wire.builtin_types import to_builtin
 from kvclient.wire.client_messages import BATCH_MESSAGES_MAX, Message, Reader
 
 HEADER_BYTES: Final = 4
@@ -44,9 +45,9 @@ def client_frame_bytes_max(value_bytes_max: int) -> int:
     return max(value_bytes_max + 65 * 1024, BATCH_BYTES)
 
 
-pack: Final[Callable[[Message], bytes]] = msgpack.Encoder().encode
+pack: Final[Callable[[Message], bytes]] = msgpack.Encoder(enc_hook=to_builtin).encode
 """Encode one message, to be framed by `join`. Raises TypeError, ValueError or OverflowError."""
-_pack_array: Final[Callable[[list[Any]], bytes]] = msgpack.Encoder().encode
+_pack_array: Final[Callable[[list[Any]], bytes]] = msgpack.Encoder(enc_hook=to_builtin).encode
 _pack_length: Final[Callable[[int], bytes]] = struct.Struct(">I").pack
 _SHORT_LENGTHS: Final = [_pack_length(size) for size in range(512)]
 _SHORT_ARRAYS: Final = [bytes([0x90 | count]) for count in range(16)]

@@ -296,10 +296,10 @@ async def test_large_values_in_flight_are_limited_and_put_many_throttles_itself(
     value = b"x" * (connection.LARGE_BYTES_MAX // 2 - 1)
     waiting = [asyncio.ensure_future(kv.put("k", value)) for _ in range(2)]
     await node.received(2)
-    with pytest.raises(kvclient.Overloaded, match="fewer large values"):
-        await kv.put("k", value)
+    waiting.append(asyncio.ensure_future(kv.put("k", value)))
     small = asyncio.ensure_future(kv.put("k", 1))
     await node.received(3)
+    assert kv._pool.links[node.name].has_waiting
     node.release()
     await asyncio.gather(*waiting, small)
     done = await kv.put_many({f"k{number}": value for number in range(12)})

@@ -285,22 +285,6 @@ async def test_overloaded_is_not_retried_while_most_requests_are_rejected(
     assert counts[-1] == 1
 
 
-async def test_a_request_over_the_connection_limit_is_rejected_without_being_sent(cluster: Any) -> None:
-    cluster.limits["link_requests_max"] = 2
-    kv = await cluster.connect()
-    node = cluster.primary("k")
-    node.rule = lambda message: node.HOLD
-    waiting = [asyncio.ensure_future(kv.get("k")) for _ in range(2)]
-    await node.received(2)
-    with pytest.raises(kvclient.Overloaded):
-        await kv.get("k")
-    with pytest.raises(kvclient.Overloaded):
-        await kv.put("k", 1, create=True)
-    assert len(cluster.requests()) == 2
-    node.release()
-    assert await asyncio.gather(*waiting) == [None, None]
-
-
 # -- the first incomplete sequence (R23)
 
 
