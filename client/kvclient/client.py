@@ -17,7 +17,7 @@ from kvclient.crdt_store import MergedSiblingsStore, MergingStore
 from kvclient.errors import InvalidRequest, NotConnected
 from kvclient.handle import AsyncOnly, StoreHandle, store_name
 from kvclient.health import JOINING, UNREACHABLE, Health, evaluate
-from kvclient.item import Item
+from kvclient.item import Item, item_from_body
 from kvclient.lazy import LazyKv, LazySession, LazyStore, forward, lazy_client
 from kvclient.model import Model
 from kvclient.model_store import ModelStore
@@ -30,7 +30,7 @@ from kvclient.operation_ids import SERIES_BYTES, OperationId
 from kvclient.ops import scan as scans
 from kvclient.ops.all_replicas import AllReplicas
 from kvclient.ops.context import ClientContext
-from kvclient.ops.explain import query_nodes
+from kvclient.ops.explain import peek, query_nodes
 from kvclient.ops.update_queue import UpdateQueue
 from kvclient.ops.usage import fetch_usage
 from kvclient.options import (
@@ -43,7 +43,9 @@ from kvclient.options import (
     StoreOptions,
     Tracing,
     Ttl,
+    key_bytes,
     seconds,
+    store_prefix,
     utf8,
 )
 from kvclient.state.read_cache import BYTES_MAX
@@ -582,6 +584,10 @@ class Partitions:
     def all_replicas(self, store: str, timeout_s: float) -> AllReplicas:
         """Return a reader that compares every reachable replica of `store` (R203)."""
         return AllReplicas(self._kv._pool, store, timeout_s)
+
+    async def peek(self, store: str, key: str) -> Item | None:
+        """Return the newest copy of a key among its reachable replicas, and leave the stale ones as they are."""
+        return item_from_body(key, await peek(self._kv._context, store_prefix(store) + key_bytes(key), self.timeout_s))
 
     def concentrate(self, in_flight: int) -> None:
         """Send requests to as few nodes as `in_flight` concurrent requests need; 0 restores normal routing.

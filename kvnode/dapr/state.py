@@ -253,11 +253,12 @@ class StateStore:
         after: str = "",
         before: str = "",
         reverse: bool = False,
+        complete: bool | None = None,
     ) -> tuple[list[str], str]:
         """Return one sorted page of the keys that start with `prefix`, and the token for the next page.
 
         Pass the token back as `token` to continue; it is "" after the last page. `after`, `before` and `reverse` bound
-        and order the keys as in `Store.scan`, and must be the same for every page.
+        and order the keys as in `Store.scan`, and must be the same for every page. `complete` is passed to it too.
 
         The listing is eventually consistent unless the store's consistency is strong (R140). Keys under another app's
         key prefix are omitted, because the caller could not read them.
@@ -279,7 +280,13 @@ class StateStore:
             while len(keys) <= limit:
                 requested, scanned, skipped, reached = limit + 1 - len(keys), 0, "", ""
                 async for item in self._store.scan(
-                    self._prefix + prefix, after=after, before=before, reverse=reverse, values=False, limit=requested
+                    self._prefix + prefix,
+                    after=after,
+                    before=before,
+                    reverse=reverse,
+                    values=False,
+                    limit=requested,
+                    complete=complete,
                 ):
                     reached, scanned = item.key, scanned + 1
                     key = reached[len(self._prefix) :]

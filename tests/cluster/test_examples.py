@@ -47,7 +47,7 @@ MARKER = re.compile(r"<!--\s*(tested by|not run):\s*(\S.*?)\s*-->\s*", re.DOTALL
 HOST_PROMPT = re.compile(r"[\w.@-]+[$#] ")
 SEVERAL_HOSTS = re.compile(r"(several|multiple|separate|more\s+than\s+one)\s+(host|machine)", re.IGNORECASE)
 INSTALLS = re.compile(r"^[^#\n]*(\bpip3? (un)?install\b|-m venv\b)", re.MULTILINE)
-READS = re.compile(r"kvnode (get|scan|status)\b")
+READS = re.compile(r"kvnode (get|scan|status|explain)\b")
 
 
 @dataclass(frozen=True)

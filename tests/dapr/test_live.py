@@ -40,12 +40,12 @@ CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", 
 
 
 @contextmanager
-def proxied(directory: Path, nodes: int, **changes: Any) -> Iterator[RealCluster]:
+def proxied(directory: Path, nodes: int, *options: str, **changes: Any) -> Iterator[RealCluster]:
     config = plan.on_free_ports(configuration.local(nodes, directory / "cluster"))
     config = replace(config, gateway=replace(config.gateway, app_id="app"), **changes)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DAPR_API_TOKEN", TOKEN)
-        with daemon.cluster(config, "--proxied", with_gateway=True):
+        with daemon.cluster(config, "--proxied", *options, with_gateway=True):
             patch.undo()
             yield RealCluster(config)
 
@@ -427,7 +427,7 @@ async def test_spaces_are_shown_exactly_and_links_show_their_keys(page: Page, pl
     await page.goto("about:blank")
     await page.goto(link)
     await expect(page.locator('#keys [aria-current="true"] button')).to_have_text("a b")
-    await expect(page.locator("#value")).to_be_in_viewport()
+    await expect(page.locator("#copies table")).to_be_in_viewport()
 
     await page.locator("#usage a", has_text="default").click()
     await expect(page.locator("#path a")).to_have_count(1)
@@ -438,7 +438,7 @@ async def test_spaces_are_shown_exactly_and_links_show_their_keys(page: Page, pl
 async def test_faults_can_be_injected_and_removed_by_keyboard(page: Page, playground: RealCluster) -> None:
     headline = page.locator("#headline")
     await page.get_by_label("Kill n3").press("Enter")
-    await expect(page.locator("#problems")).to_contain_text("n3 is down")
+    await expect(page.locator("#problems li")).to_have_text([re.compile("^n3 is down")])
     await expect(headline).to_have_text("Needs attention")
     await expect(page.get_by_label("Restart n3")).to_be_focused()
     await page.keyboard.press("Shift+Tab")  # Moves to the button that isolates n2.
@@ -460,3 +460,28 @@ async def test_the_page_reports_a_lost_gateway_and_reconnects(page: Page, playgr
     await expect(page.locator("#headline")).to_have_text("Disconnected")
     playground.control("restart", "gateway")
     await expect(page.locator("#headline")).to_have_text("Healthy")
+
+
+@pytest.mark.extras
+@pytest.mark.slow
+async def test_the_first_screen_shows_a_stale_replica_until_a_read_repairs_it(page: Page, tmp_path: Path) -> None:
+    stores = {"default": configuration.StoreConfig(replicas=2, w=1, r=2)}
+    with proxied(tmp_path, 2, "--hold-repair", stores=stores) as cluster:
+        async with kvclient.connect(cluster.addresses, timeout=30) as kv:
+            await kv.put("app||tea", "assam", w=2)
+            cluster.control("kill", "n2")
+            await kv.put("app||tea", "sencha")
+            cluster.control("restart", "n2")
+            tab = await page.context.browser.new_page(http_credentials={"username": "", "password": TOKEN})
+            await tab.goto(f"{cluster.config.gateway.url}/#store=default&key=tea")
+            row = tab.locator("#copies tr", has_text="n2")
+            for _ in range(2):  # the second visit would show a repair by the first
+                await tab.reload()
+                await expect(tab.locator("#value")).to_have_value('"sencha"')
+                await expect(tab.locator("#keys")).to_contain_text("sencha")
+                await expect(row.locator("td")).to_have_text(["n2", "stale", ANY_TEXT, '"assam"'])
+            await expect(tab.locator("#sizes b")).to_have_text(["N=2", "W=1", "R=2"])
+            for part in (tab.locator("#sizes"), row):
+                await expect(part).to_be_in_viewport(ratio=1)
+            await kv.get("app||tea")
+            await expect(row.locator("td")).to_have_text(["n2", "current", ANY_TEXT, '"sencha"'])

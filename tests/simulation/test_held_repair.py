@@ -9,10 +9,12 @@ import pytest
 from simulation.small import CONFIG, inside
 
 import kvclient
+from kvclient.internal import Partitions
 from kvnode.server import messages as m
 from kvnode.testing.simulated import SimulatedFaults
 from kvnode.testing.simulation.world import SimWorld
 from kvnode.tools.admin import diagnosis
+from kvnode.tools.cli.explain import build_parts
 
 KEYS = [f"k{number}" for number in range(16)]
 
@@ -88,3 +90,25 @@ async def test_a_node_that_holds_hints_can_leave(world):
             await kv._context.pool.links["n2"].send_request(request, kv._context.loop.time() + 10)
             await asyncio.sleep(20)
     assert world.hosts[0].has_left
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True])
+@pytest.mark.parametrize("options", [{}, {"r": 2}, {"r": 3}, {"consistency": "quorum"}])
+@inside(held)
+async def test_looking_at_a_key_repairs_nothing_and_predicts_the_next_read(world, options, is_cut_off):
+    await let_n3_miss_writes(world)
+    if is_cut_off:
+        SimulatedFaults(world, lambda text: None).partition("n3")
+    async with kvclient.connect(world.addresses) as kv:
+        await asyncio.sleep(15)
+        store = kv.store("default", **options)
+        for key in KEYS[:8]:
+            assert (await Partitions(kv).peek("default", key)).value == "new"
+            await asyncio.sleep(0.1)
+            agreement, prediction = build_parts(await store.explain(key)).notes
+            assert agreement == "the replicas differ: n3 is stale"
+            try:
+                result = f'returns "{(await store.get(key)).value}"'
+            except kvclient.QuorumUnreachable:
+                result = "fails: it reaches 2 of 3 replicas"
+            assert prediction.endswith(result)

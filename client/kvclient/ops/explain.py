@@ -1,4 +1,4 @@
-"""Collects the state of a key from all of its replicas, for `Store.explain`.
+"""Collects the state of a key from all of its replicas, for `Store.explain` and the live page.
 
 Each replica is queried directly, so one that is partitioned from the others is still included. The replies are combined
 to show which node would serve a read now, and with what result.
@@ -11,11 +11,16 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from kvclient.errors import AccessDenied
+from kvclient.net.hedging import NEVER
 from kvclient.net.pool import ConnectionPool
-from kvclient.net.replies import ClientRequest
+from kvclient.net.replies import UNSENT, ClientRequest
+from kvclient.ops.call import send
 from kvclient.ops.connection_checks import ask
-from kvclient.ops.retry import make_error
-from kvclient.wire.client_messages import Explain, Result
+from kvclient.ops.context import ClientContext
+from kvclient.ops.retry import make_error, read
+from kvclient.options import ReadPlan
+from kvclient.wire.client_messages import GET_HEADER, Explain, Get, ItemReply, Result
+from kvclient.wire.values import Version, body_version
 
 REPLY_TIMEOUT_S = 2.0
 """Time limit for an EXPLAIN reply. A node itself waits up to one second for the other replicas."""
@@ -50,15 +55,18 @@ async def query_nodes(
     return replies, failures
 
 
-async def explain_key(pool: ConnectionPool, store: str, key: str, name: bytes, deadline_s: float) -> Stats:
-    """Send EXPLAIN to every replica of a key and return the combined report."""
+async def explain_key(
+    pool: ConnectionPool, store: str, key: str, name: bytes, plan: ReadPlan, deadline_s: float
+) -> Stats:
+    """Send EXPLAIN to every replica of a key and return the combined report. `plan` is that of a default read."""
     await pool.reconnect_idle(deadline_s)
     table, links = pool.table, pool.links
     partition = table.partition(name)
     owners = [table.names[index] for index in table.preference[partition]][: table.settings(store).replicas]
     until_s = min(deadline_s, pool.loop.time() + REPLY_TIMEOUT_S)
     replies, failures = await query_nodes(pool, owners, lambda: Explain(0, name), until_s)
-    usable = [owner for owner in owners if owner in replies and (link := links.get(owner)) and link.is_usable]
+    routed = [pool.router.pick(name), *pool.router.replicas(name)]
+    usable = [link.name for link in routed if link is not None and link.name in replies]
     return {
         "key": key,
         "store": store,
@@ -68,7 +76,21 @@ async def explain_key(pool: ConnectionPool, store: str, key: str, name: bytes, d
         "node_ids": {name: f"{link.welcomed.result()['node_id']:016x}" for name, link in links.items()},
         **_combine(owners, replies, failures),
         **_reads(usable, replies),
+        "default_read": None if plan.strong else _eventual_read(usable, replies, plan.r),
     }
+
+
+async def peek(context: ClientContext, name: bytes, timeout_s: float) -> bytes:
+    """Return the body of the newest copy that a reachable replica has of the key `name`, without a read repair."""
+    deadline_s, timeout_ms = context.loop.time() + timeout_s, max(1, int(timeout_s * 1000))
+    await context.pool.reconnect_idle(deadline_s)
+    links, until_s = context.router.replicas(name), context.loop.time() + min(timeout_s / 2, REPLY_TIMEOUT_S)
+    sent = [link.send_request(Get(0, name, 0, 1, timeout_ms, GET_HEADER), until_s) for link in links]
+    headers = zip(links, await asyncio.gather(*sent), strict=True)
+    versions = {link: body_version(reply.body) for link, reply in headers if isinstance(reply, ItemReply)}
+    newest, get = max(versions, key=versions.__getitem__, default=None), Get(0, name, 0, 1, timeout_ms, 0)
+    first = UNSENT if newest is None else await send(context, newest, get, deadline_s, 0, NEVER)
+    return (await read(context, get, deadline_s, newest, first, Version(b""))).body
 
 
 def _combine(owners: Iterable[str], replies: Mapping[str, Stats], failures: Mapping[str, str]) -> Stats:
@@ -85,6 +107,15 @@ def _combine(owners: Iterable[str], replies: Mapping[str, Stats], failures: Mapp
     known = [replica for replica in replicas if "error" not in replica]
     differ = len({replica.get("digest") for replica in known}) > 1
     return {"replicas": replicas, "agree": not differ and len(known) == len(replicas), "differ": differ}
+
+
+def _eventual_read(usable: list[str], replies: Mapping[str, Stats], r: int) -> Stats:
+    """Report the `replicas` that a read with this `r` could consult, beginning with its coordinator."""
+    choices = [
+        [by, *(each["node"] for each in replies[by]["replicas"] if "error" not in each and each["node"] != by)]
+        for by in usable
+    ]
+    return {"r": r, "replicas": max(choices, key=lambda reached: min(r, len(reached)), default=[])}
 
 
 def _reads(usable: list[str], replies: Mapping[str, Stats]) -> Stats:

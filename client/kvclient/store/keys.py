@@ -123,7 +123,8 @@ class KeyCalls(StoreBase[V]):
         """
         name = self._defaults.row_name(key)
         deadline_s = self._loop.time() + self._defaults.timeout(timeout)
-        return await explain_key(self._pool, self._name, key, name, deadline_s)
+        self._defaults.follow_settings()
+        return await explain_key(self._pool, self._name, key, name, self._defaults.plans.read, deadline_s)
 
     async def put(
         self,

@@ -2,7 +2,7 @@
 
 The nodes check the permissions of the gateway's user on every request; the page uses them only to hide its buttons. An
 edit or a delete always carries the ETag that the viewer saw, and a create requires that the key does not exist, so
-neither overwrites a concurrent change.
+neither overwrites a concurrent change. Listing and reading repair no replica, so that the page can show a stale one.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from starlette.types import Scope
 
 import kvclient
 from kvclient.content import checked_json
-from kvclient.internal import each
+from kvclient.internal import Partitions, each
 from kvclient.wire.lock_keys import TOKENS
 from kvnode.dapr import errors
 from kvnode.dapr.admission import Admission, Reservation
@@ -151,12 +151,12 @@ class KeyBrowser:
         async def row(key: str) -> dict[str, Any] | None:
             if folder_of(key):
                 return {"folder": key}
-            item = await store.get(served.key_prefix + key, consistency="eventual")
+            item = await Partitions(kv).peek(store.name, served.key_prefix + key)
             return None if item is None else _describe(key, item)
 
         with self.admitted():
             lister = StateStore(kv, served, has_prefixed_keys=visibility.is_whole_cluster)
-            keys, token = await lister.keys(prefix, PAGE_KEYS, query.get("token", ""), folder_of)
+            keys, token = await lister.keys(prefix, PAGE_KEYS, query.get("token", ""), folder_of, complete=False)
             rows = (await each(keys, row, _READS_MAX)).values()
         for found in rows:
             if isinstance(found, kvclient.KvError):
@@ -168,11 +168,11 @@ class KeyBrowser:
     async def read(self, request: Request) -> Response:
         """Respond with the key that the query parameters `store` and `key` name, or with null if it does not exist.
 
-        The read is strongly consistent, so that the ETag in the response is current.
+        The response has the newest copy among the reachable replicas.
         """
         store, key, name = self.locate(request)
         with self.admitted():
-            item = await store.get(name, consistency="strong")
+            item = await Partitions(self._connected()).peek(store.name, name)
         return JSONResponse(item and self._describe_in_full(store, key, name, item), headers=PRIVATE)
 
     async def write(self, request: Request) -> Response:

@@ -51,6 +51,7 @@ _LIVE_FILES = {
     "/live/live.css": ("live.css", "text/css"),
     "/live/live.js": ("live.js", "text/javascript"),
     "/live/keys.js": ("keys.js", "text/javascript"),
+    "/live/replicas.js": ("replicas.js", "text/javascript"),
     "/live/common.js": ("common.js", "text/javascript"),
 }
 _LIVE_POLICY = (

@@ -71,11 +71,13 @@ def healthy_summary(table: Table, nodes: Sequence[NodeStatus]) -> str:
     return f"all is well: {subject}, and the cluster can tolerate the failure of any one node"
 
 
-def problems(table: Table | None, nodes: Sequence[NodeStatus], *, is_local: bool) -> list[str]:
+def problems(
+    table: Table | None, nodes: Sequence[NodeStatus], *, is_local: bool, with_tolerance: bool = True
+) -> list[str]:
     """Return one message per problem, naming the affected node and the remedy.
 
     `table` is the routing table from any node, or None if no node replied. `is_local` means that a local supervisor
-    runs the cluster, so `kvnode restart` is available.
+    runs the cluster, so `kvnode restart` is available. `with_tolerance` adds a message if no further node may fail.
     """
     if not is_local and all(node["state"] == "down" and _is_named_local_node(node) for node in nodes):
         return [f"no node is running here; {START_HINT}"]
@@ -88,7 +90,7 @@ def problems(table: Table | None, nodes: Sequence[NodeStatus], *, is_local: bool
         *(message for node in others for message in _known_to_peers(node, nodes) or _state(node, is_local)),
         *_degraded(nodes),
         *_held_repair(nodes),
-        *(_fault_tolerance(table, nodes) if table and not survival.unseen(nodes) else ()),
+        *(_fault_tolerance(table, nodes) if with_tolerance and table and not survival.unseen(nodes) else ()),
         *(message for node in nodes for message in _disk(node)),
         *budget_problems(nodes),
         *_rejections(nodes),
@@ -362,6 +364,8 @@ def _links(nodes: Sequence[NodeStatus], is_local: bool) -> Iterator[str]:
     } - rejected
     if cut:
         pairs = ", ".join(f"{one} and {other}" for one, other in sorted(cut))
+        if len(cut) > 1 and (common := names.intersection(*cut)):
+            pairs = f"{min(common)} and its peers {', '.join(sorted(set().union(*cut) - common))}"
         hint = " (`kvnode heal` removes a `kvnode partition`)" if is_local else ""
         yield f"{pairs} are serving but cannot reach each other: check the network between them{hint}"
 

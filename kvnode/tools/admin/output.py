@@ -25,6 +25,8 @@ Rows = Sequence[Row]
 STYLES = {
     "serving": "green",
     "yes": "green",
+    "current": "green",
+    "stale": "bold yellow",
     "starting": "yellow",
     "joining": "yellow",
     "waiting": "yellow",

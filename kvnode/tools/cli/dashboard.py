@@ -21,6 +21,7 @@ from kvclient.wire.status import NodeStatus
 from kvnode.config import Config, is_loopback
 from kvnode.local import partition, statefile
 from kvnode.tools.admin import diagnosis, probe, store_summary, survival
+from kvnode.tools.admin.replica_versions import ReplicaVersions
 from kvnode.tools.cli import explain, status
 from kvnode.tools.cli.status import Stats
 
@@ -83,6 +84,7 @@ class DashboardBackend:
         settings = {name: asdict(table.settings(store)) for name, store in stores.items()} if table else {}
         return {
             "cluster": self._config.cluster_name,
+            "sizes": {name: store_summary.quorums(fields) for name, fields in settings.items()},
             "quorums": store_summary.quorum_lines(settings),
             # The diagnosis is quadratic in the number of nodes, so it must not block the event loop.
             **await asyncio.to_thread(_diagnose, table, statuses, is_local=state is not None),
@@ -102,8 +104,9 @@ class DashboardBackend:
         }
 
     def explain(self, stats: Stats) -> Stats:
-        """Return the output of `kvnode explain` as a title, table rows and notes."""
-        return {"headers": explain.HEADERS, **explain.build_parts(stats)._asdict()}
+        """Return the output of `kvnode explain` as a title, table rows and notes, with the newest ETag."""
+        etag = ReplicaVersions(stats["replicas"]).newest_etag
+        return {"headers": explain.HEADERS, "etag": etag, **explain.build_parts(stats)._asdict()}
 
     async def inject_fault(self, kv: kvclient.Kv, what: str, node: str) -> None:
         """Have the supervisor inject one of `FAULTS`. Raises kvclient.AccessDenied or kvclient.InvalidRequest."""
@@ -172,7 +175,7 @@ class DashboardBackend:
 
 
 def _diagnose(table: Table | None, nodes: Sequence[NodeStatus], *, is_local: bool) -> Stats:
-    problems = diagnosis.problems(table, nodes, is_local=is_local)
+    problems = diagnosis.problems(table, nodes, is_local=is_local, with_tolerance=False)  # "survives" has it
     has_quorum = table and diagnosis.has_quorums(table, nodes)
     return {
         "has_quorum": has_quorum,

@@ -1,4 +1,4 @@
-"""Format the output of `kvnode explain`: each replica's state for a key, and how a read would be served.
+"""Format the output of `kvnode explain`: each replica's version of a key, and what a read would return.
 
 The data comes from `Store.explain`. Ballots are abbreviated as b1, b2 and so on, oldest first.
 """
@@ -6,14 +6,16 @@ The data comes from `Store.explain`. Ballots are abbreviated as b1, b2 and so on
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from kvnode.tools.admin.output import as_json, paragraphs, table
+from kvnode.tools.admin.replica_versions import ReplicaVersions, format_time, operations
 from kvnode.util.sanitize import sanitize_line
 
-HEADERS = ("replica", "state", "ballot", "value", "promised")
+HEADERS = ("replica", "state", "version", "value")
 _BALLOT = re.compile(r"(up to )?(\d+)\.(\d+)(?:@([0-9a-f]{16})/(\d+)#(\d+))?")
 """Matches a ballot as formatted by `kvnode.core.model.version`."""
 _VERSION = re.compile(r"(no strong change|\S+) \+ (\d+)\.\d+@.*")
@@ -28,30 +30,32 @@ class Parts(NamedTuple):
     rows: list[list[object]]
     """The rows of the explanation's table, whose columns are `HEADERS`."""
     notes: list[str]
+    details: list[str]
+    """The state of Paxos and of a CRDT, if the key has any."""
 
 
 def format_explanation(stats: Stats) -> str:
     """Format the result of `Store.explain` for the terminal."""
-    title, rows, notes = build_parts(stats)
-    return paragraphs((title, table(HEADERS, rows), *notes))
+    title, rows, notes, details = build_parts(stats)
+    return paragraphs((title, table(HEADERS, rows), *notes, *(("", *details) if details else ())))
 
 
 def build_parts(stats: Stats) -> Parts:
     """Convert the result of `Store.explain` to a title, table rows and notes."""
-    names = _BallotNames(stats)
-    first, *others = stats["preference"]
+    names, versions = _BallotNames(stats), ReplicaVersions(stats["replicas"])
+    first, *others = (replica["node"] for replica in stats["replicas"])
+    is_strong = stats["default_read"] is None
+    read = f"get (strong): {_strong(stats, names)}" if is_strong else _eventual(stats, versions)
+    details = list(_operations(stats, versions))
+    if any(replica.get("accepted") or replica.get("committed") for replica in stats["replicas"]):
+        details += [*_paxos(stats, names), *names.legend()]
+        details += [] if is_strong else [f"get --consistency strong: {_strong(stats, names)}"]
     return Parts(
         f"key {sanitize_line(as_json(stats['key']))} of store {stats['store']!r} is in partition {stats['partition']}:"
         f" {', '.join([f'{first} (primary)', *others])}",
-        [row for replica in stats["replicas"] for row in _rows(replica, names)],
-        [
-            *names.legend(),
-            *_operations(stats),
-            *_transactions(stats),
-            _agreement(stats),
-            _eventual(stats),
-            _strong(stats, names),
-        ],
+        [_row(replica, versions) for replica in stats["replicas"]],
+        [_agreement(stats, versions), *_transactions(stats), read],
+        details,
     )
 
 
@@ -72,7 +76,7 @@ class _BallotNames:
         for ballot, short in self._short.items():
             match = _BALLOT.fullmatch(ballot)
             assert match is not None
-            at = _clock(int(match[2]))
+            at = format_time(int(match[2]))
             if match[1]:
                 yield f"{short}: all ballots up to {at}, promised at node startup"
             else:
@@ -93,41 +97,56 @@ def _order(match: re.Match[str]) -> tuple[int, int, bool, str, int, int]:
     return int(at_ms), int(counter), bool(prefix), node or "", int(start or 0), int(number or 0)
 
 
-def _clock(at_ms: int) -> str:
-    return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S}.{at_ms % 1000:03}"
+def _row(replica: Stats, versions: ReplicaVersions) -> list[object]:
+    node = replica["node"]
+    value = f"({replica['error']})" if "error" in replica else _value(replica["shows"])
+    return [node, versions.state(node), versions.name(node), value]
 
 
-def _rows(replica: Stats, names: _BallotNames) -> Iterator[list[object]]:
-    name = replica["node"]
-    if "error" in replica:
-        yield [name, "no reply", "-", replica["error"], "-"]
-        return
-    promised = names.shorten(replica.get("promised") or "-")
-    held = [(what, replica[what]) for what in ("accepted", "committed", "overlay") if replica.get(what)]
-    for what, state in held:
-        yield [name, _STATE_LABELS[what], names.shorten(_ballot(state)), _value(state), promised]
-    if not held:
-        yield [name, "absent", "-", "-", promised]
+def _value(copy: Stats | None) -> str:
+    if copy is None or "begins" not in copy:
+        return "(deleted)" if copy else "(absent)"
+    text, remarks = sanitize_line(copy["begins"]), []
+    if not text or text.endswith("..."):
+        remarks.append(copy["value"])
+    if "expires_ms" in copy:
+        at = datetime.fromtimestamp(copy["expires_ms"] / 1000, UTC)
+        remarks.append("expired" if _has_expired(copy) else f"until {at:%Y-%m-%dT%H:%M:%SZ}")
+    return f"{text} ({', '.join(remarks)})" if remarks else text
 
 
-_STATE_LABELS = {"accepted": "accepted", "committed": "committed", "overlay": "eventual"}
+def _has_expired(copy: Stats) -> bool:
+    return "expires_ms" in copy and bool(copy["expires_ms"] <= time.time() * 1000)
 
 
-def _ballot(state: Stats) -> str:
-    if "ballot" in state:
-        return str(state["ballot"])
-    based = _VERSION.fullmatch(state.get("version", ""))
-    return f"based on {based[1]}" if based and based[1] != "no strong change" else "-"
+def _result(copy: Stats | None) -> str:
+    """Describe what a read of `copy` returns."""
+    if copy is None or "begins" not in copy or _has_expired(copy):
+        return "nothing"
+    return sanitize_line(copy["begins"] or copy["value"])
 
 
-def _value(state: Stats) -> str:
-    begins = f"{sanitize_line(state['begins'])} ({state['value']})" if "begins" in state else str(state["value"])
-    if "expires_ms" not in state:
-        return begins
-    return f"{begins} until {datetime.fromtimestamp(state['expires_ms'] / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+def _paxos(stats: Stats, names: _BallotNames) -> Iterator[str]:
+    """Yield a line for each group of replicas with the same Paxos state."""
+    alike: dict[str, list[str]] = {}
+    for replica in stats["replicas"]:
+        parts = [
+            f"{what} {names.shorten(copy['ballot'])}"
+            + ("" if replica["shows"] and replica["shows"]["etag"] == copy["etag"] else f" = {_value(copy)}")
+            for what in ("committed", "accepted")
+            if (copy := replica.get(what))
+        ]
+        if based := _VERSION.fullmatch((replica.get("overlay") or {}).get("version", "")):
+            parts.append(f"an eventual write based on {names.shorten(based[1])}")
+        if replica.get("promised", "-") != "-":
+            parts.append(f"promised {names.shorten(replica['promised'])}")
+        if parts:
+            alike.setdefault(", ".join(parts), []).append(replica["node"])
+    for text, nodes in alike.items():
+        yield f"Paxos on {', '.join(nodes)}: {text}"
 
 
-def _operations(stats: Stats) -> Iterator[str]:
+def _operations(stats: Stats, versions: ReplicaVersions) -> Iterator[str]:
     """Yield the lines of `kvnode explain` for a CRDT value, or nothing for other values.
 
     One line for each replica counts the operations that it holds. The last line shows the merged value.
@@ -135,16 +154,14 @@ def _operations(stats: Stats) -> Iterator[str]:
     if not (together := stats.get("together")):
         return
     names = {number[:10]: name for name, number in stats["node_ids"].items()}
-    everything = sum(together["operations"].values())
     for replica in stats["replicas"]:
         if "error" in replica:
             continue
-        operations = (replica["shows"] or {}).get("operations", {})
-        origins = ", ".join(f"{count:,} from {names.get(origin, origin)}" for origin, count in operations.items())
-        lacks = everything - sum(operations.values())
+        counts, lacks = operations(replica["shows"]), versions.missing_operations(replica["node"])
+        origins = ", ".join(f"{count:,} from {names.get(origin, origin)}" for origin, count in counts.items())
         has = f"{replica['node']} has operations: {origins}" if origins else f"{replica['node']} has no operations"
         yield f"{has}; {lacks:,} missing" if lacks else has
-    yield f"merging all operations would give {_value(together)}"
+    yield f"merging the connected replicas would give {_value(together)}"
 
 
 def _transactions(stats: Stats) -> Iterator[str]:
@@ -159,34 +176,38 @@ def _transactions(stats: Stats) -> Iterator[str]:
         yield f"this is the primary key of a committed transaction that may still have intents on {keys}"
 
 
-def _agreement(stats: Stats) -> str:
-    replicas = stats["replicas"]
-    unreachable = [replica["node"] for replica in replicas if "error" in replica]
-    agree = "differ" if stats["differ"] else "agree"
-    if not unreachable:
-        return f"the replicas {agree}"
-    return f"{', '.join(unreachable)} did not reply" + (
-        f"; the others {agree}" if len(replicas) - len(unreachable) > 1 else ""
-    )
+def _agreement(stats: Stats, versions: ReplicaVersions) -> str:
+    nodes = [replica["node"] for replica in stats["replicas"]]
+    down, stale = ([node for node in nodes if versions.state(node) == state] for state in ("down", "stale"))
+    verdict = "agree on the value, but differ in their Paxos state" if stats["differ"] else "agree"
+    if stale:
+        verdict = f"differ: {', '.join(stale)} {'is' if len(stale) == 1 else 'are'} stale"
+    if not down:
+        return f"the replicas {verdict}"
+    others = f"; the others {verdict}" if len(nodes) - len(down) > 1 else ""
+    return f"{', '.join(down)} did not reply, and may have a newer version{others}"
 
 
-def _read(stats: Stats, consistency: str) -> str:
-    """Return the `get` command for a read at this consistency level, such as "get --consistency strong".
-
-    For the store's default level, the text is like "get (strong by default)".
-    """
-    is_plain = stats.get("consistency") == consistency
-    return f"get ({consistency} by default)" if is_plain else f"get --consistency {consistency}"
-
-
-def _eventual(stats: Stats) -> str:
-    by, read = stats.get("eventual_read_by"), _read(stats, "eventual")
-    if not by:
-        return f"{read}: no replica is reachable"
-    visible = next((replica.get("shows") for replica in stats["replicas"] if replica["node"] == by), None)
-    return f"{read}: {by} returns {_value(visible) if visible else 'nothing (the key is absent)'}"
+def _eventual(stats: Stats, versions: ReplicaVersions) -> str:
+    """Describe the results that a default read can have: the newest among its coordinator and any R - 1 others."""
+    r, reached = stats["default_read"]["r"], stats["default_read"]["replicas"]
+    read = f"get (R={r})"
+    if len(reached) < r:
+        return f"{read} fails: it reaches {len(reached)} of {len(stats['replicas'])} replicas"
+    replicas = {replica["node"]: replica for replica in stats["replicas"]}
+    consulted = [replicas.get(node, {}) for node in reached]  # a joining node has no row
+    copies = [replica.get("shows") for replica in consulted]
+    if r == 1:
+        return f"{read} asks {reached[0]}, and returns {_result(copies[0])}"
+    if any(map(operations, copies)) and stats["differ"]:
+        return f"{read} merges the operations of {reached[0]} and the first of the others to reply"
+    oldest = max(versions.version(copies[0]), sorted(map(versions.version, copies))[r - 1])
+    copies += [replica["accepted"] for replica in consulted if replica.get("accepted")]  # the read may decide them
+    results = dict.fromkeys(_result(copy) for copy in copies if versions.version(copy) >= oldest)
+    doubt = ", depending on which replicas reply first" if len(results) > 1 else ""
+    return f"{read} returns {' or '.join(results)}{doubt}"
 
 
 def _strong(stats: Stats, names: _BallotNames) -> str:
     by = stats.get("strong_read_by")
-    return f"{_read(stats, 'strong')}: {f'{by} ' if by else ''}{names.shorten(stats['strong_read'])}"
+    return f"{f'{by} ' if by else ''}{names.shorten(stats['strong_read'])}"

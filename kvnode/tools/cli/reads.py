@@ -248,16 +248,18 @@ def count(prefix: str, cluster: ClusterOptions, complete: bool | None, as_json: 
     output.echo(output.as_json({"prefix": prefix, "count": keys} if as_json else keys))
 
 
-@command(short_help="Show each replica's state for a key.")
+@command(short_help="Show each replica's version of a key.")
 @click.argument("key")
 @store_options
 @json_option
 def explain(key: str, cluster: ClusterOptions, as_json: bool) -> None:
-    """Show which replicas store KEY, the state of each, and how a read would be served now.
+    """Show the version and value of KEY on each replica, and what `get` would return. No replica is repaired.
 
-    Each replica is queried directly. It may hold an accepted record (not yet known to be chosen), a committed record
-    (known to be chosen), and an eventual write that no strong operation has incorporated yet. Ballots order the Paxos
-    rounds of strong operations; b1 is the oldest one shown. A replica rejects ballots below the one it has promised.
+    A replica is stale if another has a newer version. A version is shown as the time of its write, in UTC. If the times
+    do not show the order, the versions are also numbered, and #1 is the oldest.
+
+    After a strong operation, the Paxos state follows. A committed value is known to be chosen, and an accepted one is
+    not yet. Ballots order the rounds; b1 is the oldest one shown. A replica rejects those below its promised ballot.
     """
     from kvnode.tools.cli.explain import format_explanation
 

@@ -1,9 +1,11 @@
-// The key browser: a page of keys by prefix, and the value and replicas of the open key. See key_browser.py.
+// The key browser: a page of keys by prefix, and the value of the open key. See key_browser.py.
 // The URL's fragment names the store, the prefix and the open key, so links and the Back button work.
 
 import { $, escaped, exact, fill, html, request, show, showEach, size } from "./common.js";
+import { refreshReplicas, showReplicas } from "./replicas.js";
 
 const INDENT_MAX = 20; // levels; without a limit, formatted text grows with the square of the depth
+const FOLLOWED_KEYS_MAX = 20; // the list of a larger store is read only on request
 const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\[\s*\]|\{\s*\}|[[\]{},:]|\s+/g;
 const FOLDER = /.*?(?:[/:]|\|\|)|.+/gs;
 
@@ -11,6 +13,8 @@ let listing = { store: "", prefix: "", tokens: [""] }; // one token for each pag
 let rows = [];
 let opened = null; // the key in the editor: its store, its key unless it is new, and its description if it exists
 let stores = [];
+let sizes = {}; // N, W and R by store
+let keyCount; // of the listed store, at the last update
 
 function duration(seconds) {
   if (seconds === null) return "none";
@@ -50,6 +54,7 @@ export const fragment = (place) => `#${new URLSearchParams(Object.entries(place)
 function go(place) {
   if (fragment(place) !== location.hash) history.pushState(null, "", fragment(place));
   follow(place.key ? "key" : "list");
+  if (place.key) reveal("replicas-card");
 }
 
 /** Show what the address names. `again` is the part to read even if it has not changed. A search keeps the editor. */
@@ -62,7 +67,7 @@ function follow(again) {
     offerStores([]);
     json("stores").then(offerStores, () => {}); // the list reports an outage
   }
-  if (location.hash && !again) listed.then(() => reveal(key ? "key-card" : "keys-card")); // the user followed a link
+  if (location.hash && !again) listed.then(() => reveal(key ? "replicas-card" : "keys-card")); // the user followed a link
   if (key && (again === "key" || store !== opened?.store || key !== opened.key)) read(store, key);
 }
 
@@ -78,7 +83,37 @@ export function offerStores(names) {
   if (isFirst && stores.length) follow();
 }
 
+function drawSizes() {
+  const { n, w, r } = (Object.hasOwn(sizes, listing.store) ? sizes[listing.store] : sizes.default) ?? {};
+  const part = (text, meaning) => html("span", {}, html("b", {}, text), ` ${meaning}`);
+  show(fill($("sizes"), { title: `Store ${listing.store}` }), ...(n ? [part(`N=${n}`, "replicas"), part(`W=${w}`, "per write"), part(`R=${r}`, "per read")] : []));
+}
+
+/** Follow an update of the cluster's state. The editor is left alone, because it may hold unsaved text. */
+export function refreshKeys(state) {
+  sizes = state.sizes;
+  drawSizes();
+  refreshReplicas();
+  const before = keyCount;
+  keyCount = state.usage?.stores.find(({ store }) => store === listing.store)?.keys;
+  if (keyCount !== before) relist();
+}
+
 // -- the list
+
+function relist() {
+  if (listing.page && keyCount <= FOLLOWED_KEYS_MAX) list(listing);
+}
+
+/** Show the replicas of a key, and notice when its newest version changes. */
+function watch(store, key) {
+  let before;
+  showReplicas(store, key, (etag) => {
+    if (before !== undefined && before !== etag) relist();
+    before = etag;
+    $("outdated").hidden = !opened?.etag || !etag || etag === opened.etag;
+  });
+}
 
 function drawRows() {
   const cell = (name, text, title = "") => html("td", { class: name, title }, exact(text));
@@ -109,10 +144,13 @@ async function list({ store, prefix, tokens }) {
   const next = (listing = { store, prefix, tokens, page: null });
   report("keys-note", "quiet", "Reading…");
   drawPath(next);
+  drawSizes();
   const page = await json("keys", { store, prefix, token: tokens.at(-1), folders: $("folders").checked }).catch((error) => ({ keys: [], error }));
   if (listing !== next) return; // a later search has begun
   [listing.page, rows] = [page, page.keys];
   drawRows();
+  const first = rows.find((row) => row.key);
+  if (!opened && first) watch(store, first.key);
   $("new").hidden = !page.may_create;
   $("earlier").disabled = tokens.length < 2;
   $("earlier").onclick = () => list({ ...next, tokens: tokens.slice(0, -1) });
@@ -130,9 +168,8 @@ function begin(next, note) {
   show($("open-key"), next.key ? exact(next.key) : "New key", html("small", {}, exact(next.store)));
   fill($("link"), { href: fragment({ store: next.store, prefix: folderOf(next.key ?? ""), key: next.key }) }).hidden = !next.key;
   $("editor").hidden = !next.etag; // hiding it after a save would take the keyboard focus from its button
-  $("copies").replaceChildren();
+  $("outdated").hidden = true;
   report("key-note", "quiet", note);
-  reveal("key-card");
   if (listing.page) drawRows();
 }
 
@@ -163,30 +200,16 @@ function drawItem(store, key, item, note) {
   if (store === listing.store) rows = rows.flatMap((row) => (row.key === key ? (item ?? []) : row));
   begin({ store, key, ...item }, note);
   if (item) drawEditor();
-  reveal("key-card"); // it has grown
 }
 
 async function read(store, key) {
   begin({ store, key }, "Reading…");
+  watch(store, key);
   const mine = opened;
   const item = await json("key", { store, key }).catch((error) => error);
   if (opened !== mine) return;
   if (item instanceof Error) report("key-note", "bad", item.message);
   else drawItem(store, key, item, item ? item.read_only : "This key does not exist.");
-  explain(store, key); // also without a quorum, when it is most useful
-}
-
-async function explain(store, key) {
-  const waiting = html("p", { class: "quiet" }, "Querying the replicas…");
-  const row = (tag, cells) => html("tr", {}, ...cells.map((cell) => html(tag, {}, cell)));
-  $("copies").replaceChildren(waiting); // a later query removes this placeholder, so a late response is discarded
-  try {
-    const { title, headers, rows, notes } = await json("explain", { store, key });
-    const table = html("table", {}, row("th", headers), ...rows.map((cells) => row("td", cells)));
-    waiting.replaceWith(html("p", {}, title), table, html("ul", { class: "quiet" }, ...notes.map((note) => html("li", {}, note))));
-  } catch (error) {
-    waiting.replaceWith(html("p", { class: "bad" }, error.message));
-  }
 }
 
 /** Change the open key on condition of its ETag, or create it. After a failure, the editor keeps what was typed. */
@@ -201,7 +224,7 @@ async function change(method, query, body, done) {
     const item = response.status === 204 ? null : await response.json();
     if (opened !== mine) return;
     drawItem(store, key, item, done);
-    explain(store, key);
+    watch(store, key);
     if (etag) return;
     history.pushState(null, "", fragment({ store, prefix: listing.prefix, key }));
     list(listing);

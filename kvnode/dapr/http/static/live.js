@@ -2,7 +2,7 @@
 // Buttons are updated in place, so that keyboard focus survives an update.
 
 import { $, exact, fill, html, number, request, show, showEach, size, svg, url } from "./common.js";
-import { fragment, offerStores, openKey } from "./keys.js";
+import { fragment, offerStores, openKey, refreshKeys } from "./keys.js";
 
 const HISTORY_MIN = 5;
 const RETRY_MS = 3000;
@@ -128,7 +128,8 @@ function drawEvents() {
   $("no-events").hidden = events.length > 0;
 }
 
-function drawNodes({ nodes, has_faults }) {
+function drawNodes({ nodes, has_faults, quorums, survives }) {
+  show($("tolerance"), ...[...quorums, ...survives].map(listItem));
   $("heal").hidden = !has_faults;
   showEach($("nodes"), nodes, () => $("node").content.firstElementChild.cloneNode(true), (row, node, at) => {
     fill(row, { class: tone(node), "--node": colour(at, nodes.length) });
@@ -197,10 +198,10 @@ function draw(state) {
   Object.assign(document.querySelector("main"), { hidden: false, className: "" });
   show($("cluster"), state.cluster);
   show($("updated"), `as of ${new Date().toLocaleTimeString()}`);
-  if (state.well) drawStatus("good", "Healthy", [state.well, ...state.survives, ...state.quorums]);
-  else if (state.has_quorum) drawStatus("warn", "Needs attention", [...state.problems, ...state.survives, ...state.quorums]);
-  else drawStatus("bad", state.ring ? "Quorum lost" : "Ring unavailable", [...state.problems, ...state.quorums]);
-  for (const card of [drawRing, drawCharts, drawNodes, drawRepair, drawEvents, drawUsage, drawHot]) card(state);
+  if (state.well) drawStatus("good", "Healthy", [state.well]);
+  else if (state.has_quorum) drawStatus("warn", "Needs attention", state.problems);
+  else drawStatus("bad", state.ring ? "Quorum lost" : "Ring unavailable", state.problems);
+  for (const card of [drawRing, drawCharts, drawNodes, drawRepair, drawEvents, drawUsage, drawHot, refreshKeys]) card(state);
   reconnectAfter(EVENT_TIMEOUT_MS + 250 * state.nodes.length); // a large cluster is polled less often
 }
 

@@ -4,13 +4,29 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
+from kvclient.wire.values import NO_BALLOT, Ballot, Version, format_etag
+from kvnode.core.model import version as v
 from kvnode.tools.cli import explain
 
-OLD, NEW = "1795327893439.0@00000000000000aa/1#1", "1795327893500.2@00000000000000bb/1#7"
+AT_MS = 1795327893439
+OLD, NEW = v.ballot_make(AT_MS << 16, 0xAA, 1, 1), v.ballot_make(AT_MS + 61 << 16, 0xBB, 1, 7)
 
 
-def record(ballot: str, text: str, **more: Any) -> dict[str, Any]:
-    return {"ballot": ballot, "version": f"{ballot} + 0", "value": f"{len(text)} bytes", "begins": text, **more}
+def copy(version: Version, text: str | None, **more: Any) -> dict[str, Any]:
+    value = {"value": "deleted"} if text is None else {"value": f"{len(text)} bytes", "begins": text}
+    return {"version": v.version_text(version), "etag": format_etag(version), **value, **more}
+
+
+def record(ballot: Ballot, text: str | None, **more: Any) -> dict[str, Any]:
+    return copy(v.version_strong(ballot, 0), text, ballot=v.ballot_text(ballot), **more)
+
+
+def written(name: str, later_ms: int, text: str, base: Ballot = NO_BALLOT, **more: Any) -> dict[str, Any]:
+    """Return a replica whose value is an eventual write."""
+    entry = copy(v.version_eventual(base, AT_MS + later_ms << 16, 1), text)
+    return replica(name, None, overlay=entry, shows=entry, **more)
 
 
 def replica(name: str, state: dict[str, Any] | None, promised: str = "-", **more: Any) -> dict[str, Any]:
@@ -28,67 +44,84 @@ def explain_lines(*replicas: dict[str, Any], **more: Any) -> list[str]:
         "node_ids": {"n1": "00000000000000aa"},
         "replicas": replicas,
         "differ": False,
-        "strong_read": f"answers at once with ballot {NEW}",
+        "strong_read": f"answers at once with ballot {v.ballot_text(NEW)}",
         "strong_read_by": "n2",
-        "eventual_read_by": "n1",
+        "default_read": {"r": 1, "replicas": ["n1"]},
     }
-    return explain.format_explanation({**stats, **more}).splitlines()
+    return [" ".join(line.split()) for line in explain.format_explanation({**stats, **more}).splitlines()]
 
 
-def test_ballots_get_ordered_short_names_and_a_legend() -> None:
-    lines = explain_lines(replica("n1", record(OLD, "old"), NEW), replica("n2", record(NEW, "new"), NEW), differ=True)
-    assert lines[0] == "key \"k\" of store 's' is in partition 7: n1 (primary), n2"
-    assert [line.split() for line in lines[1:4]] == [
-        ["replica", "state", "ballot", "value", "promised"],
-        ["n1", "committed", "b1", "old", "(3", "bytes)", "b2"],
-        ["n2", "committed", "b2", "new", "(3", "bytes)", "b2"],
+def test_each_replica_has_a_state_a_version_and_a_value() -> None:
+    assert explain_lines(written("n1", 0, "3"), written("n2", 2000, "4"), {"node": "n3", "error": "no connection"}) == [
+        "key \"k\" of store 's' is in partition 7: n1 (primary), n2, n3",
+        "replica state version value",
+        "n1 stale 06:11:33.439 3",
+        "n2 current 06:11:35.439 4",
+        "n3 down - (no connection)",
+        "n3 did not reply, and may have a newer version; the others differ: n1 is stale",
+        "get (R=1) asks n1, and returns 3",
     ]
-    assert lines[4:] == [
+
+
+@pytest.mark.parametrize(
+    ("older", "newer", "names"),
+    [
+        (written("n1", 0, "a"), written("n2", 86_400_000, "b"), ("2026-11-22 06:11:33.439", "2026-11-23 06:11:33.439")),
+        (written("n1", 500, "a"), replica("n2", record(OLD, "b")), ("#1 06:11:33.939", "#2 06:11:33.439")),
+        (
+            replica("n1", None, shows=copy(v.version_initial(AT_MS), "a")),
+            written("n2", 0, "b"),
+            ("#1 06:11:33.439", "#2 06:11:33.439"),
+        ),
+    ],
+)
+def test_short_versions_always_show_their_order(older, newer, names) -> None:
+    assert explain_lines(older, newer)[2:4] == [f"n1 stale {names[0]} a", f"n2 current {names[1]} b"]
+
+
+def test_a_tombstone_that_is_being_purged_is_not_the_newest_version() -> None:
+    """R38."""
+    purging = replica("n1", record(NEW, None), settled=True), replica("n2", record(NEW, None))
+    assert "the replicas agree" in explain_lines(*purging, replica("n3", None))
+    assert "the replicas differ: n1, n2 are stale" in explain_lines(*purging, written("n3", 900, "again"))
+
+
+def test_the_paxos_state_follows_with_short_ballots() -> None:
+    first = written("n1", 9, "e", OLD, committed=record(OLD, "old"), promised="up to 1795327893600.65535")
+    others = (replica(name, record(OLD, "old"), accepted=record(NEW, "new")) for name in ("n2", "n3"))
+    assert explain_lines(first, *others)[-6:] == [
+        "Paxos on n1: committed b1 = old, an eventual write based on b1, promised b3",
+        "Paxos on n2, n3: committed b1, accepted b2 = new",
         "b1: 2026-11-22 06:11:33.439 by n1",
         "b2: 2026-11-22 06:11:33.500 by node 00000000000000bb",
-        "the replicas differ",
-        "get (eventual by default): n1 returns old (3 bytes)",
+        "b3: all ballots up to 2026-11-22 06:11:33.600, promised at node startup",
         "get --consistency strong: n2 answers at once with ballot b2",
     ]
 
 
-def test_an_unreachable_replica_is_listed_with_the_reason() -> None:
-    silent = {"node": "n2", "error": "no connection"}
-    assert "n2 did not reply" in explain_lines(replica("n1", None), silent)
-    lines = explain_lines(replica("n1", None), silent, replica("n3", None))
-    assert [line.split()[:4] for line in lines[2:4]] == [["n1", "absent", "-", "-"], ["n2", "no", "reply", "-"]]
-    assert "n2 did not reply; the others agree" in lines
-    assert "get (eventual by default): n1 returns nothing (the key is absent)" in lines
+@pytest.mark.parametrize(
+    ("expires_ms", "remark", "result"), [(1, "expired", "nothing"), (7258118400000, "until 2200-01-01T00:00:00Z", "x")]
+)
+def test_an_expired_value_is_not_predicted(expires_ms: int, remark: str, result: str) -> None:
+    lines = explain_lines(replica("n1", record(OLD, "x", expires_ms=expires_ms)))
+    assert lines[2].endswith(f"x ({remark})")
+    assert f"get (R=1) asks n1, and returns {result}" in lines
 
 
-def test_an_eventual_write_shows_its_base_ballot() -> None:
-    entry = {"version": f"{OLD} + 1795327893999.0@00000000000000aa", "value": "1 byte", "begins": "e"}
-    over, alone = entry, {**entry, "version": "no strong change + 1795327893999.0@00000000000000aa"}
-    lines = explain_lines(replica("n1", record(OLD, "old"), overlay=over), replica("n2", None, overlay=alone))
-    assert lines[3].split() == ["n1", "eventual", "based", "on", "b1", "e", "(1", "byte)", "-"]
-    assert lines[4].split() == ["n2", "eventual", "-", "e", "(1", "byte)", "-"]
+def test_a_read_that_may_miss_the_newest_version_has_several_results() -> None:
+    replicas = written("n1", 0, "a"), written("n2", 1, "b"), written("n3", 2, "c")
+    lines = explain_lines(*replicas, default_read={"r": 2, "replicas": ["n1", "n2", "n3"]})
+    assert lines[-1] == "get (R=2) returns b or c, depending on which replicas reply first"
 
 
-def test_expiry_times_and_startup_promises_are_shown() -> None:
-    expiring = record(OLD, "x", expires_ms=1795327893439)
-    lines = explain_lines(replica("n1", expiring, "up to 1795327893600.65535"), strong_read="runs a round")
-    assert "until 2026-11-22T06:11:33Z" in lines[2]
-    assert "b2: all ballots up to 2026-11-22 06:11:33.600, promised at node startup" in lines
-
-
-def test_a_crdt_value_shows_each_replicas_operations_and_the_merged_result() -> None:
-    def counted(begins: str, **operations: int) -> dict[str, Any]:
-        return {"version": "-", "value": "1 byte", "begins": begins, "operations": operations}
-
-    few, all_of_them = counted("5", rounds=1), {**counted("7"), "operations": {"0000000000": 1200, "rounds": 1}}
-    lines = explain_lines(
-        replica("n1", few), replica("n2", None), {"node": "n3", "error": "down"}, together=all_of_them
-    )
-    assert lines[-6:-2] == [
+def test_a_replica_of_a_crdt_is_stale_if_it_lacks_any_operation() -> None:
+    one, other = record(OLD, "5", operations={"rounds": 1}), record(NEW, "2", operations={"0000000000": 1200})
+    lines = explain_lines(replica("n1", None, shows=one), replica("n2", None, shows=other), together=record(NEW, "7"))
+    assert lines[2:4] == ["n1 stale 1 operation 5", "n2 stale 1,200 operations 2"]
+    assert lines[-3:] == [
         "n1 has operations: 1 from rounds; 1,200 missing",
-        "n2 has no operations; 1,201 missing",
-        "merging all operations would give 7 (1 byte)",
-        "n3 did not reply; the others agree",
+        "n2 has operations: 1,200 from n1; 1 missing",
+        "merging the connected replicas would give 7",
     ]
 
 

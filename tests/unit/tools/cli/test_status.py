@@ -125,6 +125,7 @@ def test_a_lost_quorum_is_reported_first() -> None:
         ({"time_ahead_ms": 90_000}, "cluster time is 90 s ahead of them"),
         ({"defects": 2}, "2 requests failed on n1 with an internal error"),
         ({"version": "2"}, "different versions (1 on n2, n3; 2 on n1)"),
+        ({"peers": {"n2": "silent", "n3": "silent"}}, "n1 and its peers n2, n3 are serving but cannot reach"),
         ({"peers": {"n2": "up", "n3": "silent"}}, "n1 and n3 are serving but cannot reach each other"),
     ],
 )
