@@ -1,0 +1,1 @@
+"""A search of many tiny scenarios for a broken guarantee; see docs/development/search.md."""

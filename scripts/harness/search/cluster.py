@@ -1,0 +1,118 @@
+"""A simulated cluster with the product's own timeouts, which has reached a start state and has connected clients."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Final
+
+import kvclient
+from kvclient.wire.values import body_content, body_is_absent
+from kvnode.config import Config, Limits, NodeConfig, StoreConfig
+from kvnode.core.model.record import KeyState
+from kvnode.server.cluster.timings import TICK_S
+from kvnode.testing.simulation.clocks import SimTimers
+from kvnode.testing.simulation.loop import STEP_S
+from kvnode.testing.simulation.network import SOCKET_BYTES
+from kvnode.testing.simulation.world import SimHost, SimWorld
+from scripts.harness.search.script import KEYS, Start
+from scripts.harness.simulator.patching import Patcher
+
+CLIENT_KINDS: Final = ("zone", "only", "reader")
+"""Each node has three clients. `zone-n1` is in the zone of n1, and the other two reach no other node.
+
+`reader-n1` never writes, so its memory of its own writes cannot hide a stale reply.
+"""
+FIRST_VALUES: Final = {"a": 10_000, "b": 20_000}
+_PARTITION: Final = b"\0\0"
+_STORE: Final = b"default\0"
+ROWS: Final = {key: _PARTITION + _STORE + key.encode() for key in (*KEYS, "neighbour")}
+_STARTUP_S: Final = 11
+"""Time after which the nodes no longer treat themselves as newly started."""
+_CONNECTED_S: Final = 3
+"""How long the clients have been connected when a scenario begins."""
+_LEAD_S: Final = 0.02
+"""How long before an expiry or a step of the purge a scenario begins."""
+_SLOW_TICK_S: Final = 0.5
+
+
+def value_of(body: bytes) -> int | None:
+    """Return the integer in a stored body, or None for an absent key."""
+    return None if not body or body_is_absent(body) else int(body_content(body)[1:])
+
+
+class Cluster:
+    """The nodes and clients of a start state. Each scenario runs in a forked copy."""
+
+    def __init__(self, start: Start) -> None:
+        self.start = start
+        store = StoreConfig(replicas=start.n, w=start.w, r=start.r, gc_grace_s=60)
+        self.names = [f"n{number + 1}" for number in range(start.nodes + start.spares)]
+        nodes = [NodeConfig(name, "127.0.0.1", 7401 + at, zone=name) for at, name in enumerate(self.names)]
+        config = Config("sim", tuple(nodes[: start.nodes]), Path(), 1, {"default": store}, Limits(tree_leaves_max=4096))
+        self.world = world = SimWorld(1, config, spares=start.spares, fifo=True)
+        world.loop.step_s, world.network.jitter_s, world.network.socket_bytes = STEP_S, 0.0, SOCKET_BYTES
+        self.clients: dict[str, kvclient.Kv] = {}
+        self.items: dict[str, kvclient.Item] = {}
+        """The keys that exist at the start."""
+        world.run(self._warm_up())
+
+    def owners(self) -> list[SimHost]:
+        """Return the replicas in the newest ring. All keys share one partition."""
+        return self.world.owners(_STORE + b"a")
+
+    def rows(self, key: str) -> dict[str, KeyState]:
+        """Return the durable state of `key` on each running replica."""
+        return {host.name: host.node.registers.durable(ROWS[key]) for host in self.owners() if host.is_up}
+
+    async def _warm_up(self) -> None:
+        world, start = self.world, self.start
+        for host in world.members:
+            world.start(host.index)
+        await world.serving()
+        await _idle(_STARTUP_S)
+        for host in world.hosts[start.nodes :]:
+            world.start(host.index)
+        until_s = world.loop.now_s + _CONNECTED_S
+        async with kvclient.connect(world.addresses) as kv:
+            self.items["b"] = await kv.put("b", FIRST_VALUES["b"], consistency="strong")
+            if start.state != "absent":
+                ttl = _CONNECTED_S if start.state == "expiring" else None
+                self.items[start.key] = await kv.put(start.key, FIRST_VALUES["a"], consistency=start.level, ttl=ttl)
+            if start.state not in ("absent", "value", "expiring"):
+                await kv.delete(self.items.pop(start.key).key, consistency=start.level)
+        if start.state in ("anchoring", "settling", "purged"):
+            until_s = await self._approach_purge()
+        await asyncio.gather(*[self._connect(kind, node.id) for node in world.config.nodes for kind in CLIENT_KINDS])
+        await asyncio.sleep(until_s - _LEAD_S - world.loop.now_s)
+
+    async def _approach_purge(self) -> float:
+        """Wait until shortly before the start state, and return its time."""
+        primary, loop, state = self.owners()[0].node, self.world.loop, self.start.state
+        due = primary.background.purge._due
+        await asyncio.sleep(3)
+        while state != "anchoring" and not primary.registers.known(ROWS[self.start.key]).anchored_ms:
+            await _idle(due[0][0] + 1 - loop.now_s)
+        until_s = due[0][0] + (state == "purged")
+        await _idle(until_s - _CONNECTED_S - loop.now_s)
+        return until_s
+
+    async def _connect(self, kind: str, node: str) -> None:
+        name = f"{kind}-{node}"
+        for other in self.names:
+            self.world.network.wire(name, other).is_refused = kind != "zone" and other != node
+
+        async def connect() -> kvclient.Kv:
+            return await kvclient.connect(self.world.addresses, zone=node if kind == "zone" else "")
+
+        self.clients[name] = await self.world.spawn(name, connect)
+
+
+async def _idle(duration_s: float) -> None:
+    """Let time pass with fewer ticks, which are most of the cost of an idle cluster."""
+    call_later = SimTimers.call_later
+    with Patcher() as patch:
+        patch.setattr(
+            SimTimers, "call_later", lambda timers, s, fn: call_later(timers, _SLOW_TICK_S if s == TICK_S else s, fn)
+        )
+        await asyncio.sleep(duration_s)

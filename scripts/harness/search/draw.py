@@ -1,0 +1,207 @@
+"""Draw start states, and the next step of a running scenario.
+
+The draws know no particular fault. They keep a replica behind and let it coordinate, and they aim reads at replicas
+whose rows look outdated. Rows only guide the search: the checker sees nothing but the results of real calls.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from itertools import combinations, count
+from random import Random
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from kvnode.core.model.dedup import has_write_intent
+from kvnode.core.paxos.register import exposed_body
+from scripts.harness.checkers.events import Events
+from scripts.harness.checkers.guarantees import STEPS_MAX
+from scripts.harness.checkers.keyed import by_key
+from scripts.harness.checkers.ordering import Ordering, Verdict
+from scripts.harness.checkers.rules import RULES
+from scripts.harness.search.calls import CALLS
+from scripts.harness.search.cluster import value_of
+from scripts.harness.search.holds import Chooser
+from scripts.harness.search.scenario import CLOCK_OFFSET_MS, Scenario
+from scripts.harness.search.script import KEYS, Start, Step
+
+STARTS: Final = (
+    Start("absent"),
+    Start("value"),
+    Start("value", level="eventual"),
+    Start("expiring"),
+    Start("expiring", level="eventual"),
+    Start("deleted"),
+    Start("anchoring"),
+    Start("settling"),
+    Start("settling", level="eventual"),
+    Start("settling", key="neighbour"),
+    Start("purged", level="eventual"),
+)
+"""The start states, on three nodes with the default settings."""
+_SHAPES: Final = ((3, 0, 3), (3, 0, 3), (3, 0, 2), (3, 1, 3), (4, 0, 3), (4, 0, 3), (4, 0, 4), (5, 0, 5))
+"""The numbers of nodes, spare nodes and replicas."""
+_LEVELS: Final = (None, None, None, "quorum", "quorum", "quorum", "quorum", "strong", "strong", "session")
+_FAULTS: Final = ("kill", "restart", "power_off", "power_cycle", "power_cycle", "isolate", "fill_disk", "set_clock")
+_WAITS_MS: Final = {5: 20, 30: 20, 100: 30, 300: 15, 1300: 12, 6000: 1}
+_CALLS_MS: Final = {20: 3, 150: 12, 400: 3, 1500: 1}
+"""The durations of steps, with their weights. Virtual time is most of the cost of a scenario."""
+
+
+def draw_start(rng: Random) -> Start:
+    """Draw a start state with another cluster size, N, W or R."""
+    nodes, spares, n = rng.choice(_SHAPES)
+    w = rng.randint(1, n)
+    w, r = (1, 1) if nodes > n and rng.random() < 0.7 else (w, rng.choice((n + 1 - w, n + 1 - w, rng.randint(1, n))))
+    return replace(rng.choice(STARTS), nodes=nodes, spares=spares, n=n, w=w, r=r)
+
+
+class Draw:
+    """The random choices of one scenario."""
+
+    def __init__(self, scenario: Scenario, rng: Random) -> None:
+        self._scenario, self._rng = scenario, rng
+        self._cluster, self._start, self._faults = scenario.cluster, scenario.cluster.start, scenario.holds.active
+        self._nodes = self._cluster.names[: self._start.nodes]
+        self._may_change_ring = len(self._cluster.names) > self._start.n
+
+    def _chance(self, probability: float) -> bool:
+        return self._rng.random() < probability
+
+    def _weighted(self, weights: dict[Any, int]) -> Any:
+        return self._rng.choices(list(weights), list(weights.values()))[0]
+
+    def step(self) -> Step:
+        """Draw the next step."""
+        rng = self._rng
+        if not self._scenario.steps and self._start.state.endswith("ing") and self._chance(0.7):
+            step = Step("wait", ms=100)  # the background work begins
+        elif self._may_change_ring and self._chance(0.25):
+            step = replace(self._ring_change(), ms=rng.choice((5, 30, 600, 1300)))
+        elif self._chance(min(0.3, 0.06 * len(self._faults))):
+            fault = rng.choice(list(self._faults))
+            is_reset = (">" in fault or "~" in fault) and self._chance(0.35)
+            step = Step("reset" if is_reset else "release", fault, ms=self._weighted(_WAITS_MS))
+        elif self._chance(0.16):
+            step = replace(self._event(), ms=self._weighted(_WAITS_MS))
+        else:
+            step = self._with_lag(self._call(self._any_call(), self._client()))
+        return replace(step, jitter=rng.randrange(100))
+
+    def _event(self) -> Step:
+        name, node = self._rng.choice((*_FAULTS, "wait", "wait", "wait", "repair")), self._rng.choice(self._nodes)
+        if name not in _FAULTS:
+            return Step(name, by=f"reader-{node}" if name == "repair" else "")
+        return Step(name, node, self._rng.choice((-1, 1)) * CLOCK_OFFSET_MS if name == "set_clock" else 0)
+
+    def _ring_change(self) -> Step:
+        start, owners, by = self._start, self._cluster.owners(), f"reader-{self._rng.choice(self._nodes)}"
+        if any(host.node.view.membership.is_joint for host in owners):
+            return Step("abort", by=by) if self._chance(0.2) else Step("wait")
+        if start.spares and self._chance(0.7):
+            return Step("join", self._cluster.names[-1], by=by)
+        if start.w == start.r == 1 and self._chance(0.5):
+            return Step("resize", value=self._rng.randint(2, len(self._cluster.names)), by=by)
+        return Step("leave", self._rng.choice(owners).name, by=by)
+
+    def _any_call(self) -> str:
+        return str(self._weighted({name: kind.weight for name, kind in CALLS.items()}))
+
+    def _client(self) -> str:
+        """Draw a client. One whose node reaches no other would mostly just wait."""
+        earlier = [step.by for step in self._scenario.steps if step.by and not step.by.startswith("reader")]
+        if earlier and self._chance(0.15):
+            return earlier[-1]
+        linked = [node for node in self._nodes if self._peers(node) or self._chance(0.2)]
+        return f"{self._rng.choice(('zone', 'only'))}-{self._rng.choice(linked or self._nodes)}"
+
+    def _call(self, name: str, by: str) -> Step:
+        rng, kind, number = self._rng, CALLS[name], len(self._scenario.steps) + 1
+        keys = rng.sample(KEYS, 2) if kind.keys == 2 else ["b" if self._chance(0.03) else "a"]
+        row, level = self._cluster.rows(keys[0]).get(_node_of(by)), rng.choice(_LEVELS)
+        copies = rng.randint(1, 2 if self._may_change_ring else self._start.n)
+        is_conditional = "parts" in kind.fields or self._chance(0.25)
+        drawn: dict[str, Any] = {
+            "value": 100 * number,
+            "amount": number,
+            "level": level,
+            **dict.fromkeys("wr", copies if level is None and self._chance(0.25) else None),
+            "expect": (value_of(exposed_body(row)) or 0) if row is not None and is_conditional else None,
+            "parts": tuple(rng.choice(("put", "put", "check", "check", "swap", "delete")) for _ in keys),
+            "ttl": rng.choice((1, 1, "keep")) if self._chance(0.1) else None,
+            "exactly_once": self._chance(0.8),
+        }
+        fields = {"value" if field == "amount" else field: drawn[field] for field in kind.fields}
+        return Step(name, ",".join(keys), by=by, ms=self._weighted(_CALLS_MS), **fields)
+
+    def _with_lag(self, step: Step) -> Step:
+        """Often keep a call from the replicas that it does not need, preferably from those that already lag."""
+        node = _node_of(step.by)
+        peers = self._peers(node)
+        peers.sort(key=lambda peer: self._rng.random() - 0.4 * any(fault.endswith(peer) for fault in self._faults))
+        needs_one = "w" in CALLS[step.name].fields and step.level is None and step.expect is None
+        needed = (step.w or self._start.w) - 1 if needs_one else len(self._cluster.owners()) // 2
+        links = tuple(f"{node}>{peer}" for peer in peers[: max(0, len(peers) - needed)])
+        return self._rng.choices((step, replace(step, hold=links), replace(step, delay=links)), (3, 2, 1))[0]
+
+    def _peers(self, node: str) -> list[str]:
+        """Return the other replicas that would answer `node` now."""
+        return [
+            peer
+            for peer in (host.name for host in self._cluster.owners() if host.is_up and host.name != node)
+            if self._faults.keys().isdisjoint(
+                (f"{node}>{peer}", f"{peer}~{node}", f"isolated-{node}", f"isolated-{peer}", f"down-{node}")
+            )
+        ]
+
+    def chooser(self, step: Step) -> Chooser:
+        """Return the function that decides which points of `step` are held."""
+        chance = self._rng.choice((0.1, 0.2) if step.name == "wait" else (0, 0, 0, 0.04, 0.1, 0.2))
+        requests, late_request = count(1), self._rng.choice((2, 2, 3, 4)) if self._chance(0.2) else 0
+        held: list[tuple[str, str]] = []
+
+        def is_held(place: str, kind: str) -> bool:
+            sender = place.partition(">")[0]
+            if sender == step.by:  # a call pauses between two of its requests
+                return next(requests) == late_request
+            is_same_broadcast = held[-1:] == [(sender, kind)]
+            if len(held) < 4 and self._chance(0.4 if is_same_broadcast else chance):
+                held.append((sender, kind))
+                return True
+            return False
+
+        return is_held
+
+    def probe(self, *, is_last: bool) -> Step | None:
+        """Return a call that would expose the outdated rows of a majority, or sometimes those of one replica."""
+        rng, rows, is_outdated = self._rng, self._cluster.rows("a"), cache(self._is_outdated)
+        majorities = list(combinations(rows, len(self._cluster.owners()) // 2 + 1))
+        for group in rng.sample(majorities, len(majorities)):
+            is_undecided = any(rows[node].accepted_ballot or has_write_intent(rows[node]) for node in group)
+            if (is_undecided and self._chance(0.75)) or not is_outdated(max(exposed_body(rows[n]) for n in group)):
+                continue
+            if nodes := [node for node in self._nodes if node in group and {node, *self._peers(node)} >= {*group}]:
+                node, name = rng.choice(nodes), rng.choice(("get", "get", "get", "get_many", "scan", "count"))
+                delay = tuple(f"{node}>{other}" for other in rows if other not in group)
+                level = self._weighted({"quorum": 3, "strong": 1})
+                return Step(name, "a", by=f"reader-{node}", level=level, delay=delay, ms=1500)
+        if is_last or self._chance(0.4):
+            for node in rng.sample(self._nodes, len(self._nodes)):
+                if node in rows and self._peers(node) and is_outdated(exposed_body(rows[node])):
+                    if self._chance(0.5):
+                        return self._call(self._any_call(), f"only-{node}")
+                    by = f"reader-{node}" if self._chance(0.7) else self._scenario.steps[-1].by or f"zone-{node}"
+                    return self._call(rng.choice(("get", "get", "get_many")), by)
+        return None
+
+    def _is_outdated(self, body: bytes) -> bool:
+        """Return whether a quorum read must not return `body` now."""
+        scenario = self._scenario
+        read = scenario.read_of("a", value_of(body), mode="quorum")
+        (history,) = by_key([*(each for each in scenario.history() if each.key == "a"), read])
+        return Ordering(Events(history, scenario.setup), RULES).search(STEPS_MAX) is Verdict.CONTRADICTED
+
+
+def _node_of(client: str) -> str:
+    return client.partition("-")[2]

@@ -1,0 +1,171 @@
+"""Run each scenario in a fork of a warm cluster, search for one that fails, and shrink it."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+import signal
+import traceback
+from collections.abc import Iterator
+from random import Random
+from typing import Final, NamedTuple
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from scripts.harness.search.cluster import Cluster
+from scripts.harness.search.draw import STARTS, Draw, draw_start
+from scripts.harness.search.holds import Holds
+from scripts.harness.search.scenario import Scenario
+from scripts.harness.search.script import STEP_DEFAULTS, Script, Start, Step, format_script
+from scripts.harness.search.situations import Archive, Situation, observe
+from scripts.harness.search.trace import trace
+from scripts.harness.simulator.mutants import find_mutant
+from scripts.harness.simulator.patching import Patcher
+from scripts.harness.simulator.violation import Violation
+
+EXCEPTION: Final = "exception"
+"""The name of the failed check if a node, a client or the harness has raised an exception."""
+_CPU_S_MAX: Final = 60
+_SCENARIOS_PER_SHAPE: Final = 100
+"""How often the search draws another cluster. Warming one up costs as much as several scenarios."""
+
+
+class Outcome(NamedTuple):
+    """The result of one scenario."""
+
+    script: Script
+    """The steps as they were played, without any hold that matched nothing."""
+    failure: str
+    """The name of the failed check, a colon and the details; or "" if all checks passed."""
+    results: dict[int, str]
+    situations: list[Situation]
+
+    @property
+    def check(self) -> str:
+        """The name of the failed check, or ""."""
+        return self.failure.partition(":")[0]
+
+    def __str__(self) -> str:
+        comment = "".join(f"# {line}\n" for line in self.failure.splitlines())
+        return comment + format_script(self.script, self.results)
+
+
+class Runner:
+    """Keeps one warm cluster for each start state. The named mutant, if any, is in place until `close`."""
+
+    def __init__(self, mutant: str = "") -> None:
+        self._patch = Patcher()
+        if mutant:
+            find_mutant(mutant)(self._patch)
+        self._clusters: dict[Start, Cluster] = {}
+        self._decoder = msgpack.Decoder(Outcome)
+
+    def close(self) -> None:
+        """Dispose of the clusters, and remove the mutant."""
+        while self._clusters:
+            self._clusters.popitem()[1].world.close()
+        self._patch.close()
+
+    def run(self, script: Script, seed: int | None = None, *, is_traced: bool = False) -> Outcome:
+        """Play `script` and, with a seed, a few random steps after it."""
+        if script.start not in self._clusters:
+            self._clusters[script.start] = Cluster(script.start)
+        source, sink = os.pipe()
+        if not (child := os.fork()):
+            try:
+                gc.disable()  # a collection would copy every page of the parent
+                signal.setitimer(signal.ITIMER_VIRTUAL, _CPU_S_MAX)
+                with open(sink, "wb") as out:
+                    out.write(msgpack.encode(_run(self._clusters[script.start], script, seed, is_traced=is_traced)))
+            except Exception:
+                traceback.print_exc()
+            finally:
+                os._exit(0)
+        os.close(sink)
+        with open(source, "rb") as pipe:
+            data = pipe.read()
+        status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        if not data:
+            return Outcome(script, f"{EXCEPTION}: the process ended with status {status} and no result", {}, [])
+        return self._decoder.decode(data)
+
+    def search(self, seed: int, scenarios: int) -> Iterator[Outcome]:
+        """Yield the outcomes of random scenarios. Most continue an earlier one from a rare situation."""
+        rng, archive, shape = Random(seed), Archive(), STARTS[0]
+        for number in range(scenarios):
+            if number % _SCENARIOS_PER_SHAPE == 0:
+                shape = draw_start(rng)
+            script = archive.choose(rng) if rng.random() < min(0.65, number / 100) else None
+            start = shape if rng.random() < 0.4 else rng.choice(STARTS)
+            outcome = self.run(script or Script(start), rng.getrandbits(48))
+            if not outcome.failure:
+                archive.add(outcome.script, outcome.situations)
+            yield outcome
+
+    def shrink(self, outcome: Outcome) -> Outcome:
+        """Remove steps, holds and options for as long as the same check fails."""
+        before = None
+        while before != outcome.script:
+            before = outcome.script
+            for at in reversed(range(-1, len(before.steps))):
+                while True:
+                    others = map(self.run, _simpler(outcome.script, at))
+                    if (other := next((each for each in others if each.check == outcome.check), None)) is None:
+                        break
+                    is_shorter, outcome = len(other.script.steps) < len(outcome.script.steps), other
+                    if is_shorter:
+                        break
+        return outcome
+
+
+def _simpler(script: Script, at: int) -> Iterator[Script]:
+    """Yield the scripts that lack the step at index `at`, or a part of it. The index -1 stands for the start."""
+    start, steps = script
+    if at < 0:
+        plain = replace(start, state="absent" if start.state == "absent" else "value", key="a", level="strong")
+        starts = (replace(plain, state="absent"), plain, replace(start, w=1, r=1))
+        yield from (Script(other, steps) for other in starts if other != start)
+    elif at < len(steps):
+        yield Script(start, steps[:at] + steps[at + 1 :])
+        yield from (Script(start, (*steps[:at], step, *steps[at + 1 :])) for step in _simpler_steps(steps[at]))
+
+
+def _simpler_steps(step: Step) -> Iterator[Step]:
+    for point in step.hold:
+        yield replace(step, hold=tuple(other for other in step.hold if other != point))
+    for name in ("jitter", "delay", "ms", "exactly_once", "ttl", "expect", "w", "r"):
+        if getattr(step, name) != STEP_DEFAULTS[name]:
+            yield replace(step, **{name: STEP_DEFAULTS[name]})
+
+
+def _run(cluster: Cluster, script: Script, seed: int | None, *, is_traced: bool) -> Outcome:
+    logging.getLogger("kvclient").setLevel(logging.CRITICAL)
+    scenario, failure = Scenario(cluster, Holds(cluster.world, Patcher())), ""
+    situations: list[Situation] = []
+    if is_traced:
+        trace(scenario)
+    try:
+        cluster.world.run(_play(scenario, script, seed, situations))
+    except Violation as violation:
+        failure = str(violation)
+    except Exception as error:
+        failure = f"{EXCEPTION}: {''.join(traceback.format_exception(error.__cause__ or error, limit=-4))}"
+    return Outcome(Script(script.start, scenario.steps), failure, scenario.results(), situations)
+
+
+async def _play(scenario: Scenario, script: Script, seed: int | None, situations: list[Situation]) -> None:
+    began_ns = scenario.now_ns()
+    for step in script.steps:
+        await scenario.play(step)
+    if seed is not None:
+        rng = Random(seed)
+        draw = Draw(scenario, rng)
+        for left in reversed(range(rng.randint(2, 5) if script.steps else rng.randint(4, 8))):
+            step = draw.step()
+            await scenario.play(step, draw.chooser(step))
+            situations += observe(scenario, (scenario.now_ns() - began_ns) / 1e9)
+            if (probe := draw.probe(is_last=not left)) is not None:
+                await scenario.play(probe)
+    await scenario.finish()

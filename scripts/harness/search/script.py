@@ -1,0 +1,119 @@
+"""A scenario as a script: a start state and a few steps, one on each line.
+
+    start value
+    put a value=100 by=only-n2 level=quorum hold=n2>n1
+    get a by=reader-n1 level=strong  # a comment
+
+A line has a name, a subject, and the fields that differ from their defaults.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, Literal, NamedTuple, TypeVar
+
+from msgspec import Struct, ValidationError, convert, structs, to_builtins
+
+from kvclient import Consistency
+
+KEYS: Final = ("a", "b")
+State = Literal["absent", "value", "expiring", "deleted", "anchoring", "settling", "purged"]
+
+
+class Start(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """The cluster in which a scenario begins. The key "b" always has a value."""
+
+    state: State
+    """The state of `key`. One that ends in "ing" is the moment before the expiry, or before that step of the purge."""
+    key: Literal["a", "neighbour"] = "a"
+    """A neighbour shares the partition of "a", which is then absent."""
+    level: Consistency = "strong"
+    """The level of the writes that lead to `state`."""
+    nodes: int = 3
+    spares: int = 0
+    n: int = 3
+    w: int = 1
+    r: int = 1
+
+
+class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """A call from `calls.CALLS`, or an event from `scenario.EVENTS`."""
+
+    name: str
+    on: str = ""
+    """The keys of a call, separated by commas; or the node or fault of an event."""
+    value: int = 0
+    """The value to write, the amount to add, a clock's offset in milliseconds, or a new N."""
+    by: str = ""
+    """The client; see `cluster.CLIENT_KINDS`."""
+    level: Consistency | None = None
+    w: int | None = None
+    r: int | None = None
+    expect: int | None = None
+    """Makes a write of the first key conditional on the ETag of this value, or with 0 on the key's absence."""
+    parts: tuple[Literal["put", "delete", "check", "swap"], ...] = ()
+    """What a transaction does with each key."""
+    ttl: int | Literal["keep"] | None = None
+    exactly_once: bool = True
+    hold: tuple[str, ...] = ()
+    """The points at which a link or disk stops until a later step releases it; see `holds`."""
+    delay: tuple[str, ...] = ()
+    """The links that stop until this step ends."""
+    jitter: int = 0
+    """The seed of the latencies. With 0, all links are equally fast."""
+    ms: int = 150
+    """The time until the next step. A call that returns earlier ends its step, and a slower one keeps running."""
+
+    @property
+    def keys(self) -> list[str]:
+        """The keys of a call."""
+        return self.on.split(",")
+
+
+class Script(NamedTuple):
+    """One scenario."""
+
+    start: Start
+    steps: tuple[Step, ...] = ()
+
+
+Line = TypeVar("Line", Start, Step)
+STEP_DEFAULTS: Final = {field.name: field.default for field in structs.fields(Step) if not field.required}
+
+
+def format_line(line: Start | Step) -> str:
+    """Return the text of a start state or a step."""
+    words = ["start"] if isinstance(line, Start) else []
+    for name, value in to_builtins(line).items():
+        text = ",".join(value) if isinstance(value, tuple) else str(value)
+        words.append(text if name in ("state", "name", "on") else f"{name}={text}")
+    return " ".join(words)
+
+
+def format_script(script: Script, comments: Mapping[int, str]) -> str:
+    """Return the text of a script. `comments` has the index of a step as its key."""
+    lines = [format_line(line) for line in (script.start, *script.steps)]
+    return "".join(
+        f"{line}  # {comments[at]}\n" if at in comments else f"{line}\n" for at, line in enumerate(lines, -1)
+    )
+
+
+def parse(text: str) -> Script:
+    """Read a script. Raises ValueError."""
+    lines = [words for line in text.splitlines() if (words := line.partition("#")[0].split())]
+    if not lines or lines[0][0] != "start":
+        raise ValueError('a script must begin with a line such as "start value"')
+    return Script(_parse_line(Start, lines[0][1:]), tuple(_parse_line(Step, words) for words in lines[1:]))
+
+
+def _parse_line(kind: type[Line], words: list[str]) -> Line:
+    fields: dict[str, Any] = {}
+    for position, word in zip(kind.__struct_fields__, words, strict=False):
+        name, _, value = word.rpartition("=")
+        fields[name or position] = (
+            value.split(",") if STEP_DEFAULTS.get(name) == () else int(value) if value.isdecimal() else value
+        )
+    try:
+        return convert(fields, kind, strict=False)
+    except ValidationError as error:
+        raise ValueError(f"invalid line {' '.join(words)!r}: {error}") from error

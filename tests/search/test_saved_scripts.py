@@ -1,0 +1,41 @@
+"""Each saved script passes, and fails with the mutant that a line `# mutant: NAME` names.
+
+If a change of the message flow outdates a script, `scripts/search.py FILE --trace` shows the new flow.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.search.runner import EXCEPTION, Runner
+from scripts.harness.search.script import parse
+
+SCRIPTS = {file.stem: file.read_text("utf-8") for file in sorted(Path(__file__).with_name("scripts").glob("*.txt"))}
+MUTANTS = [(name, mutant) for name, text in SCRIPTS.items() for mutant in re.findall(r"# mutant: (\w+)", text)]
+
+
+@pytest.fixture(scope="module")
+def runner():
+    with closing(Runner()) as runner:
+        yield runner
+
+
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_a_saved_script_passes_and_reaches_its_holds(runner, name) -> None:
+    script = parse(SCRIPTS[name])
+    outcome = runner.run(script)
+    assert not outcome.failure, str(outcome)
+    assert [set(step.hold) for step in outcome.script.steps] == [set(step.hold) for step in script.steps]
+
+
+@pytest.mark.patches
+@pytest.mark.sampled(3)
+@pytest.mark.parametrize(("name", "mutant"), MUTANTS)
+def test_a_saved_script_catches_its_mutant(name, mutant) -> None:
+    with closing(Runner(mutant)) as runner:
+        outcome = runner.run(parse(SCRIPTS[name]))
+    assert outcome.check not in ("", EXCEPTION), str(outcome)

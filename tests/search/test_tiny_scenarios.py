@@ -1,0 +1,110 @@
+"""The search of tiny scenarios: its table of calls, start states, scripts, checks and shrinking."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from contextlib import closing
+
+import pytest
+
+import kvclient
+from scripts.harness.search.calls import CALLS
+from scripts.harness.search.cluster import Cluster
+from scripts.harness.search.runner import Runner
+from scripts.harness.search.script import Script, Start, Step, format_script, parse
+
+NOT_ON_VALUES = {
+    "explain": "reports the replicas' states",
+    "remove": "works only on sets, which crdt_check.py checks",
+    "lock": "is checked by lock_check.py",
+    "watch": "is checked by watchers.py",
+    "watch_prefix": "is checked by prefix_watchers.py",
+}
+
+
+@pytest.fixture(scope="module")
+def runner():
+    with closing(Runner()) as runner:
+        yield runner
+
+
+def test_the_table_has_every_public_call_on_values() -> None:
+    public = {name for name, _ in inspect.getmembers(kvclient.Store, callable) if not name.startswith("_")}
+    assert public - NOT_ON_VALUES.keys() == CALLS.keys()
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_each_row_of_the_table_makes_and_records_its_call(runner, monkeypatch, name) -> None:
+    step = Step(name, "a,b" if CALLS[name].keys == 2 else "a", 100, "zone-n1", "quorum", parts=("swap", "check"))
+    outcome = runner.run(script := Script(Start("value"), (step,)))
+    assert not outcome.failure
+    assert outcome.results[0] not in ("", "not applied")
+    monkeypatch.setattr(kvclient.Store, name, None)
+    monkeypatch.setattr("scripts.harness.search.scenario.Scenario.finish", lambda self: asyncio.sleep(0))
+    assert "not callable" in runner.run(script).failure
+
+
+@pytest.mark.parametrize(
+    ("start", "before", "after"),
+    [
+        (Start("anchoring"), "tombstone", "anchored"),
+        (Start("settling"), "anchored", "removed"),
+        (Start("settling", key="neighbour", level="eventual", nodes=4), "anchored", "removed"),
+        (Start("purged", level="eventual"), "removed", "removed"),
+    ],
+)
+def test_a_start_state_is_the_moment_before_its_step_of_the_purge(start, before, after) -> None:
+    def states():
+        rows = cluster.rows(start.key).values()
+        return {"anchored" if row.anchored_ms else "tombstone" if row.committed.body else "removed" for row in rows}
+
+    cluster = Cluster(start)
+    with closing(cluster.world):
+        assert states() == {before}
+        cluster.world.run(asyncio.sleep(0.1))
+        assert states() == {after}
+
+
+@pytest.mark.parametrize("point", ["n1>n2", "n1>n2:Entry", "disk-n2:sync"])
+def test_a_hold_keeps_a_write_from_a_replica_until_it_is_released(runner, point) -> None:
+    outcome = runner.run(
+        parse(f"""start value
+        put a value=100 by=only-n1 hold={point}
+        get a by=reader-n2
+        release {point.partition(":")[0]}
+        get a by=reader-n2""")
+    )
+    assert (outcome.failure, outcome.results) == ("", {0: "ok", 1: "10000", 3: "100"})
+
+
+@pytest.mark.slow
+def test_a_seed_repeats_its_scenarios_and_their_scripts_replay(runner) -> None:
+    outcomes = list(runner.search(1, 15))
+    with closing(Runner()) as other:
+        assert list(other.search(1, 15)) == outcomes
+    for outcome in outcomes:
+        assert str(runner.run(parse(str(outcome)))) == str(outcome)
+
+
+@pytest.mark.patches
+@pytest.mark.slow
+def test_the_search_finds_a_mutant_and_shrinks_its_script() -> None:
+    with closing(Runner("read_quorum_is_one")) as runner:
+        found = next(outcome for outcome in runner.search(1, 500) if outcome.failure)
+        padded = found.script._replace(steps=(*found.script.steps, Step("wait")))
+        start, steps = runner.shrink(runner.run(padded)).script
+        assert runner.run(Script(start, steps)).check == found.check
+        for at in range(len(steps)):
+            assert runner.run(Script(start, steps[:at] + steps[at + 1 :])).check != found.check
+
+
+def test_a_script_keeps_its_text() -> None:
+    text = "start value w=2\nput a by=zone-n1 expect=0 ttl=keep exactly_once=False  # ok\nset_clock n1 value=-200\n"
+    assert format_script(parse(text), {0: "ok"}) == text
+
+
+@pytest.mark.parametrize("text", ["", "put a", "start nowhere", "start value\nput a colour=red"])
+def test_an_invalid_script_is_rejected(text) -> None:
+    with pytest.raises(ValueError, match=r"must begin|invalid line"):
+        parse(text)
