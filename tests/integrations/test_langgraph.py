@@ -161,17 +161,18 @@ def test_threads_with_any_names_stay_apart(saver):
 
 
 @pytest.mark.parametrize("ending", ["invoke", "update_state", "exit"])
-def test_pruning_keeps_what_a_delta_channel_is_rebuilt_from(saver, ending):
+def test_pruning_keeps_what_a_delta_channel_is_rebuilt_from(saver, ending, caplog):
     graph, config = one_step_graph(saver, delta(5)), thread(ending)
     for number in range(4):
         graph.invoke({"log": [number]}, config, durability="exit" if ending == "exit" else "sync")
     if ending == "update_state":
         graph.update_state(config, {"log": ["update"]})
     log, count = graph.get_state(config).values["log"], len(list(saver.list(config)))
-    saver.prune([ending])
+    saver.prune([ending, ending])
     assert log[:8] == [0, "step", 1, "step", 2, "step", 3, "step"]
     assert graph.get_state(config).values["log"] == log
-    assert 1 < len(list(saver.list(config))) < count
+    assert len(list(saver.list(config))) == count
+    assert caplog.text.count("are not pruned") == 1
 
 
 def test_concurrent_writes_of_a_task_are_merged_and_tasks_are_ordered_by_path(saver):
@@ -293,7 +294,7 @@ def test_a_crash_at_any_write_leaves_no_checkpoint_without_its_values(saver, act
     def states():
         return {each.metadata["step"]: each.values for each in graph.get_state_history(config)}
 
-    graph, config = document_graph(saver, channel=delta(4)), thread(action)
+    graph, config = document_graph(saver, channel=delta(4) if action == "save" else operator.add), thread(action)
     for update in ({"document": DOCUMENT, "log": [1]}, {"log": [2]}):
         graph.invoke(update, config)
     before, latest = states(), saver.get_tuple(config)
@@ -383,11 +384,44 @@ def test_the_blobs_of_a_crashed_save_are_pruned_after_a_grace_period(saver, monk
     assert stored_bytes(saver) < len(DOCUMENT)
 
 
-def test_a_pruned_thread_with_a_rarely_written_delta_channel_stays_whole_and_bounded(saver, monkeypatch):
-    monkeypatch.setattr("langgraph.pregel._checkpoint.DELTA_MAX_SUPERSTEPS_SINCE_SNAPSHOT", 10)
-    graph, config = document_graph(saver, channel=delta(3)), thread("t")
-    graph.invoke({"unused": ["once"]}, config)
-    for turn in range(2, 10):
-        assert graph.invoke({"log": []}, config) == {"log": ["step"] * turn, "unused": ["once"]}
-        saver.prune(["t"])
-        assert len(list(saver.list(config))) <= 10
+@pytest.mark.parametrize("first", ["small", DOCUMENT], ids=["small", "large"])
+@pytest.mark.parametrize("durability", ["sync", "exit"])
+def test_a_prune_after_an_overlapping_turn_keeps_the_conversation(saver, durability, first):
+    """With "exit", the prune sees only snapshots."""
+    from langgraph.graph import START, StateGraph
+
+    name = f"{durability}-{len(first)}"
+
+    def other_turn():
+        graph.invoke({"log": ["quick"]}, thread(name), durability=durability)
+        saver.prune([name])
+
+    def step(state):
+        if state["log"][-1] != "slow":
+            return {"log": ["ok"]}
+        with ThreadPoolExecutor() as pool:
+            return pool.submit(other_turn).result()
+
+    builder = StateGraph(TypedDict("State", {"log": Annotated[list, delta(2)]}))
+    graph = builder.add_node(step).add_edge(START, "step").compile(checkpointer=saver)
+    for message in (first, "slow"):
+        graph.invoke({"log": [message]}, thread(name), durability=durability)
+    assert graph.get_state(thread(name)).values["log"][:2] == [first, "ok"]
+
+
+def test_deleting_a_run_keeps_the_delta_channel_of_later_runs(saver, caplog):
+    graph = one_step_graph(saver, delta())
+    for run in "abcd":
+        graph.invoke({"log": [run]}, thread("t") | {"metadata": {"run_id": run}})
+    saver.delete_for_runs(["b", "d"])
+    assert graph.get_state(thread("t")).values["log"][::2] == ["a", "b", "c"]
+    assert "the runs ['b'] stay" in caplog.text
+
+
+def test_a_listing_skips_the_remains_of_a_thread_that_was_deleted_during_a_run(saver, caplog):
+    graph = document_graph(saver)
+    graph.invoke({"document": DOCUMENT}, thread("kept"))
+    running = interrupted(saver, ["delete_prefix"], 1, lambda: graph.invoke({"document": DOCUMENT}, thread("deleted")))
+    running.delete_thread("deleted")
+    assert {each.config["configurable"]["thread_id"] for each in saver.list(None)} == {"kept"}
+    assert caplog.text.count("skipping incomplete checkpoints of thread 'deleted'") == 1

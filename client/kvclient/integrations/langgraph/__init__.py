@@ -6,6 +6,7 @@ through its parent and not by the version, because two forks of a thread use the
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -28,7 +29,7 @@ from langgraph.checkpoint.base import (
 from kvclient.errors import EtagMismatch, InvalidRequest
 from kvclient.integrations._common import connect, in_thread, key_part, resolve, to_thread
 from kvclient.integrations.langgraph._history import delta_history, large_values, ordered_writes
-from kvclient.integrations.langgraph._pruning import Owner, keep_latest, owners_in, sweep
+from kvclient.integrations.langgraph._pruning import Owner, keep_latest, needs_parent, owners_in, sweep
 from kvclient.integrations.langgraph._records import (
     CHECKPOINTS,
     UNREADABLE,
@@ -59,6 +60,7 @@ _TRANSACTION_OVERHEAD_BYTES: Final = 4096
 MERGES_MAX: Final = 100
 """The number of times that the writes of a task are merged with concurrent ones before `EtagMismatch` is raised."""
 _FIXED_OPTIONS: Final = {"consistency": "strong", "ttl": "never", "max_age": 0}
+_log = logging.getLogger(__name__)
 
 
 class KvnodeSaver(BaseCheckpointSaver):
@@ -78,6 +80,7 @@ class KvnodeSaver(BaseCheckpointSaver):
                 raise InvalidRequest(f"checkpoints need {name}={value}, not {given[name]}: remove it from the URL")
         self._kv = connect(url)
         self._records = Records(self._kv)
+        self._has_warned = False
 
     @property
     def _blocking(self) -> KvnodeSaver:
@@ -100,8 +103,7 @@ class KvnodeSaver(BaseCheckpointSaver):
             self._select(config["configurable"] if config else {}, before and get_checkpoint_id(before))
         )
         matching = (saved for saved in found if not filter or _contains(self._metadata(saved), filter))
-        loaded = (each for each in map(self._to_tuple, matching) if each is not None)
-        return islice(loaded, None if limit is None else max(limit, 0))
+        return islice(self._readable(matching), None if limit is None else max(limit, 0))
 
     def put(
         self, config: Config, checkpoint: Checkpoint, metadata: CheckpointMetadata, new_versions: ChannelVersions
@@ -167,18 +169,35 @@ class KvnodeSaver(BaseCheckpointSaver):
         self._kv.delete_prefix(prefix(WRITES, thread_id))
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
-        """Delete the checkpoints of these runs with their writes. This reads the checkpoints of all threads."""
+        """Delete the checkpoints of these runs with their writes. This reads the checkpoints of all threads.
+
+        A checkpoint stays if another run's `DeltaChannel` is rebuilt from it.
+        """
         wanted = set(map(str, _listed("run_ids", run_ids)))
         last_ids: dict[str, dict[str, str]] = defaultdict(dict)
         released: dict[str, set[Owner]] = defaultdict(set)
+        needed: set[str] = set()
+        kept: set[str] = set()
         for saved in self._records.descending(CHECKPOINTS) if wanted else ():
-            if str(self._metadata(saved).get("run_id")) in wanted:
+            metadata = self._metadata(saved)
+            if (run_id := str(metadata.get("run_id"))) not in wanted or saved.key in needed:
+                kept |= wanted & {run_id}
+                needed.discard(saved.key)
+                if saved.parent_id and needs_parent(metadata):
+                    needed.add(saved.place.checkpoints() + saved.parent_id)
+            else:
                 self._kv.delete_prefix(saved.place.writes(saved.id))  # first, so that a repeated call finds the rest
                 self._kv.delete(saved.key)
                 last_ids[saved.thread_id].setdefault(saved.namespace, saved.id)
                 released[saved.thread_id] |= owners_in(saved)
         for thread_id, ids in last_ids.items():
             sweep(self._records, thread_id, released[thread_id], ids)
+        if kept:
+            _log.warning(
+                "checkpoints of the runs %.200r stay, because later runs rebuild a DeltaChannel from them: delete those"
+                " runs too, or the thread",
+                sorted(kept),
+            )
 
     def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
         """Copy all checkpoints and writes of a thread to another."""
@@ -194,15 +213,20 @@ class KvnodeSaver(BaseCheckpointSaver):
         """Delete checkpoints of the given threads.
 
         The strategy "delete" removes the threads entirely. "keep_latest" keeps only what the latest state of each
-        namespace needs, and nothing of the subgraph calls that have ended.
+        namespace needs, and nothing of the subgraph calls that have ended. It skips threads with a `DeltaChannel`.
         """
         if strategy not in ("keep_latest", "delete"):
             raise InvalidRequest(f"strategy must be 'keep_latest' or 'delete', not {strategy!r:.80}")
         for thread_id in _listed("thread_ids", thread_ids):
             if strategy == "delete":
                 self.delete_thread(thread_id)
-            else:
-                keep_latest(self._records, self.serde, thread_id)
+            elif not keep_latest(self._records, self.serde, thread_id) and not self._has_warned:
+                self._has_warned = True
+                _log.warning(
+                    "threads with a DeltaChannel, such as %.80r, are not pruned, because a concurrent run could lose"
+                    " the channel's value: free their space with delete_thread",
+                    thread_id,
+                )
 
     aget_tuple = in_thread(get_tuple)
     aget_delta_channel_history = in_thread(get_delta_channel_history)
@@ -259,6 +283,18 @@ class KvnodeSaver(BaseCheckpointSaver):
 
     def _metadata(self, saved: Saved) -> CheckpointMetadata:
         return self.serde.loads_typed(saved.metadata)
+
+    def _readable(self, found: Iterable[Saved]) -> Iterator[CheckpointTuple]:
+        """Load checkpoints, except those that lack data, as after `delete_thread` during a run."""
+        reported = set()
+        for saved in found:
+            try:
+                if (loaded := self._to_tuple(saved)) is not None:
+                    yield loaded
+            except MissingData as error:
+                if saved.thread_id not in reported:
+                    _log.warning("skipping incomplete checkpoints of thread %.80r: %s", saved.thread_id, error)
+                reported.add(saved.thread_id)
 
     def _to_tuple(self, saved: Saved) -> CheckpointTuple | None:
         """Load a checkpoint's values and writes. Return None if they are missing because it has just been deleted."""

@@ -25,7 +25,7 @@ def ordered_writes(serde: SerializerProtocol, tasks: Iterable[Task]) -> list[Pen
     ]
 
 
-def back_to_snapshots(
+def _back_to_snapshots(
     records: Records, serde: SerializerProtocol, saved: Saved, channels: set[str]
 ) -> Iterator[tuple[Saved, dict[str, Any], set[str]]]:
     """Yield each ancestor that some of `channels` need, with its inline values and those channels."""
@@ -43,7 +43,7 @@ def delta_history(
     place = saved.place
     history: dict[str, DeltaChannelHistory] = {channel: {"writes": []} for channel in channels}
     needed: dict[str, set[str]] = {}
-    for ancestor, values, wanted in back_to_snapshots(records, serde, saved, set(channels)):
+    for ancestor, values, wanted in _back_to_snapshots(records, serde, saved, set(channels)):
         needed[key_part(ancestor.id)] = wanted
         values.update(large_values(records, serde, ancestor, wanted & ancestor.channels.keys()))
         for channel in wanted & values.keys():
@@ -57,7 +57,7 @@ def delta_history(
                 task = records.unpack_task(place, item)
                 task.writes = {at: write for at, write in task.writes.items() if write[0] in needed[owner]}
                 tasks[owner].append(task)
-    if not records.kv.exists(saved.key):  # a prune deletes a checkpoint before its history
+    if not records.kv.exists(saved.key):  # `delete_thread` deletes a checkpoint before its history
         raise MissingData(f"the checkpoint {saved.key!r} was deleted while it was being read: load the thread again")
     for owner in reversed(needed):
         for write in ordered_writes(serde, tasks[owner]):

@@ -18,11 +18,12 @@ from langgraph.checkpoint.base import SerializerProtocol
 
 from kvclient.errors import EtagMismatch, Overloaded, StoreFull
 from kvclient.integrations._common import key_part
-from kvclient.integrations.langgraph._history import back_to_snapshots
+from kvclient.integrations.langgraph._history import large_values
 from kvclient.integrations.langgraph._records import (
     BLOBS,
     CHECKPOINTS,
     WRITES,
+    MissingData,
     Records,
     Saved,
     decode,
@@ -39,38 +40,42 @@ _DELTA_CHANNELS: Final = "counters_since_delta_snapshot"
 """The field of a checkpoint's metadata that names the `DeltaChannel`s without a snapshot in it."""
 
 
-def keep_latest(records: Records, serde: SerializerProtocol, thread_id: str) -> None:
-    """Delete what the latest state of a thread does not need."""
+def keep_latest(records: Records, serde: SerializerProtocol, thread_id: str) -> bool:
+    """Delete what the latest state of a thread does not need.
+
+    Return False, and delete nothing, if the thread has a `DeltaChannel`. A run in progress may continue from any of its
+    checkpoints, and would lose the channel's whole value with that checkpoint's history.
+    """
     start = prefix(CHECKPOINTS, thread_id)
     root = next(records.read(records.keys(prefix(CHECKPOINTS, thread_id, ""), reverse=True, limit=1)), None)
     root_id = root.id if root else ""
     latest_ids: dict[str, str] = {}
-    kept: set[str] = set()
-    blob_keys: set[str] = set()
     released: set[Owner] = set()
-    independent, detached = [], []
+    kept, outdated = [], []
     for saved in records.descending(start):
         metadata = serde.loads_typed(saved.metadata)
-        if saved.namespace not in latest_ids:
-            latest_ids[saved.namespace] = saved.id
-            # The namespace of a subgraph's call contains ":" and a task id. The call ends with its step of the graph.
-            if ":" not in saved.namespace or (metadata.get("parents") or {}).get("", root_id) >= root_id:
-                for oldest in _with_needed_ancestors(records, serde, saved):
-                    kept.add(oldest.key)
-                    blob_keys.update(_shared_keys(oldest))
-                if oldest.parent_id:
-                    detached.append(oldest.key)
-        if saved.key in kept:
-            continue
-        released |= owners_in(saved)
-        if metadata.get(_DELTA_CHANNELS):
-            records.kv.delete(saved.key)  # before its ancestors, without which it would load with a wrong value
+        if needs_parent(metadata):
+            return False
+        # The namespace of a subgraph's call contains ":" and a task id. The call ends with its step of the graph.
+        has_ended = ":" in saved.namespace and (metadata.get("parents") or {}).get("", root_id) < root_id
+        if latest_ids.setdefault(saved.namespace, saved.id) == saved.id and not has_ended:
+            kept.append(saved)
         else:
-            independent.append(saved.key)
-    records.kv.delete_many(independent)
-    sweep(records, thread_id, released, latest_ids, root_id, blob_keys)
-    for key in detached:
-        _forget_parent(records, key)
+            released |= owners_in(saved)
+            outdated.append(saved.key)
+    if outdated and any(_has_snapshot(records, serde, saved) for saved in kept):
+        return False
+    records.kv.delete_many(outdated)
+    sweep(records, thread_id, released, latest_ids, root_id, [key for saved in kept for key in _shared_keys(saved)])
+    for saved in kept:
+        if saved.parent_id:
+            _forget_parent(records, saved.key)
+    return True
+
+
+def needs_parent(metadata: Mapping[str, object]) -> bool:
+    """Return whether the checkpoint with this metadata rebuilds a `DeltaChannel` from its ancestors."""
+    return bool(metadata.get(_DELTA_CHANNELS))
 
 
 def sweep(
@@ -120,12 +125,14 @@ def _shared_keys(saved: Saved) -> Iterable[str]:
     return (key for blob in saved.channels.values() for key in saved.place.blob_keys(blob))
 
 
-def _with_needed_ancestors(records: Records, serde: SerializerProtocol, saved: Saved) -> Iterable[Saved]:
-    yield saved
-    if channels := set(serde.loads_typed(saved.metadata).get(_DELTA_CHANNELS) or ()):
-        checkpoint = serde.loads_typed(records.inline_part(saved))
-        channels &= checkpoint["channel_versions"].keys() - checkpoint["channel_values"].keys() - saved.channels.keys()
-        yield from (ancestor for ancestor, _, _ in back_to_snapshots(records, serde, saved, channels))
+def _has_snapshot(records: Records, serde: SerializerProtocol, saved: Saved) -> bool:
+    """Return whether a checkpoint holds the snapshot of a `DeltaChannel`, which its metadata does not show."""
+    try:
+        values = serde.loads_typed(records.inline_part(saved))["channel_values"]
+        values |= large_values(records, serde, saved, saved.channels)
+    except MissingData:  # a concurrent prune or delete has removed it
+        return False
+    return any(type(value).__name__ == "_DeltaSnapshot" for value in values.values())
 
 
 def _forget_parent(records: Records, key: str) -> None:
