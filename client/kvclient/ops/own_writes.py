@@ -22,7 +22,7 @@ from kvclient.ops.read import read_body
 from kvclient.options import SESSION_READ, ReadPlan, store_prefix
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import UNDECIDED_MARK
-from kvclient.wire.values import NO_VERSION, Version, body_is_absent, body_version, name_hash
+from kvclient.wire.values import NO_VERSION, Version, body_is_absent, body_version
 
 Row = tuple[str, bytes]
 """A key and its encoded value. In a complete (quorum) scan, an empty value means that the key needs a strong read."""
@@ -56,9 +56,7 @@ class OwnWrites:
 
     def version(self, key: str) -> Version:
         """Return the highest version of `key` that the caller has seen, or NO_VERSION."""
-        hashed = name_hash(self._prefix + key.encode())
-        version = self._context.seen.version_by_hash(hashed)
-        return version if self._seen is self._context.seen else max(version, self._seen.version_by_hash(hashed))
+        return self._seen.version(self._prefix + key.encode())
 
     def note(self, key: str, version: Version) -> None:
         """Record that the caller has seen `version`, so that its next write of `key` is ordered after it (R50)."""

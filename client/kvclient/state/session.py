@@ -130,8 +130,10 @@ class SessionVersions:
             known.holder = holder if known.holder in ("", holder) else _UNKNOWN_HOLDER
 
     def version(self, name: bytes) -> Version:
-        """Return the highest observed version of `name`, or NO_VERSION."""
-        return self.version_by_hash(name_hash(name))
+        """Return the highest version of `name` that this table or its client's has recorded, or NO_VERSION."""
+        key = name_hash(name)
+        version = self.version_by_hash(key)
+        return version if self._client is None else max(version, self._client.version_by_hash(key))
 
     def version_by_hash(self, key: int) -> Version:
         """Return the highest observed version of the key whose hash is `key`, or NO_VERSION."""

@@ -8,7 +8,7 @@ from kvclient.ops import call, results
 from kvclient.state import session
 from kvclient.state.read_cache import ReadCache
 from kvclient.state.session import SessionVersions
-from kvclient.wire.values import NO_VERSION, body_version
+from kvclient.wire.values import NO_VERSION, body_version, name_hash
 from kvnode.core.paxos.quorum_read import local_read_obstacle
 from kvnode.core.paxos.register import visible_body
 from kvnode.server.coordinator.eventual import quorum_reads
@@ -59,6 +59,10 @@ def _serve_session_reads_from(patch: Patcher, select: Any) -> None:
         return ""
 
     patch.setattr(quorum_reads.QuorumReads, "try_local_read", mutated)
+
+
+def session_ignores_its_client(patch: Patcher) -> None:
+    patch.setattr(SessionVersions, "version", lambda seen, name: seen.version_by_hash(name_hash(name)))
 
 
 def session_ignores_deletes(patch: Patcher) -> None:
