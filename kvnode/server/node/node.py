@@ -246,7 +246,7 @@ class Node:
         )
         self.intent_resolver = intent_resolver = IntentResolver(rpcs, registers, strong, runtime, limits)
         self.transactions = Transactions(rpcs, registers, strong, intent_resolver, runtime, limits)
-        self.recovery = recovery = Recovery(rpcs, registers, strong, runtime)
+        self.recovery = recovery = Recovery(rpcs, registers, strong, commits, runtime)
 
         self.acceptor = acceptor = Acceptor(
             view, engine, disk, registers, ceiling, hlc, self.generation, budget, clock, recovery.learn

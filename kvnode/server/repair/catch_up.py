@@ -96,7 +96,9 @@ class CatchUp:
         self._is_starting = is_restarted
         self._lacks_unhinted = False
         """Whether the stalled disk has rejected a write for which no peer has a hint."""
-        self._responsive = self._silenced = 0
+        self._responsive = self._silenced = self._disconnected = 0
+        self._losses: dict[int, int] = {}
+        """The number of lost links to each peer at the last check."""
         self._frozen_after_s = inf
         self._had_quorum = self._is_cut_off = False
         self._mark_keys()
@@ -130,7 +132,8 @@ class CatchUp:
         self._check_disk(now_s)
         if now_s >= self._notice_s:
             self._notice_s = now_s + NOTICE_S
-            self._check_peers(now_s)
+            self._notify_overdue(now_s)
+            self._check_failures()
         if self._peers.is_cut_off():
             # A start covers the time before the first quorum, but only until the node gives up on unconnected peers.
             self._is_cut_off = self._had_quorum or (self._is_restarted and not self._recovery.is_starting)
@@ -191,18 +194,29 @@ class CatchUp:
                     self._await_comparison(progress)
         self._publish()
 
-    def _check_peers(self, now_s: float) -> None:
-        """Notify the peers whose hints are overdue, and start anti-entropy if one has been silent for two checks."""
+    def _notify_overdue(self, now_s: float) -> None:
+        """Notify the peers whose hints are overdue."""
         peers = self._peers
         # A slow node or link must not make healthy nodes check every key with it.
         may_notify = peers.health.degraded in ("", CATCHING_UP, DISK_FULL) and not peers.view.is_repair_held
         for index in self._hints.overdue(now_s) if may_notify else []:
             if not peers.health_table.rows[index].is_slow:
                 peers.send((index,), m.BacklogOverdue(peers.view.epoch))
-        failed = self._silenced & ~peers.responsive
-        if failed and any(failed >> index & 1 and self._anti_entropy.is_partner(index) for index in peers.view.others):
-            self._anti_entropy.on_peer_silent()
+
+    def _check_failures(self) -> None:
+        """Start anti-entropy if a peer has been silent for two checks, or had lost its link at the first (R185)."""
+        peers = self._peers
+        failed, self._disconnected = self._silenced & ~peers.responsive | self._disconnected, self._find_disconnected()
+        for index in peers.view.others:
+            if failed >> index & 1 and self._anti_entropy.is_partner(index):
+                self._anti_entropy.on_peer_failed(index)
         self._silenced, self._responsive = self._responsive & ~peers.responsive, peers.responsive
+
+    def _find_disconnected(self) -> int:
+        """Return a bitmask of the peers that lost a link since the last call, as they do in a quick restart."""
+        before = self._losses
+        self._losses = {index: self._peers.nodes[index].losses for index in self._peers.view.others}
+        return sum([1 << index for index, losses in self._losses.items() if losses > before.get(index, 0)])
 
     def _end_start(self, now_s: float) -> None:
         """Treat the writes that are still missing as those of an outage, because scans no longer wait for them."""

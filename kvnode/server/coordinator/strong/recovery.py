@@ -34,6 +34,7 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps
 from kvnode.server.cluster.timings import RECOVERY_QUERY_S, RECOVERY_S
 from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.strong.commits import Commits
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.replica.cached_register import MISSED
 from kvnode.server.replica.register_cache import Registers
@@ -54,11 +55,14 @@ Callback = Callable[[bool], None]
 class Recovery:
     """Finds out from the other replicas which value is chosen for keys whose local state may be out of date."""
 
-    def __init__(self, rpcs: RpcTable, registers: Registers, strong: Strong, runtime: Runtime) -> None:
+    def __init__(
+        self, rpcs: RpcTable, registers: Registers, strong: Strong, commits: Commits, runtime: Runtime
+    ) -> None:
         self._rpcs = rpcs
         self._peers = rpcs.peers
         self._registers = registers
         self._strong = strong
+        self._commits = commits
         self._clock, self._timers = runtime.clock, runtime.timers
         self._grace_until_s = runtime.clock.monotonic_s() + STARTUP_GRACE_S
         self._waiting: dict[bytes, list[tuple[float, Callback]]] = {}
@@ -238,8 +242,13 @@ class Recovery:
             if register.latest.accepted_ballot != ballot:
                 return False
             self._registers.commit(key, ballot, NO_RECORD)
+            self._notify_replicas(key, ballot)
         register.needs_recovery = NO_BALLOT
         return True
+
+    def _notify_replicas(self, key: bytes, ballot: Ballot) -> None:
+        """Send the commit notification in place of the proposal's coordinator, which may have failed (R185)."""
+        self._commits.remind(key, ballot, self._peers.view.of_key(key))
 
     def _decide(self, key: bytes, copies: int) -> None:
         """Recover a key with a Paxos round or a strong read, if a request is still waiting for it.

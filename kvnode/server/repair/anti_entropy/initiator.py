@@ -169,15 +169,14 @@ class AntiEntropy:
             if partner.due_s > now_s + RECONNECT_DELAY_S:  # a disk that fills repeatedly must not keep postponing it
                 partner.soon(now_s)
 
-    def on_peer_silent(self) -> None:
-        """Start this node's regular sessions early, because a peer has failed (R185).
+    def on_peer_failed(self, failed: int) -> None:
+        """Start this node's other regular sessions early, because node `failed` may have crashed (R185).
 
         That peer's last writes may have reached only some replicas, and no other node has hints for them.
         """
         for index in self._targets:
-            if self._peers.responsive >> index & 1:
-                partner = self._partners[index]
-                partner.due_s = min(partner.due_s, self._clock.monotonic_s())
+            if index != failed:
+                self._partners[index].may_differ = True
 
     def is_partner(self, index: int) -> bool:
         """Return whether this node shares a range with node `index` in the current ring."""
@@ -203,9 +202,11 @@ class AntiEntropy:
         if self._view.is_repair_held:
             return
         for index, partner in self._partners.items():
-            if partner.due_s <= now_s and self._peers.up >> index & 1:
+            is_early = partner.may_differ and self._peers.responsive >> index & 1 and self.is_partner(index)
+            if (is_early or partner.due_s <= now_s) and self._peers.up >> index & 1:
                 if now_s < partner.returned_s + HINTS_S and self._hints.has_pending_for(index):
                     continue
+                partner.may_differ = False
                 self._compare(index, "")
                 return
 
@@ -518,7 +519,7 @@ class AntiEntropy:
 class Partner:
     """The anti-entropy schedule for one peer."""
 
-    __slots__ = ("_every_s", "_failures", "_quick", "bits", "compared_s", "due_s", "returned_s")
+    __slots__ = ("_every_s", "_failures", "_quick", "bits", "compared_s", "due_s", "may_differ", "returned_s")
 
     def __init__(self, every_s: float) -> None:
         """Create a schedule with a session every `every_s` seconds.
@@ -533,6 +534,8 @@ class Partner:
         self.bits = 0
         """The peer's trees have 2 ** bits leaves, according to its latest reply."""
         self.due_s = 0.0 if every_s < NEVER_S else NEVER_S
+        self.may_differ = False
+        """Whether a third node has failed since the last scheduled session began."""
         self.returned_s = 0.0
         """Monotonic time at which an early session was last requested, typically because the peer reconnected."""
         self.compared_s: float | None = None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvnode.server.coordinator.eventual import stalled
 from kvnode.server.coordinator.hints.handoff import Hints
+from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.repair.anti_entropy.initiator import AntiEntropy
 from kvnode.server.repair.catch_up import CatchUp
 from kvnode.server.replica.disk_space import DiskSpace
@@ -20,7 +21,15 @@ def hints_are_never_overdue(patch: Patcher) -> None:
 
 
 def survivors_do_not_compare(patch: Patcher) -> None:
-    patch.setattr(AntiEntropy, "on_peer_silent", lambda anti_entropy: None)
+    patch.setattr(AntiEntropy, "on_peer_failed", lambda anti_entropy, failed: None)
+
+
+def a_quick_restart_is_no_failure(patch: Patcher) -> None:
+    patch.setattr(CatchUp, "_find_disconnected", lambda catch_up: 0)
+
+
+def recovery_notifies_no_replica(patch: Patcher) -> None:
+    patch.setattr(Recovery, "_notify_replicas", lambda recovery, key, ballot: None)
 
 
 def dead_peers_hints_are_forgotten(patch: Patcher) -> None:
