@@ -6,12 +6,13 @@ stores the write.
 
 from __future__ import annotations
 
-from kvclient.wire.values import NO_BASE_BALLOT, NO_VERSION, Version
-from kvnode.core.model.dedup import has_write_intent
+from kvclient.wire.values import NO_BASE_BALLOT, NO_VERSION, Ballot, Version, body_version
+from kvnode.core.model.dedup import decode_txn_state
 from kvnode.core.model.hlc import HybridClock
-from kvnode.core.model.record import KeyState, entry_is_absent_based, entry_version
+from kvnode.core.model.record import KeyState, Record, entry_is_absent_based, entry_version
 from kvnode.core.model.version import (
     PURGE_PLACEHOLDER,
+    ballot_before,
     entry_timestamp,
     version_base_ballot,
     version_eventual,
@@ -23,14 +24,20 @@ from kvnode.core.model.version import (
 from kvnode.core.paxos.register import Digest, Register
 
 
-def _committed_base(key_state: KeyState) -> Version:
-    """Return the version on which an eventual write builds if it has seen only the committed record.
+def placeholder_base(ballot: Ballot, placeholder: Record) -> Ballot:
+    """Return the base ballot of an eventual write on a purge placeholder that was chosen at `ballot` (R38).
 
-    A purge placeholder passes on its ballot, which is above the tombstone that it replaced (R38). It does not while it
-    holds a transaction's write, which must supersede the eventual one (R56).
+    It is above the tombstone that the placeholder replaced, and below a transaction's pending write (R56).
     """
-    if key_state.committed.body == PURGE_PLACEHOLDER and not has_write_intent(key_state):
-        return version_strong(key_state.committed_ballot, 0)
+    intent = decode_txn_state(placeholder.dedup_table).intent
+    pending = NO_BASE_BALLOT if intent is None else version_base_ballot(body_version(intent.body))
+    return ballot_before(pending) if pending > NO_BASE_BALLOT else ballot
+
+
+def _committed_base(key_state: KeyState) -> Version:
+    """Return the version on which an eventual write builds if it has seen only the committed record."""
+    if key_state.committed.body == PURGE_PLACEHOLDER:
+        return version_strong(placeholder_base(key_state.committed_ballot, key_state.committed), 0)
     return key_state.committed.version
 
 

@@ -191,6 +191,10 @@ class Voters:
         """Return whether `count` replicas are a majority of the current replica set, or of the new one."""
         return 2 * count > self.quorums.n or 0 < self.joining_quorums.n < 2 * count
 
+    def meets_every_majority(self, count: int) -> bool:
+        """Return whether any `count` replicas include one of every majority. False during a membership change."""
+        return not self.joining and 2 * count >= self._size
+
     def is_read_quorum(self, count: int) -> bool:
         """Return whether `count` replicas intersect every accept quorum of the current set, or of the new one."""
         return count >= self.read_quorum or (self.joining != 0 and count >= self.joining_quorums.read)

@@ -66,6 +66,33 @@ async def test_the_majority_serves_during_a_partition_and_the_minority_catches_u
 
 
 @pytest.mark.slow
+async def test_a_distant_zone_does_not_erase_an_earlier_quorum_put(proxied: Any) -> None:
+    """R212. The put returns before it has reached n1, which holds a cached promise."""
+    slow = {"links": [["n1", "n2"], ["n1", "n3"]], "delay_ms": 20, "jitter_ms": 0, "bytes_per_s": 0}
+    await asyncio.to_thread(statefile.send_request, proxied.directory, 30, do="slow", **slow)
+    async with (
+        kvclient.connect(proxied.addresses, zone="zone1", timeout=20) as far,
+        kvclient.connect(proxied.addresses, zone="zone2", timeout=20) as near,
+    ):
+
+        async def overwritten(key: str) -> str:
+            first = await far.put(key, 1, consistency="strong")
+            await asyncio.sleep(0.1)
+            await near.put(key, 100, consistency="quorum")
+            return first.etag
+
+        for number in range(5):
+            await overwritten(key := f"incr/{number}")
+            assert (await far.incr(key)).value == 101
+            await overwritten(key := f"update/{number}")
+            assert (await far.update(key, lambda value: value + 1)).value == 101
+            etag = await overwritten(key := f"etag/{number}")
+            with pytest.raises(kvclient.EtagMismatch):
+                await far.put(key, 2, etag=etag)
+            assert (await near.get(key, consistency="strong")).value == 100
+
+
+@pytest.mark.slow
 async def test_a_bridge_partition_keeps_serving(proxied: Any) -> None:
     """No stable leader is needed: n2 reaches a quorum with either side."""
     await asyncio.to_thread(proxied.kvnode, "partition", "n1,n2/n2,n3")

@@ -82,7 +82,7 @@ def a_retry_completes_its_own_proposal() -> None:
     write as failed.
     """
     world, a, b, _c = trio()
-    etag = put(world, b"0", a).etag
+    etag = put(world, b"0", b).etag
     settle(world)
     accepts = catch(world, m.Accept, source=a)
     call = world.put("k", b"1", a, etag=etag)

@@ -146,9 +146,7 @@ def a_refusal_deletes_nothing() -> None:
     settle(world, 1.0)
     claim(read_local(world, c) == b"new", "an acknowledged write was lost")
     claim(world.read("k", c) == b"new", "an acknowledged write was lost")
-    assert retry.outcome == "unknown", retry.reply
-    again = finished(world, world.put("k", b"v", b, etag="AAAA", attempt=3))
-    assert again.kind is m.Conflict
+    assert retry.kind is m.Conflict, retry.reply
 
 
 def a_purged_base_is_not_a_missed_change() -> None:

@@ -48,11 +48,9 @@ async def first_value(changes):
 
 
 async def fill(store, key):
-    """Store a computed value. The first result is discarded if it meets a settled tombstone."""
+    """Compute a value twice, to meet both the settled tombstone and the placeholder that replaces it."""
     await store.get_or_compute(key, int)
-    item = await store.get_or_compute(key, int)
-    assert item.etag
-    return item
+    return await store.get_or_compute(key, int)
 
 
 async def check_in_transaction(store, key):
@@ -96,10 +94,12 @@ def test_a_replica_that_was_down_with_a_settled_tombstone_gets_the_result(step, 
             with monkeypatch.context() as patch:
                 await purge_until(step, [replicas[index] for index in held], patch)
                 sim.faults.kill(replicas[down])
-            item = await fill(cache, "k")
+            await fill(cache, "k")
             await asyncio.sleep(1)
             sim.faults.restart(*replicas)
             await asyncio.sleep(30)
+            item = await cache.get_or_compute("k", int)
+            await asyncio.sleep(1)
             assert (await cache.explain("k"))["agree"]
             assert (await cache.get("k", r=3)).etag == item.etag
 

@@ -70,6 +70,15 @@ class Edit(ValueObject):
         self.keeps_expiry = keeps_expiry or amount is not None
         """Whether an existing key keeps its expiry time, so `expires_at_ms` applies only to a new key (R72, R106)."""
 
+    @property
+    def is_blind(self) -> bool:
+        """Whether this is a plain put or delete, whose effect and result do not depend on the current value."""
+        return (
+            self.check == CHECK_NONE
+            and self.crdt_op is None
+            and not (self.only_checks or self.keeps_content or self.keeps_expiry or self.never_lowers)
+        )
+
 
 class TxnStep(Protocol):
     """A two-phase commit step that runs on one key; see `kvnode.core.txn.participant`."""

@@ -100,6 +100,11 @@ def ballot_greatest_at(timestamp: int) -> Ballot:
     return Ballot(timestamp.to_bytes(8, "big") + b"\xff" * (BALLOT_BYTES - 8))
 
 
+def ballot_before(ballot: Ballot) -> Ballot:
+    """Return the greatest ballot below `ballot`, which a node must have issued."""
+    return Ballot((int.from_bytes(ballot, "big") - 1).to_bytes(BALLOT_BYTES, "big"))
+
+
 class BallotIssuer:
     """Issues the ballots of one node incarnation. A counter makes each ballot unique regardless of the clock (R5)."""
 

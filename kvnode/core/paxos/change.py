@@ -62,7 +62,14 @@ class Change(ValueObject):
 
 
 def apply(
-    ballot: Ballot, base: Record, entry: Entry, operations: list[Operation], now_ms: int, *, is_settled: bool = False
+    ballot: Ballot,
+    base: Record,
+    entry: Entry,
+    operations: list[Operation],
+    now_ms: int,
+    *,
+    is_settled: bool = False,
+    is_anchored: bool = False,
 ) -> Change:
     """Merge the eventual write `entry` into the current record `base`, then apply `operations` in order.
 
@@ -76,8 +83,10 @@ def apply(
         is_settled: Whether `base` is a tombstone that is ready to be purged. Such a tombstone is never proposed again
             unchanged, because it would act as a new delete. It would supersede eventual writes at replicas that have
             already purged it (R38). For the same reason, `entry` does not inherit the tombstone's ballot.
+        is_anchored: Whether all N replicas are known to have accepted `base` (R35).
     """
     key = WorkingState(ballot, base, now_ms)
+    key.is_anchored = is_anchored
     if is_settled:
         key.settled_version = key.version
     if key.is_locked:  # A locked key keeps its value: no fold and no expiry (R54).
@@ -99,11 +108,11 @@ def apply(
     if is_settled:
         _hide_settled(results, base)
     if is_settled and needs_accept and not (key.changes or entry):
-        if not any(operation.part for operation in operations):
+        if all(operation.is_read for operation in operations):
             # mark: settled-tombstone-not-accepted-again
-            return Change(base, [_unrecorded(*each) for each in zip(operations, results, strict=True)], False)
-        # mark: transaction-step-on-settled-tombstone
-        key.body = PURGE_PLACEHOLDER  # Transaction state must be stored, but the tombstone must not spread.
+            return Change(base, results, False)
+        # mark: placeholder-replaces-settled-tombstone
+        key.body = PURGE_PLACEHOLDER  # The deduplication table needs a record, but the tombstone must not spread.
     # The deduplication table needs a record to hold it. This tombstone is not a change (R7), so it supersedes nothing.
     if needs_accept and not key.body:
         key.body = body_pack(ABSENT_VERSION, 0, key.ballot_ms, TOMBSTONE)
@@ -136,16 +145,6 @@ def _hide_settled(results: list[Result], tombstone: Record) -> None:
         if result.body == tombstone.body:
             # mark: settled-tombstone-hidden-in-round
             result.body = b""
-
-
-def _unrecorded(operation: Operation, result: Result) -> Result:
-    """Return the result to report for an operation whose outcome cannot be stored, because its key is being purged.
-
-    A read, or the first attempt of a write, gets `result` unchanged. A retried write gets UNKNOWN. Its rejection would
-    be final only if the deduplication table stored it, because an earlier attempt could still run (R23). The client
-    gets a definite answer if it retries again after the purge.
-    """
-    return result if operation.is_read or operation.is_first_try else Result(UNKNOWN, code=codes.IN_DOUBT)
 
 
 def _fold(key: WorkingState, base: Record, entry: Entry) -> None:

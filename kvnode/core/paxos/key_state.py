@@ -11,7 +11,6 @@ from kvclient.wire.client_messages import CHECK_STILL_ABSENT, PUT
 from kvclient.wire.integers import integer_content, parse_integer, with_sum
 from kvclient.wire.values import (
     NO_VERSION,
-    TOMBSTONE,
     Ballot,
     Version,
     body_content,
@@ -46,8 +45,8 @@ class WorkingState:
     """
 
     __slots__ = (
-        "ballot", "ballot_ms", "body", "changes", "content", "dedup_table", "is_locked", "must_accept", "now_ms",
-        "settled_version", "version",
+        "ballot", "ballot_ms", "body", "changes", "content", "dedup_table", "is_anchored", "is_locked", "must_accept",
+        "now_ms", "settled_version", "version",
     )  # fmt: skip
 
     def __init__(self, ballot: Ballot, base: Record, now_ms: int) -> None:
@@ -60,6 +59,8 @@ class WorkingState:
         self.must_accept = False
         self.settled_version = NO_VERSION
         """The version of the base, if that is a tombstone which reads no longer report (R38)."""
+        self.is_anchored = False
+        """Whether all N replicas are known to have accepted the base (R35)."""
         self.is_locked = self.dedup_table.intent is not None
         """Whether a transaction has locked the key (R54), now or at the start of the round.
 
@@ -112,11 +113,11 @@ class WorkingState:
     def fill(self, content: bytes, expires_at_ms: int, created_at_ms: int) -> None:
         """Give a missing key a computed value, at a version below that of any delete that this round missed (R205).
 
-        At the end of a purge, no such version is also above the old tombstone. The key then gets a new tombstone
-        instead, so that the next computation succeeds even if the purge is stalled.
+        At the end of a purge, no such version is also above the old tombstone. The value is then discarded. A
+        placeholder replaces the tombstone, whose purge the promises of repeated attempts could delay forever (R35).
         """
         if self.is_purge_unfinished():
-            self.set(TOMBSTONE, 0, created_at_ms)
+            self.must_accept = self.must_accept or self.body != PURGE_PLACEHOLDER
         elif version_is_absent(self.version):
             self.take(body_pack(version_initial(created_at_ms), expires_at_ms, created_at_ms, content))
             self.changes += 1
@@ -179,7 +180,7 @@ class WorkingState:
     def is_purge_unfinished(self) -> bool:
         """Return whether the key counts as absent, although another replica may still expose its tombstone (R38)."""
         if version_is_absent(self.version):
-            return self.body == PURGE_PLACEHOLDER
+            return self.body == PURGE_PLACEHOLDER and not self.is_anchored
         return self.version == self.settled_version
 
     def _merge(self, step: Edit, op: crdt.CrdtOp) -> tuple[int, Version]:

@@ -27,7 +27,6 @@ from typing import ClassVar
 
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot
 from kvnode.core.model.crdt import combine_entries
-from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.operation import Operation, Result
 from kvnode.core.model.record import ENTRY_BODY_AT, NO_ENTRY, NO_RECORD, Entry, Record, entry_version, expiry_ms
 from kvnode.core.model.value_object import ValueObject
@@ -107,10 +106,12 @@ class Round:
 
     __slots__ = (
         "_newly_proposed",
+        "anchored",
         "ballot",
         "base",
         "base_ballot",
         "base_version",
+        "defers_local",
         "is_settled",
         "local",
         "next_ballot",
@@ -151,6 +152,10 @@ class Round:
 
         It is empty otherwise. Acceptors use this version to detect an eventual write that the round has not seen.
         """
+        self.defers_local = False
+        """Whether the coordinator's own replica must not get the Accept until another has acknowledged it (R212)."""
+        self.anchored = NO_BALLOT
+        """The ballot of a tombstone that the coordinator knows all N replicas to have accepted (R35), if any."""
         self.results: list[Result] = []
         self.local = NO_ENTRY
         """The key's latest eventual write at the coordinator's own replica.
@@ -196,7 +201,15 @@ class Round:
             # mark: promise-has-newer-entry
             self.seen = max(self.seen, stale)
             return Next.RETRY
-        outcome = change.apply(self.ballot, base, entry, self.operations, now_ms, is_settled=is_settled)
+        outcome = change.apply(
+            self.ballot,
+            base,
+            entry,
+            self.operations,
+            now_ms,
+            is_settled=is_settled,
+            is_anchored=ballot == self.anchored,
+        )
         if not outcome.needs_accept and self._has_evidence(ballot):
             self.results = outcome.results
             return Next.ANSWERED
@@ -240,9 +253,13 @@ class Round:
         if 0 < base.expires_at_ms <= now_ms or (entry and 0 < expiry_ms(entry, ENTRY_BODY_AT) <= now_ms):
             # mark: cached-promise-behind-expiry
             return Next.RETRY  # The cached ballot's time may be too old to apply the expiry (R63).
-        # A locked key folds no overlay entry, so acceptors need not check for unseen ones.
-        if not has_txn_state(base.dedup_table):
-            self.base_version = entry_version(entry) if entry else base.version
+        if depends_on_value(self.operations) and not self.voters.meets_every_majority(1):
+            # A later round may complete a proposal that only one replica has accepted. That replica and this one must
+            # therefore suffice to find every majority write (R212).
+            if not (self.voters.meets_every_majority(2) and self.voters.quorums.q2 > 1):
+                return Next.RETRY
+            self.defers_local = True
+        self.base_version = entry_version(entry) if entry else base.version
         outcome = change.apply(self.ballot, base, entry, self.operations, now_ms)
         return self._propose(outcome)
 
@@ -305,7 +322,8 @@ class Round:
         """Handle a rejection due to the greater ballot `promised`. Return RETRY once a quorum is impossible (R18)."""
         # mark: round-preempted
         self.seen = max(self.seen, promised)
-        return self.on_refused(replica)
+        step = self.on_refused(replica)
+        return Next.RETRY if self.defers_local else step  # the local replica's Nack cannot end the wait for the others
 
     def on_refused(self, replica: int) -> Next:
         """Handle a replica's rejection of this round. Return RETRY once a quorum is impossible, and WAIT until then.
@@ -339,6 +357,15 @@ class Round:
         assert self.sent == bool(self.record.body)
         assert not self.sent or len(self.results) == len(self.operations)
         assert self.next_ballot > self.ballot
+
+
+def depends_on_value(operations: list[Operation]) -> bool:
+    """Return whether the record that `operations` produce may hold an outcome that depends on the current value."""
+    for operation in operations:
+        for step in operation.steps:
+            if not step.is_blind:
+                return True
+    return False
 
 
 def select_base(promises: dict[int, ReplicaState]) -> tuple[Ballot, Record, bool]:

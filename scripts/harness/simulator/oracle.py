@@ -35,6 +35,7 @@ from kvclient.wire.values import (
     Ballot,
     Version,
 )
+from kvnode.core.eventual_write import placeholder_base
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState, Record
 from kvnode.core.model.version import (
     PURGE_PLACEHOLDER,
@@ -359,7 +360,7 @@ class Oracle:
                 self._note(known, outcome.version)
         self._note(known, record.version)
         if record.body == PURGE_PLACEHOLDER:  # R38
-            known.bases.add(ballot)
+            known.bases.add(placeholder_base(ballot, record))
         while ballot in known.origins:  # intermediate versions may be in no deduplication table any more (R24)
             ballot, versions = known.origins.pop(ballot)
             for version in versions:
@@ -376,7 +377,7 @@ class Oracle:
             return
         below, above = known.records[earlier], known.records[later]
         if version_is_absent(above.version) and self.tombstones.is_settled(key, earlier):
-            return  # a transaction has stored its state as if the purge had finished (R38)
+            return  # a placeholder has been stored as if the purge had finished (R38)
         if below.version > above.version:
             fail_check("chosen record was skipped", f"{_name(key)}: {_record(above)} follows {_record(below)}")
         if below.version == above.version and below.body != above.body:

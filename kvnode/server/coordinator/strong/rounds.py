@@ -542,6 +542,8 @@ class Strong(QueueOwner):
         else:
             register = self._registers.get(queue.key)
             round_.local = register.durable.overlay
+            if register.durable.anchored_ms:
+                round_.anchored = register.durable.committed_ballot
             known = queue.known = committed_only(register.latest)
             item = (queue.key, round_.ballot, known.committed_ballot)
             uses_reserve = Setback.FULL_DISK in queue.setbacks and _may_use_reserve(queue)
@@ -564,6 +566,9 @@ class Strong(QueueOwner):
         Returns whether the caller may start the key's next batch at once.
         """
         if step is _WAIT:
+            if round_.defers_local and round_.tally.yes:
+                round_.defers_local = False
+                self._send_accept(queue, round_, (self._peers.view.local,), NO_BALLOT)
             return False
         if step is _PROPOSE:
             self._propose(queue, round_)
@@ -593,14 +598,20 @@ class Strong(QueueOwner):
         return Round(ballot, next_ballot, queue.batch, placement.voters)
 
     def _propose(self, queue: KeyQueue, round_: Round) -> None:
-        """Send Accept to all replicas, piggybacking the commit notification of the previous round (R12)."""
-        key, placement, record = queue.key, queue.placement, round_.record
+        """Begin the accept phase, piggybacking the commit notification of the previous round (R12, R212)."""
+        key, placement = queue.key, queue.placement
         commit = self._commits.take(key)
         self._hints.on_send(key, placement.members)
         queue.known = None
+        queue.end()
+        self._send_accept(queue, round_, placement.others if round_.defers_local else placement.owners, commit)
+
+    def _send_accept(self, queue: KeyQueue, round_: Round, replicas: tuple[int, ...], commit: Ballot) -> None:
+        key, record = queue.key, round_.record
         item = (key, round_.ballot, record.body, record.dedup_table, round_.base_version, round_.next_ballot, commit)
         size_bytes = len(key) + len(record.body) + len(record.dedup_table) + _BALLOTS_BYTES
-        self._batcher.send(queue, placement.owners, ACCEPTS, item, size_bytes)
+        for index in replicas:
+            self._batcher.add(queue, index, ACCEPTS, item, size_bytes)
 
     def _until_s(self, queue: KeyQueue) -> float:
         """Return the monotonic time at which the round times out (R18).

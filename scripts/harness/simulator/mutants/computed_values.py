@@ -1,12 +1,13 @@
 """Mutants of `get_or_compute` (R205, R206) and placeholders (R38).
 
-test_get_or_compute.py and test_computed_versions.py catch them.
+test_get_or_compute.py, test_computed_versions.py and test_placeholders.py catch them.
 """
 
 from __future__ import annotations
 
 from kvclient.ops import fill_lease
 from kvclient.store import computed
+from kvclient.wire.values import TOMBSTONE
 from kvnode.core.paxos.key_state import WorkingState
 from scripts.harness.simulator.patching import Patcher
 
@@ -25,6 +26,25 @@ def a_result_is_stored_during_a_purge(patch: Patcher) -> None:
 
 def a_purge_placeholder_passes_on_no_ballot(patch: Patcher) -> None:
     patch.setattr("kvnode.core.eventual_write._committed_base", lambda key_state: key_state.committed.version)
+
+
+def a_purge_placeholder_ignores_its_intent(patch: Patcher) -> None:
+    patch.setattr("kvnode.core.eventual_write.placeholder_base", lambda ballot, placeholder: ballot)
+
+
+def a_discarded_result_leaves_a_tombstone(patch: Patcher) -> None:
+    fill = WorkingState.fill
+
+    def mutated(key: WorkingState, content: bytes, expires_at_ms: int, created_at_ms: int) -> None:
+        fill(key, content, expires_at_ms, created_at_ms)
+        if not key.content:
+            key.set(TOMBSTONE, 0, created_at_ms)
+
+    patch.setattr(WorkingState, "fill", mutated)
+
+
+def an_anchor_proves_nothing(patch: Patcher) -> None:
+    patch.setattr(WorkingState, "is_anchored", property(lambda key: False, lambda key, value: None))
 
 
 def a_read_is_trusted_across_a_purge(patch: Patcher) -> None:

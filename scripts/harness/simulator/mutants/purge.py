@@ -138,7 +138,7 @@ def staleness_is_unchecked_after_any_change(patch: Patcher) -> None:
 
 def rejected_operation_rewrites_settled_tombstone(patch: Patcher) -> None:
     apply = change.apply
-    patch.setattr(change, "apply", lambda *arguments, is_settled=False: apply(*arguments))
+    patch.setattr(change, "apply", lambda *arguments, **options: apply(*arguments))
 
 
 def fold_ignores_purged_tombstone(patch: Patcher) -> None:

@@ -7,7 +7,17 @@ from unit.core.builders import MS, ballot, create, delete, operation, put, recor
 
 from kvclient.wire import codes
 from kvnode.core.model.dedup import KEEP_AFTER_DEADLINE_MS, DedupTable
-from kvnode.core.model.operation import APPLIED, CONFLICT, FENCED, NOT_APPLIED, UNKNOWN, Operation, Result
+from kvnode.core.model.operation import (
+    ACCEPT_AGAIN,
+    APPLIED,
+    CONFLICT,
+    FENCED,
+    NOT_APPLIED,
+    UNKNOWN,
+    Operation,
+    Result,
+    identity_read,
+)
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD
 from kvnode.core.model.version import version_is_absent
 from kvnode.core.paxos import change
@@ -82,14 +92,21 @@ def test_an_unknown_commit_is_checked_only_while_its_outcome_can_be_known() -> N
 
 
 @pytest.mark.reaches("settled-tombstone-not-accepted-again")
+def test_an_identity_round_does_not_propose_a_settled_tombstone() -> None:
+    again = identity_read(ACCEPT_AGAIN, 0, 0, 1, lambda result: None)
+    assert run(3, record(2, b""), again).needs_accept
+    assert not run(3, record(2, b""), again, is_settled=True).needs_accept
+
+
 def test_a_retry_that_changes_nothing_does_not_propose_a_settled_tombstone() -> None:
     retry = operation(delete(version(1)), attempt=2)
     assert run(3, record(2, b""), retry).results[0].kind is CONFLICT
     outcome = run(3, record(2, b""), retry, is_settled=True)
-    assert (outcome.needs_accept, outcome.results[0].kind) == (False, UNKNOWN)
+    assert (outcome.needs_accept, outcome.results[0].kind) == (True, CONFLICT)
+    assert version_is_absent(outcome.record.version)
 
 
-@pytest.mark.reaches("transaction-step-on-settled-tombstone")
+@pytest.mark.reaches("placeholder-replaces-settled-tombstone")
 def test_a_fence_is_stored_without_the_settled_tombstone() -> None:
     outcome = run(3, record(2, b""), step(CHECK), is_settled=True)
     assert (outcome.needs_accept, outcome.results[0].kind) == (True, FENCED)
