@@ -125,8 +125,22 @@ def a_majority_of_the_smaller_set_suffices_in_a_joint_ring() -> None:
     claim(read(world, b).value == b"new", "the read is stale")
 
 
+@pytest.mark.reaches("local-read-finds-proposal")
+def a_read_that_overlaps_the_stores_w_settles_a_proposal_or_fails() -> None:
+    for n, w, r, dead in ((3, 3, 1, [0]), (3, 3, 1, [0, 2]), (5, 4, 2, [0])):
+        world = World(n, store=StoreConfig("default", replicas=n, w=w))
+        put(world, b"new", 0, create=True, w=w)
+        for index in dead:
+            world.crash(index)
+        batch = world.request(1, m.GetMany, [name_of("k")], 0, r, 500)
+        claim(finished(world, batch).reply.bodies == [None], "the batch is stale")
+        call = read(world, 1, r)
+        claim(call.kind is m.Failed if len(dead) == 2 else call.value == b"new", "the read is stale")
+
+
 MUTANT = mutants.majority_read_ignores_proposals
 CASES = [
+    Case("R31", a_read_that_overlaps_the_stores_w_settles_a_proposal_or_fails, mutants.read_ignores_the_stores_w),
     Case("R31", a_read_includes_a_strong_write_that_is_only_a_proposal, MUTANT),
     Case("R31", a_read_fails_if_the_proposal_cannot_be_decided, MUTANT),
     Case("R31, R87", a_read_includes_a_strong_add_to_a_counter, MUTANT),

@@ -238,7 +238,7 @@ def a_stored_accept_is_not_reported_as_rejected() -> None:
     claim(not is_applied or call.outcome != "not applied", "a write reported as not applied took effect")
 
 
-@pytest.mark.reaches("read-from-other-epoch", "read-batch-from-other-epoch")
+@pytest.mark.reaches("read-batch-from-other-epoch")
 def one_replica_in_another_epoch_blocks_no_request() -> None:
     """R40: a joining node stays inactive, and its rejection arrives before the replies of the slower replicas."""
     world, a, b, c, d = four()

@@ -1,11 +1,15 @@
 """Reads many keys for one request, without a queue, a timer and a reply for each key (R201).
 
-The node answers only the keys that need no waiting, repair or round. The client reads every other key with a `Get`, so
-this module reports no errors and repeats nothing.
+The node answers only the keys that its own copy can serve without waiting. The client reads every other key with a
+`Get`, so this module reports no errors and repeats nothing.
+
+A strong read asks a read quorum for digests. An eventual read with R > 1 asks all replicas, and has `read_fanout`
+repair the keys on which they differ (R31).
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 from kvclient.wire.values import body_is_absent
@@ -14,17 +18,24 @@ from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.record import KeyState, expiry_ms
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
 from kvnode.core.paxos.register import digest_is_committed, digests_agree, exposed_body
+from kvnode.core.read_quorum import ReadReplies, ReadVerdict, must_include_strong_writes
 from kvnode.server import messages as m
-from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps
+from kvnode.server.cluster.rpc import NEXT_REPLY, NoReply, Rpc, RpcTable, Steps, Waiting
 from kvnode.server.cluster.view import BadName, Placement
 from kvnode.server.cluster.write_fence import StoreFenced
 from kvnode.server.coordinator.budget.gate import Budgets
+from kvnode.server.coordinator.eventual.read_fanout import LATE_REPLY_S, ReadFanout
 from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.server.coordinator.request import Request, RequestHandlers
 from kvnode.server.coordinator.strong.commits import Commits
 from kvnode.server.replica.register_cache import Registers
 
 _BYTES_MAX: Final[int] = m.GET_MANY_BYTES_MAX
+_LATE_BATCHES_MAX: Final = 256
+"""The most requests that wait for digests after their reply. Further ones do not repair their slowest replicas."""
+
+_Counts = list[tuple[bytes, ReadReplies]]
+"""Keys of an eventual read, each with the count of its replies."""
 
 
 class _KeyRead:
@@ -36,7 +47,7 @@ class _KeyRead:
         self.at, self.name, self.key, self.placement, self.state, self.needed = at, name, key, placement, state, needed
         self.body = self.digest = b""
         self.digests: list[bytes] = []
-        """The digests that other replicas have sent."""
+        """The digests that other replicas have sent for a strong read."""
 
 
 class BatchReads:
@@ -44,7 +55,7 @@ class BatchReads:
 
     def __init__(
         self, rpcs: RpcTable, registers: Registers, commits: Commits, unsynced: UnsyncedWrites, budgets: Budgets,
-        limits: Limits,
+        fanout: ReadFanout, limits: Limits,
     ) -> None:  # fmt: skip
         self._rpcs = rpcs
         self._peers = rpcs.peers
@@ -54,7 +65,8 @@ class BatchReads:
         self._unsynced = unsynced
         self._budgets = budgets
         self._hedge_s: float = limits.hedge_max_s
-        self._turn = 0
+        self._fanout = fanout
+        self._turn = self._late_batches = 0
 
     def requests(self) -> RequestHandlers:
         """Return the handler of `GetMany`."""
@@ -65,21 +77,66 @@ class BatchReads:
         rpc.run(self._read(rpc, request, get))
 
     def _read(self, rpc: Rpc, request: Request, get: m.GetMany) -> Steps:
-        is_changing = self._view.membership.is_joint or bool(self._view.counts.grown)
-        reads = [] if is_changing or self._peers.health.is_stalled else self._read_locally(get)
-        if shares := self._shares(reads):
-            wait_s = self._hedge_s + 2 * max([self._peers.round_trip_s(index) for index in shares])
-            rpc.renew(self._rpcs.batcher.now_s() + min(wait_s, get.timeout_ms / 4000))
-            for index, share in shares.items():
-                rpc.send_some((index,), 1, m.ReadBatch, [(read.key,) for read in share])
+        if get.strong:
+            yield from self._read_strongly(rpc, request, get)
+        elif get.r <= 1:
+            self._reply(request, get, self._read_locally(get))
+        else:
+            shares: dict[int, _Counts] = {}
+            answered = yield from self._read_quorums(rpc, request, get, shares)
+            yield from self._await_late_digests(rpc, shares)
+            for key, replies in answered:
+                if not replies.agree:
+                    self._fanout.repair(request, key)
+
+    def _read_strongly(self, rpc: Rpc, request: Request, get: m.GetMany) -> Steps:
+        reads = self._read_locally(get)
+        shares = self._shares(reads)
+        self._ask(rpc, get, {index: [(read.key,) for read in share] for index, share in shares.items()})
         while rpc.pending:
             index, reply = yield NEXT_REPLY
             if isinstance(reply, m.BatchReply):
                 _add_digests(shares[index], reply.acks)
-        self._reply(request, get, reads)
+        self._reply(request, get, [read for read in reads if self._is_current(read)])
+
+    def _read_quorums(self, rpc: Rpc, request: Request, get: m.GetMany, shares: dict[int, _Counts]) -> Waiting[_Counts]:
+        """Answer and return the keys whose local copy covers R replies. Add the keys asked of each node to `shares`."""
+        counts: dict[_KeyRead, ReadReplies] = {}
+        for read in self._read_locally(get):
+            replies = counts[read] = ReadReplies(read.placement.voters, read.needed, not read.placement.is_crdt)
+            replies.on_state(self._view.local, read.digest)
+            for other in read.placement.others:
+                shares.setdefault(other, []).append((read.key, replies))
+        self._ask(rpc, get, {index: [(key,) for key, _ in share] for index, share in shares.items()})
+        while rpc.pending and any(each.agree and each.verdict is ReadVerdict.WAIT for each in counts.values()):
+            index, reply = yield NEXT_REPLY
+            _count_digests(shares[index], index, reply)
+        answered = [read for read, each in counts.items() if each.verdict is ReadVerdict.ANSWER]
+        self._reply(request, get, answered)
+        return [(read.key, counts[read]) for read in answered]
+
+    def _await_late_digests(self, rpc: Rpc, shares: dict[int, _Counts]) -> Steps:
+        rpc.until_s = self._rpcs.batcher.now_s() + LATE_REPLY_S
+        self._late_batches += 1
+        try:
+            while rpc.pending & self._peers.responsive and self._late_batches <= _LATE_BATCHES_MAX:
+                index, reply = yield NEXT_REPLY
+                _count_digests(shares[index], index, reply)
+        finally:
+            self._late_batches -= 1
+
+    def _ask(self, rpc: Rpc, get: m.GetMany, keys: dict[int, list[tuple[bytes]]]) -> None:
+        """Ask each node for the digests of its `keys`."""
+        if keys:
+            wait_s = self._hedge_s + 2 * max([self._peers.round_trip_s(index) for index in keys])
+            rpc.renew(self._rpcs.batcher.now_s() + min(wait_s, get.timeout_ms / 4000))
+        for index, items in keys.items():
+            rpc.send_some((index,), 1, m.ReadBatch, items)
 
     def _read_locally(self, get: m.GetMany) -> list[_KeyRead]:
         """Return the keys that may get an answer, up to the limits on the reply and on loading rows (R192)."""
+        if self._view.membership.is_joint or self._view.counts.grown or self._peers.health.is_stalled:
+            return []
         registers, left_bytes, is_strong, r = self._registers, _BYTES_MAX, bool(get.strong), get.r
         reads: list[_KeyRead] = []
         for at, name in enumerate(get.names):
@@ -96,6 +153,8 @@ class BatchReads:
                 if state.accepted_ballot or (state is not register.latest and has_write_intent(state)):
                     continue
                 read.digest = registers.digest(register)
+            elif state.accepted_ballot and must_include_strong_writes(placement.voters, 1, placement.store.w):
+                continue
             read.body = (b"" if state.settled else state.committed.body) if is_strong else exposed_body(state)
             left_bytes -= len(read.body) + 2 * len(key)  # which also keeps a `ReadBatch` within its limit (R97)
             if left_bytes < 0:
@@ -116,7 +175,7 @@ class BatchReads:
         return placement if is_replica and 0 <= r <= len(placement.owners) else None
 
     def _shares(self, reads: list[_KeyRead]) -> dict[int, list[_KeyRead]]:
-        """Return, by node, the keys whose digests it must send."""
+        """Return, by node, the keys whose digests it must send for a strong read."""
         self._turn += 1
         peers, members, needed = self._peers, 0, 1
         shares: dict[int, list[_KeyRead]] = {}
@@ -136,15 +195,15 @@ class BatchReads:
         bodies: list[bytes | None] = [None] * len(get.names)
         now_ms, is_strong = self._rpcs.batcher.now_ms(), bool(get.strong)
         for read in reads:
-            if len(read.digests) + 1 < read.needed or (read.body and 0 < expiry_ms(read.body) <= now_ms):
-                continue
-            if self._is_current(read) if is_strong else all(each == read.digest for each in read.digests):
+            if not (read.body and 0 < expiry_ms(read.body) <= now_ms):
                 bodies[read.at] = read.body
                 self._count(request, read, "strong get" if is_strong else "eventual get")
         request.reply(m.ItemsReply(request.number, bodies))
 
     def _is_current(self, read: _KeyRead) -> bool:
         """Return whether the digests prove that the local record is current, and that no replica lacks it (R20)."""
+        if len(read.digests) + 1 < read.needed:
+            return False
         ballot = read.state.committed_ballot
         if read.needed == 2 and digests_agree(read.digest, read.digests[0]):
             needs_commit = not digest_is_committed(read.digests[0])
@@ -186,3 +245,10 @@ def _add_digests(reads: list[_KeyRead], digests: list[bytes | None]) -> None:
         for read, digest in zip(reads, digests, strict=True):
             if digest:
                 read.digests.append(digest)
+
+
+def _count_digests(share: _Counts, index: int, reply: m.Message | NoReply) -> None:
+    if isinstance(reply, m.BatchReply) and len(reply.acks) == len(share):
+        with suppress(ValueError):  # the key's own read closes the link that sends malformed digests
+            for (_, replies), digest in zip(share, reply.acks, strict=True):
+                replies.on_digest(index, digest or b"")

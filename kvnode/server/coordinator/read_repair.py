@@ -1,6 +1,6 @@
 """Read repair: sends the result of a read to the replicas that returned something older (R176).
 
-`eventual.quorum_reads` and `strong.reads` find those replicas. `Acceptor.on_read_repair` stores what they receive.
+`core.read_quorum` and `strong.reads` find those replicas. `Acceptor.on_read_repair` stores what they receive.
 """
 
 from __future__ import annotations

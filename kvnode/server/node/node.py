@@ -277,7 +277,7 @@ class Node:
         self.budgets = Budgets(rpcs, registers, strong, self.usage, clock, engine, self._broadcast_budget)
         keyless: RequestHandlers = {
             m.RecordRestore: self._on_record_restore,
-            **BatchReads(rpcs, registers, commits, unsynced, self.budgets, limits).requests(),
+            **BatchReads(rpcs, registers, commits, unsynced, self.budgets, self.reads.fanout, limits).requests(),
             **scans.requests(),
             **self.snapshots.requests(),
             **self.prefix_watches.requests(),

@@ -73,13 +73,12 @@ def witness(host: SimHost, oracle: Oracle) -> None:
         watches.add(request)
         watch(request, *arguments)
 
-    def on_local_read(request: Any, key: bytes) -> None:
-        register = registers.get(key)
+    def on_local_read(request: Any, register: Any) -> None:
         version = body_version(visible_body(register.durable))
         oracle.on_local_read(
-            replica, key, version, is_recovered=not register.needs_recovery, is_watch=request in watches
+            replica, register.key, version, is_recovered=not register.needs_recovery, is_watch=request in watches
         )
-        reply_from_local(request, key)
+        reply_from_local(request, register)
 
     drop = registers.drop
 

@@ -6,8 +6,11 @@ from typing import Any
 
 from kvnode.core.eventual_write import version_to_exceed
 from kvnode.core.quorum import Voters
+from kvnode.core.read_quorum import must_include_strong_writes
 from kvnode.server.cluster.replica_counts import ReplicaCounts
+from kvnode.server.coordinator import get_many
 from kvnode.server.coordinator.eventual import lww, quorum_reads
+from kvnode.server.coordinator.eventual.read_fanout import ReadFanout
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -21,6 +24,18 @@ def majority_write_ignores_proposals_and_intents(patch: Patcher) -> None:
 
 def majority_read_ignores_proposals(patch: Patcher) -> None:
     patch.setattr(quorum_reads, "may_miss_strong_write", lambda states, body: False)
+
+
+def read_ignores_the_stores_w(patch: Patcher) -> None:
+    def mutated(voters: Voters, r: int, store_w: int) -> bool:
+        return must_include_strong_writes(voters, r, 1)
+
+    for module in (quorum_reads, get_many):
+        patch.setattr(module, "must_include_strong_writes", mutated)
+
+
+def late_replies_are_dropped(patch: Patcher) -> None:
+    patch.setattr(ReadFanout, "_has_room", lambda fanout: False)
 
 
 def counts_ignore_a_change_of_replicas(patch: Patcher) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire.values import NO_BALLOT, NO_BASE_BALLOT, body_times
+from kvnode.core import read_quorum
 from kvnode.core.model import dedup, operation
 from kvnode.core.model.hlc import timestamp_from_ms
 from kvnode.core.model.record import EMPTY_KEY_STATE, NO_RECORD
@@ -14,6 +15,7 @@ from kvnode.core.paxos.proposer import Round
 from kvnode.core.paxos.quorum_read import FastRead
 from kvnode.core.paxos.register import Register, Verdict
 from kvnode.server.cluster.view import View
+from kvnode.server.coordinator.eventual import quorum_reads, read_fanout
 from kvnode.server.repair.anti_entropy import responder
 from kvnode.server.repair.purge import Purge
 from kvnode.server.repair.purge_steps import PurgeSteps
@@ -180,7 +182,8 @@ def read_repair_spreads_settled_tombstones(patch: Patcher) -> None:
         return [replica for replica, digest in read._digests.items() if digest.greatest < read.ballot]
 
     patch.setattr(FastRead, "laggards", property(behind))
-    patch.setattr("kvnode.server.coordinator.eventual.quorum_reads.exposed_body", register.visible_body)
+    for module in (quorum_reads, read_fanout, read_quorum):
+        patch.setattr(module, "exposed_body", register.visible_body)
 
 
 def commit_ignores_floor(patch: Patcher) -> None:

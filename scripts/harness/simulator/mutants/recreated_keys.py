@@ -5,10 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire.values import NO_VERSION
+from kvnode.core import read_quorum
 from kvnode.core.model.record import Record, entry_is_absent_based
 from kvnode.core.model.version import entry_counts, entry_visible
 from kvnode.core.paxos import change, register
 from kvnode.core.paxos.register import Register, Verdict
+from kvnode.server.coordinator.eventual import quorum_reads, read_fanout
 from kvnode.server.coordinator.eventual.lww import Eventual
 from kvnode.server.coordinator.eventual.watches import Watches
 from kvnode.server.replica.register_cache import Registers
@@ -80,7 +82,8 @@ def proposal_lifts_the_floor(patch: Patcher) -> None:
 
 
 def settled_tombstone_is_exposed(patch: Patcher) -> None:
-    patch.setattr("kvnode.server.coordinator.eventual.quorum_reads.exposed_body", register.visible_body)
+    for module in (quorum_reads, read_fanout, read_quorum):
+        patch.setattr(module, "exposed_body", register.visible_body)
 
 
 def watch_waits_for_a_greater_version(patch: Patcher) -> None:

@@ -7,12 +7,14 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvclient.wire.values import Ballot
+from kvnode.core.model.record import KeyState
 from kvnode.core.model.version import ballot_timestamp
 from kvnode.core.paxos import register
 from kvnode.core.paxos.proposer import CachedPromise, ReplicaState, Round
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
 from kvnode.core.quorum import Quorums
-from kvnode.server.coordinator.eventual.quorum_reads import QuorumReads
+from kvnode.core.read_quorum import Newest, newest
+from kvnode.server.coordinator.eventual import read_fanout
 from kvnode.server.replica.acceptor import Acceptor
 from scripts.harness.simulator.patching import Patcher
 
@@ -73,10 +75,14 @@ def accept_quorum_is_one(patch: Patcher) -> None:
 
 
 def read_repair_commits_accepted_record(patch: Patcher) -> None:
-    def repair(reads: Any, index: Any, key: Any, state: Any) -> Any:
-        reads._read_repair.repair(index, key, *state.greatest)
+    def mutated(states: list[KeyState]) -> Newest:
+        result = newest(states)
+        for state in states:
+            if state.accepted_ballot > result.ballot:
+                result.ballot, result.record = state.accepted_ballot, state.accepted
+        return result
 
-    patch.setattr(QuorumReads, "_repair", repair)
+    patch.setattr(read_fanout, "newest", mutated)
 
 
 def floors_are_ignored(patch: Patcher) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire.values import TOMBSTONE, body_expires_ms
+from kvnode.core import read_quorum
 from kvnode.core.model.dedup import DedupTable
 from kvnode.core.model.operation import APPLIED, FENCED, Result
 from kvnode.core.model.record import NO_ENTRY, Record
@@ -15,7 +16,7 @@ from kvnode.core.paxos.proposer import Round
 from kvnode.core.txn import coordinator, participant
 from kvnode.core.txn.coordinator import Next, TxnStateMachine
 from kvnode.core.txn.participant import CheckTxnStatus, CommitPrimary, Prewrite, ResolveIntent
-from kvnode.server.coordinator.eventual import lww, quorum_reads
+from kvnode.server.coordinator.eventual import lww, quorum_reads, read_fanout
 from kvnode.server.coordinator.strong.key_queue import KeyQueue
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.coordinator.txn import two_phase_commit
@@ -278,5 +279,5 @@ def strong_reads_ignore_intents(patch: Patcher) -> None:
 
 
 def eventual_operations_ignore_intents(patch: Patcher) -> None:
-    for module in (lww, quorum_reads):
+    for module in (lww, quorum_reads, read_fanout, read_quorum):
         patch.setattr(module, "has_write_intent", lambda key_state: False)

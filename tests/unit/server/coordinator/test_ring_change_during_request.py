@@ -66,11 +66,12 @@ def test_a_counter_add_that_waited_is_not_applied_at_a_former_replica() -> None:
     assert (finished(world, add).code, add.outcome) == (codes.QUORUM_UNREACHABLE, "not applied")
 
 
-@pytest.mark.reaches("eventual-read-follows-new-ring")
+@pytest.mark.reaches("eventual-read-follows-new-ring", "read-from-other-epoch")
 def test_an_eventual_quorum_read_is_repeated_in_the_new_ring() -> None:
     world, a, b, c, d = four()
     world.exchange(c, d, b, c, d)
     read = world.get("k", a, strong=False, r=2)
+    world.run(0.015)
     world.adopt(world.membership, a)
     assert finished(world, read).value == b"old"
 

@@ -12,7 +12,7 @@ from kvclient.wire.values import parse_etag
 from kvnode.config import StoreConfig
 from kvnode.core.model.hlc import TIMESTAMP_MAX, timestamp_to_ms
 from kvnode.server import messages as m
-from kvnode.server.coordinator.eventual import quorum_reads
+from kvnode.server.coordinator.eventual import read_fanout
 
 
 def token_at(world: World, offset_ms: int) -> bytes:
@@ -350,10 +350,10 @@ def test_a_read_of_an_expired_value_returns_its_version_without_content() -> Non
 @pytest.mark.patches
 def test_reads_waiting_for_a_silent_replica_use_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise many reads of one large value could fill the memory until their deadline, an hour later."""
-    monkeypatch.setattr(quorum_reads, "_STATES_BYTES_MAX", 100_000)
+    monkeypatch.setattr(read_fanout, "_STATES_BYTES_MAX", 100_000)
     world = World(3)
     catch(world, m.Entry)  # the digests differ, so the reads fetch the values
-    write(world, bytes(10_000), 0)
+    write(world, bytes(10_000), 1)
     with world.silenced(2):
         calls = [world.get("k", 0, strong=False, r=3, timeout_ms=3_600_000) for _ in range(50)]
         world.run()
@@ -362,7 +362,7 @@ def test_reads_waiting_for_a_silent_replica_use_bounded_memory(monkeypatch: pyte
         assert 0 < len(calls) - len(refused) <= 10
     world.run(1.0)
     assert all(call.reply for call in calls)
-    assert world.hosts[0].node.reads._states_bytes == 0
+    assert world.hosts[0].node.reads.fanout._states_bytes == 0
 
 
 def test_a_delayed_write_is_not_sent_if_too_few_replicas_remain() -> None:

@@ -1,0 +1,258 @@
+"""Sends an eventual read with R > 1 to all replicas, and carries out the decisions of `core.read_quorum` (R31).
+
+A read normally requests digests, and reads that arrive together share one message for each node (R97). It requests all
+states instead if the local copy is in doubt, if too few replicas sent a digest, or after a change of the ring.
+
+After its answer, a read waits up to `LATE_REPLY_S` for the remaining replies, to repair their replicas. It omits that
+wait if the node has many reads or holds many states.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from kvclient.wire import codes
+from kvnode.core.model.dedup import has_write_intent
+from kvnode.core.model.record import KeyState
+from kvnode.core.paxos.register import exposed_body, make_digest
+from kvnode.core.read_quorum import Newest, ReadReplies, ReadVerdict, newest
+from kvnode.server import messages as m
+from kvnode.server.cluster.batching import KeyRpc, RequestKind
+from kvnode.server.cluster.rpc import MOVED_S, NoReply, RpcTable
+from kvnode.server.cluster.validation import parse_promise, to_key_state
+from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.read_repair import ReadRepair
+from kvnode.server.coordinator.request import Request
+from kvnode.server.coordinator.strong.reads import DIGESTS
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.replica.row_traits import held_bytes
+
+_STATES: Final = RequestKind(lambda number, epoch, item: m.Read(number, epoch, item[0], m.READ_RECOVERED), None)
+_STATES_BYTES_MAX: Final = 64 << 20
+"""Limit on the total size of the fetched states. Beyond it, a read that holds one and must wait fails as overloaded."""
+_LATE_READS_MAX: Final = 4096
+LATE_REPLY_S: Final = 5.0
+"""The wait for late replies. It is far below the smallest `gc_grace`, so that a repair cannot revive a purged key."""
+
+
+class EventualRead:
+    """A client's read of one key from `r` replicas."""
+
+    def __init__(self, request: Request, key: bytes, r: int, asked: int, deadline_s: float) -> None:
+        self.request = request
+        self.key = key
+        self.r = r
+        self.asked = asked
+        """The client's R, which a stalled disk may have raised to `r` (R186)."""
+        self.deadline_s = deadline_s
+        self.has_awaited_intent = False
+        self.responders = 0
+        """Bitmask of the replicas whose replies formed the quorum."""
+        self.repaired: list[int] = []
+
+
+OnQuorum = Callable[[EventualRead, Placement, list[KeyState], bytes], None]
+"""Receives a read that R replicas have answered, with its placement, the states that were read, and their result."""
+
+
+class _Attempt(KeyRpc):
+    """The requests of one read under one ring."""
+
+    def __init__(self, fanout: ReadFanout, read: EventualRead, placement: Placement, uses_digests: bool) -> None:
+        KeyRpc.__init__(self, placement.epoch)
+        self._fanout = fanout
+        self.read = read
+        self.placement = placement
+        self.uses_digests = uses_digests
+        """Whether the other replicas send digests. The local state is then looked up when needed, and not fetched."""
+        self.replies = ReadReplies(placement.voters, read.r, not placement.is_crdt)
+        self.fetched: list[KeyState] = []
+        self.fetched_bytes = 0
+        self.until_s = read.deadline_s
+        self.has_moved = False
+        """Whether a replica is in another epoch."""
+        self.is_answered = False
+
+    def on_ack(self, index: int, ack: bytes) -> None:
+        self._fanout.on_digest(self, index, ack)
+
+    def on_reply(self, index: int, reply: m.Message | NoReply) -> None:
+        self._fanout.on_reply(self, index, reply)
+
+    def on_internal_error(self) -> None:
+        self._fanout.end(self)
+        self.read.request.on_internal_error()
+
+
+class ReadFanout:
+    """Collects R replies for each read, or fails its request."""
+
+    def __init__(self, rpcs: RpcTable, registers: Registers, read_repair: ReadRepair, on_quorum: OnQuorum) -> None:
+        self._rpcs = rpcs
+        self._peers = rpcs.peers
+        self._view = rpcs.peers.view
+        self._batcher = rpcs.batcher
+        self._registers = registers
+        self._read_repair = read_repair
+        self._on_quorum = on_quorum
+        self._attempts: dict[_Attempt, None] = {}
+        self._states_bytes = 0
+
+    # -- requests
+
+    def begin(self, read: EventualRead, placement: Placement) -> None:
+        """Ask the key's replicas, of which this node must be one."""
+        register = self._registers.get(read.key)
+        state = register.durable
+        if register.needs_recovery or state.accepted_ballot or has_write_intent(state) or not placement.others:
+            self.request_states(read)
+        else:
+            self._request_digests(read, placement, self._registers.digest(register))
+
+    def repair(self, request: Request, key: bytes) -> None:
+        """Compare and repair the replicas of `key`, for a `request` that is already answered."""
+        placement = self._view.of_key(key)
+        if placement.is_local and self._has_room():
+            read = EventualRead(request, key, 1, 1, self._batcher.now_s() + LATE_REPLY_S)
+            self._request_digests(read, placement, self._local_digest(key)).is_answered = True
+
+    def _request_digests(self, read: EventualRead, placement: Placement, local_digest: bytes) -> _Attempt:
+        attempt = _Attempt(self, read, placement, uses_digests=True)
+        attempt.replies.on_state(self._view.local, local_digest)
+        self._send(attempt, placement.others, DIGESTS)
+        return attempt
+
+    def _local_digest(self, key: bytes) -> bytes:
+        return self._registers.digest(self._registers.get(key))
+
+    def request_states(self, read: EventualRead) -> None:
+        """Ask the key's replicas in the current ring for their whole states."""
+        placement = self._view.of_key(read.key)
+        read.r, read.asked = self._view.copies(placement, read.r), self._view.copies(placement, read.asked)
+        self._send(_Attempt(self, read, placement, uses_digests=False), placement.owners, _STATES)
+
+    def _send(self, attempt: _Attempt, replicas: tuple[int, ...], kind: RequestKind) -> None:
+        self._attempts[attempt] = None
+        self._batcher.send(attempt, replicas, kind, (attempt.read.key,), len(attempt.read.key))
+
+    def _fetch(self, attempt: _Attempt, *, hedge: bool = False) -> None:
+        for index in attempt.replies.take_fetches(hedge=hedge):
+            # mark: eventual-read-fetches-state
+            self._batcher.add(attempt, index, _STATES, (attempt.read.key,), len(attempt.read.key))
+
+    # -- replies
+
+    def on_digest(self, attempt: _Attempt, index: int, digest: bytes) -> None:
+        """Handle the digest of node `index`."""
+        try:
+            attempt.replies.on_digest(index, digest)
+        except ValueError as error:
+            self._batcher.protocol_error = m.MessageError(str(error))
+            attempt.replies.on_failed(index)
+        self._advance(attempt)
+
+    def on_reply(self, attempt: _Attempt, index: int, reply: m.Message | NoReply) -> None:
+        """Handle the state of node `index`, or the failure of a request to it."""
+        if isinstance(reply, m.Promise):
+            state = to_key_state(parse_promise(reply))
+            attempt.replies.on_state(index, make_digest(state, reply.floor))
+            attempt.fetched.append(state)
+            attempt.fetched_bytes += held_bytes(state)
+            self._states_bytes += held_bytes(state)
+        else:
+            attempt.replies.on_failed(index)
+            attempt.has_moved = attempt.has_moved or (isinstance(reply, m.Refused) and reply.code == codes.STALE_EPOCH)
+        self._advance(attempt)
+
+    def _advance(self, attempt: _Attempt) -> None:
+        replies = attempt.replies
+        if attempt.epoch != self._view.epoch and (attempt.uses_digests or attempt.is_answered):
+            self._give_up(attempt)  # the local copy may have been dropped (R43)
+            return
+        if attempt.uses_digests and not replies.agree:
+            # mark: eventual-digests-differ
+            # A write that another replica has reported may have reached this one meanwhile.
+            replies.on_state(self._view.local, self._local_digest(attempt.read.key))
+            self._fetch(attempt)
+        if attempt.is_answered:
+            self._repair_late(attempt)
+        elif (verdict := replies.verdict) is ReadVerdict.ANSWER:
+            self._answer(attempt)
+        elif verdict is ReadVerdict.FAIL:
+            self._give_up(attempt)
+        elif attempt.fetched and self._states_bytes > _STATES_BYTES_MAX:
+            self.end(attempt)
+            attempt.read.request.fail(codes.OVERLOADED)
+
+    def _answer(self, attempt: _Attempt) -> None:
+        read, replies, states = attempt.read, attempt.replies, self._states(attempt)
+        if replies.agree:
+            body = exposed_body(states[0])
+        else:
+            result = newest(states)
+            body, read.repaired = result.body, self._repair_stale(attempt, result)
+            read.request.statistics.joined += all(exposed_body(state) != body for state in states)
+        read.responders, attempt.is_answered = replies.counted, True
+        attempt.until_s = self._batcher.now_s() + LATE_REPLY_S
+        self._await_late_replies(attempt)
+        self._on_quorum(read, attempt.placement, states, body)
+
+    def _repair_late(self, attempt: _Attempt) -> None:
+        if not attempt.replies.agree:
+            # mark: eventual-read-compares-late-reply
+            self._repair_stale(attempt, newest(self._states(attempt)))
+        self._await_late_replies(attempt)
+
+    def _repair_stale(self, attempt: _Attempt, result: Newest) -> list[int]:
+        """Send `result` to the replicas that lack it, and return those to which it was sent."""
+        key, stale = attempt.read.key, attempt.replies.take_repairs(result)
+        return [at for at in stale if self._read_repair.repair(at, key, result.ballot, result.record, result.overlay)]
+
+    def _await_late_replies(self, attempt: _Attempt) -> None:
+        if not (attempt.replies.awaited & self._peers.responsive and self._has_room()):
+            self.end(attempt)
+
+    def _has_room(self) -> bool:
+        return len(self._attempts) <= _LATE_READS_MAX and self._states_bytes <= _STATES_BYTES_MAX // 2
+
+    def _states(self, attempt: _Attempt) -> list[KeyState]:
+        if attempt.uses_digests:
+            return [self._registers.get(attempt.read.key).durable, *attempt.fetched]
+        return attempt.fetched
+
+    # -- endings
+
+    def _give_up(self, attempt: _Attempt) -> None:
+        """End an attempt, and repeat or fail its read unless that is answered."""
+        self.end(attempt)
+        read, has_moved = attempt.read, attempt.has_moved or attempt.epoch != self._view.epoch
+        if attempt.is_answered:
+            return
+        if has_moved and self._batcher.now_s() < read.deadline_s:
+            # mark: eventual-read-follows-new-ring
+            self._rpcs.pause(partial(self._rpcs.errors.run, read.request, partial(self.request_states, read)), MOVED_S)
+        elif attempt.uses_digests:
+            # mark: eventual-digests-too-few
+            self.request_states(read)  # a batch of digests also fails because of another key
+        else:
+            # mark: eventual-read-loses-quorum
+            read.request.fail_no_quorum(self._peers, attempt.placement, read.r, is_write=False)
+
+    def end(self, attempt: _Attempt) -> None:
+        """Drop further replies to `attempt`, and release its states."""
+        if attempt in self._attempts:
+            del self._attempts[attempt]
+            self._states_bytes -= attempt.fetched_bytes
+            attempt.end()
+
+    def tick(self, now_s: float) -> None:
+        """End the attempts whose time is up, and hedge the fetches of the others."""
+        for attempt in list(self._attempts):
+            if attempt.until_s < now_s:
+                self.end(attempt)
+                if not attempt.is_answered:
+                    attempt.read.request.fail(codes.DEADLINE_EXCEEDED)
+            elif not (attempt.is_answered or attempt.replies.agree):
+                self._fetch(attempt, hedge=True)

@@ -1,0 +1,73 @@
+"""A quorum read repairs every replica that replies, and fetches only the values that it lacks (R31)."""
+
+from __future__ import annotations
+
+import pytest
+from schedule import Case, both_ways, catch, claim, finished, read_local, settle, watch, write
+from world import Call, World, name_of
+
+from kvnode.server import messages as m
+from kvnode.server.coordinator.eventual.read_fanout import LATE_REPLY_S
+from scripts.harness.simulator.mutants import majority_writes as mutants
+
+
+def with_stale(*stale: int) -> World:
+    world = World(3, is_repair_held=True)
+    write(world, b"old", 0, w=3)
+    for index in stale:
+        catch(world, m.Entry, target=index)
+    write(world, b"new", min({0, 1, 2} - set(stale)))
+    return world
+
+
+def get(world: World) -> Call:
+    return world.get("k", 0, strong=False, r=2)
+
+
+def get_many(world: World) -> Call:
+    return world.request(0, m.GetMany, [name_of("k")], 0, 2, 5000)
+
+
+@pytest.mark.reaches("eventual-read-compares-late-reply", "eventual-read-fetches-state")
+def a_reply_after_the_answer_leads_to_a_repair() -> None:
+    for read, stale in ((get, [2]), (get, [0, 2]), (get, [0, 1]), (get_many, [2]), (get_many, [0, 1])):
+        world = with_stale(*stale)
+        with world.silenced(2):
+            assert finished(world, read(world), 0).kind is not m.Failed
+            settle(world)
+        settle(world)
+        claim([read_local(world, at) for at in range(3)] == [b"new"] * 3, "a replica stays stale")
+        assert not world.hosts[0].node.reads.fanout._attempts
+
+
+test_holds, test_breaks_without_the_rule = both_ways(
+    [Case("R31", a_reply_after_the_answer_leads_to_a_repair, mutants.late_replies_are_dropped)]
+)
+
+
+@pytest.mark.parametrize(("stale", "fetches"), [([], 0), ([1], 0), ([1, 2], 0), ([0], 1)])
+def test_a_read_fetches_a_value_only_if_the_coordinator_lacks_it(stale, fetches) -> None:
+    world = with_stale(*stale)
+    fetched = watch(world, m.Read)
+    assert finished(world, get(world)).value == b"new"
+    assert len(fetched) == fetches
+
+
+def test_an_unanswered_fetch_goes_to_another_replica() -> None:
+    world = with_stale(0)
+    catch(world, m.Read, target=1)
+    with world.silenced(2):
+        call = get(world)
+        world.run()
+    assert finished(world, call, 0.2).value == b"new"
+
+
+def test_the_wait_for_a_late_reply_ends_and_frees_the_value() -> None:
+    world = with_stale(0)
+    catch(world, m.BatchReply, source=2)
+    fanout = world.hosts[0].node.reads.fanout
+    finished(world, get(world))
+    assert fanout._states_bytes
+    world.run(LATE_REPLY_S + 0.2)
+    assert not fanout._attempts
+    assert not fanout._states_bytes
