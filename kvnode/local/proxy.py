@@ -23,6 +23,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, cast
 
+from kvclient.net.resolver import connect_to_any, resolve
+
 BUFFER_BYTES_MAX: Final = 4 << 20
 CONNECT_TIMEOUT_S: Final = 5.0
 THROTTLE_INTERVAL_S: Final = 0.02
@@ -266,8 +268,10 @@ class Connection:
         try:
             await proxy.outbound.uncut.wait()
             await proxy.inbound.uncut.wait()
+            loop, (host, port) = asyncio.get_running_loop(), proxy.target
+            addresses = await resolve(host, CONNECT_TIMEOUT_S)
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                await asyncio.get_running_loop().create_connection(lambda: self.far, *proxy.target)
+                await connect_to_any(addresses, lambda ip: loop.create_connection(lambda: self.far, ip, port))
         except OSError:  # the target is not listening (TimeoutError is an OSError too)
             self.near.reset()
 
