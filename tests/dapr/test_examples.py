@@ -11,11 +11,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import httpx
 import pytest
 from gateways import Gateway, make_settings, run_gateway, run_gateway_process
-from processes import RealCluster
+from processes import RealCluster, kvnode
 
-from kvnode.local import statefile
+from kvnode.local import plan, statefile
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 PACKAGES_VARIABLE = "KVNODE_NODE_PACKAGES"
@@ -49,6 +50,25 @@ def need(*programs: str) -> None:
 def test_the_python_examples_run(gateway: Gateway, name: str) -> None:
     output = run(gateway, sys.executable, str(EXAMPLES / f"state_with_{name}.py"))
     assert "4 writers added 5 each" in output
+
+
+@pytest.mark.slow
+def test_one_command_starts_a_cluster_for_the_stateful_service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    config = plan.on_free_ports(plan.default(3))
+    plan.DEFAULT_CONFIG.write_text(config.to_toml())
+    monkeypatch.setenv("DAPR_HTTP_ENDPOINT", config.gateway.url)
+    try:
+        up = kvnode("up", "-d", "--store", "redis-store")
+        assert up.returncode == 0, up.stderr
+        assert max(map(len, up.stdout.splitlines())) <= 80
+        output = subprocess.check_output([sys.executable, EXAMPLES / "stateful_service.py"], text=True, timeout=120)
+        undeclared = httpx.get(f"{config.gateway.url}/v1.0/state/other/k", timeout=30)
+    finally:
+        kvnode("down")
+    for result in ("returns 40", "returns nothing", "[True, False]", "[409, 204]", "leave 30"):
+        assert result in output
+    assert undeclared.json()["errorCode"] == "ERR_STATE_STORE_NOT_FOUND"
 
 
 def test_the_curl_example_runs(gateway: Gateway) -> None:

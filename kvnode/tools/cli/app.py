@@ -468,11 +468,12 @@ def _print_processes(config: Config, reply: dict[str, Any], warn: Callable[[str]
     from kvnode.tools.admin import store_summary
 
     directory, children = _shortened(config.data_dir), statefile.parse_children(reply)
-    metrics = reply.get("metrics", {})
-    rows = [(child.id, child.state, child.address, child.pid or "-", metrics.get(child.id, "-")) for child in children]
-    _echo(output.table(("node", "state", "address", "pid", "metrics"), rows))
+    rows = [(child.id, child.state, child.address, child.pid or "-") for child in children]
+    _echo(output.table(("node", "state", "address", "pid"), rows))
     for line in store_summary.quorum_lines({name: asdict(store) for name, store in config.stores.items()}):
         _echo(line)
+    for name, url in reply.get("metrics", {}).items():
+        _echo(f"metrics of {name}: {url}")
     for child in children:
         if child.state != "serving":
             reason = reply["last_words"].get(child.id) or " and logged nothing"
