@@ -50,7 +50,7 @@ __all__ = [  # noqa: RUF022
     "BoundedAdd",
     # Send a request to one chosen node.
     "ClientRequest", "ConnectionPool", "EXPIRED", "Options", "Reply", "UNSENT",
-    # Replace the client's clock and randomness in a simulation.
+    # Read a clock that tests cannot freeze, or replace the client's clock and randomness in a simulation.
     "runtime",
 ]
 # fmt: on

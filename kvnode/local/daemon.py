@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from kvclient.errors import ConfigError
+from kvclient.internal import runtime
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.local import discovery, plan, statefile
@@ -66,12 +67,12 @@ def _wait_for_nodes(directory: Path, supervisor: subprocess.Popen[bytes], log: P
 
 
 def _wait_for_control(directory: Path, supervisor: subprocess.Popen[bytes], log: Path, log_from: int) -> None:
-    deadline = time.monotonic() + START_TIMEOUT_S
+    deadline = runtime.monotonic_s() + START_TIMEOUT_S
     while True:
         state = statefile.load(directory)
         if state is not None and state.pid == supervisor.pid:
             return
-        if supervisor.poll() is not None or time.monotonic() > deadline:
+        if supervisor.poll() is not None or runtime.monotonic_s() > deadline:
             raise _startup_error(supervisor, log, log_from)
         time.sleep(statefile.POLL_S)
 
@@ -101,9 +102,9 @@ def stop(directory: Path) -> list[str]:
         if statefile.is_supervised(directory) or not (orphans := _orphans(directory)):
             raise
         return statefile.stop_orphans(orphans, grace_s)
-    deadline = time.monotonic() + grace_s
+    deadline = runtime.monotonic_s() + grace_s
     while statefile.is_supervised(directory):
-        if time.monotonic() > deadline:
+        if runtime.monotonic_s() > deadline:
             raise LocalError(f"the supervisor of {directory} did not stop in {grace_s:g} s")
         time.sleep(statefile.POLL_S)
     return []

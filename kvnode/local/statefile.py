@@ -25,6 +25,7 @@ from typing import Any
 
 import msgspec
 
+from kvclient.internal import runtime
 from kvclient.net.files import read_json
 from kvnode.util import files, shell
 
@@ -321,9 +322,9 @@ def stop_orphans(nodes: tuple[NodeState, ...], timeout_s: float) -> list[str]:
 
 def wait_until_gone(nodes: tuple[NodeState, ...], timeout_s: float) -> bool:
     """Wait for these processes to exit. Return False if any is still running after `timeout_s`."""
-    deadline = time.monotonic() + timeout_s
+    deadline = runtime.monotonic_s() + timeout_s
     while any(node.is_alive for node in nodes):
-        if time.monotonic() > deadline:
+        if runtime.monotonic_s() > deadline:
             return False
         time.sleep(POLL_S)
     return True
