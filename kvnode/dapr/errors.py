@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from kvclient import AccessDenied, EtagMismatch, InvalidRequest, KvError, OperationRefused, OutcomeUnknown, Overloaded
+from kvclient.errors import Outcome
 
 DOMAIN = "dapr.io"
 RETRY_AFTER_S = 1
@@ -24,7 +25,6 @@ FAILURES_LISTED_MAX = 8
 NOT_SERVED = "this gateway serves only Dapr's state, lock and configuration APIs; the others need a Dapr sidecar"
 _TYPE = "type.googleapis.com/google.rpc."
 
-Outcome = Literal["not applied", "unknown", "applied", "partial"]
 Result = TypeVar("Result")
 
 
