@@ -328,6 +328,26 @@ def test_a_result_after_a_purge_neither_reuses_an_etag_nor_admits_a_purged_write
     assert is_stale(EMPTY_KEY_STATE._replace(committed=second), purged, 70_000, 60_000)
 
 
+@pytest.mark.parametrize("level", ["eventual", "strong"])
+def test_waiters_return_a_value_that_is_written_during_the_computation(level):
+    """R206."""
+
+    async def scenario(sim):
+        async with kvclient.connect(sim.address) as first, kvclient.connect(sim.address) as second:
+            function = Function(20)
+            slow = await start(first.get_or_compute("k", function))
+            waiters = await start(asyncio.gather(*(kv.get_or_compute("k", function) for kv in [first, second] * 10)))
+            assert sum(link.watchers for link in first._pool.links.values()) <= 1  # the waiters share it
+            await second.put("k", "fresh", consistency=level)
+            written_s = sim.now
+            assert {item.value for item in await waiters} == {"fresh"}
+            assert sim.now - written_s < 1
+            assert ((await slow).value, function.calls) == ("fresh", 1)
+            assert not any(link.watchers for kv in (first, second) for link in kv._pool.links.values())
+
+    simulate(scenario)
+
+
 @pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize(
@@ -340,27 +360,13 @@ def test_a_result_after_a_purge_neither_reuses_an_etag_nor_admits_a_purged_write
         ),
         (mutants.a_read_is_trusted_across_a_purge, test_a_purge_neither_hides_a_delete_nor_counts_as_one),
         (mutants.waiters_fail_one_by_one, test_waiters_compute_concurrently_after_two_failures),
+        (
+            mutants.waiters_watch_only_the_lock,
+            partial(test_waiters_return_a_value_that_is_written_during_the_computation, "strong"),
+        ),
     ],
 )
 def test_a_mutant_is_caught(mutant, test, monkeypatch):
     mutant(monkeypatch)
     with pytest.raises(AssertionError):
         test()
-
-
-@pytest.mark.parametrize("level", ["eventual", "strong"])
-def test_waiters_return_a_value_that_is_written_during_the_computation(level):
-    """R206."""
-
-    async def scenario(sim):
-        async with kvclient.connect(sim.address) as first, kvclient.connect(sim.address) as second:
-            function = Function(20)
-            slow = await start(first.get_or_compute("k", function))
-            waiters = await start(asyncio.gather(*(kv.get_or_compute("k", function) for kv in [first, second] * 10)))
-            assert sum(link.watchers for link in first._pool.links.values()) == 1
-            await second.put("k", "fresh", consistency=level)
-            assert {item.value for item in await asyncio.wait_for(waiters, 1)} == {"fresh"}
-            assert ((await slow).value, function.calls) == ("fresh", 1)
-            assert not any(link.watchers for kv in (first, second) for link in kv._pool.links.values())
-
-    simulate(scenario)

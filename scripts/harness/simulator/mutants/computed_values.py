@@ -54,3 +54,12 @@ def a_read_is_trusted_across_a_purge(patch: Patcher) -> None:
 
 def waiters_fail_one_by_one(patch: Patcher) -> None:
     patch.setattr(computed, "FAILURES_MAX", 1000)
+
+
+def waiters_watch_only_the_lock(patch: Patcher) -> None:
+    """A waiter does not notice that the key was written (R206)."""
+
+    async def ignore(*_: object) -> None:
+        pass
+
+    patch.setattr(computed.ComputeCalls, "_end_when_written", ignore)
