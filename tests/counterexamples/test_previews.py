@@ -278,3 +278,20 @@ async def test_a_window_lists_a_changed_key_whose_time_precedes_the_backup(world
     await shop.orders.put(KEYS[0], 0)
     shop.summary.snapshot_at = later = (await shop.orders.get(KEYS[0])).created_at + timedelta(seconds=1)
     assert list(await shop.preview(Window(later))) == KEYS[:1]
+
+
+@pytest.mark.parametrize(
+    ("kind", "values"), [("counter", [1, 2, 3]), ("set", [["a"], ["b"], ["c"]]), ("siblings", "abc")]
+)
+def test_a_strong_write_of_a_crdt_has_its_own_time_although_its_ballot_is_older(kind, values):
+    """R86."""
+
+    @inside(lambda: without_repair(kind=kind))
+    async def scenario(world):
+        shop = await Shop().open(world, values[0])
+        await shop.orders.put_many(dict.fromkeys(KEYS[:2], values[1]), raise_errors=True)
+        await asyncio.sleep(3)
+        await shop.orders.put(KEYS[0], values[2])
+        assert list(await shop.preview(Window(shop.summary.snapshot_at + timedelta(seconds=3)))) == KEYS[:1]
+
+    scenario()

@@ -80,6 +80,8 @@ class Origin(NamedTuple):
     """
     timestamp: int
     """The operation's hybrid logical clock (HLC) timestamp. It must exceed the timestamp of the current value."""
+    issued_ms: int = 0
+    """When the client issued a strong operation, whose `timestamp` can be as old as a cached promise (R19)."""
 
 
 class CrdtOp(NamedTuple):
@@ -153,7 +155,7 @@ def apply_op(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
     # Deletes are exempt: deleting a counter adds a subtotal that offsets the other actors.
     if new and op.operand and len(content) > op.bytes_max:
         raise LimitExceeded
-    return _pack(seen, content, origin.timestamp, _times(body, content, op, origin.timestamp))
+    return _pack(seen, content, origin.timestamp, _times(body, content, op, origin))
 
 
 def restored_body(tag: int, operands: list[Any], timestamp: int, times: tuple[int, int]) -> bytes:
@@ -223,7 +225,7 @@ def _apply_siblings(state: State, op: CrdtOp, actor: Actor, timestamp: int) -> t
 _KINDS: Final = {TAG_COUNTER: _apply_counter, TAG_SET: _apply_set, TAG_SIBLINGS: _apply_siblings}
 
 
-def _times(body: bytes, content: bytes, op: CrdtOp, timestamp: int) -> tuple[int, int]:
+def _times(body: bytes, content: bytes, op: CrdtOp, origin: Origin) -> tuple[int, int]:
     """Return a tuple of a CRDT value's expiry time and creation time after the operation `op`.
 
     An operation that leaves the value empty changes neither time, because a merge takes both times from the later
@@ -234,7 +236,8 @@ def _times(body: bytes, content: bytes, op: CrdtOp, timestamp: int) -> tuple[int
         return expires_ms, created_ms
     sets = op.action in (PUT, PUT_BESIDE) or body_is_absent(body)
     after_ms = op.expires_at_ms if sets else expires_ms
-    return after_ms, max(timestamp_to_ms(timestamp), created_ms + (after_ms != expires_ms))
+    written_ms = max(timestamp_to_ms(origin.timestamp), origin.issued_ms)
+    return after_ms, max(written_ms, created_ms + (after_ms != expires_ms))
 
 
 # -- Joins

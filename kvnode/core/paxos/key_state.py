@@ -74,14 +74,14 @@ class WorkingState:
         self.version = body_version(body)
         self.content = b"" if body_is_absent(body) else body_content(body)
 
-    def do(self, op: crdt.CrdtOp) -> bool:
+    def do(self, op: crdt.CrdtOp, created_at_ms: int = 0) -> bool:
         """Apply a CRDT operation to the key's value, and return whether the value changed.
 
         A CRDT attributes each operation to an actor, which is normally a replica. All Paxos rounds of the key share one
         actor id.
         """
         timestamp = max(ballot_timestamp(self.ballot), version_timestamp(self.version) + 1)
-        body = crdt.apply_op(self.body, op, crdt.Origin(0, 0, timestamp))
+        body = crdt.apply_op(self.body, op, crdt.Origin(0, 0, timestamp, created_at_ms))
         if body == self.body:
             return False
         self.take(body)
@@ -134,7 +134,7 @@ class WorkingState:
         - ADDED: an integer add succeeded. The returned version then also carries the sum.
         """
         if (op := steps[0].crdt_op) is not None:
-            return self._merge(steps[0], op)
+            return self._merge(steps[0], op, created_at_ms)
         content, changed, total = self.content, False, None
         expires_at_ms = expiry_ms(self.body) if content else 0
         for step in steps:
@@ -183,7 +183,7 @@ class WorkingState:
             return self.body == PURGE_PLACEHOLDER and not self.is_anchored
         return self.version == self.settled_version
 
-    def _merge(self, step: Edit, op: crdt.CrdtOp) -> tuple[int, Version]:
+    def _merge(self, step: Edit, op: crdt.CrdtOp, created_at_ms: int) -> tuple[int, Version]:
         """Check the precondition of `step`, and apply the CRDT operation `op` to the key (R87).
 
         Return the outcome code for the deduplication table, and the new version.
@@ -193,7 +193,7 @@ class WorkingState:
         ):
             return dedup.REFUSED, NO_VERSION_PADDED
         try:
-            is_changed = self.do(op)
+            is_changed = self.do(op, created_at_ms)
         except crdt.LimitExceeded:
             return dedup.REFUSED, NO_VERSION_PADDED
         return (dedup.APPLIED, self.version) if is_changed else (dedup.UNCHANGED, NO_VERSION_PADDED)
