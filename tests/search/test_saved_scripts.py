@@ -15,7 +15,7 @@ from scripts.harness.search.runner import EXCEPTION, Runner
 from scripts.harness.search.script import parse
 
 SCRIPTS = {file.stem: file.read_text("utf-8") for file in sorted(Path(__file__).with_name("scripts").glob("*.txt"))}
-MUTANTS = [(name, mutant) for name, text in SCRIPTS.items() for mutant in re.findall(r"# mutant: (\w+)", text)]
+MUTANTS = [(name, mutant) for name, text in SCRIPTS.items() for mutant in re.findall(r"# mutant: (\S+)", text)]
 
 
 @pytest.fixture(scope="module")

@@ -72,7 +72,7 @@ class Call:
 
     def end(self, key: str, result: Item | KvError | None = None) -> None:
         """Record the item that an operation read or wrote, or its error."""
-        if isinstance(result, kvclient.InvalidRequest | kvclient.InternalError):
+        if isinstance(result, kvclient.InvalidRequest) or type(result) is KvError:  # the latter wraps a client's bug
             raise result
         if isinstance(result, kvclient.EtagMismatch) and result.key == key:
             self.end_with(key, *_value_and_etag(result.current), result=False)

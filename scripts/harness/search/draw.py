@@ -58,13 +58,17 @@ def draw_start(rng: Random) -> Start:
 
 
 class Draw:
-    """The random choices of one scenario."""
+    """The random choices of one scenario. As in swarm testing, it favours one level, one call and one kind of fault."""
 
     def __init__(self, scenario: Scenario, rng: Random) -> None:
         self._scenario, self._rng = scenario, rng
         self._cluster, self._start, self._faults = scenario.cluster, scenario.cluster.start, scenario.holds.active
         self._nodes = self._cluster.names[: self._start.nodes]
         self._may_change_ring = len(self._cluster.names) > self._start.n
+        self._levels = (*_LEVELS, *[rng.choice(_LEVELS)] * len(_LEVELS))
+        self._calls = {name: kind.weight for name, kind in CALLS.items()}
+        self._calls[self._weighted(self._calls)] += 20
+        self._event_chance, self._hold_chance = rng.choice(((0.05, 0.1), (0.05, 0.7), (0.15, 0.5), (0.35, 0.3)))
 
     def _chance(self, probability: float) -> bool:
         return self._rng.random() < probability
@@ -83,10 +87,10 @@ class Draw:
             fault = rng.choice(list(self._faults))
             is_reset = (">" in fault or "~" in fault) and self._chance(0.35)
             step = Step("reset" if is_reset else "release", fault, ms=self._weighted(_WAITS_MS))
-        elif self._chance(0.16):
+        elif self._chance(self._event_chance):
             step = replace(self._event(), ms=self._weighted(_WAITS_MS))
         else:
-            step = self._with_lag(self._call(self._any_call(), self._client()))
+            step = self._with_lag(self._call(self._weighted(self._calls), self._client()))
         return replace(step, jitter=rng.randrange(100))
 
     def _event(self) -> Step:
@@ -105,9 +109,6 @@ class Draw:
             return Step("resize", value=self._rng.randint(2, len(self._cluster.names)), by=by)
         return Step("leave", self._rng.choice(owners).name, by=by)
 
-    def _any_call(self) -> str:
-        return str(self._weighted({name: kind.weight for name, kind in CALLS.items()}))
-
     def _client(self) -> str:
         """Draw a client. One whose node reaches no other would mostly just wait."""
         earlier = [step.by for step in self._scenario.steps if step.by and not step.by.startswith("reader")]
@@ -116,12 +117,12 @@ class Draw:
         linked = [node for node in self._nodes if self._peers(node) or self._chance(0.2)]
         return f"{self._rng.choice(('zone', 'only'))}-{self._rng.choice(linked or self._nodes)}"
 
-    def _call(self, name: str, by: str) -> Step:
+    def _call(self, name: str, by: str, condition_chance: float = 0.2) -> Step:
         rng, kind, number = self._rng, CALLS[name], len(self._scenario.steps) + 1
         keys = rng.sample(KEYS, 2) if kind.keys == 2 else ["b" if self._chance(0.03) else "a"]
-        row, level = self._cluster.rows(keys[0]).get(_node_of(by)), rng.choice(_LEVELS)
+        row, level = self._cluster.rows(keys[0]).get(_node_of(by)), rng.choice(self._levels)
         copies = rng.randint(1, 2 if self._may_change_ring else self._start.n)
-        is_conditional = "parts" in kind.fields or self._chance(0.25)
+        is_conditional = "parts" in kind.fields or self._chance(condition_chance)
         drawn: dict[str, Any] = {
             "value": 100 * number,
             "amount": number,
@@ -143,7 +144,7 @@ class Draw:
         needs_one = "w" in CALLS[step.name].fields and step.level is None and step.expect is None
         needed = (step.w or self._start.w) - 1 if needs_one else len(self._cluster.owners()) // 2
         links = tuple(f"{node}>{peer}" for peer in peers[: max(0, len(peers) - needed)])
-        return self._rng.choices((step, replace(step, hold=links), replace(step, delay=links)), (3, 2, 1))[0]
+        return self._rng.choices((step, replace(step, hold=links), replace(step, delay=links)), (3, 3, 1))[0]
 
     def _peers(self, node: str) -> list[str]:
         """Return the other replicas that would answer `node` now."""
@@ -157,8 +158,8 @@ class Draw:
 
     def chooser(self, step: Step) -> Chooser:
         """Return the function that decides which points of `step` are held."""
-        chance = self._rng.choice((0.1, 0.2) if step.name == "wait" else (0, 0, 0, 0.04, 0.1, 0.2))
-        requests, late_request = count(1), self._rng.choice((2, 2, 3, 4)) if self._chance(0.2) else 0
+        chance = self._rng.choice((0.05, 0.1, 0.2)) if step.name == "wait" or self._chance(self._hold_chance) else 0
+        requests, late_request = count(1), self._rng.choice((2, 2, 3, 4)) if chance and self._chance(0.3) else 0
         held: list[tuple[str, str]] = []
 
         def is_held(place: str, kind: str) -> bool:
@@ -189,8 +190,8 @@ class Draw:
         if is_last or self._chance(0.4):
             for node in rng.sample(self._nodes, len(self._nodes)):
                 if node in rows and self._peers(node) and is_outdated(exposed_body(rows[node])):
-                    if self._chance(0.5):
-                        return self._call(self._any_call(), f"only-{node}")
+                    if self._chance(0.6):
+                        return self._call(self._weighted(self._calls), f"only-{node}", condition_chance=0.7)
                     by = f"reader-{node}" if self._chance(0.7) else self._scenario.steps[-1].by or f"zone-{node}"
                     return self._call(rng.choice(("get", "get", "get_many")), by)
         return None

@@ -11,9 +11,11 @@ from scripts.harness.simulator.patching import Patcher
 
 
 def find_mutant(name: str) -> Callable[[Patcher], None]:
-    """Return the patch with this name, whether or not the registry lists it. Raises ValueError."""
-    from scripts.harness.simulator.mutants.registry import BY_NAME
+    """Return the patch with this name, whether or not the registry lists it; "A+B" applies two. Raises ValueError."""
+    from scripts.harness.simulator.mutants.registry import BY_NAME, combine
 
+    if "+" in name:
+        return combine(*map(find_mutant, name.split("+")))
     if name in BY_NAME:
         return BY_NAME[name].apply
     for module in iter_modules(__path__):

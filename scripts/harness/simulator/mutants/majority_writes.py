@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvnode.core.eventual_write import version_to_exceed
+from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.quorum import Voters
 from kvnode.core.read_quorum import must_include_strong_writes
 from kvnode.server.cluster.replica_counts import ReplicaCounts
@@ -24,6 +25,19 @@ def majority_write_ignores_proposals_and_intents(patch: Patcher) -> None:
 
 def majority_read_ignores_proposals(patch: Patcher) -> None:
     patch.setattr(quorum_reads, "may_miss_strong_write", lambda states, body: False)
+
+
+def majority_read_gives_up_on_an_intent(patch: Patcher) -> None:
+    """The read waits a second for the transaction, as a read of a minority does, and then returns the old value."""
+    on_quorum = quorum_reads.QuorumReads._on_quorum
+
+    def mutated(reads: Any, read: Any, placement: Any, states: Any, body: bytes) -> None:
+        with Patcher() as inner:
+            if any(map(has_write_intent, states)):
+                inner.setattr(quorum_reads, "must_include_strong_writes", lambda voters, r, store_w: False)
+            on_quorum(reads, read, placement, states, body)
+
+    patch.setattr(quorum_reads.QuorumReads, "_on_quorum", mutated)
 
 
 def read_ignores_the_stores_w(patch: Patcher) -> None:
