@@ -46,7 +46,7 @@ class Cluster:
 
     def __init__(self, start: Start) -> None:
         self.start = start
-        store = StoreConfig(replicas=start.n, w=start.w, r=start.r, gc_grace_s=60)
+        store = StoreConfig(replicas=start.n, q1=start.q1, q2=start.q2, w=start.w, r=start.r, gc_grace_s=60)
         self.names = [f"n{number + 1}" for number in range(start.nodes + start.spares)]
         nodes = [NodeConfig(name, "127.0.0.1", 7401 + at, zone=name) for at, name in enumerate(self.names)]
         config = Config("sim", tuple(nodes[: start.nodes]), Path(), 1, {"default": store}, Limits(tree_leaves_max=4096))

@@ -50,11 +50,12 @@ _CALLS_MS: Final = {20: 3, 150: 12, 400: 3, 1500: 1}
 
 
 def draw_start(rng: Random) -> Start:
-    """Draw a start state with another cluster size, N, W or R."""
+    """Draw a start state with another cluster size, N, W, R or Paxos quorums."""
     nodes, spares, n = rng.choice(_SHAPES)
     w = rng.randint(1, n)
     w, r = (1, 1) if nodes > n and rng.random() < 0.7 else (w, rng.choice((n + 1 - w, n + 1 - w, rng.randint(1, n))))
-    return replace(rng.choice(STARTS), nodes=nodes, spares=spares, n=n, w=w, r=r)
+    q2 = rng.randint(2, n) if nodes + spares == n and rng.random() < 0.3 else 0
+    return replace(rng.choice(STARTS), nodes=nodes, spares=spares, n=n, w=w, r=r, q1=q2 and n + 1 - q2, q2=q2)
 
 
 class Draw:

@@ -125,7 +125,7 @@ def _simpler(script: Script, at: int) -> Iterator[Script]:
     start, steps = script
     if at < 0:
         plain = replace(start, state="absent" if start.state == "absent" else "value", key="a", level="strong")
-        starts = (replace(plain, state="absent"), plain, replace(start, w=1, r=1))
+        starts = (replace(plain, state="absent"), plain, replace(start, w=1, r=1), replace(start, q1=0, q2=0))
         yield from (Script(other, steps) for other in starts if other != start)
     elif at < len(steps):
         yield Script(start, steps[:at] + steps[at + 1 :])

@@ -30,6 +30,7 @@ from scripts.harness.simulator.violation import fail_check
 CONVERGENCE_S: Final = 45
 """The time after the last fault within which the replicas must agree on the last write."""
 CLOCK_OFFSET_MS: Final = 200
+_CLOCK_ERROR_S: Final = 2.5 * CLOCK_OFFSET_MS / 1000
 _AFTER_CALL_S: Final = 0.002
 """The pause after a call. The slower replicas receive its requests meanwhile, but not its commit notification."""
 _START: Final = ExtraRule("start", "Every call follows the start state.", lambda a, b: a.client == "start")
@@ -41,14 +42,15 @@ class Scenario:
     def __init__(self, cluster: Cluster, holds: Holds) -> None:
         self.cluster, self.holds, self._world = cluster, holds, cluster.world
         self._played: list[tuple[Step, list[str]]] = []
-        self.setup = Setup(cluster.start.n, clock_error_s=2.5 * CLOCK_OFFSET_MS / 1000, extra_rules=(_START,))
+        start = cluster.start
+        self.setup = Setup(start.n, start.q1, start.q2, clock_error_s=_CLOCK_ERROR_S, extra_rules=(_START,))
         self.on_step: Callable[[Step], None] | None = None
         self._recorder = Recorder(self.now_ns)
         self._sessions = {name: client.session() for name, client in cluster.clients.items()}
         self._calls: dict[int, Call] = {}
         self._tasks: list[asyncio.Task[None]] = []
         for key, item in cluster.items.items():
-            ttl_ms = int(key == "a" and cluster.start.state == "expiring")
+            ttl_ms = int(key == "a" and start.state == "expiring")
             self._recorder.ok(self._recorder.invoke("start", "write", key, item.value, ttl_ms=ttl_ms), etag=item.etag)
 
     def now_ns(self) -> int:

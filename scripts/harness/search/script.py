@@ -34,6 +34,9 @@ class Start(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
     n: int = 3
     w: int = 1
     r: int = 1
+    q1: int = 0
+    q2: int = 0
+    """0 stands for a majority."""
 
 
 class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
