@@ -46,7 +46,7 @@ class Call:
         """Record the start of an operation, which is strong unless `fields` say otherwise."""
         step = self.step
         ttl_ms = KEEP_TTL if step.ttl == "keep" else 1000 * (step.ttl or 0)
-        fields = {"client": step.by, "session": step.by if step.level == "session" else "", "ttl_ms": ttl_ms} | fields
+        fields = {"client": step.by, "session": step.by if step.level == "session" else "", "ttl_ms": ttl_ms, **fields}
         self._open[key] = self._recorder.invoke(f=f, key=key, value=value, **fields)
         self.indexes.append(self._open[key])
 

@@ -95,7 +95,7 @@ def format_line(line: Start | Step) -> str:
 
 def format_script(script: Script, comments: Mapping[int, str]) -> str:
     """Return the text of a script. `comments` has the index of a step as its key."""
-    lines = [format_line(line) for line in (script.start, *script.steps)]
+    lines = [format_line(script.start), *map(format_line, script.steps)]
     return "".join(
         f"{line}  # {comments[at]}\n" if at in comments else f"{line}\n" for at, line in enumerate(lines, -1)
     )
