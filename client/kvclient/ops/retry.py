@@ -68,6 +68,7 @@ from kvclient.wire.client_messages import (
     Mutate,
     Write,
 )
+from kvclient.wire.status import NO_QUORUM
 from kvclient.wire.values import Version
 
 REFUSALS_MAX = 2
@@ -121,7 +122,11 @@ class Failover:
 
     def note(self, link: NodeConnection | None, reply: Reply) -> KvError:
         """Record a failed attempt and return it as an exception."""
-        self._last = error = make_error(link, reply)
+        error = self._timeout(link) if link is not None and reply is EXPIRED else make_error(link, reply)
+        # A node that is cut off reports all the others as missing, so another node's report says more.
+        is_cut_off = link is not None and link.health.degraded == NO_QUORUM
+        if not (is_cut_off and isinstance(error, QuorumUnreachable) and isinstance(self._last, QuorumUnreachable)):
+            self._last = error
         if _log.isEnabledFor(logging.DEBUG):
             _log.debug("a request for %r did not succeed: %r", self._name.replace(b"\0", b"/").decode(), str(error))
         self._again, self._was_lost = None, reply is LOST
@@ -139,6 +144,24 @@ class Failover:
             if isinstance(reply, Failed) and isinstance(error, DeadlineExceeded | ClockSkew):
                 link.resync_clock()  # the deadline has not passed locally, so the node's clock may have jumped
         return error
+
+    def _timeout(self, link: NodeConnection) -> KvError:
+        """Return the error for a timeout at `link`, whose node may be healthy and waiting for another replica."""
+        suspects = self.suspects()
+        others = [name for name in suspects or self._replica_names() if name != link.name]
+        if link.name in suspects or not others:
+            return make_error(link, EXPIRED)
+        return DeadlineExceeded(f"the request timed out at {link.name}, which may be waiting for {' or '.join(others)}")
+
+    def suspects(self) -> list[str]:
+        """Return the replicas of the key that this client cannot reach, or that report a problem."""
+        healthy = {link.name for link in self._context.router.replicas(self._name) if not link.health.degraded}
+        return [name for name in self._replica_names() if name not in healthy]
+
+    def _replica_names(self) -> list[str]:
+        table = self._context.router.table
+        owners = table.preference[table.partition(self._name)][: table.copies(self._name)]
+        return sorted(table.names[index] for index in owners)
 
     async def next(self) -> NodeConnection:
         """Wait for any backoff, and return the connection for the next attempt. Raises KvError to end the retries."""
@@ -538,7 +561,9 @@ class WriteRetryLoop:
         """Build the OutcomeUnknown to raise when `error` ends a write that may have been applied."""
         remedy = "retry with its operation id" if self.operation_id else "read the key to check"
         is_once = isinstance(self.message, Merge)  # a repeated CRDT operation would be applied twice
-        reason = f"the write may or may not be applied ({_cause_of_doubt(error)})"
+        suspects = ", ".join(self._failover.suspects())
+        cause = _cause_of_doubt(error) + (f"; unreachable or degraded: {suspects}" if suspects else "")
+        reason = f"the write may or may not be applied ({cause})"
         unknown = OutcomeUnknown(f"{reason}: {remedy}", self.operation_id, retryable=not is_once)
         if self.operation_id:
             unknown.reason = reason

@@ -222,7 +222,9 @@ class Request:
 
 
 def describe_no_quorum(peers: Peers, placement: Placement, needed: int) -> str:
-    """Return an error message with the number of reachable replicas and the names of those that are down.
+    """Return an error message with the number of reachable replicas and the names of the others.
+
+    It also names this node, which cannot tell whether they are down or it is cut off.
 
     Returns "" if `needed` of the current replicas are connected, because the failure then has another cause.
     """
@@ -231,9 +233,10 @@ def describe_no_quorum(peers: Peers, placement: Placement, needed: int) -> str:
     reachable, needed = len(replicas) - len(down), min(needed, len(replicas))
     if reachable >= needed:
         return ""
-    subject = f"{down[0]} is" if len(down) == 1 else f"{', '.join(down[:-1])} and {down[-1]} are"
+    missing = down[0] if len(down) == 1 else f"{', '.join(down[:-1])} or {down[-1]}"
+    local = peers.view.names[peers.view.local]
     total = f"{len(replicas)} replica{'' if len(replicas) == 1 else 's'}"
-    return f"no quorum: {reachable} of {total} reachable, {needed} needed ({subject} down)"
+    return f"no quorum: {reachable} of {total} reachable, {needed} needed ({local} cannot reach {missing})"
 
 
 def no_quorum_result(description: str) -> Result:

@@ -684,7 +684,8 @@ class SocketLink(asyncio.Protocol):
         if not self._is_greeted:
             self._greeting_s += elapsed_s
             if self._greeting_s >= limits.handshake_timeout_s:
-                return Refusal(codes.PROTOCOL_ERROR, f"no handshake within {limits.handshake_timeout_s:g} s")
+                code = codes.PEER_SILENT if self.is_dialled else codes.PROTOCOL_ERROR  # silence is not a rejection
+                return Refusal(code, f"no handshake within {limits.handshake_timeout_s:g} s")
         if self._frame_s >= limits.frame_timeout_s:
             return Refusal(codes.PROTOCOL_ERROR, f"a frame was not completed within {limits.frame_timeout_s:g} s")
         if (chunks := self._chunks_out) is not None and chunks.pings_ns:

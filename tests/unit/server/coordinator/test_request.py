@@ -61,7 +61,7 @@ def test_a_no_quorum_error_gives_the_counts_and_the_nodes_that_are_down(
     world.crash(2)
     call = send(world)
     world.run(0.1)
-    expected = f"no quorum: 1 of 3 replicas reachable, {needed} needed (n2 and n3 are down)"
+    expected = f"no quorum: 1 of 3 replicas reachable, {needed} needed (n1 cannot reach n2 or n3)"
     assert (call.code, call.reply.text) == ("quorum-unreachable", expected + "; the write was not applied" * is_write)
 
 
@@ -69,7 +69,7 @@ def test_a_no_quorum_error_names_a_single_node_that_is_down() -> None:
     world = World(3)
     world.crash(2)
     text = reply(world, world.get("k", 0, strong=False, r=3)).text
-    assert text == "no quorum: 2 of 3 replicas reachable, 3 needed (n3 is down)"
+    assert text == "no quorum: 2 of 3 replicas reachable, 3 needed (n1 cannot reach n3)"
 
 
 def test_a_node_that_cannot_forward_reports_the_quorum_that_the_request_needs() -> None:

@@ -536,7 +536,7 @@ async def test_peer_without_welcome_is_closed_after_the_handshake_timeout() -> N
     async with open_dialer() as one:
         remote = await one.call()
         one.timers.advance(Limits().handshake_timeout_s + 1)
-        assert await remote.receive_all() == [Goodbye("protocol", "no handshake within 5 s")]
+        assert await remote.receive_all() == [Goodbye("silent", "no handshake within 5 s")]
         await one.idle()
         assert one.handler.received == []
 
