@@ -9,6 +9,7 @@ from __future__ import annotations
 import codecs
 import io
 import json
+import os
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -42,6 +43,8 @@ STYLES = {
 }
 _NUMERIC = re.compile(r"-|(>=|[+-])?[0-9][0-9.,]*(%| [A-Za-z]{1,3})?")
 _NOT_ASCII = re.compile(r"[^\x00-\x7f]+")
+_WORD = re.compile(r" *(?:`[^`]*`|[^ ])+")
+"""Matches a word and the spaces before it. A command in backticks is one word, so that it can be copied."""
 _UNITS = ((1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"))
 _ESCAPE = "kvnode.escape"
 """The name under which `_escape` is registered as a codec error handler."""
@@ -109,14 +112,31 @@ def echo(text: str = "", *, err: bool = False) -> None:
     click.echo(text, stream if err and hasattr(stream, "rich_proxied_file") else None, err=err, color=True)
 
 
+def wrapped(text: str, stream: IO[str]) -> str:
+    """Break a line of prose between words if `stream` is a terminal that is too narrow, and indent the continuation."""
+    try:
+        width = os.get_terminal_size(stream.fileno()).columns if is_terminal(stream) else 0
+    except OSError:
+        width = 0
+    if not 0 < width < len(text):
+        return text
+    lines = [""]
+    for word in _WORD.findall(text):
+        if lines[-1] and len(lines[-1] + word) > width:
+            lines.append(f"  {word.lstrip()}")
+        else:
+            lines[-1] += word
+    return "\n".join(lines)
+
+
 def line(text: str) -> None:
     """Print `text` to stdout as one sanitized line, also in a pipe. Use this for text that contains names."""
-    echo(sanitize_line(text))
+    echo(wrapped(sanitize_line(text), sys.stdout))
 
 
 def notice(message: str) -> None:
     """Print a warning or other notice to stderr as one line, prefixed with "kvnode: "."""
-    echo(f"kvnode: {sanitize_line(message)}", err=True)
+    echo(wrapped(f"kvnode: {sanitize_line(message)}", sys.stderr), err=True)
 
 
 def confirm(question: str, *, abort: bool = False) -> bool:
@@ -130,7 +150,9 @@ def paragraphs(parts: Iterable[str]) -> SafeText:
     Each part is sanitized to a single line, so that an untrusted name in it cannot forge another line. A part that is
     already `SafeText`, such as a table, stays unchanged.
     """
-    return SafeText("\n".join(part if isinstance(part, SafeText) else sanitize_line(part) for part in parts))
+    return SafeText(
+        "\n".join(part if isinstance(part, SafeText) else wrapped(sanitize_line(part), sys.stdout) for part in parts)
+    )
 
 
 _to_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
@@ -173,11 +195,10 @@ def _rich_table(headers: Sequence[str], rows: Rows, may_transpose: bool) -> str:
 
     console = Console(file=sys.stdout)
     made = rich_table(headers, rows)
-    if (
-        may_transpose
-        and rows
-        and console.measure(made, options=console.options.update(width=1000)).minimum > console.width
-    ):
+    unlimited = console.options.update(width=1000)
+    if console.measure(made, options=unlimited).maximum > console.width:
+        made.show_edge = made.pad_edge = False  # four more columns, before a cell has to fold
+    if may_transpose and rows and console.measure(made, options=unlimited).minimum > console.width:
         transposed = list(zip(headers, *rows, strict=True))
         made = rich_table([str(cell) for cell in transposed[0]], transposed[1:])
     with console.capture() as capture:

@@ -268,7 +268,8 @@ def _fail(message: str, code: int) -> int:
     if logs.is_kept() and not output.is_terminal(sys.stderr):
         logging.getLogger("kvnode").critical("%s", message)
     else:
-        output.echo(f"kvnode: {message}", err=True)  # it may have several lines, such as the end of a log
+        first, *log = f"kvnode: {message}".split("\n")
+        output.echo("\n".join([output.wrapped(first, sys.stderr), *log]), err=True)
     return code
 
 
@@ -471,7 +472,7 @@ def _print_processes(config: Config, reply: dict[str, Any], warn: Callable[[str]
     rows = [(child.id, child.state, child.address, child.pid or "-") for child in children]
     _echo(output.table(("node", "state", "address", "pid"), rows))
     for line in store_summary.quorum_lines({name: asdict(store) for name, store in config.stores.items()}):
-        _echo(line)
+        _echo(output.wrapped(line, sys.stdout))
     for name, url in reply.get("metrics", {}).items():
         _echo(f"metrics of {name}: {url}")
     for child in children:

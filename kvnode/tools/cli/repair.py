@@ -105,7 +105,7 @@ def _progress_text(nodes: list[Stats]) -> str:
     repaired = sum(stats.get("repaired", 0) for stats in nodes)
     unbuilt = [stats["node"] for stats in nodes if stats.get("trees", 1.0) < 1.0]
     waiting = f", still building hash trees on {', '.join(unbuilt)}" if unbuilt else ""
-    return f"of {ranges} ranges, {repaired} keys repaired{waiting}"
+    return f"of {ranges} ranges, {output.counted(repaired, 'key')} repaired{waiting}"
 
 
 async def _poll(found: target.Target, at: int, store: str, begin: int) -> Stats:

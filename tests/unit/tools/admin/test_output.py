@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import sys
 
 import pytest
@@ -76,3 +77,14 @@ def test_escape_sequences_in_untrusted_text_never_reach_a_terminal(
 def test_piped_output_is_not_escaped(capsys: pytest.CaptureFixture[str]) -> None:
     output.echo("k\x1b[2J")
     assert capsys.readouterr().out == "k\x1b[2J\n"
+
+
+def test_a_narrow_terminal_splits_no_word_command_or_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    screen, text = Screen(), "n1 is down: start it with `kvnode restart n1`"
+    screen.fileno = lambda: 1
+    monkeypatch.setattr(os, "get_terminal_size", lambda *_: os.terminal_size((34, 24)))
+    assert output.wrapped(text, screen) == "n1 is down: start it with\n  `kvnode restart n1`"
+    assert output.wrapped(text, io.StringIO()) == text
+    monkeypatch.setattr(sys, "stdout", screen)
+    monkeypatch.setenv("COLUMNS", "34")
+    assert "127.0.0.1:7401" in output.table(("node", "address", "data"), [("n1", "127.0.0.1:7401", "289.9 KiB")])
