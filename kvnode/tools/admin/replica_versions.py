@@ -32,6 +32,7 @@ class ReplicaVersions:
         self._shown = {replica["node"]: replica["shows"] for replica in replied}
         # A tombstone that is ready for removal counts as no key, and later writes may have lower versions (R38).
         self._settled = {each["committed"]["etag"] for each in replied if each.get("settled") and each["committed"]}
+        self.are_most_down = 2 * len(replied) < len(replicas)
         self._names = _short_names(sorted(set(map(self.version, self._shown.values())) - {ABSENT_VERSION}))
         self._operations = Counter[str]()
         for copy in self._shown.values():
@@ -49,12 +50,14 @@ class ReplicaVersions:
         return parse_etag(copy["etag"]) or ABSENT_VERSION
 
     def state(self, node: str) -> str:
-        """Return "current", "stale" or "down"."""
+        """Return "current", "stale" or "down". While most replicas are down, "unknown" replaces "current"."""
         if node not in self._shown:
             return "down"
         if self._operations:  # the versions of a CRDT are not ordered
-            return "stale" if self.missing_operations(node) else "current"
-        return "stale" if any(self.version(self._shown[node]) < each for each in self._names) else "current"
+            is_stale = self.missing_operations(node) > 0
+        else:
+            is_stale = any(self.version(self._shown[node]) < each for each in self._names)
+        return "stale" if is_stale else "unknown" if self.are_most_down else "current"
 
     def name(self, node: str) -> str:
         """Return the short name of a replica's version: the time of its write, or a CRDT's number of operations."""

@@ -43,6 +43,7 @@ _NODE_FIELDS = (
     "hints",
     "repairs",
     "read_repairs",
+    "syncs",
 )
 
 

@@ -177,15 +177,16 @@ def _transactions(stats: Stats) -> Iterator[str]:
 
 
 def _agreement(stats: Stats, versions: ReplicaVersions) -> str:
-    nodes = [replica["node"] for replica in stats["replicas"]]
+    nodes = sorted(replica["node"] for replica in stats["replicas"])
     down, stale = ([node for node in nodes if versions.state(node) == state] for state in ("down", "stale"))
     verdict = "agree on the value, but differ in their Paxos state" if stats["differ"] else "agree"
     if stale:
         verdict = f"differ: {', '.join(stale)} {'is' if len(stale) == 1 else 'are'} stale"
     if not down:
         return f"the replicas {verdict}"
-    others = f"; the others {verdict}" if len(nodes) - len(down) > 1 else ""
-    return f"{', '.join(down)} did not reply, and may have a newer version{others}"
+    is_comparable = len(nodes) - len(down) > 1 and not versions.are_most_down
+    others = f"; the others {verdict}" if is_comparable else ", so a newer version may exist"
+    return f"{', '.join(down)} did not reply{others}"
 
 
 def _eventual(stats: Stats, versions: ReplicaVersions) -> str:

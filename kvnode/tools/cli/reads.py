@@ -255,8 +255,9 @@ def count(prefix: str, cluster: ClusterOptions, complete: bool | None, as_json: 
 def explain(key: str, cluster: ClusterOptions, as_json: bool) -> None:
     """Show the version and value of KEY on each replica, and what `get` would return. No replica is repaired.
 
-    A replica is stale if another has a newer version. A version is shown as the time of its write, in UTC. If the times
-    do not show the order, the versions are also numbered, and #1 is the oldest.
+    A replica is stale if another has a newer version. Otherwise it is current, or unknown while most replicas are down.
+    A version is shown as the time of its write, in UTC. If the times do not show the order, the versions are also
+    numbered, and #1 is the oldest.
 
     After a strong operation, the Paxos state follows. A committed value is known to be chosen, and an accepted one is
     not yet. Ballots order the rounds; b1 is the oldest one shown. A replica rejects those below its promised ballot.

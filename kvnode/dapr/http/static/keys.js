@@ -2,10 +2,11 @@
 // The URL's fragment names the store, the prefix and the open key, so links and the Back button work.
 
 import { $, escaped, exact, fill, html, request, show, showEach, size } from "./common.js";
-import { refreshReplicas, showReplicas } from "./replicas.js";
+import { followReplicas, showReplicas } from "./replicas.js";
 
 const INDENT_MAX = 20; // levels; without a limit, formatted text grows with the square of the depth
 const FOLLOWED_KEYS_MAX = 20; // the list of a larger store is read only on request
+const FOLLOWED_BYTES_MAX = 64 * 1024; // a larger value is not polled, because each query sends it between its replicas
 const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\[\s*\]|\{\s*\}|[[\]{},:]|\s+/g;
 const FOLDER = /.*?(?:[/:]|\|\|)|.+/gs;
 
@@ -41,6 +42,7 @@ function layOut(text, isIndented) {
 }
 
 const abridged = (etag) => etag.replace(/A{12,}/, "…"); // a run of zeros would push the distinctive part out of view
+const isLarge = (item) => item?.bytes > FOLLOWED_BYTES_MAX;
 const folderOf = (key) => key.match(/^.*(?:[/:]|\|\|)/s)?.[0] ?? "";
 const reveal = (id) => $(id).scrollIntoView({ block: "nearest" });
 const report = (id, kind, text) => show(fill($(id), { class: kind }), text);
@@ -93,7 +95,7 @@ function drawSizes() {
 export function refreshKeys(state) {
   sizes = state.sizes;
   drawSizes();
-  refreshReplicas();
+  if (!isLarge(opened)) followReplicas(state.nodes);
   const before = keyCount;
   keyCount = state.usage?.stores.find(({ store }) => store === listing.store)?.keys;
   if (keyCount !== before) relist();
@@ -102,7 +104,7 @@ export function refreshKeys(state) {
 // -- the list
 
 function relist() {
-  if (listing.page && keyCount <= FOLLOWED_KEYS_MAX) list(listing);
+  if (listing.page && keyCount <= FOLLOWED_KEYS_MAX && !rows.some(isLarge)) list(listing);
 }
 
 /** Show the replicas of a key, and notice when its newest version changes. */
@@ -131,7 +133,7 @@ function drawRows() {
   });
   const isAll = tokens.length === 1 && !page.token;
   const none = !isAll ? `Page ${tokens.length} is empty now.` : prefix ? "No key that you may read starts with this prefix." : "This store has no keys that you may read.";
-  report("keys-note", page.error ? "bad" : "quiet", page.error?.message ?? (rows.length ? `Page ${tokens.length}` : none));
+  report("keys-note", page.error ? "bad" : "quiet", page.error?.message ?? (rows.length ? `Page ${tokens.length}, as of ${page.time}` : none));
 }
 
 function drawPath({ store, prefix }) {
@@ -147,9 +149,9 @@ async function list({ store, prefix, tokens }) {
   drawSizes();
   const page = await json("keys", { store, prefix, token: tokens.at(-1), folders: $("folders").checked }).catch((error) => ({ keys: [], error }));
   if (listing !== next) return; // a later search has begun
-  [listing.page, rows] = [page, page.keys];
+  [listing.page, rows] = [{ ...page, time: new Date().toLocaleTimeString() }, page.keys];
   drawRows();
-  const first = rows.find((row) => row.key);
+  const first = rows.find((row) => row.key && !isLarge(row));
   if (!opened && first) watch(store, first.key);
   $("new").hidden = !page.may_create;
   $("earlier").disabled = tokens.length < 2;

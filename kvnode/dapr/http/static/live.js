@@ -137,7 +137,7 @@ function drawNodes({ nodes, has_faults, quorums, survives }) {
     show(row.querySelector(".state"), stateOf(node));
     show(row.querySelector(".cause"), node.degraded);
     show(row.querySelector(".address"), node.address);
-    show(row.querySelector(".zone"), node.zone ? `zone ${/^[\w.-]+$/.test(node.zone) ? node.zone : JSON.stringify(node.zone)}` : "");
+    show(row.querySelector(".zone"), node.zone ? `, zone ${/^[\w.-]+$/.test(node.zone) ? node.zone : JSON.stringify(node.zone)}` : "");
     const p99 = number(node.p99_ms);
     show(row.querySelector("dl"), ...figures({ keys: number(node.keys), data: size(node.bytes), "requests/s": number(node.ops_per_s), "p99 ms": p99 }));
     row.querySelector(".faults").hidden = !has_faults;

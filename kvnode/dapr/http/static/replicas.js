@@ -2,8 +2,10 @@
 
 import { $, exact, html, request, show } from "./common.js";
 
-const TONES = { current: "good", stale: "warn", down: "bad" };
+const TONES = { current: "good", stale: "warn", unknown: "warn", down: "bad" };
+const IDLE_UPDATES = 15; // between two queries while no node reports a change
 
+let activity, idleUpdates;
 let shown = null; // the store and the key, whether a query is pending, and what to call with the newest ETag
 
 const items = (lines) => lines.map((line) => html("li", {}, line));
@@ -27,7 +29,15 @@ export function showReplicas(store, key, onNewest) {
   refreshReplicas();
 }
 
-export async function refreshReplicas() {
+/** Query again if `nodes` suggest a change. Queries count as requests, so an idle cluster gets few of them. */
+export function followReplicas(nodes) {
+  const before = activity;
+  activity = JSON.stringify(nodes.map((node) => [node.state, node.degraded, node.peers, node.syncs, node.keys, node.repairs, node.read_repairs]));
+  idleUpdates = activity === before ? idleUpdates + 1 : -1; // one more query follows, because commits arrive late
+  if (idleUpdates % IDLE_UPDATES <= 0) refreshReplicas();
+}
+
+async function refreshReplicas() {
   const mine = shown;
   if (!mine || mine.isPending) return;
   mine.isPending = true;

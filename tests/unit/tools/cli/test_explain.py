@@ -58,7 +58,7 @@ def test_each_replica_has_a_state_a_version_and_a_value() -> None:
         "n1 stale 06:11:33.439 3",
         "n2 current 06:11:35.439 4",
         "n3 down - (no connection)",
-        "n3 did not reply, and may have a newer version; the others differ: n1 is stale",
+        "n3 did not reply; the others differ: n1 is stale",
         "get (R=1) asks n1, and returns 3",
     ]
 
@@ -77,6 +77,11 @@ def test_each_replica_has_a_state_a_version_and_a_value() -> None:
 )
 def test_short_versions_always_show_their_order(older, newer, names) -> None:
     assert explain_lines(older, newer)[2:4] == [f"n1 stale {names[0]} a", f"n2 current {names[1]} b"]
+
+
+def test_no_replica_is_called_current_while_most_are_down() -> None:
+    lines = explain_lines(written("n1", 0, "3"), *({"node": name, "error": "no reply"} for name in ("n2", "n3")))
+    assert (lines[2], lines[5]) == ("n1 unknown 06:11:33.439 3", "n2, n3 did not reply, so a newer version may exist")
 
 
 def test_a_tombstone_that_is_being_purged_is_not_the_newest_version() -> None:
