@@ -68,7 +68,7 @@ async def test_the_majority_serves_during_a_partition_and_the_minority_catches_u
 @pytest.mark.slow
 async def test_a_distant_zone_does_not_erase_an_earlier_quorum_put(proxied: Any) -> None:
     """R212. The put returns before it has reached n1, which holds a cached promise."""
-    slow = {"links": [["n1", "n2"], ["n1", "n3"]], "delay_ms": 20, "jitter_ms": 0, "bytes_per_s": 0}
+    slow = {"links": [["n2", "n1"], ["n3", "n1"]], "delay_ms": 30, "jitter_ms": 0, "bytes_per_s": 0}
     await asyncio.to_thread(statefile.send_request, proxied.directory, 30, do="slow", **slow)
     async with (
         kvclient.connect(proxied.addresses, zone="zone1", timeout=20) as far,
