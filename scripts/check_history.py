@@ -28,11 +28,12 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is import
 from kvnode.util.sanitize import sanitize_line
 from scripts.harness.checkers import timeline
 from scripts.harness.checkers.check import check_history
+from scripts.harness.checkers.guarantees import STEPS_MAX
 from scripts.harness.checkers.history import HistoryError, Operation, load
 from scripts.harness.checkers.keyed import NEVER_NS, returned_ns
 from scripts.harness.checkers.operation import describe
 from scripts.harness.checkers.report import Finding, Report
-from scripts.harness.checkers.search import STEPS_MAX
+from scripts.harness.checkers.rules import Setup
 
 PRINTED_MAX = 5
 """Maximum number of findings printed to the terminal. The HTML page and the JSON report contain all of them."""
@@ -46,9 +47,23 @@ STYLES = {"violated": "bold red", "holds": "green", "unknown": "yellow"}
 @click.option(
     "--html", type=click.Path(path_type=Path, dir_okay=False), help="Write an HTML timeline of each violation."
 )
-@click.option("--steps", default=STEPS_MAX, show_default=True, help="Linearizability search budget per key.")
-def main(file: Path, keys: tuple[str, ...], as_json: bool, html: Path | None, steps: int) -> None:
+@click.option("--steps", default=STEPS_MAX, show_default=True, help="Search budget per key.")
+@click.option("--replicas", type=click.IntRange(1), default=3, show_default=True, help="The store's N.")
+@click.option("--q1", type=click.IntRange(1), help="The store's q1, unless it is a majority.")
+@click.option("--q2", type=click.IntRange(1), help="The store's q2, unless it is a majority.")
+def main(
+    file: Path,
+    keys: tuple[str, ...],
+    as_json: bool,
+    html: Path | None,
+    steps: int,
+    replicas: int,
+    q1: int | None,
+    q2: int | None,
+) -> None:
     """Load a history, check it, and print the report."""
+    if max(q1 or 0, q2 or 0) > replicas:
+        raise click.UsageError(f"--q1 and --q2 must be at most --replicas, which is {replicas}")
     console = Console(stderr=as_json)
     try:
         operations = load(file)
@@ -67,7 +82,7 @@ def main(file: Path, keys: tuple[str, ...], as_json: bool, html: Path | None, st
     if not operations:
         console.print(_text(f"{file} contains no operations: nothing to check", "red"))
         sys.exit(2)
-    report = check_history(operations, steps_max=steps)
+    report = check_history(operations, Setup(replicas, q1 or 0, q2 or 0), steps_max=steps)
     if html is not None:
         html.write_text(timeline.page(report, operations, f"The history {file.name}"), encoding="utf-8")
     if as_json:

@@ -44,7 +44,7 @@ else:
 
 from kvnode import is_compiled
 from kvnode.util.sanitize import sanitize
-from scripts.harness.checkers.promises import describe_write_results
+from scripts.harness.promise_workload import describe_write_results
 from scripts.harness.simulator import catches
 from scripts.harness.simulator.aimed import describe_hits
 from scripts.harness.simulator.batch_counts import describe_batches

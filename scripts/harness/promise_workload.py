@@ -1,26 +1,30 @@
 """A workload that mixes levels, TTLs, `touch`, `incr`, `pop`, conditions and deletes on one key.
 
-It records each call for `checkers.promises`. The simulator, the chaos script and the upgrade test share it, so it must
-also run with the client of the previous release.
+The simulator, the chaos script and the upgrade test share it, so it must also run with the previous release's client.
 
-A client runs *patterns*: short sequences of calls on one key, which is its own, a shared one or a new one. A harness
-that cannot see purges, after which versions start anew (R38), replaces the keys before then, with `lifetime_s`.
+A client runs *patterns*: short sequences of calls on one key, which is its own, a shared one or a new one. A long run
+replaces the keys after `lifetime_s`, which keeps their histories short.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, cast
 
-from kvclient import EtagMismatch, InvalidRequest, Item, Kv, KvError, OperationRefused, OutcomeUnknown, Store
+from kvclient import Kv, OutcomeUnknown
 from kvclient.operation_ids import parse_operation_id
-from kvclient.wire.values import NO_VERSION, Version
-from scripts.harness.checkers.promise_history import DEPENDENT, Call, Found, Function, Level
+from scripts.harness.call_log import CallLog, Level
+from scripts.harness.checkers.keyed import value_after
+from scripts.harness.checkers.operation import KEEP_TTL, Function, Operation, Value
 
+Call = Literal["get", "put", "delete", "touch", "incr", "pop", "keep", "cas", "create", "drop"]
+"""The kinds of call. "keep" is a put with `ttl="keep"`, and "drop" is a delete on condition of an ETag."""
+DEPENDENT: Final[tuple[Call, ...]] = ("touch", "incr", "pop", "keep", "cas", "create", "drop")
+_RECORDED_AS: Final = {"get": "read", "put": "write", "keep": "write", "drop": "delete"}
 PREFIX: Final = "p"
 """The usual start of the workload's keys."""
 SHARED_KEYS: Final = 2
@@ -38,7 +42,7 @@ HANDED_OVER_MAX: Final = 64
 class Step(NamedTuple):
     """One call of a pattern, and the pause before it."""
 
-    f: Function
+    f: Call
     level: Level = "strong"
     ttl_s: float = 0.0
     pause_s: float = 0.0
@@ -98,26 +102,11 @@ PATTERNS: Final[dict[str, Pattern]] = {
 _MAJORITY_LEVELS: Final[tuple[Level, ...]] = ("two", "quorum", "quorum", "quorum once", "strong", "strong")
 _NAMED_PATTERNS: Final[dict[str, Pattern]] = {
     **PATTERNS,
-    "overwrite": lambda rng: [_write(rng)._replace(level=rng.choice(_MAJORITY_LEVELS))],
+    "overwrite": lambda rng: [_write(rng)._replace(level=rng.choice(_MAJORITY_LEVELS)), Step("get")],
     "read majority": lambda rng: [Step("get", "quorum")],
 }
-"""Also the patterns that run only on request. "overwrite" reads nothing, so the client's token does not order it."""
+"""Also the patterns that run only on request. "overwrite" writes first, so the client's token does not order it."""
 _ON_NEW_KEYS: Final = ("undo", "abandon", "hand over")
-
-
-def level_options(replicas: int) -> dict[Level, dict[str, Any]]:
-    """Return the arguments of a call at each level. `replicas` is the R and W of the level "all"."""
-    return {
-        "default": {},
-        "once": {"exactly_once": False},
-        "any": {"w": "any"},
-        "two": {"r": 2, "w": 2},
-        "all": {"r": replicas, "w": replicas},
-        "quorum": {"consistency": "quorum"},
-        "quorum once": {"consistency": "quorum", "exactly_once": False},
-        "session": {"consistency": "session"},
-        "strong": {"consistency": "strong"},
-    }
 
 
 class PromiseWorkload:
@@ -133,18 +122,17 @@ class PromiseWorkload:
         prefix: str = PREFIX,
     ) -> None:
         """`epoch_s` is the Unix time at which `clock_s` was 0, and `replicas` is the R and W of the level "all"."""
-        self.calls: list[Call] = []
+        self.log = CallLog(clock_s, replicas)
         self._clock_s, self._epoch_s, self._rng, self._lifetime_s = clock_s, epoch_s, rng, lifetime_s
         self._prefix = prefix
-        self._options = level_options(replicas)
-        self._items: dict[tuple[str, str], Item] = {}
-        """An item that each client has received for each key, which supplies the ETag of its conditions."""
+        self._etags: dict[tuple[str, str], str] = {}
+        """An ETag that each client has received for each key, which it uses in conditions."""
         self._handed_over: deque[tuple[str, str, int]] = deque(maxlen=HANDED_OVER_MAX)
 
     @property
     def keys(self) -> list[str]:
         """All keys that were used."""
-        return sorted({call.key for call in self.calls})
+        return sorted({call.key for call in self.log.operations})
 
     async def operate(self, kv: Kv, client: str, pattern: str, timeout_s: float) -> None:
         """Make the calls of one of `PATTERNS`."""
@@ -167,94 +155,75 @@ class PromiseWorkload:
             self._handed_over.remove(chosen := self._rng.choice(waiting))
             return chosen[1:]
         if pattern in _ON_NEW_KEYS:
-            return f"{self._prefix}{generation}/{client}/{len(self.calls)}", generation
+            return f"{self._prefix}{generation}/{client}/{len(self.log)}", generation
         name = client if self._rng.random() < 0.4 else self._rng.randrange(SHARED_KEYS)
         return f"{self._prefix}{generation}/{name}", generation
 
-    async def read_finally(self, kv: Kv, key: str, timeout_s: float, level: Level = "strong") -> Call:
+    @property
+    def deadlines_s(self) -> dict[Value, float]:
+        """For the value of each strong write with an unknown outcome, when nodes stop proposing it (R24)."""
+        return {
+            call.value: parse_operation_id(error.operation_id).deadline_ms / 1000 - self._epoch_s + 0.001
+            for call, _, _, error in self.log.failures
+            if call.is_strong and call.value and isinstance(error, OutcomeUnknown) and error.operation_id
+        }
+
+    async def read_finally(self, kv: Kv, key: str, timeout_s: float, level: Level = "strong") -> Operation:
         """Read a key's final state. Unless `level` is "all", the replicas must have converged."""
-        call = await self.call(kv, "final", key, Step("get", level), timeout_s)
-        call.is_final = call.outcome == "applied"
-        return call
+        return await self.call(kv, "final", key, Step("get", level), timeout_s, is_final=True)
 
-    async def call(self, kv: Kv, client: str, key: str, step: Step, timeout_s: float) -> Call:
+    async def call(
+        self, kv: Kv, client: str, key: str, step: Step, timeout_s: float, *, is_final: bool = False
+    ) -> Operation:
         """Make one call and record it."""
-        held = self._items.get((client, key))
-        f = "create" if held is None and step.f in ("cas", "drop") else step.f
-        call = Call(client, key, f, step.level, self._clock_s(), ttl_s=step.ttl_s)
-        if f in ("put", "keep", "cas", "create"):
-            call.value = self._new_number()
-        self.calls.append(call)
-        # The API does not return the version of a tombstone or of a touch. A session for this call alone records it,
-        # and passes it on to the client's own table, which is the one that eventual calls use (R50).
-        session = kv.session()
-        store = session.store("default", consistency="eventual")
-        options = {**self._options[step.level], "timeout": min(timeout_s, step.timeout_s)}
-        try:
-            item = await self._send(store, call, held, options)
-        except (EtagMismatch, OperationRefused) as refusal:
-            item, call.outcome = refusal.current, "refused"
-        except KvError as error:
-            self._record_error(call, error)
-            return call
-        call.ended_s, version = self._clock_s(), _real(session._seen.version(f"default\0{key}".encode()))
-        if call.f == "get" or call.outcome == "refused":
-            call.found = Found(None if item is None else item.value, version)
-        else:
-            call.version = version
-        if item is not None and (held is None or self._rng.random() < 0.7):  # some conditions use an outdated ETag
-            self._items[client, key] = item
+        held = self._etags.get((client, key))
+        name = "create" if held is None and step.f in ("cas", "drop") else step.f
+        # The numbers are so large that neither a value nor a sum occurs twice.
+        value = self._rng.randrange(1, 1 << 48) if name in ("put", "keep", "cas", "create", "incr") else None
+        f, etag = cast(Function, _RECORDED_AS.get(name, name)), held if name in ("cas", "drop") else None
+        ttl_ms = KEEP_TTL if name == "keep" else round(step.ttl_s * 1000)
+        with self.log.calling(client, f, {key: value}, step.level, etag=etag, ttl_ms=ttl_ms, is_final=is_final) as (
+            index,
+        ):
+            await self._send(kv, self.log[index], self.log.options[step.level], min(timeout_s, step.timeout_s))
+        call = self.log[index]
+        if call.saw_etag and (held is None or self._rng.random() < 0.7):  # some conditions use an outdated ETag
+            self._etags[client, key] = call.saw_etag
         return call
 
-    def _new_number(self) -> int:
-        """Return a number so large that neither it nor a sum with it occurs twice."""
-        return self._rng.randrange(1, 1 << 48)
-
-    async def _send(self, store: Store, call: Call, held: Item | None, options: dict[str, Any]) -> Item | None:
-        """Make the call, set its outcome and what it acted on, and return the key's item if the reply has one."""
-        key, ttl, timeout = call.key, call.ttl_s or None, options["timeout"]
-        item, is_applied = None, True
+    async def _send(self, kv: Kv, call: Operation, options: dict[str, Any], timeout_s: float) -> None:
+        log, index, key = self.log, call.index, call.key
+        ttl: Any = "keep" if call.ttl_ms == KEEP_TTL else call.ttl_ms / 1000 or None
+        if call.is_dependent:
+            options = {"create": True} if call.f == "create" else {"etag": call.etag}
         match call.f:
-            case "get":
-                item = await store.get(key, **{name: each for name, each in options.items() if name != "w"})
-            case "put":
-                item = await store.put(key, call.value, ttl=ttl, **options)
+            case "read":
+                options = {name: each for name, each in options.items() if name != "w"}
+                log.returned(index, await kv.get(key, timeout=timeout_s, **options))
             case "delete":
-                await store.delete(key, **options)
+                await kv.delete(key, timeout=timeout_s, **options)
+                log.ok(index)
             case "touch":
-                is_applied = await store.touch(key, ttl or "never", timeout=timeout)
-            case "keep":
-                item = await store.put(key, call.value, ttl="keep", timeout=timeout)
+                log.ok(index, result=await kv.touch(key, ttl or "never", timeout=timeout_s))
             case "incr":
-                item = await store.incr(key, amount := self._new_number(), ttl=ttl, timeout=timeout)
-                call.value, call.found = item.value, Found(item.value - amount or None, None)
+                log.returned(index, await kv.incr(key, cast(int, call.value), ttl=ttl, timeout=timeout_s))
             case "pop":
-                popped = await store.pop(key, timeout=timeout)
-                is_applied = popped is not None
-                call.found = None if popped is None else Found(popped.value, popped.version)
-            case "create":
-                item = await store.put(key, call.value, create=True, ttl=ttl, timeout=timeout)
-                call.found = Found(None, None)
-            case "cas" | "drop":
-                assert held is not None
-                if call.f == "cas":
-                    item = await store.put(key, call.value, etag=held.etag, ttl=ttl, timeout=timeout)
-                else:
-                    await store.delete(key, etag=held.etag, timeout=timeout)
-                call.found = Found(held.value, held.version)
-        call.outcome = "applied" if is_applied else "refused"
-        return item
-
-    def _record_error(self, call: Call, error: KvError) -> None:
-        call.ended_s, call.error, call.is_invalid = self._clock_s(), str(error), isinstance(error, InvalidRequest)
-        call.outcome = "not applied" if error.outcome == "not applied" or call.f == "get" else "unknown"
-        if isinstance(error, OutcomeUnknown) and error.operation_id:
-            call.deadline_s = parse_operation_id(error.operation_id).deadline_ms / 1000 - self._epoch_s + 0.001
+                popped = await kv.pop(key, timeout=timeout_s)
+                log.ok(index, None if popped is None else popped.value, result=popped is not None)
+            case _:
+                log.returned(index, await kv.put(key, call.value, ttl=ttl, timeout=timeout_s, **options))
 
 
-def _real(version: Version) -> Version:
-    """Return `version`, or none for the zeros of a record that only holds a deduplication table (R23)."""
-    return version if any(version) else NO_VERSION
+def count_write_results(operations: Sequence[Operation]) -> Counter[str]:
+    """Count the acknowledged writes whose value is the final state of their key, and the others."""
+    finals = {(call.key, call.saw) for call in operations if call.is_final and call.is_ok}
+    writes = ((call.key, value_after(call)) for call in operations if call.is_ok and call.may_change)
+    return Counter("survived" if write in finals else "replaced or removed" for write in writes)
+
+
+def describe_write_results(write_results: Mapping[str, int]) -> str:
+    """Return the result of `count_write_results` as a sentence."""
+    return f"{sum(write_results.values())} acknowledged writes, of which {write_results.get('survived', 0)} survived"
 
 
 def patterns(rng: random.Random) -> Iterator[str]:

@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from math import inf
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,8 +24,8 @@ from kvnode import config
 from kvnode.local import statefile
 from kvnode.local.plan import free_ports
 from kvnode.server.storage.offline import read_stopped
-from scripts.harness.checkers import promises
-from scripts.harness.checkers.promise_history import Conditions, Kind, Outage
+from scripts.harness.checkers.guarantees import first_violation
+from scripts.harness.checkers.rules import CLOCK_ERROR_S, Setup
 
 BEFORE = "0.6.0"
 NAMES = ("n1", "n2", "n3")
@@ -85,9 +85,10 @@ def test_a_cluster_is_upgraded_and_rolled_back_under_load(
             assert program.returncode == 0
     for version in (BEFORE, now):
         calls = pickle.loads((tmp_path / f"calls-{version}.pickle").read_bytes())
-        report = promises.check_promises(calls, Conditions([Outage(Kind.OTHER, -inf, inf, inf)]))
-        assert report.write_results[promises.SURVIVED]
-        assert [f"{each.check}: {each}" for each in report.breaches] == []
+        assert any(call.is_final and call.saw for call in calls)
+        # On a node of release 0.6, a strong call may miss a quorum write.
+        calls = [call if call.is_strong else replace(call, mode="eventual", copies=None) for call in calls]
+        assert first_violation(calls, Setup(clock_error_s=CLOCK_ERROR_S)) is None
 
 
 @pytest.mark.slow

@@ -100,10 +100,11 @@ async def save_competing_writes(kv: Kv) -> None:
 
     async def read_some() -> None:
         for key in keys:
-            assert (await MIXED.read_finally(kv, key, 60, "all")).is_final
+            assert (await MIXED.read_finally(kv, key, 60, "all")).is_ok
 
     await asyncio.gather(*(read_some() for _ in range(16)))
-    Path(f"calls-{OWN}.pickle").write_bytes(pickle.dumps(MIXED.calls))
+    assert not [failure for failure in MIXED.log.failures if isinstance(failure.error, kvclient.InvalidRequest)]
+    Path(f"calls-{OWN}.pickle").write_bytes(pickle.dumps(MIXED.log.operations))
 
 
 async def main(cluster: str) -> None:

@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
 from kvclient import Kv, KvError
 from scripts.harness.aimed_workload import AimedWorkload, Start
-from scripts.harness.chaos.cluster import CACHE, CACHE_BYTES, GC_GRACE_S, LostDisk
-from scripts.harness.checkers.single_writer import KeyCall, RunConditions
+from scripts.harness.chaos.cluster import CACHE, CACHE_BYTES, GC_GRACE_S
 
 _EPISODES_PER_S: Final = 8
 _WAITS_S: Final = (0.0, GC_GRACE_S + 1.0, GC_GRACE_S + 1.0, 2 * GC_GRACE_S + 3.0)
@@ -41,15 +39,3 @@ async def run_episodes(
             store, start = rng.choice(_STARTS)
             group.create_task(workload.run_episode(kv.store(store), observer.store(store), start, wait_for_step))
             await asyncio.sleep(rng.expovariate(_EPISODES_PER_S))
-
-
-def conditions(lost: Sequence[LostDisk]) -> RunConditions:
-    """Return what is known about a chaos run. No period counts as healthy, because the machine may be busy."""
-
-    def may_be_lost(write: KeyCall) -> bool:
-        # The nemesis does not wait for these keys to be replicated.
-        periods = ((disk.since_ns / 1e9 - GC_GRACE_S, disk.until_ns / 1e9) for disk in lost)
-        is_eventual = write.level not in ("strong", "session")
-        return is_eventual and any(since_s < write.ended_s and write.began_s < until_s for since_s, until_s in periods)
-
-    return RunConditions(lambda *_: False, lambda *_: False, lambda write: write.store == CACHE, may_be_lost)

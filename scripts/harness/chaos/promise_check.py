@@ -1,4 +1,4 @@
-"""Describe the faults of a chaos run to the checker of the default level's promises (`checkers.promises`)."""
+"""Describe the faults of a chaos run to the checker (`checkers.outages`)."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ from math import inf
 from typing import Final
 
 from scripts.harness.chaos.run import RunLog, Window
-from scripts.harness.chaos.workload import PROMISE_KEYS_S
-from scripts.harness.checkers.promise_history import ONE_COPY, Call, Conditions, Kind, Outage
+from scripts.harness.checkers.outages import Conditions, Kind, Outage
 
 KINDS: Final = {
     "kill-one": Kind.UNREACHABLE,
@@ -29,26 +28,18 @@ RECOVERY_S: Final = 5.0
 
 
 def conditions(run_log: RunLog) -> Conditions:
-    """Return the outages, clock faults and lost disks of a run."""
+    """Return what is known about the outages of a run."""
     slowdown = max((window.slowdown for window in run_log.windows), default=1.0)
-    clock_faults = [window for window in run_log.windows if any("clock" in each.resources for each in window.nemeses)]
+    until_s = clocks_wrong_s(run_log)
+    deadlines_s = {value: at_s for value, at_s in run_log.deadlines_s.items() if at_s < until_s}
+    outages = [_outage(window) for window in run_log.windows]
+    return Conditions(outages, run_log.replicas, SPREAD_S * slowdown, DETECT_S * slowdown, deadlines_s)
 
-    def is_lost(write: Call) -> bool:
-        # The nemesis does not wait for these keys to be replicated, so all that are still in use may be affected.
-        periods = ((lost.since_ns / 1e9 - PROMISE_KEYS_S, lost.until_ns / 1e9) for lost in run_log.lost)
-        has_one_copy = write.level in ONE_COPY or (write.outcome == "unknown" and not write.is_strong)
-        return has_one_copy and any(since_s < write.ended_s and write.began_s < until_s for since_s, until_s in periods)
 
-    return Conditions(
-        [_outage(window) for window in run_log.windows],
-        SPREAD_S * slowdown,
-        DETECT_S * slowdown,
-        clocks_wrong_s=min((window.begin_ns / 1e9 for window in clock_faults), default=inf),
-        is_purged=True,
-        is_lost=is_lost,
-        replicas=run_log.replicas,
-        q2=run_log.replicas // 2 + 1,
-    )
+def clocks_wrong_s(run_log: RunLog) -> float:
+    """Return the time of a run's first clock fault, or infinity."""
+    windows = (window for window in run_log.windows if any("clock" in each.resources for each in window.nemeses))
+    return min((window.begin_ns / 1e9 for window in windows), default=inf)
 
 
 def _outage(window: Window) -> Outage:

@@ -132,7 +132,8 @@ def _violation(run_log: RunLog, check: CheckResult, violation: Violation) -> str
     """Render one violation: the guarantee, the observed behaviour, and a timeline of the operations involved."""
     picture = ""
     if violation.finding is not None:
-        others = [operation for operation in run_log.operations if operation.key == violation.key]
+        operations = (*run_log.operations, *run_log.promise_calls, *run_log.aimed_calls)
+        others = [operation for operation in operations if operation.key == violation.key]
         is_open = " open" if len(violation.finding.evidence) <= SHOWN_MAX else ""
         drawn = timeline.figures(violation.finding, others)
         picture = f"<details{is_open}><summary>operations involved</summary>{drawn}</details>"

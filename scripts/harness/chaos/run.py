@@ -13,6 +13,7 @@ from typing import Final
 import kvclient
 from kvclient import Kv
 from kvnode.tools.admin import probe
+from scripts.harness.call_log import Failure
 from scripts.harness.chaos import membership
 from scripts.harness.chaos.cluster import ChaosCluster, LocalError, LostDisk, NodeExit
 from scripts.harness.chaos.convergence import CONVERGE_S, Convergence, wait_for_convergence
@@ -24,9 +25,7 @@ from scripts.harness.chaos.repair_stats import RepairCounts, RepairTracker
 from scripts.harness.chaos.schedule import Plan
 from scripts.harness.chaos.workload import FailedOperation, FailedRead, Load
 from scripts.harness.checkers.history import Recorder
-from scripts.harness.checkers.operation import Operation
-from scripts.harness.checkers.promise_history import Call
-from scripts.harness.checkers.single_writer import KeyCall
+from scripts.harness.checkers.operation import Operation, Value
 
 Log = Callable[[str], None]
 AFTER_FAULTS: Final = "after the last fault"
@@ -77,12 +76,16 @@ class RunLog:
     operations: list[Operation] = field(default_factory=list)
     crdt_history: dict[str, CrdtHistory] = field(default_factory=dict)
     """The operations on each CRDT key."""
-    replicas: int = 0
+    replicas: int = 3
     """The N of the default store, whose quorums are majorities."""
-    promise_calls: list[Call] = field(default_factory=list)
+    promise_calls: list[Operation] = field(default_factory=list)
     """The calls of `promise_workload`."""
-    aimed_calls: list[KeyCall] = field(default_factory=list)
+    aimed_calls: list[Operation] = field(default_factory=list)
     """The calls of `aimed_workload`."""
+    failed_calls: list[Failure] = field(default_factory=list)
+    """The calls of these two workloads that raised an error."""
+    deadlines_s: dict[Value, float] = field(default_factory=dict)
+    """See `PromiseWorkload.deadlines_s`."""
     transactions: int = 0
     """Number of multi-key transactions."""
     txn_violation: str = ""
@@ -97,8 +100,6 @@ class RunLog:
     """The results of probing nodes with full disks."""
     canaries: list[Probe] = field(default_factory=list)
     """How sick nodes affected the canary clients."""
-    single_copy: set[int] = field(default_factory=set)
-    """History indexes of the eventual writes that waited for only one replica."""
     lost: list[LostDisk] = field(default_factory=list)
     failures: list[FailedOperation] = field(default_factory=list)
     unsettled: list[str] | None = None
@@ -158,15 +159,17 @@ async def run(cluster: ChaosCluster, run_log: RunLog, recorder: Recorder, client
     await load.read_finally()
     run_log.operations = recorder.operations
     run_log.crdt_history = load.keys.crdt_history
-    run_log.promise_calls, run_log.replicas = load.promises.calls, cluster.replicas
-    run_log.aimed_calls = load.aimed.calls
+    run_log.promise_calls, run_log.replicas = load.promises.log.operations, cluster.replicas
+    run_log.aimed_calls = list(load.aimed.history(lambda *_: False))  # the machine may be too busy to list a key
+    run_log.failed_calls = [*load.promises.log.failures, *load.aimed.log.failures]
+    run_log.deadlines_s = load.promises.deadlines_s
     run_log.failed_reads = load.failed_reads
     run_log.txn_violation, run_log.transactions = (
         load.txn_violation,
         len(load.ledger.transactions) + len(load.ledger.balances),
     )
     run_log.unexpected_exits = cluster.unexpected_exits()
-    run_log.single_copy, run_log.lost, run_log.failures = load.single_copy, cluster.lost, load.failures
+    run_log.lost, run_log.failures = cluster.lost, load.failures
     run_log.failures += [
         FailedOperation(round(at_s * 1e9), f"a transaction: {message}", needs_majority_only=False)
         for at_s, message in load.ledger.failures

@@ -2,7 +2,7 @@
 
 In addition to the findings of the history checkers, these are violations:
 
-- The default level breaks one of its promises (`checkers.promises`).
+- The default level breaks one of its promises (`checkers.outages`).
 - A node exits unexpectedly or does not recover.
 - The cluster is unavailable although a majority is healthy.
 - One sick node makes calls fail, or makes many of them slow.
@@ -21,20 +21,23 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from math import inf
 from typing import Final, NamedTuple
 
+from scripts.harness.aimed_workload import store_of
 from scripts.harness.availability import SETTLE_S
-from scripts.harness.chaos import client_stats, evicting, promise_check
-from scripts.harness.chaos.cluster import REPLICAS_MAX
+from scripts.harness.chaos import client_stats, promise_check
+from scripts.harness.chaos.cluster import CACHE, GC_GRACE_S, REPLICAS_MAX
 from scripts.harness.chaos.convergence import KeyReplicas
 from scripts.harness.chaos.nemeses.base import MAJORITY_SERVES, NO_FAILURES, NO_STRONG_FAILURES
 from scripts.harness.chaos.run import RunLog, Window
-from scripts.harness.chaos.workload import TIMEOUT_S, FailedOperation, FailedRead
+from scripts.harness.chaos.workload import PROMISE_KEYS_S, TIMEOUT_S, FailedOperation, FailedRead
 from scripts.harness.checkers.check import check_history
+from scripts.harness.checkers.guarantees import violations
 from scripts.harness.checkers.operation import Operation
-from scripts.harness.checkers.promises import check_promises, describe_write_results
 from scripts.harness.checkers.report import Finding
-from scripts.harness.checkers.single_writer import check_single_writer
+from scripts.harness.checkers.rules import CLOCK_ERROR_S, WRONG_CLOCK_ERROR_S, Setup
+from scripts.harness.promise_workload import count_write_results, describe_write_results
 
 WORK_S_MAX: Final = 2.0
 """Allowed gap between strong successes, beyond the client timeout `TIMEOUT_S`, while a majority is healthy.
@@ -113,10 +116,10 @@ def check_run(run_log: RunLog) -> Verdict:
     unexpected_exits = [Violation(node_exit.node, node_exit.message) for node_exit in run_log.unexpected_exits]
     errors = [Violation("cluster", message) for message in run_log.errors]
     nodes = f"{run_log.nodes} nodes"
-    excused = _excused(run_log)
+    excused = sum(_is_excused(run_log, operation) for operation in run_log.operations)
     return Verdict(
         [
-            *_check_history([_unknown_if_lost(operation, excused) for operation in _coordinated(run_log)]),
+            *_check_history(run_log),
             _promises(run_log),
             *([_single_writers(run_log)] if run_log.aimed_calls else []),
             _crdts(run_log),
@@ -136,7 +139,7 @@ def check_run(run_log: RunLog) -> Verdict:
             _sick_nodes(run_log),
             _membership_changes(run_log),
             _rotation(run_log),
-            _ring(run_log, len(excused)),
+            _ring(run_log, excused),
         ]
     )
 
@@ -144,15 +147,14 @@ def check_run(run_log: RunLog) -> Verdict:
 # -- membership changes
 
 
-def _excused(run_log: RunLog) -> set[int]:
-    """Return the history indexes of the eventual writes whose only copy may have been on a lost disk."""
-    return {
-        operation.index
-        for operation in run_log.operations
-        if operation.index in run_log.single_copy
-        and operation.is_ok
-        and _is_lost(run_log, operation.node, operation.call_ns, operation.return_ns or 0)
-    }
+def _is_excused(run_log: RunLog, write: Operation, age_s: float = 0.0) -> bool:
+    """Return whether the only copy of a write may have been on a lost disk.
+
+    The nemesis waits only for the keys of the main workload to be replicated. Other writes may be `age_s` older.
+    """
+    until_ns = (write.return_ns or 0) + round(age_s * 1e9)
+    is_single = write.is_ok and write.may_change and write.has_one_copy
+    return is_single and _is_lost(run_log, write.node, write.call_ns, until_ns)
 
 
 def _is_lost(run_log: RunLog, node: str, call_ns: int, return_ns: int) -> bool:
@@ -166,9 +168,11 @@ def _is_lost(run_log: RunLog, node: str, call_ns: int, return_ns: int) -> bool:
     )
 
 
-def _unknown_if_lost(operation: Operation, excused: set[int]) -> Operation:
-    """Return the operation, with its outcome changed to unknown if it may have been lost with a disk."""
-    return replace(operation, status="info", return_ns=None) if operation.index in excused else operation
+def _after_faults(run_log: RunLog, operations: Iterable[Operation], age_s: float = 0.0) -> list[Operation]:
+    """Return a history in which the writes that may have been lost with a disk are unknown."""
+    conditions = promise_check.conditions(run_log)
+    kept = (each.as_unknown() if _is_excused(run_log, each, age_s) else each for each in operations)
+    return list(map(conditions.with_full_disks, kept))
 
 
 def _membership_changes(run_log: RunLog) -> CheckResult:
@@ -280,19 +284,11 @@ def _failed_reads(reads: Iterable[FailedRead]) -> list[Violation]:
     ]
 
 
-def _coordinated(run_log: RunLog) -> list[Operation]:
-    """Return the history, keeping each operation's node only if that node is certain to have been the coordinator.
-
-    That is the case when every node is a replica of every key.
-    """
-    if run_log.nodes <= REPLICAS_MAX and not run_log.has_changes:
-        return run_log.operations
-    return [replace(operation, node="") for operation in run_log.operations]
-
-
-def _check_history(operations: Sequence[Operation]) -> list[CheckResult]:
-    checks = []
-    for result in check_history(operations).checkers:
+def _check_history(run_log: RunLog) -> list[CheckResult]:
+    operations, checks = _after_faults(run_log, run_log.operations), []
+    if run_log.nodes > REPLICAS_MAX or run_log.has_changes:  # a node that is no replica of a key forwards its writes
+        operations = [replace(operation, node="") for operation in operations]
+    for result in check_history(operations, Setup(run_log.replicas)).checkers:
         found = [Violation(finding.key, finding.message, finding) for finding in result.findings]
         checked = f"{result.keys} keys" + (f", {len(result.unknown)} NOT CHECKED" if result.unknown else "")
         if len(result.unknown) > max(1, UNCHECKED_SHARE_MAX * result.keys):
@@ -309,21 +305,30 @@ def _promises(run_log: RunLog) -> CheckResult:
     guarantee = (
         "A write is lost only for a listed reason, a strong delete is final, and a client's reads do not go back."
     )
-    report = check_promises(run_log.promise_calls, promise_check.conditions(run_log))
-    found = []
-    for breach in report.breaches:
-        times = ", ".join(f"{call.began_s - run_log.begin_ns / 1e9:.3f}" for call in (breach.call, *breach.others))
-        found.append(Violation(breach.call.key, f"{breach.check}: {breach}; called at {times} s"))
-    return _result(
-        "default level", guarantee, describe_write_results(report.write_results) if run_log.promise_calls else "", found
-    )
+    calls, conditions = run_log.promise_calls, promise_check.conditions(run_log)
+    error_s = CLOCK_ERROR_S if promise_check.clocks_wrong_s(run_log) == inf else WRONG_CLOCK_ERROR_S
+    setup = Setup(run_log.replicas, clock_error_s=error_s, extra_rules=conditions.rules)
+    findings = [
+        *violations(_after_faults(run_log, calls, PROMISE_KEYS_S), setup),
+        *conditions.wrong_failures(run_log.failed_calls, [*calls, *run_log.aimed_calls]),
+    ]
+    checked = describe_write_results(count_write_results(calls)) if calls else ""
+    return _result("default level", guarantee, checked, list(map(_violation, findings)))
+
+
+def _violation(finding: Finding) -> Violation:
+    return Violation(finding.key, f"{finding.checker}: {finding.message}", finding)
 
 
 def _single_writers(run_log: RunLog) -> CheckResult:
     """Check the keys that were written again at about the time of their expiry, eviction or purge."""
-    findings = check_single_writer(run_log.aimed_calls, evicting.conditions(run_log.lost))
-    found = [Violation(finding.call.key, f"{finding.check}: {finding}") for finding in findings]
-    writes = sum(call.outcome == "applied" and call.f not in ("get", "watch") for call in run_log.aimed_calls)
+    calls = run_log.aimed_calls
+    setup = Setup(run_log.replicas, may_evict=lambda write, _: store_of(write.key) == CACHE)
+    found = list(map(_violation, violations(_after_faults(run_log, calls, GC_GRACE_S), setup)))
+    found += [
+        Violation(call.key, f"the final read failed: {call.error}") for call in calls if call.is_final and call.error
+    ]
+    writes = sum(call.is_ok and call.may_change for call in calls)
     guarantee = "An expiry, an eviction or a purge loses no later write."
     return _result("single writer", guarantee, f"{writes} acknowledged writes", found)
 
@@ -393,6 +398,6 @@ def _reserve(run_log: RunLog) -> CheckResult:
     return _result("disk reserve", guarantee, f"{len(run_log.probes)} probes" if run_log.probes else "", wrong)
 
 
-def _result(name: str, guarantee: str, checked: str, violations: list[Violation]) -> CheckResult:
-    verdict = "violated" if violations else "holds" if checked else "nothing to check"
-    return CheckResult(name, guarantee, verdict, checked, violations)
+def _result(name: str, guarantee: str, checked: str, found: list[Violation]) -> CheckResult:
+    verdict = "violated" if found else "holds" if checked else "nothing to check"
+    return CheckResult(name, guarantee, verdict, checked, found)

@@ -138,8 +138,6 @@ class Client:
         self._recorder = recorder
         self._rng = rng
         self._node = node
-        self.single_copy: set[int] = set()
-        """History indexes of the eventual writes that waited for only one replica."""
         self.failures: list[FailedOperation] = []
         self._written = 0
         self._etags: dict[str, str] = {}
@@ -195,7 +193,7 @@ class Client:
         options: dict[str, Any] = {"consistency": mode, "timeout": _timeout.get()}
         if mode == "eventual":
             options["r"] = self._rng.choice(self._copies)
-        with self._recorded(key, "read", mode=mode) as record:
+        with self._recorded(key, "read", mode=mode, copies=options.get("r", 0)) as record:
             record.item(await self._kv.get(key.name, **options))
 
     async def _write(self, key: Key, mode: Mode) -> None:
@@ -298,9 +296,10 @@ class Client:
         copies: int = 0,
     ) -> Iterator[_Record]:
         """Record an operation's invocation in the history, and record its failure if the block raises KvError."""
-        index = self._recorder.invoke(self.name, f, key.name, value, etag=etag, mode=mode, node=self._node)
-        if mode == "eventual" and copies == 1:
-            self.single_copy.add(index)
+        count = copies if mode == "eventual" else None
+        index = self._recorder.invoke(
+            self.name, f, key.name, value, etag=etag, mode=mode, node=self._node, copies=count
+        )
         record = _Record(self._recorder, index)
         try:
             yield record
@@ -379,7 +378,6 @@ class Load:
     go: asyncio.Event = field(default_factory=asyncio.Event)
     failed_reads: list[FailedRead] = field(default_factory=list)
     """The reads that failed after all faults had been removed."""
-    single_copy: set[int] = field(default_factory=set)
     failures: list[FailedOperation] = field(default_factory=list)
     ledger: TxnWorkload = field(default_factory=lambda: TxnWorkload(time.monotonic))
     txn_violation: str = ""
@@ -434,7 +432,7 @@ class Load:
                 continue
             async with kv:
                 client = Client(name, kv, self.keys, self.recorder, rng, profile=profile, node=node)
-                client.single_copy, client.failures = self.single_copy, self.failures
+                client.failures = self.failures
                 await client.run(self.stop, self.go, partial(self._is_there, node, address))
 
     async def _txn_client(self, rng: random.Random) -> None:
@@ -518,7 +516,7 @@ class Load:
 
         async def read_some() -> None:
             for key in keys:
-                if not (call := await self.promises.read_finally(kv, key, _final_timeout_s())).is_final:
+                if not (call := await self.promises.read_finally(kv, key, _final_timeout_s())).is_ok:
                     self.failed_reads.append(FailedRead(key, "strong", "", call.error))
 
         await asyncio.gather(*(read_some() for _ in range(FINAL_READS_IN_FLIGHT)))

@@ -14,6 +14,12 @@ from scripts.harness.checkers.operation import Operation
 from scripts.harness.checkers.report import Finding
 
 NAME: Final = "convergence"
+PROMISE: Final = "All replicas converge."
+
+
+def applies(history: KeyHistory) -> bool:
+    """Return whether a key has final reads to compare."""
+    return len(final_reads(history)) > 1
 
 
 def final_reads(history: KeyHistory) -> list[Operation]:

@@ -13,7 +13,18 @@ from typing import Final, NamedTuple
 
 from scripts.harness.checkers.keyed import ABSENT, KeyHistory, returned_ns, value_after
 from scripts.harness.checkers.operation import Operation, Value
-from scripts.harness.checkers.rules import CACHED, COMPUTED, Access, ExtraRule, Rule, Setup
+from scripts.harness.checkers.rules import (
+    CACHED,
+    CHOSEN,
+    COMPUTED,
+    COUNTERS,
+    ORIGIN,
+    UNIQUE,
+    Access,
+    ExtraRule,
+    Rule,
+    Setup,
+)
 
 
 class Match(NamedTuple):
@@ -96,30 +107,40 @@ class Events(list[Event]):
         self.strong = self.where(lambda event: event.access.is_strong)
         self.dependent = self.writes & self.where(lambda event: event.operation.is_dependent)
         self.touches = self.where(lambda event: event.operation.f == "touch" and event.operation.result)
-        self.sums = self.writes & self.where(lambda event: event.operation.f == "incr" and event.operation.saw is None)
+        self.computed = self.writes & self.where(lambda event: event.access.is_computed)
+        self.increments = self.writes & self.where(lambda event: event.operation.f == "incr")
+        self.sums = self.increments & self.where(lambda event: event.operation.saw is None)
         """The increments whose result no client has received."""
         self.writers: dict[Value, int] = defaultdict(int)
         for write in members(self.writes & ~self.sums):
             self.writers[value_after(self[write].operation)] |= 1 << write
+        self._alike: dict[Access, int] = defaultdict(int)
+        for number, event in enumerate(self[1:], 1):
+            self._alike[event.access] |= 1 << number
         self._by_rule: dict[ExtraRule, list[int]] = {}
 
     def where(self, holds: Callable[[Event], object]) -> int:
         """Return the set of the events for which `holds` is true."""
         return int("".join("1" if holds(event) else "0" for event in reversed(self)), 2)
 
+    def is_subject_to(self, rule: Rule) -> bool:
+        """Return whether `rule` says anything about these events."""
+        subjects = {ORIGIN: 1, UNIQUE: self.dependent, COUNTERS: self.increments, COMPUTED: self.computed}
+        if subjects.get(rule) or (rule is CHOSEN and self.acknowledged & ~self.writes & ~self.strong):
+            return True
+        return any(rule.orders(a, b) or (b.is_cached and rule.name == CACHED) for a in self._alike for b in self._alike)
+
     def predecessors(self, rules: Sequence[Rule | ExtraRule]) -> Iterator[int]:
         """Yield, for each event, the set of events that `rules` put directly before it."""
-        alike: dict[Access, int] = defaultdict(int)
-        for number, event in enumerate(self):
-            alike[event.access] |= 1 << number
-        orders = [rule.orders for rule in rules if isinstance(rule, Rule)]
+        alike, orders = self._alike, [rule.orders for rule in rules if isinstance(rule, Rule)]
         ordered = {b: sum(alike[a] for a in alike if any(each(a, b) for each in orders)) for b in alike}
         extras = [self._apply(rule) for rule in rules if isinstance(rule, ExtraRule)]
-        computed = self.writes & self.where(lambda event: event.access.is_computed) if COMPUTED in rules else 0
+        computed = self.computed if COMPUTED in rules else 0
         for number, (operation, access, _) in enumerate(self):
-            before = ordered[access] & self._ended_before(operation.call_ns)
+            before = ordered.get(access, 0) & self._ended_before(operation.call_ns)
             if access.is_cached and not access.session and any(rule.name == CACHED for rule in rules):
                 before |= self.strong & self._ended_before(operation.call_ns - operation.max_age_ms * 1_000_000)
+            # A delete without a client may have written no tombstone, as in `delete_prefix`.
             if operation.f == "delete" and access.is_majority and access.client and not operation.is_dependent:
                 before |= sum(1 << at for at in members(computed) if self[at].operation.call_ns < operation.call_ns)
             for extra in extras:

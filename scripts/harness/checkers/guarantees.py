@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from scripts.harness.checkers.events import Events, members
@@ -17,49 +17,52 @@ STEPS_MAX: Final = 200_000
 EVIDENCE_MAX: Final = 100
 
 
-def first_violation(operations: Iterable[Operation], setup: Setup) -> Finding | None:
-    """Return the first violation in a short history. A key that exhausts the search budget counts as one."""
+def violations(operations: Iterable[Operation], setup: Setup) -> Iterator[Finding]:
+    """Yield a finding for each key that breaks a rule. A key that exhausts the search budget also gets one."""
     for history in by_key(operations):
-        found, _ = check_key(history, setup)
+        found = KeyCheck(history, setup).run()
         if isinstance(found, Finding):
-            return found
-        if found is Verdict.TOO_HARD:
-            return Finding("unchecked", history.key, found.value, history.operations)
-    return None
+            yield found
+        elif found is Verdict.TOO_HARD:
+            yield Finding("unchecked", history.key, found.value, history.operations)
 
 
-def check_key(history: KeyHistory, setup: Setup, steps_max: int = STEPS_MAX) -> tuple[Finding | Verdict, int]:
-    """Return a finding or the verdict of the search, and the number of steps taken."""
-    check = _KeyCheck(history, setup)
-    verdict = check.search(check.rules, 0, steps_max)
-    return check.explain(steps_max) if verdict is Verdict.CONTRADICTED else verdict, check.steps
+def first_violation(operations: Iterable[Operation], setup: Setup) -> Finding | None:
+    """Return the first of `violations`, or None."""
+    return next(violations(operations, setup), None)
 
 
-class _KeyCheck:
+class KeyCheck:
+    """The check of one key. `rules` are those that apply to it, and `steps` counts the work so far."""
+
     def __init__(self, history: KeyHistory, setup: Setup) -> None:
-        self.rules: Sequence[Rule | ExtraRule] = (*RULES, *setup.extra_rules)
-        self.steps = 0
         self._history, self._events = history, Events(history, setup)
+        self.rules: Sequence[Rule | ExtraRule] = (*filter(self._events.is_subject_to, RULES), *setup.extra_rules)
+        self.steps = 0
 
-    def search(self, rules: Sequence[Rule | ExtraRule], ignored: int, steps_max: int) -> Verdict:
-        """Search for an order, and count the steps."""
+    def run(self, steps_max: int = STEPS_MAX) -> Finding | Verdict:
+        """Return a finding if the history is wrong, and otherwise the verdict of the search."""
+        verdict = self._search(self.rules, 0, steps_max)
+        return self._explain(steps_max) if verdict is Verdict.CONTRADICTED else verdict
+
+    def _search(self, rules: Sequence[Rule | ExtraRule], ignored: int, steps_max: int) -> Verdict:
         ordering = Ordering(self._events, rules, ignored)
         verdict = ordering.search(steps_max)
         self.steps += max(ordering.steps, len(self._events))
         return verdict
 
-    def explain(self, steps_max: int) -> Finding:
+    def _explain(self, steps_max: int) -> Finding:
         """Find the first rule that makes the history wrong, and ignore every operation that this does not need."""
         events, each_max = self._events, 2 * self.steps + 100
         prefixes = (self.rules[:count] for count in range(1, len(self.rules)))
-        rules = next((each for each in prefixes if self.search(each, 0, each_max) is Verdict.CONTRADICTED), self.rules)
+        rules = next((each for each in prefixes if self._search(each, 0, each_max) is Verdict.CONTRADICTED), self.rules)
         masks: dict[Operation, int] = {}
         for at in members(events.acknowledged & ~1):
             masks[events[at].operation] = masks.get(events[at].operation, 0) | 1 << at
         ignored, parts, until = 0, [list(masks.values())], self.steps + steps_max
         while parts and self.steps < until:
             part = parts.pop()
-            if self.search(rules, ignored | sum(part), each_max) is Verdict.CONTRADICTED:
+            if self._search(rules, ignored | sum(part), each_max) is Verdict.CONTRADICTED:
                 ignored |= sum(part)
             elif len(part) > 1:
                 parts += [part[: len(part) // 2], part[len(part) // 2 :]]

@@ -38,6 +38,7 @@ class Recorder:
         given.
         """
         self._clock_ns = clock_ns
+        self._last_ns = -1
         self._out = out
         self._operations: list[Operation] = []
         self._open: dict[int, Hashable] = {}
@@ -83,7 +84,7 @@ class Recorder:
             value,
             etag,
             mode,
-            self._clock_ns(),
+            self._now_ns(),
             node=node,
             req=req,
             ttl_ms=ttl_ms,
@@ -118,6 +119,11 @@ class Recorder:
         """Record an unknown outcome: the operation may take effect at any time. Its process number is retired."""
         return self._complete(index, "info", error=error, node=node)
 
+    def _now_ns(self) -> int:
+        """Return a time that increases. Virtual time stands still between a response and its client's next call."""
+        self._last_ns = max(self._clock_ns(), self._last_ns + 1)
+        return self._last_ns
+
     def _new_process(self) -> int:
         self._processes += 1
         return self._processes - 1
@@ -125,7 +131,7 @@ class Recorder:
     def _complete(self, index: int, status: Status, *, node: str = "", **observed: Any) -> Operation:
         client = self._open.pop(index)
         invoked = self._operations[index]
-        at_ns = self._clock_ns()
+        at_ns = self._now_ns()
         completed = replace(
             invoked,
             status=status,

@@ -1,4 +1,4 @@
-"""Per-key histories, with the derived data that several checkers need: possible writers and the value of each ETag.
+"""Per-key histories, with the value of each ETag.
 
 A history is linearizable if and only if each key's subhistory is (Herlihy and Wing, 1990, theorem 1), so every check
 runs key by key.
@@ -46,45 +46,12 @@ class KeyHistory:
     key: str
     operations: Sequence[Operation]
     etags: Mapping[str | None, Value]
-    """The value that each ETag identifies, collected from all responses in the full history."""
-
-    def part(self, operations: Iterable[Operation]) -> KeyHistory:
-        """Return a history of only the given operations, keeping the full history's ETag map."""
-        return KeyHistory(self.key, sorted(operations, key=lambda operation: operation.call_ns), self.etags)
+    """The value that each ETag identifies, collected from all responses."""
 
     @cached_property
     def changes(self) -> list[Operation]:
         """The operations that modified the key, may have modified it, or still may."""
         return [operation for operation in self.operations if operation.may_change]
-
-    @cached_property
-    def is_mixed(self) -> bool:
-        """Whether an eventual write may have modified the key."""
-        return any(not change.is_strong for change in self.changes)
-
-    @cached_property
-    def is_counter(self) -> bool:
-        """Whether the key is only incremented and read."""
-        functions = {operation.f for operation in self.operations}
-        return "incr" in functions and functions <= {"incr", "read"}
-
-    @cached_property
-    def has_lost_sums(self) -> bool:
-        """Whether an increment may have produced a value that was never returned to its client."""
-        return any(change.f == "incr" and not isinstance(value_after(change), int) for change in self.changes)
-
-    @cached_property
-    def writers(self) -> dict[Value, list[Operation]]:
-        """The operations that may have written each value (but see `has_lost_sums`). A delete or a TTL can write
-        ABSENT.
-        """
-        writers: dict[Value, list[Operation]] = defaultdict(list)
-        for change in self.changes:
-            if change.f != "incr" or value_after(change) is not ABSENT:
-                writers[value_after(change)].append(change)
-            if change.ttl_ms:
-                writers[ABSENT].append(change)
-        return dict(writers)
 
 
 def by_key(operations: Iterable[Operation]) -> list[KeyHistory]:

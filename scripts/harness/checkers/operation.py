@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from math import inf
 from typing import Final, Literal, get_args
 
 Function = Literal["read", "write", "cas", "create", "delete", "incr", "exists", "touch", "pop", "update", "compute"]
@@ -89,6 +90,25 @@ class Operation:
     def is_ok(self) -> bool:
         """Whether the operation got a definite response, which includes a failed condition."""
         return self.status == "ok"
+
+    @property
+    def has_one_copy(self) -> bool:
+        """Whether the operation waits for at most one replica."""
+        return self.mode == "eventual" and not (self.is_dependent or self.session) and (self.copies or 0) <= 1
+
+    @property
+    def call_s(self) -> float:
+        """When the operation began, in seconds."""
+        return self.call_ns / 1e9
+
+    @property
+    def return_s(self) -> float:
+        """When the response arrived, in seconds, or infinity if the outcome is unknown."""
+        return inf if self.return_ns is None else self.return_ns / 1e9
+
+    def as_unknown(self) -> Operation:
+        """Return the operation with an unknown outcome, as a harness does if it has destroyed all copies of a write."""
+        return replace(self, status="info", return_ns=None)
 
     def __str__(self) -> str:
         return describe(self)

@@ -20,7 +20,7 @@ from typing import Any, Final
 from scripts.harness.checkers.events import ANYTHING, PRESENT, Events, amount, before_incr, members
 from scripts.harness.checkers.keyed import ABSENT, NEVER_NS, value_after
 from scripts.harness.checkers.operation import KEEP_TTL, Value
-from scripts.harness.checkers.rules import CHOSEN, COMPUTED, UNIQUE, ExtraRule, Rule
+from scripts.harness.checkers.rules import CHOSEN, COMPUTED, COUNTERS, UNIQUE, ExtraRule, Rule
 
 _REMAINDERS_MAX: Final = 4096
 # The sets of events that change during the search:
@@ -59,8 +59,12 @@ class Ordering:
         """For each write, when strong reads last found its value, and when they first found it removed."""
         self._trail: list[tuple[list[Any], int | slice, Any]] = []
         self._failures: Counter[int] = Counter()
-        self._atomic = events.dependent if UNIQUE in rules else 0
+        self._atomic = events.dependent & ~(0 if COUNTERS in rules else events.increments) if UNIQUE in rules else 0
         self._may_vanish = bool(events.setup.may_evict or events.where(lambda event: event.operation.ttl_ms > 0))
+        rising = events.increments & events.where(
+            lambda event: event.operation.f == "incr" and amount(event.operation) > 0
+        )
+        self._only_rises = events.writes == rising | 1 and COUNTERS in rules and not self._may_vanish
         exact = events.where(lambda event: not event.found.is_negated and ABSENT not in event.found.values)
         self._plain = sum(
             1 << at for at in members(exact) if events.writers[self._found[at].values[0]].bit_count() == 1
@@ -196,14 +200,18 @@ class Ordering:
 
     def _increments(self, read: int, total: int, writes: int) -> Iterator[int]:
         """Yield the increments without a known result that may have resulted in `total`."""
-        free = self._sets[_UNSUMMED]
-        amounts = {write: amount(self._events[write].operation) for write in self._begun(free, read)}
+        events, free = self._events, self._sets[_UNSUMMED]
+        if self._only_rises:  # no sum occurs twice, and none exceeds that of all increments
+            is_taken = events.writers[total] or any(self._value[at] == total for at in members(events.sums & ~free))
+            if is_taken or total > sum(amount(events[at].operation) for at in self._begun(events.increments, read)):
+                return
+        amounts = {write: amount(events[write].operation) for write in self._begun(free, read)}
         starts = writes & ~self._sets[_REPLACED]
         for write in amounts:
             if self._source[write - 1] is not None:
                 starts |= self._candidates(write - 1)
             elif self._upto[read] >> write & 1:  # it has overwritten the value that it was added to
-                starts |= self._events.writes & ~self._sets[_REPLACED]
+                starts |= events.writes & ~self._sets[_REPLACED]
         bases = [self._value[write] or 0 for write in self._begun(starts & ~free, read)] + [0] * self._may_vanish
         for write, last in amounts.items():
             gaps = {total - last - base for base in bases if isinstance(base, int)}

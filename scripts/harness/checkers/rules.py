@@ -15,6 +15,11 @@ from typing import Final, NamedTuple
 
 from scripts.harness.checkers.operation import Operation
 
+CLOCK_ERROR_S: Final = 1.0
+"""How early a value may expire while clocks are correct. A ballot's time may be ahead by `max_offset` (R5, R63)."""
+WRONG_CLOCK_ERROR_S: Final = 86_400.0
+"""The same under any clock fault that a harness injects."""
+
 
 class Access(NamedTuple):
     """What the rules know about an access."""
@@ -45,16 +50,17 @@ class Rule(NamedTuple):
     orders: Callable[[Access, Access], object] = lambda a, b: False
 
 
-# These four are not about a pair of consecutive calls, so `ordering` implements them.
+# These are not about a pair of consecutive calls, so `ordering` and `events` implement them.
 ORIGIN: Final = Rule("origin", "A read returns a written value, which only a delete, an expiry or an eviction removes.")
 UNIQUE: Final = Rule("unique", "No strong call comes between a condition and its write.")
+COUNTERS: Final = Rule("counters", "Each increment is applied once, to the current value.")
 CHOSEN: Final = Rule("chosen", "A strong call follows every strong write that any read has returned.")
 COMPUTED: Final = Rule("computed", "A computed value replaces no write, nor a quorum delete during its computation.")
 CACHED: Final = "cached"
 
 # fmt: off
 RULES: Final = (
-    ORIGIN, UNIQUE,
+    ORIGIN, UNIQUE, COUNTERS,
     Rule("linear", "Strong calls are linearizable.",
          lambda a, b: a.is_strong and b.is_strong),
     Rule("superseded", "The final state is the last write.",

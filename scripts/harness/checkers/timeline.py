@@ -14,7 +14,7 @@ from typing import Final
 
 from kvnode.util.sanitize import sanitize
 from scripts.harness.checkers.keyed import NEVER_NS, returned_ns
-from scripts.harness.checkers.operation import Operation, describe
+from scripts.harness.checkers.operation import RETURNS_VALUE, Operation, describe
 from scripts.harness.checkers.report import CheckerResult, Finding, Report
 
 CONTEXT_MAX: Final = 60
@@ -248,7 +248,7 @@ def _label(operation: Operation) -> str:
     if not operation.result:
         observed = "absent" if operation.saw is None else str(operation.saw)
         return f"{operation.f} {operation.value or ''} \u2717 {observed}"
-    if operation.f in ("read", "incr") and operation.is_ok:
+    if operation.f in RETURNS_VALUE and operation.is_ok:
         return f"{operation.f} \u2192 {'absent' if operation.saw is None else operation.saw}"
     return f"{operation.f} {'' if operation.value is None else operation.value}".strip()
 

@@ -1,7 +1,6 @@
 """Check ETags: each identifies one value, and versions increase from one strong response to the next.
 
-The register model ignores versions, so that the linearizability check does not trust the server's own ordering. They
-are checked separately here:
+The rules ignore versions, so that they do not trust the server's own ordering. Versions are checked here:
 
 - An ETag never identifies two values (R7: unique and never reused).
 - A strong write gets a greater version than any that a strong operation returned before the write began, and no strong
@@ -27,12 +26,17 @@ from scripts.harness.checkers.keyed import (
     etag_value,
     returned_ns,
     reveals_value,
-    value_after,
 )
 from scripts.harness.checkers.operation import Operation, describe
 from scripts.harness.checkers.report import Finding
 
 NAME: Final = "versions"
+PROMISE: Final = "An ETag identifies one value, and versions increase."
+
+
+def applies(history: KeyHistory) -> bool:
+    """Return whether a key's history has ETags."""
+    return any(operation.etag or operation.saw_etag for operation in history.operations)
 
 
 def check(history: KeyHistory) -> Finding | None:
@@ -104,13 +108,8 @@ def _ended_ns(operation: Operation) -> int:
 
 
 def _may_be_absent(operation: Operation) -> bool:
-    return may_leave_absent(operation) or (reveals_value(operation) and operation.saw is ABSENT)
-
-
-def may_leave_absent(operation: Operation) -> bool:
-    """Return whether an operation may make the key absent, by deleting it or by setting a TTL."""
-    is_removal = operation.f != "incr" and (value_after(operation) is ABSENT or operation.ttl_ms > 0)
-    return operation.may_change and is_removal
+    is_delete = operation.may_change and operation.f in ("delete", "pop")
+    return is_delete or operation.ttl_ms > 0 or (reveals_value(operation) and operation.saw is ABSENT)
 
 
 def _versions(history: KeyHistory) -> Iterator[tuple[Version, Operation]]:

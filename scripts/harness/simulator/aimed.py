@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -18,16 +18,16 @@ from math import inf
 from typing import Any, Final, NamedTuple
 
 from kvclient import Kv, KvError
-from kvclient.wire.values import Version, body_content
-from kvnode.core.model.record import KeyState
-from kvnode.core.model.version import version_successor, version_text
 from kvnode.server import messages as m
-from kvnode.testing.simulation.loop import EPOCH_S
 from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.aimed_workload import AimedWorkload, Start
-from scripts.harness.checkers.single_writer import KeyCall, RunConditions, check_single_writer
+from scripts.harness.checkers.guarantees import violations
+from scripts.harness.checkers.operation import Operation
+from scripts.harness.checkers.outages import Conditions
+from scripts.harness.checkers.report import Finding
+from scripts.harness.checkers.rules import ExtraRule, Setup
+from scripts.harness.simulator.evictions import Evictions
 from scripts.harness.simulator.scenario import Action, Change, Cluster, Fault, Scenario
-from scripts.harness.simulator.violation import fail_check
 
 Kinds = tuple[type[m.Message], ...]
 
@@ -160,7 +160,7 @@ class AimedCheck:
         self._cut: tuple[float, float] | None = None
         self._held_until_s = 0.0
         self._has_slow_repair = cluster.limits.get("repair_operations_per_s") in _SLOW_REPAIRS_PER_S
-        self._tombstones: dict[bytes, set[Version]] = defaultdict(set)
+        self.evictions = Evictions(CACHE)
 
     def attach(self, host: SimHost) -> None:
         """Observe the messages that a node process receives, including those from itself."""
@@ -183,12 +183,6 @@ class AimedCheck:
                 if waiter.skips < 0:
                     waiter.arrived.set_result(node)
         handle(link, message)
-
-    def on_durable(self, key: bytes, key_state: KeyState) -> None:
-        """Note the versions of tombstones in the store that evicts."""
-        for record in (key_state.accepted, key_state.committed):
-            if record.body and not body_content(record.body) and key.startswith(CACHE.encode(), 2):
-                self._tombstones[key[2:]].add(record.version)
 
     async def run_episode(self, kv: Kv, observer: Kv, act: Action) -> None:
         """Run the episode that `act` describes, and return when no node is cut off."""
@@ -242,24 +236,27 @@ class AimedCheck:
                 host.config = replace(host.config, limits=replace(host.config.limits, repair_operations_per_s=0))
                 host.node.budget.configure(host.config.limits)
 
-    def check(self, began_s: float) -> None:
-        """Raise Violation for the first wrong result. The faults' schedule began at `began_s`."""
+    def findings(self, began_s: float) -> Iterator[Finding]:
+        """Yield the wrong results. The faults' schedule began at `began_s`."""
         scenario = self._scenario
         # a slow repair or a membership change may last for the rest of the run
         down = [(began_s + each.at_ms / 1000, inf) for each in scenario.faults]
         down += [(began_s + each.at_ms / 1000, inf) for each in scenario.changes]
-        conditions = RunConditions(
-            partial(_is_outside, [*down, *([self._cut] if self._cut else [])]),
-            partial(_is_outside, down),
-            self._is_evicted,
-        )
-        for finding in check_single_writer(self.workload.calls, conditions):
-            fail_check(finding.check, str(finding), map(_line, finding.evidence))
+        is_healthy, log = partial(_is_outside, [*down, *([self._cut] if self._cut else [])]), self.workload.log
 
-    def _is_evicted(self, write: KeyCall) -> bool:
-        """Return whether a disk has had the tombstone that evicts `write`: the successor of its version (R131)."""
-        tombstones = self._tombstones[_name(write.store, write.key)]
-        return version_successor(write.version) in tombstones if write.version else bool(tombstones)
+        def must_list(delete: Operation, since_s: float) -> bool:
+            return (partial(_is_outside, down) if delete.is_strong else is_healthy)(since_s, delete.return_s)
+
+        def is_current(a: Operation, b: Operation) -> bool:
+            return a.may_change and a.return_s < b.call_s and is_healthy(a.call_s, b.return_s)
+
+        yield from Conditions().wrong_failures(log.failures, ())
+        for failure in log.failures:
+            if (call := failure.operation).is_final or is_healthy(call.call_s, failure.ended_s):
+                yield Finding("call fails on a healthy cluster", call.key, str(failure), [call])
+        rule = ExtraRule("healthy", "Without a fault, a read or watch follows the only writer's writes.", is_current)
+        setup = Setup(may_evict=lambda write, _: self.evictions.has_evicted(write), extra_rules=(rule,))
+        yield from violations(self.workload.history(must_list), setup)
 
 
 def describe_hits(hits: Counter[str]) -> str:
@@ -276,8 +273,3 @@ def _name(store: str, key: str) -> bytes:
 
 def _is_outside(outages: list[tuple[float, float]], began_s: float, ended_s: float) -> bool:
     return not any(from_s <= ended_s and began_s < until_s + _RECOVERY_S for from_s, until_s in outages)
-
-
-def _line(call: KeyCall) -> str:
-    began_ms, ended_ms = ((at_s - EPOCH_S) * 1000 for at_s in (call.began_s, call.ended_s))
-    return f"{began_ms:.3f} to {ended_ms:.3f} ms  {call}, version {version_text(call.version)}"

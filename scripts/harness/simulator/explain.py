@@ -41,7 +41,7 @@ class Line:
 def find_key(scenario: Scenario, text: str) -> str:
     """Return the key that the failure message `text` mentions, or else the scenario's first key."""
     if quoted := re.search(
-        r"'(?:default|cache)/([^']+)'", text
+        r"(?:'default/|'cache/|key ')([^']+)'", text
     ):  # also finds the keys of bursts, which no scenario lists
         return quoted[1]
     words = text.replace("'", " ").replace("/", " ").replace(":", " ").replace(",", " ").split()
@@ -89,7 +89,7 @@ class _Timeline:
     def add_operations(self) -> None:
         """Add the clients' calls and responses. Call this after the run has ended."""
         context = self._trial.context
-        for operation in (*context.recorder.operations, *context.last_writes.operations):
+        for operation in (*context.operations, *context.last_writes.operations):
             if operation.key != self._key:
                 continue
             actor = f"process {operation.process}"
@@ -98,14 +98,6 @@ class _Timeline:
             if operation.return_ns is not None:
                 at_ms = operation.return_ns / 1e6 - EPOCH_S * 1000
                 self.lines.append(Line(at_ms, "client", actor, describe(operation)))
-        for aimed in context.aimed.workload.calls:
-            if aimed.key == self._key:
-                self.lines.append(Line((aimed.began_s - EPOCH_S) * 1000, "client", "", f"calls {aimed.f}"))
-                self.lines.append(Line((aimed.ended_s - EPOCH_S) * 1000, "client", "", str(aimed)))
-        for call in context.promises.workload.calls:
-            if call.key == self._key:
-                self.lines.append(Line((call.began_s - EPOCH_S) * 1000, "client", call.client, f"calls {call.f}"))
-                self.lines.append(Line((call.ended_s - EPOCH_S) * 1000, "client", call.client, str(call)))
 
     # -- disks
 

@@ -14,7 +14,9 @@ from math import inf
 from typing import Final
 
 from kvclient import Kv
-from scripts.harness.checkers.promise_history import BOUND_S, Call, Level
+from scripts.harness.call_log import Level
+from scripts.harness.checkers.operation import Operation, Value
+from scripts.harness.checkers.outages import BOUND_S
 from scripts.harness.promise_workload import PREFIX, PromiseWorkload, Step
 from scripts.harness.simulator.faults import CLOCK_FAULTS, KINDS, PERMANENT
 from scripts.harness.simulator.scenario import Action, Cluster, Fault, Scenario
@@ -57,8 +59,8 @@ class LongFault:
         self._faulty = {node for fault in faults if fault.kind not in _OF_LINKS for node in fault.nodes}
         self._has_faulty_link = any(fault.kind in _OF_LINKS for fault in faults)
         self._ends_s = inf
-        self._written: deque[Call] = deque()
-        self._held_s: dict[int, float] = {}
+        self._written: deque[Operation] = deque()
+        self._held_s: dict[Value, float] = {}
 
     async def run(self, kv: Kv, client: str, began_s: float) -> None:
         """Write keys until the fault ends, and use those of the other clients. The run started at `began_s`."""
@@ -68,13 +70,13 @@ class LongFault:
                 if now_s < self._ends_s:
                     group.create_task(self._write(kv, client))
                 for write in list(self._written):
-                    if write.client != client and max(write.ended_s, self.held_s(write)) + BOUND_S < now_s:
+                    if write.client != client and max(write.return_s, self.held_s(write)) + BOUND_S < now_s:
                         self._written.remove(write)
                         group.create_task(self._workload.call(kv, client, write.key, rng.choice(_USES), _TIMEOUT_S))
                 await asyncio.sleep(rng.uniform(0.1, 1.2))
 
     async def _write(self, kv: Kv, client: str) -> None:
-        key, step = f"{PREFIX}/{client}/{len(self._workload.calls)}", Step("put", self._rng.choice(_LEVELS))
+        key, step = f"{PREFIX}/{client}/{len(self._workload.log)}", Step("put", self._rng.choice(_LEVELS))
         self._written.append(await self._workload.call(kv, client, key, step, _TIMEOUT_S))
 
     def on_stored(self, replica: int, value: int) -> None:
@@ -82,7 +84,7 @@ class LongFault:
         if replica not in self._faulty:
             self._held_s.setdefault(value, self._clock_s())
 
-    def held_s(self, write: Call) -> float:
+    def held_s(self, write: Operation) -> float:
         """Return the time from which a node without a fault has held an acknowledged write, with healthy links."""
-        held_s = write.ended_s if write.is_strong else self._held_s.get(write.value or 0, inf)
+        held_s = write.return_s if write.is_strong else self._held_s.get(write.value, inf)
         return max(held_s, self._ends_s) if self._has_faulty_link else held_s

@@ -33,6 +33,8 @@ class Operator:
 
     def __init__(self, world: SimWorld, scenario: Scenario, nemesis: Nemesis) -> None:
         self._world, self._changes, self._nemesis = world, scenario.changes, nemesis
+        self.quorums = [Quorums(scenario.cluster.replicas, scenario.cluster.q1, scenario.cluster.q2)]
+        """The quorum sizes that the stores have had."""
         self.last_response: dict[str, Any] = {}
         """The last response that the operator received, for failure messages."""
 
@@ -91,6 +93,7 @@ class Operator:
         weight, (copies, _, _) = round(rng.uniform(0.3, 3.0), 3), _latest(self._world).ring.quorums("default")
         q2 = rng.randint(min(2, copies), copies)
         sizes = Quorums(copies, rng.randint(copies + 1 - q2, copies), q2)
+        self.quorums.append(sizes)
 
         def is_done() -> bool:
             ring = _latest(self._world).ring

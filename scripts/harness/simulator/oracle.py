@@ -557,8 +557,8 @@ class Oracle:
         is_folded = any(change[BALLOT_BYTES:] == version[BALLOT_BYTES:] for change in known.changes)
         return bool(holders) and not holders & ~out and not is_folded
 
-    def is_lost_with_successor(self, key: bytes, version: Version, out: int) -> bool:
-        """Like `is_lost`, but also for a write that reached no disk, because a later one that is lost replaced it."""
+    def may_be_lost(self, key: bytes, version: Version, out: int) -> bool:
+        """Like `is_lost`, but also for a write that a lost one replaced on its way, or whose version is unknown."""
         holders = self._keys[key].holders
         versions = [version] if version in holders else [later for later in holders if later > version]
         return any(self.is_lost(key, each, out) for each in versions)

@@ -1,4 +1,4 @@
-"""Runs `promise_workload` in the simulator, and checks the promises of the default level (`checkers.promises`).
+"""Runs `promise_workload` in the simulator, and describes the run to the checker (`checkers.outages`).
 
 Some ordinary scenarios include the workload, under their arbitrary faults. Others have just one of `OUTAGES`, with
 three replicas and the product's own timeouts, so that the checker knows which replicas a client can reach.
@@ -8,22 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from math import inf
 from typing import Final, NamedTuple
 
 from kvclient import Kv
-from kvclient.wire.values import Version, body_content, content_payload
+from kvclient.wire.values import body_content, content_payload
 from kvnode.core.model.record import KeyState, entry_body
-from kvnode.core.model.version import version_text
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from kvnode.testing.simulation.loop import EPOCH_S
 from kvnode.testing.simulation.world import SimWorld
-from scripts.harness.checkers.promise_history import Call, Conditions, Kind, Outage, Purge
-from scripts.harness.checkers.promises import check_promises
+from scripts.harness.checkers.operation import Operation, Value
+from scripts.harness.checkers.outages import Conditions, Kind, Outage
 from scripts.harness.promise_workload import PATTERNS, PREFIX, PromiseWorkload, patterns
+from scripts.harness.simulator.evictions import Evictions
 from scripts.harness.simulator.faults import ALL_GROUPS, PERMANENT, clocks_are_correct
 from scripts.harness.simulator.long_faults import LONG, LongFault
 from scripts.harness.simulator.scenario import Action, Cluster, Fault, Scenario
@@ -117,9 +116,8 @@ class PromiseCheck:
         self._long = LongFault(scenario, self.workload, self._rng, world.loop.time) if self._outage == LONG else None
         self.began_s = self.healed_s = 0.0
         """When the faults' schedule began, and when the last fault ended."""
-        self.write_results: Counter[str] = Counter()
-        self._stored_s: dict[int, float] = {}
-        self._purges: dict[str, list[Purge]] = {}
+        self._stored_s: dict[Value, float] = {}
+        self._evictions = Evictions("default")
         self._sizes: dict[bytes, dict[int, int]] = {}
         """In a store that evicts, the size of each key on each replica's disk."""
         self._full_s: list[tuple[float, float]] = []
@@ -149,13 +147,9 @@ class PromiseCheck:
                 await asyncio.sleep(rng.expovariate(20.0 if is_busy else 5.0))
 
     def on_durable(self, replica: int, key: bytes, key_state: KeyState) -> None:
-        """Note when the value of an eventual write first reaches a disk, each purge, and when the store is full."""
-        if key_state.settled and key.startswith(_ROW_PREFIX, 2):
-            purges, tombstone = self._purges.setdefault(key[2:].partition(b"\0")[2].decode(), []), key_state.committed
-            if all(each.version != tombstone.version for each in purges) and any(tombstone.version):
-                now_s = self._world.loop.time()
-                purges.append(Purge(tombstone.version, key_state.committed_ballot, key_state.anchored_ms, now_s))
+        """Note when the value of an eventual write first reaches a disk, and when the store is full."""
         if self._scenario.cluster.bytes_max:
+            self._evictions.on_durable(key, key_state)
             self._measure(replica, key, key_state)
         if key.startswith(_ROW_PREFIX, 2) and (content := body_content(entry_body(key_state.overlay))):
             self._stored_s.setdefault(value := int(content_payload(content)), self._world.loop.time())
@@ -178,39 +172,32 @@ class PromiseCheck:
         loop = self._world.loop
         for key in self.workload.keys:
             end_s = loop.time() + timeout_s
-            while not (call := await self.workload.read_finally(kv, key, timeout_s)).is_final:
+            while not (call := await self.workload.read_finally(kv, key, timeout_s)).is_ok:
                 if loop.time() > end_s:
                     fail_check("read fails after all faults have ended", f"strong read of {key}: {call.error}")
                 await asyncio.sleep(0.25)
 
-    def check(self, is_on_lost_disks: Callable[[str, Version], bool]) -> None:
-        """Raise Violation for the first broken promise. The argument tells whether a version was lost with a disk."""
+    def may_evict(self, write: Operation, read: Operation) -> bool:
+        """Return whether the store has evicted `write`, and was near its budget before `read` ended."""
+        was_full = any(from_s < read.return_s and write.call_s < until_s for from_s, until_s in self._full_s)
+        return was_full and self._evictions.has_evicted(write)
+
+    def may_be_lost_hint(self, write: Operation) -> bool:
+        """Return whether the only copy of `write` may have been a hint on a node that is no replica (R114)."""
+        cluster = self._scenario.cluster
+        may_be_hint = write.copies == 0 and cluster.nodes + cluster.spares > cluster.replicas
+        return may_be_hint and any(self._outages(None)) and self._stored_s.get(write.value, inf) >= self.healed_s
+
+    def conditions(self) -> Conditions:
+        """Return what is known about the run."""
         scenario = self._scenario
-        outages = list(self._outages(OUTAGES[self._outage].kind if self._outage in OUTAGES else None))
-        may_use_hints = scenario.cluster.nodes + scenario.cluster.spares > scenario.cluster.replicas and bool(outages)
-
-        def is_lost(write: Call) -> bool:
-            is_stored = self._stored_s.get(write.value or 0, inf) < self.healed_s
-            is_hint_lost = write.level == "any" and may_use_hints and not is_stored
-            return not write.is_strong and (is_hint_lost or is_on_lost_disks(write.key, write.version))
-
         conditions = Conditions(
-            outages,
+            list(self._outages(OUTAGES[self._outage].kind if self._outage in OUTAGES else None)),
+            scenario.cluster.replicas,
             spread_s=0.5 if scenario.cluster.limits else 0.1,  # some limits delay commits
-            clocks_wrong_s=inf if clocks_are_correct(scenario) else -inf,
-            purges=self._purges,
-            stored_s=self._stored_s,
-            is_lost=is_lost,
-            full_s=self._full_s,
-            replicas=scenario.cluster.replicas,
-            q2=min(scenario.cluster.q2, 2) if scenario.changes else scenario.cluster.q2,  # a change may set it to 2
+            arrived_s=self._stored_s | (self.workload.deadlines_s if clocks_are_correct(scenario) else {}),
         )
-        if self._long is not None:
-            conditions = replace(conditions, held_s=self._long.held_s)
-        report = check_promises(self.workload.calls, conditions)
-        self.write_results = report.write_results
-        for breach in report.breaches:
-            fail_check(breach.check, f"'default/{breach.call.key}': {breach}", map(_line, breach.evidence))
+        return conditions if self._long is None else replace(conditions, held_s=self._long.held_s)
 
     def _outages(self, kind: Kind | None) -> Iterator[Outage]:
         """Yield the run's outages. `kind` is that of a scenario from `with_outage`."""
@@ -225,9 +212,3 @@ class PromiseCheck:
             if began_s < self.healed_s:
                 other = Kind.FULL_DISK if fault.kind == "full disk" else Kind.OTHER
                 yield Outage(kind or other, began_s, ended_s, ended_s + _RECOVERY_S)
-
-
-def _line(call: Call) -> str:
-    """Format a call as a line of evidence, with its times and the version that it returned."""
-    began_ms, ended_ms = ((at_s - EPOCH_S) * 1000 for at_s in (call.began_s, call.ended_s))
-    return f"{began_ms:.3f} to {ended_ms:.3f} ms  {call}, version {version_text(call.received)}"

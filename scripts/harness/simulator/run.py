@@ -17,7 +17,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final
 
-from kvclient.wire.values import parse_etag
+from kvclient.wire.values import NO_VERSION, parse_etag
 from kvnode import is_compiled
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
 from kvnode.core.model.record import KeyState
@@ -27,8 +27,12 @@ from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from kvnode.testing.simulation.loop import EPOCH_S, SimStuck, SimUnhandledError
 from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.checkers.check import check_history
+from scripts.harness.checkers.guarantees import violations
 from scripts.harness.checkers.history import Operation
 from scripts.harness.checkers.operation import describe
+from scripts.harness.checkers.report import Finding
+from scripts.harness.checkers.rules import CLOCK_ERROR_S, WRONG_CLOCK_ERROR_S, Setup
+from scripts.harness.promise_workload import count_write_results
 from scripts.harness.simulator.aimed import CACHE
 from scripts.harness.simulator.backup_check import small_pages
 from scripts.harness.simulator.batch_counts import count_batches
@@ -127,7 +131,7 @@ def run(scenario: Scenario, on_event: OnEvent | None = None) -> Verdict:
         trial.oracle.tombstones.count,
         trial.unjudged,
         batches=dict(trial.batches),
-        write_results=dict(trial.context.promises.write_results),
+        write_results=dict(count_write_results(trial.context.promises.workload.log.operations)),
         aimed=dict(trial.context.aimed.hits),
         has_write_after_purge=trial.has_write_after_purge(),
         transfer_cuts=dict(trial.context.transfers.cuts),
@@ -235,17 +239,13 @@ class Trial:
     def _on_durable(self, replica: int, key: bytes, key_state: KeyState) -> None:
         self.oracle.on_durable(replica, key, key_state)
         self.context.promises.on_durable(replica, key, key_state)
-        self.context.aimed.on_durable(key, key_state)
+        self.context.aimed.evictions.on_durable(key, key_state)
         if self.oracle.tombstones.count:
             self._first_purge_s = min(self._first_purge_s, self.world.loop.now_s)
 
     def has_write_after_purge(self) -> bool:
         """Return whether a client began a write after the first tombstone was purged."""
-        context = self.context
-        times_s = [each.call_ns / 1e9 for each in context.recorder.operations if not each.is_read]
-        times_s += [call.began_s for call in context.promises.workload.calls if call.f != "get"]
-        times_s += [call.began_s for call in context.aimed.workload.calls if call.f not in ("get", "watch")]
-        return any(at_s > self._first_purge_s for at_s in times_s)
+        return any(not each.is_read and each.call_s > self._first_purge_s for each in self.context.operations)
 
     def _on_start(self, host: SimHost) -> None:
         """Attach the oracle to a node process that has just started, and disable anti-entropy if the
@@ -273,7 +273,8 @@ class Trial:
         ):
             self.world.run(self._main())
         self.context.backups.check(clocks_are_correct=clocks_are_correct(self.scenario))
-        self._check_history()
+        for finding in self._findings():
+            fail_check(finding.checker, f"key '{finding.key}': {finding.message}", map(_line, finding.evidence))
 
     async def _main(self) -> None:
         restored = None
@@ -342,26 +343,32 @@ class Trial:
                 fail_check("client never finishes", f"{names} still running {bound_s:.0f} s after all faults ended")
             await asyncio.wait(working, timeout=1.0)
 
-    def _check_history(self) -> None:
-        """Run the history checkers, and raise Violation for the first finding."""
-        report = check_history(map(self._unknown_if_lost, self.context.recorder.operations))
-        self.unjudged = len(report.unknown) + (not self.context.calls.check())
-        for finding in report.findings:
-            fail_check(finding.checker, f"{finding.key}: {finding.message}", map(_line, finding.evidence))
-        self.context.aimed.check(self.context.promises.began_s)
-        out, row_key = self._failed_disks(), self.context.row_key
-        self.context.promises.check(lambda key, version: self.oracle.is_lost_with_successor(row_key(key), version, out))
+    def _findings(self) -> Iterator[Finding]:
+        """Check the history of each workload."""
+        context, promises = self.context, self.context.promises
+        conditions, log = promises.conditions(), promises.workload.log
+        setup = Setup(*map(min, zip(*self.operator.quorums, strict=True)))
+        general, mixed = (
+            [conditions.with_full_disks(self._unknown_if_lost(operation)) for operation in recorder.operations]
+            for recorder in (context.recorder, log)
+        )
+        report = check_history(general, setup)
+        self.unjudged = len(report.unknown) + (not context.calls.check())
+        yield from report.findings
+        yield from context.aimed.findings(promises.began_s)
+        yield from conditions.wrong_failures(log.failures, log.operations)
+        setup = replace(
+            setup, clock_error_s=CLOCK_ERROR_S if clocks_are_correct(self.scenario) else WRONG_CLOCK_ERROR_S
+        )
+        yield from violations(mixed, replace(setup, may_evict=promises.may_evict, extra_rules=conditions.rules))
 
-    def _unknown_if_lost(self, operation: Operation) -> Operation:
-        """Return the operation, with its outcome changed to unknown if it is an eventual write whose disks were all
-        lost.
-        """
-        version = parse_etag(operation.saw_etag or "")
-        if operation.is_strong or operation.is_read or version is None:
-            return operation
-        if not self.oracle.is_lost(self.context.row_key(operation.key), version, self._failed_disks()):
-            return operation
-        return replace(operation, status="info", return_ns=None, error="all its disks were lost")
+    def _unknown_if_lost(self, write: Operation) -> Operation:
+        """Mark an eventual write as unknown if the faults have destroyed all its copies."""
+        if write.is_strong or write.is_read or not write.is_ok:
+            return write
+        version = parse_etag(write.saw_etag or "") or NO_VERSION
+        is_lost = self.oracle.may_be_lost(self.context.row_key(write.key), version, self._failed_disks())
+        return write.as_unknown() if is_lost or self.context.promises.may_be_lost_hint(write) else write
 
     def _failed_disks(self) -> int:
         """Return the bitmask of the replicas that are out of service."""
@@ -369,10 +376,10 @@ class Trial:
 
 
 def _line(operation: Operation) -> str:
-    """Format an operation as a line of evidence: its times, its process and its description."""
+    """Format an operation as a line of evidence: its times, its client and its description."""
     call_ms = operation.call_ns / 1e6 - EPOCH_S * 1000
     until = "?" if operation.return_ns is None else f"{operation.return_ns / 1e6 - EPOCH_S * 1000:.3f}"
-    return f"{call_ms:.3f} to {until} ms  process {operation.process}: {describe(operation)}"
+    return f"{call_ms:.3f} to {until} ms  {operation.client}: {describe(operation)}"
 
 
 def _longest_s(act: Action) -> float:

@@ -24,7 +24,7 @@ from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from kvnode.testing.simulation.loop import EPOCH_S
 from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.checkers.history import Recorder
-from scripts.harness.checkers.operation import Function, Value
+from scripts.harness.checkers.operation import Function, Operation, Value
 from scripts.harness.simulator.aimed import AimedCheck
 from scripts.harness.simulator.backup_check import BackupWorkload
 from scripts.harness.simulator.budget_check import run_budgets
@@ -77,6 +77,11 @@ class RunContext:
         self._left: list[tuple[str, str]] = []
         """The (name, token) of each session that a client has released for another client to resume."""
         self._sessions = 0
+
+    @property
+    def operations(self) -> list[Operation]:
+        """The operations of all workloads on plain values."""
+        return [*self.recorder.operations, *self.promises.workload.log.operations, *self.aimed.workload.log.operations]
 
     def exchange_session(self, name: str, token: str) -> tuple[str, str | None]:
         """Release the session `name`, if not empty. Return the (name, token) of a released session, or a new name and
@@ -343,7 +348,7 @@ class Worker:
     async def _delete_prefix(self, act: Action, key: str) -> None:
         """Make an eventual delete through `delete_prefix`, whose listing supplies the timestamp (R107)."""
         recorder = self._context.recorder
-        index = recorder.invoke(self._name, "delete", key, None, mode="eventual")
+        index = recorder.invoke(self._name, "delete", key, None, mode="eventual", copies=_copies(act))
         try:
             if await self._kv.delete_prefix(key, consistency="eventual", w=_w(act), timeout=act.timeout_ms / 1000):
                 recorder.ok(index)
@@ -433,14 +438,14 @@ class Worker:
         """Make a strong, eventual, session or cached read."""
         recorder, consistency = self._context.recorder, _consistency(act)
         options: dict[str, Any] = {"consistency": consistency, "timeout": act.timeout_ms / 1000}
+        r = None if act.strong or act.copies < 1 else act.copies
         if act.in_session or act.max_age_ms:
             session = self._session_name if act.in_session else ""
             old = act.max_age_ms
             index = recorder.invoke(self._name, "read", key, mode="eventual", session=session, max_age_ms=old)
             options |= {"consistency": "session" if act.in_session else "strong", "max_age": act.max_age_ms / 1000}
         else:
-            index = recorder.invoke(self._name, "read", key, mode=consistency)
-        r = None if act.strong or act.copies < 1 else act.copies
+            index = recorder.invoke(self._name, "read", key, mode=consistency, copies=r)
         call = self._store(act).get(key, r=r, **options)
         await self._record_outcome(index, key, call, lambda item: self._on_read(act, index, key, item))
 
@@ -488,7 +493,7 @@ class Worker:
         """Make an eventual write, or an eventual delete if `value` is None."""
         f: Function = "delete" if value is None else "write"
         recorder = self._context.recorder
-        index = recorder.invoke(self._name, f, key, value, mode="eventual", ttl_ms=act.ttl_ms)
+        index = recorder.invoke(self._name, f, key, value, mode="eventual", copies=_copies(act))
         options: dict[str, Any] = {
             "consistency": "eventual",
             "w": _w(act),
@@ -516,7 +521,10 @@ class Worker:
         recorder, consistency, is_read = self._context.recorder, _consistency(act), act.f == "get"
         values = {key: None if is_read else self._value() for key in act.keys}
         f: Function = "read" if is_read else "write"
-        indexes = {key: recorder.invoke(self._name, f, key, values[key], mode=consistency) for key in act.keys}
+        w = None if is_read or act.strong else _copies(act)
+        indexes = {
+            key: recorder.invoke(self._name, f, key, values[key], mode=consistency, copies=w) for key in act.keys
+        }
         options: dict[str, Any] = {"consistency": consistency, "timeout": act.timeout_ms / 1000}
         responses: dict[str, Any]
         seen = dict(self._seen)
@@ -574,6 +582,11 @@ def _stored_version(version: Version) -> Version:
 
 def _consistency(act: Action) -> Consistency:
     return "strong" if act.strong else "eventual"
+
+
+def _copies(act: Action) -> int | None:
+    """Return the W of an eventual write, as the history records it."""
+    return 0 if act.copies < 0 else act.copies or None
 
 
 def _w(act: Action) -> Any:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from unit.checkers.histories import at, history
 
 from scripts.harness.chaos import promise_check, schedule, verdict
 from scripts.harness.chaos.nemeses.registry import NEMESES
 from scripts.harness.chaos.run import RunLog, Window
-from scripts.harness.checkers.promise_history import Call, Found
 
 SECOND_NS = 1_000_000_000
 
@@ -24,9 +24,6 @@ def test_a_stale_read_is_a_violation_if_the_fault_leaves_its_replica_reachable(f
     run_log = RunLog(schedule.make(28, 1), 3, "simulated")
     events = [(4 * SECOND_NS, "cut"), (9 * SECOND_NS, "healed")]
     run_log.windows = [Window(tuple(map(NEMESES.get, faults)), 4 * SECOND_NS, 9 * SECOND_NS, events, nodes=nodes)]
-    run_log.promise_calls = [
-        Call("a", "k", "put", "default", 5.0, 5.1, "applied", 1, version=b"\1" * 44),
-        Call("a", "k", "get", "default", 6.0, 6.1, "applied", found=Found(None, b"")),
-    ]
+    run_log.promise_calls = history(at(5, "eventual write", 1, client="a"), at(6, "eventual read", client="a"))
     found = [message for message in verdict.check_run(run_log).violations if message.startswith("default level")]
-    assert ["client's read goes back" in message for message in found] == [True] * is_violation
+    assert ["own calls" in message for message in found] == [True] * is_violation

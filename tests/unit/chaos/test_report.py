@@ -151,7 +151,7 @@ def test_too_many_unchecked_keys_are_a_violation(
 ) -> None:
     """Unchecked keys weaken the result, so they are reported even when the run passes."""
     result = CheckerResult("linear", "It is.", keys, unknown=[f"k{number}" for number in range(unknown)])
-    monkeypatch.setattr(verdict, "check_history", lambda operations: Report(1, keys, {}, [result]))
+    monkeypatch.setattr(verdict, "check_history", lambda operations, setup: Report(1, keys, {}, [result]))
     run_result = verdict.check_run(run_log)
     assert run_result.is_ok == is_ok
     assert f"NOT CHECKED: {unknown} keys (k0 by linear" in str(run_result)
@@ -230,8 +230,8 @@ def test_lost_disk_excuses_only_eventual_writes_with_no_other_copy(
     at_ns, end_ns = round(at_s * SECOND_NS), round((at_s + 0.2) * SECOND_NS)
     write = Operation(0, 0, "write", "e", "x", mode="eventual", call_ns=at_ns, return_ns=end_ns, status="ok", node=node)
     read = Operation(1, 1, "read", "e", call_ns=8 * SECOND_NS, return_ns=9 * SECOND_NS, status="ok", is_final=True)
-    run_log.operations = [write, read]
-    run_log.single_copy, run_log.lost = {0} if copies == 1 else set(), [lost]
+    run_log.operations = [replace(write, copies=copies), read]
+    run_log.lost = [lost]
     assert verdict.check_run(run_log).is_ok == is_ok
     crdt_history = CrdtHistory(
         ["applied"], final_values={"n1": 0}, single_copy={0: (node, at_ns, end_ns)} if copies == 1 else {}

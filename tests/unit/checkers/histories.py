@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from random import Random
 
+from scripts.harness.checkers.guarantees import first_violation
 from scripts.harness.checkers.keyed import KeyHistory, by_key
 from scripts.harness.checkers.operation import Function, Mode, Operation, Value
+from scripts.harness.checkers.rules import Setup
 
 
 def _operation(f: Function, value: Value, call: int, ret: int | None, mode: Mode, **fields: object) -> Operation:
@@ -69,6 +72,29 @@ def key_history(*operations: Operation) -> KeyHistory:
     """Return the `KeyHistory` of operations that all use the same key."""
     [made] = by_key(history(*operations))
     return made
+
+
+def at(began_s: float, call: str, value: Value = None, took_s: float = 0.01, **fields: object) -> Operation:
+    """Return an acknowledged operation. `call` is its mode and its function, such as "quorum write"."""
+    mode, f = call.split()
+    return _operation(f, value, round(began_s * 1e9), round((began_s + took_s) * 1e9), mode, **fields)
+
+
+def broken_rule(operations: Iterable[Operation], setup: Setup | None = None) -> str:
+    """Return the name of the rule that the operations break, or ""."""
+    found = first_violation(history(*operations), setup or Setup())
+    assert found is None or found.checker != "unchecked"
+    return found.checker if found else ""
+
+
+def is_correct(key: KeyHistory) -> bool:
+    return not broken_rule(key.operations)
+
+
+def hard_history() -> list[Operation]:
+    """Return a history that is expensive to refute: one create too many, among deletes that may come at any time."""
+    deletes = [deleted(number, None) for number in range(12)]
+    return history(*deletes, *(created(number, 20, 30) for number in range(14)))
 
 
 class Register:

@@ -18,6 +18,7 @@ from unit.checkers.histories import (
     eventual_write,
     final_read,
     good_history,
+    hard_history,
     history,
     read,
     refused,
@@ -44,15 +45,15 @@ def session_read(saw: str | None, call: int, ret: int, number: int = 0) -> Opera
 
 
 VIOLATIONS = {
-    "a stale read": (["linear", "superseded"], [wrote("a", 0, 1), wrote("b", 2, 3), read("a", 4, 5)]),
-    "a lost write": (["linear", "superseded"], [wrote("a", 0, 1), read(None, 2, 3)]),
-    "a resurrection": (["linear", "superseded"], [wrote("a", 0, 1), deleted(2, 3), read("a", 4, 5)]),
+    "a stale read": (["linear"], [wrote("a", 0, 1), wrote("b", 2, 3), read("a", 4, 5)]),
+    "a lost write": (["linear"], [wrote("a", 0, 1), read(None, 2, 3)]),
+    "a resurrection": (["linear"], [wrote("a", 0, 1), deleted(2, 3), read("a", 4, 5)]),
     "a resurrection in a final read": (["superseded"], [wrote("a", 0, 1), deleted(2, 3), final_read("a", 9, "n1")]),
     "a lost write in a final read": (["superseded"], [wrote("a", 0, 1), final_read(None, 9, "n1")]),
     "an old write in a final read": (["superseded"], [wrote("a", 0, 1), wrote("b", 2, 3), final_read("a", 9, "n1")]),
     "a lost eventual write": (["superseded"], [eventual_write("a", 0, 1), final_read(None, 9, "n1")]),
     "an eventual write that overrides a later strong write": (
-        ["mixed", "superseded"],
+        ["mixed"],
         [eventual_write("w", 0, 1), wrote("a", 2, 3), read("w", 4, 5)],
     ),
     "an eventual delete undone in a final read": (
@@ -72,25 +73,25 @@ VIOLATIONS = {
             final_read(None, 9, "n2"),
         ],
     ),
-    "a value out of thin air": (["linear", "origin"], [read("a", 0, 1)]),
-    "a value of a failed write": (["linear", "origin"], [wrote("a", 0, 1, status="fail"), read("a", 2, 3)]),
+    "a value out of thin air": (["origin"], [read("a", 0, 1)]),
+    "a value of a failed write": (["origin"], [wrote("a", 0, 1, status="fail"), read("a", 2, 3)]),
     "a dirty read": (["origin"], [wrote("a", 0, 1, status="fail"), eventual_read("a", 0, 1)]),
     "a value before it was written": (["origin"], [eventual_read("a", 0, 1), eventual_write("a", 2, 3)]),
     "a refused value": (
-        ["linear", "origin"],
+        ["origin"],
         [wrote("a", 0, 1), refused("create", "b", 2, 3, "a"), read("b", 4, 5)],
     ),
     "an unchosen value that was read": (
-        ["linear"],
+        ["chosen"],
         [wrote("a", 0, 1), wrote("b", 2, None), eventual_read("b", 3, 4), read("a", 5, 6)],
     ),
     "one ETag, two winners": (
-        ["linear", "unique"],
+        ["unique"],
         [wrote("a", 0, 1, "A"), swapped("A", "b", 2, 9, "B"), swapped("A", "c", 2, 9, "C")],
     ),
-    "two creates": (["linear", "unique"], [created("a", 0, 9), created("b", 0, 9)]),
+    "two creates": (["unique"], [created("a", 0, 9), created("b", 0, 9)]),
     "three creates, one delete": (
-        ["linear", "unique"],
+        ["unique"],
         [created("a", 0, 9), created("b", 0, 9), created("c", 0, 9), deleted(0, 9)],
     ),
     "an ETag with two values": (["versions"], [wrote("a", 0, 1, "A"), wrote("b", 2, 3, "A")]),
@@ -131,22 +132,22 @@ VIOLATIONS = {
         ["cached"],
         [wrote("a", 0, 1), wrote("b", 2, 3, client="c"), eventual_read("a", 4, 5, client="c", max_age_ms=9)],
     ),
-    "a lost increment": (["linear", "counters"], [counted(1, 0, 1), counted(1, 2, 3)]),
-    "an increment that counts twice": (["linear", "counters"], [counted(1, 0, 1), read(2, 2, 3)]),
+    "a lost increment": (["counters"], [counted(1, 0, 1), counted(1, 2, 3)]),
+    "an increment that counts twice": (["origin"], [counted(1, 0, 1), read(2, 2, 3)]),
     "an unknown increment that counts twice": (
-        ["linear", "counters"],
+        ["origin"],
         [counted(1, 0, 1), counted(None, 2, None), read(3, 4, 5)],
     ),
     "an add that counts twice within the bounds": (
-        ["linear", "counters"],
+        ["origin"],
         [counted(1, 0, 1), counted(5, 2, 3, by=4), counted(None, 4, None, by=16), read(9, 5, 6)],
     ),
     "a refused add that counts": (
-        ["linear", "counters"],
+        ["origin"],
         [counted(1, 0, 1), refused("incr", 4, 2, 3, 1), counted(None, 4, None, by=16), read(5, 5, 6)],
     ),
     "a final read that misses an increment": (
-        ["counters", "convergence"],
+        ["superseded", "convergence"],
         [counted(1, 0, 1), counted(2, 2, 3), final_read(1, 9, "n1"), final_read(2, 9, "n2")],
     ),
     "replicas that differ": (
@@ -190,9 +191,6 @@ def test_violation_is_found_among_valid_operations(name: str) -> None:
         pytest.param([wrote("a", 0, 1, ttl_ms=5), read(None, 4, 5)], id="an expiry"),
         pytest.param([created("a", 0, 1, ttl_ms=5), created("b", 2, 3)], id="a create after an expiry"),
         pytest.param([created("a", 0, 1), eventual_delete(2, None), created("b", 4, 5)], id="a create after a delete"),
-        pytest.param(
-            [eventual_write("a", 0, 1), deleted(2, 3), final_read("a", 9, "n1")], id="a delete that found nothing"
-        ),
         pytest.param(
             [eventual_write("a", 0, 1), eventual_write("b", 2, 3), final_read("a", 9, "n1")], id="a slow clock"
         ),
@@ -298,15 +296,8 @@ def test_random_valid_histories_pass(seed: int) -> None:
     assert not report.unknown
 
 
-def test_separately_recorded_final_reads_are_checked() -> None:
-    operations = history(wrote("a", 0, 1))
-    apart = [replace(read(saw, 8, 9), index=100 + at, is_final=False) for at, saw in enumerate(["a", None])]
-    assert {finding.checker for finding in check_history(operations, apart).findings} >= {"convergence", "superseded"}
-
-
 def test_exhausted_search_budget_is_reported_as_unknown() -> None:
-    lost = [counted(None, 0, None, by=2 << number) for number in range(40)]
-    report = check_history(history(*lost, counted(None, 0, 1, by=2), read(2 << 41, 5, 6)), steps_max=1000)
+    report = check_history(hard_history(), steps_max=1000)
     [linear] = [checker for checker in report.checkers if checker.name == "linear"]
     assert linear.verdict == "unknown"
     assert ("linear", "k") in report.unknown
@@ -315,8 +306,7 @@ def test_exhausted_search_budget_is_reported_as_unknown() -> None:
 
 @pytest.mark.slow
 def test_hard_keys_share_the_total_search_budget() -> None:
-    lost = [counted(None, 0, None, by=2 << number) for number in range(30)]
-    hard = [replace(one, key=f"k{key}") for key in range(50) for one in [*lost, read(1, 5, 6)]]
+    hard = [replace(one, key=f"k{key}") for key in range(50) for one in hard_history()]
     report = check_history(history(*hard), steps_max=1000, steps_in_all_max=2000)
     assert len([name for name, _ in report.unknown if name == "linear"]) == 50
 

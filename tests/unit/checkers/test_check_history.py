@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from unit.checkers.histories import counted, eventual_write, good_history, history, read, wrote
+from unit.checkers.histories import at, eventual_write, good_history, hard_history, history, read, wrote
 
 from scripts import check_history
 from scripts.harness.checkers.history import dump
@@ -70,11 +70,15 @@ def test_unreadable_history_exits_with_2_and_names_the_line(tmp_path: Path) -> N
 
 
 def test_key_that_exhausts_the_search_budget_exits_with_3(tmp_path: Path) -> None:
-    """The sum is odd but every unknown increment is even. It passes the bounds check and is expensive to refute."""
-    lost = [counted(None, 0, None, by=2 << number) for number in range(40)]
-    result = check(tmp_path, history(*lost, read(1, 5, 6)), "--steps", "100")
+    result = check(tmp_path, hard_history(), "--steps", "100")
     assert result.exit_code == 3
     assert "unknown: too many unknown outcomes" in result.output
+
+
+@pytest.mark.parametrize(("options", "code"), [("", 1), ("--replicas 5", 0), ("--q1 1 --q2 3", 0), ("--q2 4", 2)])
+def test_quorum_sizes_decide_what_a_read_must_include(tmp_path: Path, options: str, code: int) -> None:
+    operations = history(at(1, "eventual write", 1, copies=2), at(2, "strong read"))
+    assert check(tmp_path, operations, *options.split()).exit_code == code
 
 
 def test_json_flag_prints_the_report_as_json(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Tests of the linearizability checker on strong operations, including a cross-check with another implementation."""
+"""Tests of the checker on strong operations, including a cross-check with another implementation."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from unit.checkers.histories import (
     deleted,
     eventual_read,
     good_history,
+    is_correct,
     key_history,
     read,
     refused,
@@ -21,10 +22,10 @@ from unit.checkers.histories import (
     wrote,
 )
 
+from scripts.harness.checkers.guarantees import KeyCheck
 from scripts.harness.checkers.keyed import KeyHistory, by_key
-from scripts.harness.checkers.linear import LINEAR, finding, is_linearizable, verdict
 from scripts.harness.checkers.operation import Operation, Value
-from scripts.harness.checkers.search import Verdict
+from scripts.harness.checkers.rules import Setup
 
 
 @pytest.mark.parametrize(
@@ -70,29 +71,21 @@ from scripts.harness.checkers.search import Verdict
     ],
 )
 def test_valid_and_invalid_histories_are_distinguished(is_good: bool, history: KeyHistory) -> None:
-    assert is_linearizable(history) is is_good
+    assert is_correct(history) is is_good
 
 
 def test_failed_operation_has_no_effect() -> None:
-    assert is_linearizable(key_history(wrote("a", 0, 1, status="fail"), read(None, 2, 3)))
-    assert not is_linearizable(key_history(wrote("a", 0, 1, status="fail"), read("a", 2, 3)))
-
-
-@pytest.mark.parametrize("seed", range(40))
-def test_histories_of_a_correct_register_are_linearizable(seed: int) -> None:
-    [history] = by_key(good_history(seed, 300, clients=2 + seed % 8, unknown=0.05))
-    found, explored = verdict(history)
-    assert found is Verdict.EXPLAINED
-    assert explored <= 3 * len(history.operations)
+    assert is_correct(key_history(wrote("a", 0, 1, status="fail"), read(None, 2, 3)))
+    assert not is_correct(key_history(wrote("a", 0, 1, status="fail"), read("a", 2, 3)))
 
 
 def test_finding_names_the_response_that_cannot_be_linearized() -> None:
     history = key_history(
         wrote("a", 0, 1), read("a", 2, 3), wrote("b", 4, 5), read("b", 6, 7), read("a", 8, 9), read("b", 8, 9)
     )
-    found = finding(history)
-    assert found.checker == LINEAR
-    assert found.message == "operation 4, read -> a, cannot be linearized"
+    found = KeyCheck(history, Setup()).run()
+    assert found.checker == "linear"
+    assert found.message == "operation 4, read -> a, breaks the rule: Strong calls are linearizable."
     assert [operation.index for operation in found.evidence] == [0, 2, 4]
 
 
@@ -110,7 +103,7 @@ def agrees(operations: Sequence[Operation]) -> bool:
     at = {(index, kind): number for number, (_, kind, index) in enumerate(moments, 1)}
     requested = [translated(lin, history, operation, at) for operation in operations]
     theirs = bool(lin.check(requested, lin.KV()).ok)
-    assert is_linearizable(history) is theirs
+    assert is_correct(history) is theirs
     return theirs
 
 

@@ -18,16 +18,17 @@ from unit.checkers.histories import (
     eventual_write,
     good_history,
     history,
+    is_correct,
     key_history,
     read,
     swapped,
     wrote,
 )
 
+from scripts.harness.checkers.guarantees import KeyCheck
 from scripts.harness.checkers.keyed import KeyHistory, by_key
-from scripts.harness.checkers.linear import MIXED, finding, is_linearizable, verdict
 from scripts.harness.checkers.operation import Operation, Value
-from scripts.harness.checkers.search import Verdict
+from scripts.harness.checkers.rules import Setup
 
 MODEL = Path(__file__).parents[3] / "docs/development/specs/model" / "regmodel.py"
 
@@ -76,14 +77,14 @@ MODEL = Path(__file__).parents[3] / "docs/development/specs/model" / "regmodel.p
             id="C2, M7f: it takes effect twice",
         ),
         pytest.param(
-            True,
+            False,
             key_history(eventual_write("w", 0, 1), deleted(2, 3), read("w", 4, 5)),
-            id="a delete that found nothing supersedes nothing",
+            id="a delete that found nothing is final",
         ),
         pytest.param(
-            True,
+            False,
             key_history(deleted(0, 1), eventual_write("w", 2, 3), deleted(4, 5), read("w", 6, 7)),
-            id="a repeated delete supersedes nothing",
+            id="a repeated delete is final",
         ),
         pytest.param(
             False,
@@ -106,15 +107,7 @@ MODEL = Path(__file__).parents[3] / "docs/development/specs/model" / "regmodel.p
     ],
 )
 def test_valid_and_invalid_histories_are_distinguished(is_good: bool, history: KeyHistory) -> None:
-    assert is_linearizable(history) is is_good
-
-
-@pytest.mark.parametrize("seed", range(40))
-def test_histories_of_a_correct_register_with_eventual_writes_pass(seed: int) -> None:
-    [made] = by_key(good_history(seed, 200, clients=2 + seed % 6, unknown=0.05, weak=0.3))
-    found, explored = verdict(made)
-    assert found is Verdict.EXPLAINED
-    assert explored <= 20 * len(made.operations)
+    assert is_correct(history) is is_good
 
 
 def test_finding_contains_only_the_relevant_operations() -> None:
@@ -122,8 +115,8 @@ def test_finding_contains_only_the_relevant_operations() -> None:
     end = max(operation.return_ns or operation.call_ns for operation in operations) + 1
     late = [eventual_write("w", end, end + 1), wrote("u", end + 2, end + 3), read("w", end + 4, end + 5)]
     [made] = by_key(history(*operations, *late))
-    found = finding(made)
-    assert found.checker == MIXED
+    found = KeyCheck(made, Setup()).run()
+    assert found.checker == "mixed"
     assert [operation.value or operation.saw for operation in found.evidence] == ["w", "u", "w"]
 
 
@@ -179,6 +172,6 @@ def test_reference_model_agrees() -> None:
         if {one.etag for one in operations if one.f == "cas"} <= set(by_key(operations)[0].etags):
             [made] = by_key(history(*operations))
             verdicts.append(explained_by_the_model(regmodel, operations))
-            assert is_linearizable(made) is verdicts[-1], seed
+            assert is_correct(made) is verdicts[-1], seed
     assert verdicts.count(True) > 50
     assert verdicts.count(False) > 50

@@ -10,7 +10,7 @@ import pytest
 from unit.checkers.histories import counted, damaged, good_history, key_history, read, wrote
 
 from scripts.harness.checkers.events import Events, amount
-from scripts.harness.checkers.guarantees import check_key
+from scripts.harness.checkers.guarantees import KeyCheck
 from scripts.harness.checkers.keyed import KeyHistory, value_after
 from scripts.harness.checkers.operation import Operation, Value
 from scripts.harness.checkers.ordering import Ordering, Verdict
@@ -81,22 +81,22 @@ def test_search_agrees_with_brute_force(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_correct_history_takes_few_steps(seed: int) -> None:
     operations = good_history(seed, 300, clients=2 + seed % 8, unknown=0.05, weak=0.3 * (seed % 2))
-    verdict, steps = check_key(key_history(*operations), Setup())
-    assert verdict is Verdict.EXPLAINED
-    assert steps <= 10 * len(operations)
+    check = KeyCheck(key_history(*operations), Setup())
+    assert check.run() is Verdict.EXPLAINED
+    assert check.steps <= 10 * len(operations)
 
 
 def test_overlapping_writes_need_no_backtracking() -> None:
     operations = [*(wrote(n, 0, 9 if n % 2 else None) for n in range(300)), read(4, 20, 30), read(4, 40, 50)]
-    assert check_key(key_history(*operations), Setup(), steps_max=3)[0] is Verdict.EXPLAINED
-    assert isinstance(check_key(key_history(*operations, read(5, 45, 50)), Setup(), steps_max=3)[0], Finding)
+    assert KeyCheck(key_history(*operations), Setup()).run(steps_max=3) is Verdict.EXPLAINED
+    assert isinstance(KeyCheck(key_history(*operations, read(5, 45, 50)), Setup()).run(steps_max=3), Finding)
 
 
 def test_sum_is_traced_to_its_unknown_increments() -> None:
     unknown = [counted(None, 0, None, by=4**power) for power in range(25)]
     total = sum(4**power for power in range(0, 25, 2))
-    assert check_key(key_history(*unknown, read(total, 5, 6)), Setup(), 100)[0] is Verdict.EXPLAINED
-    assert isinstance(check_key(key_history(*unknown, read(total + 16, 5, 6)), Setup(), 100)[0], Finding)
+    assert KeyCheck(key_history(*unknown, read(total, 5, 6)), Setup()).run(100) is Verdict.EXPLAINED
+    assert isinstance(KeyCheck(key_history(*unknown, read(total + 16, 5, 6)), Setup()).run(100), Finding)
 
 
 def wrong_history(seed: int, count: int) -> tuple[Operation, Finding]:
@@ -104,7 +104,7 @@ def wrong_history(seed: int, count: int) -> tuple[Operation, Finding]:
     good = good_history(seed, count, weak=0.2 * (seed % 2))
     for number in range(100):
         operations = damaged(good, number)
-        found, _ = check_key(key_history(*operations), Setup())
+        found = KeyCheck(key_history(*operations), Setup()).run()
         assert found is not Verdict.TOO_HARD
         if isinstance(found, Finding):
             [changed] = set(operations) - set(good)
@@ -119,3 +119,29 @@ def test_evidence_is_small_and_has_the_wrong_read(seed: int, count: int) -> None
     changed, finding = wrong_history(seed, count)
     assert changed in finding.evidence
     assert len(finding.evidence) <= 8
+
+
+def counter_history(rng: Random) -> list[Operation]:
+    """Return a correct history of a counter with small amounts, in which some outcomes are unknown."""
+    operations, total = [], 0
+    for now in range(100, 1600, 10):
+        call, ret, by = now - rng.randint(0, 25), now + rng.randint(0, 25), rng.randint(1, 3)
+        if rng.random() < 0.35:
+            operations.append(read(total or None, call, ret))
+        elif rng.random() < 0.1:
+            total += rng.choice((0, by))
+            operations.append(counted(None, call, None, by))
+        else:
+            total += by
+            operations.append(counted(total, call, ret, by))
+    return [*operations, read(total, 2000, 2001)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_counter_with_many_unknown_increments_is_decided(seed: int) -> None:
+    *operations, last = counter_history(Random(seed))
+    assert KeyCheck(key_history(*operations, last), Setup()).run(20_000) is Verdict.EXPLAINED
+    attempted = sum(each.value or 0 for each in operations)
+    for wrong in (max(each.saw or 0 for each in operations) - 1, attempted + 1):
+        assert isinstance(KeyCheck(key_history(*operations, replace(last, saw=wrong)), Setup()).run(20_000), Finding)

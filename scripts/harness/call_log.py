@@ -1,0 +1,76 @@
+"""Records the calls of the workloads that mix levels. It must also run with the client of the previous release."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, Final, Literal, NamedTuple
+
+from kvclient import EtagMismatch, Item, KvError, OperationRefused
+from scripts.harness.checkers.history import Recorder
+from scripts.harness.checkers.operation import Function, Mode, Operation, Value
+
+Level = Literal["default", "once", "any", "two", "all", "quorum", "quorum once", "session", "strong"]
+"""The level of a call. "once" means without retries; "any", "two" and "all" give W or R."""
+_MODES: Final[dict[Level, Mode]] = {"quorum": "quorum", "quorum once": "quorum", "strong": "strong"}
+
+
+class Failure(NamedTuple):
+    """A call that raised an error other than a failed condition."""
+
+    operation: Operation
+    level: Level
+    ended_s: float
+    error: KvError
+
+    def __str__(self) -> str:
+        return f"{self.operation} ({self.error})"
+
+
+class CallLog(Recorder):
+    """A recorder that knows the levels, and turns errors into outcomes."""
+
+    def __init__(self, clock_s: Callable[[], float], replicas: int) -> None:
+        super().__init__(lambda: round(clock_s() * 1e9))
+        self.failures: list[Failure] = []
+        self.options: dict[Level, dict[str, Any]] = {
+            "default": {},
+            "once": {"exactly_once": False},
+            "any": {"w": "any"},
+            "two": {"r": 2, "w": 2},
+            "all": {"r": replicas, "w": replicas},
+            "quorum": {"consistency": "quorum"},
+            "quorum once": {"consistency": "quorum", "exactly_once": False},
+            "session": {"consistency": "session"},
+            "strong": {"consistency": "strong"},
+        }
+        """The arguments of a call at each level."""
+
+    def __len__(self) -> int:
+        return len(self._operations)
+
+    def __getitem__(self, index: int) -> Operation:
+        return self._operations[index]
+
+    @contextmanager
+    def calling(
+        self, client: str, f: Function, values: Mapping[str, Value], level: Level, **fields: Any
+    ) -> Iterator[list[int]]:
+        """Record a call on the keys of `values`, and yield their indexes. The block records a success itself."""
+        mode, w = _MODES.get(level, "eventual"), self.options[level].get("w")
+        if level == "session":
+            mode, fields["session"] = "eventual" if f == "read" else "strong", client
+        fields |= {"mode": mode, "copies": 0 if w == "any" else w}
+        indexes = [self.invoke(client, f, key, value, **fields) for key, value in values.items()]
+        try:
+            yield indexes
+        except (EtagMismatch, OperationRefused) as refusal:
+            self.returned(indexes[0], refusal.current, result=False)
+        except KvError as error:
+            complete = self.fail if error.outcome == "not applied" or f == "read" else self.info
+            ended_s = self._clock_ns() / 1e9
+            self.failures += [Failure(complete(index, str(error)), level, ended_s, error) for index in indexes]
+
+    def returned(self, index: int, item: Item | None, *, result: bool = True) -> None:
+        """Record the item that a call read or wrote."""
+        self.ok(index, None if item is None else item.value, (item and item.etag) or None, result=result)
