@@ -15,10 +15,10 @@ WINDOW_S = 62.0
 """Time after which the deduplication entries of requests with a short timeout have expired (R24)."""
 
 
-def purge_world(*, deleted: bool = True, put_first: bool = True) -> tuple[World, int, int, int]:
+def purge_world(*, deleted: bool = True, put_first: bool = True, nodes: int = 3) -> tuple[World, int, int, int]:
     """Return a world with a `gc_grace` of GRACE_S, and the replicas of "k", which by default was put and deleted."""
     store = StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)
-    world = World(3, store=store, limits=Limits(scan_pause_s=20.0))
+    world = World(nodes, store=store, limits=Limits(scan_pause_s=20.0))
     a, b, c = world.owners("k")
     if put_first:
         put(world, b"old", a, timeout_ms=100)
@@ -35,9 +35,9 @@ def delete_and_purge(world: World, at: int) -> None:
     world.run(WINDOW_S + 2 * GRACE_S)
 
 
-def purge_world_at_step(kind: int) -> tuple[World, int, int, int, Caught]:
+def purge_world_at_step(kind: int, nodes: int = 3) -> tuple[World, int, int, int, Caught]:
     """Advance a `purge_world` until the primary sends the step `kind`, and also return the intercepted messages."""
-    world, a, b, c = purge_world()
+    world, a, b, c = purge_world(nodes=nodes)
     caught = catch(world, kind, source=a)
     world.run(
         WINDOW_S - 10.0 + (0 if kind is PURGE_ANCHOR else GRACE_S)

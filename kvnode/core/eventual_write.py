@@ -109,6 +109,20 @@ def version_to_exceed(digests: list[Digest], key_state: KeyState) -> tuple[Versi
     return greatest, True
 
 
+def may_be_hidden(key_state: KeyState, version: Version) -> bool:
+    """Return whether this replica would expose a write that another's old tombstone may still supersede (R38).
+
+    An entry rules that out: it either supersedes the write, or shows that the removal of the tombstone has begun.
+    """
+    is_purging = not key_state.anchored_ms if key_state.committed.body == PURGE_PLACEHOLDER else key_state.settled
+    return (
+        is_purging
+        and not key_state.overlay
+        and version.startswith(NO_BASE_BALLOT)
+        and version < _committed_base(key_state)
+    )
+
+
 def is_stale(key_state: KeyState, version: Version, age_ms: int, grace_ms: int) -> bool:
     """Return whether an eventual write must be rejected because it may predate a purged delete (R37).
 

@@ -5,6 +5,7 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 
 from __future__ import annotations
 
+import pytest
 from reaping import purge_world_at_step
 from schedule import Case, both_ways, claim, finished, isolated, settle, write
 from world import Call, World, name_of
@@ -13,9 +14,9 @@ from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import computed_values as mutants
 
 
-def half_settled() -> tuple[World, int, int, int]:
+def half_settled(nodes: int = 3) -> tuple[World, int, int, int]:
     """Return a world in which all replicas but the last have settled the tombstone of "k"."""
-    world, a, b, c, settles = purge_world_at_step(m.PURGE_SETTLE)
+    world, a, b, c, settles = purge_world_at_step(m.PURGE_SETTLE, nodes)
     settles.release(target=b)
     world.run()
     assert [world.register(at, "k").latest.settled for at in (a, b, c)] == [True, True, False]
@@ -62,7 +63,34 @@ def a_put_under_an_intent_is_between_the_tombstone_and_the_transaction() -> None
     claim(world.read("k", a) == b"transaction", "the put supersedes a transaction that it had not seen")
 
 
+def hinted_during_purge() -> tuple[World, int, int, int]:
+    """Like `half_settled`, after a fourth node has taken a put with w="any" and has offered it to the replicas."""
+    world, a, b, c = half_settled(nodes=4)
+    (fallback,) = {0, 1, 2, 3} - {a, b, c}
+    with isolated(world, fallback):
+        write(world, b"hinted", fallback, w=0)
+    world.run(1.0)
+    return world, a, b, c
+
+
+@pytest.mark.reaches("hint-awaits-purge")
+def a_hinted_put_does_not_restart_the_versions_early() -> None:
+    world, a, b, c = hinted_during_purge()
+    with world.silenced(c):
+        finished(world, world.get("k", a), 0.2)
+        write(world, b"put", a, w=2)
+        world.crash(a)
+    claim(finished(world, world.get("k", b, strong=False, r=2)).value == b"put", "a quorum read misses a quorum put")
+
+
+def test_a_hinted_put_arrives_after_the_purge() -> None:
+    world, _a, _b, _c = hinted_during_purge()
+    world.run(30.0)
+    assert world.read("k") == b"hinted"
+
+
 CASES = [
+    Case("R38", a_hinted_put_does_not_restart_the_versions_early, mutants.a_hint_ignores_the_purge),
     Case("R205", a_discarded_result_deletes_nothing, mutants.a_discarded_result_leaves_a_tombstone),
     Case("R205", a_result_is_stored_once_all_replicas_have_the_placeholder, mutants.an_anchor_proves_nothing),
     Case(

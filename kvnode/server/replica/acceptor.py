@@ -23,7 +23,7 @@ from kvclient.wire.values import (
     Version,
     body_is_absent,
 )
-from kvnode.core.eventual_write import is_stale
+from kvnode.core.eventual_write import is_stale, may_be_hidden
 from kvnode.core.full_disk import holds
 from kvnode.core.model.crdt import is_crdt
 from kvnode.core.model.hlc import HybridClock, timestamp_from_ms, timestamp_to_ms
@@ -492,6 +492,9 @@ class Acceptor:
                 # mark: hint-stale
                 outcome = m.HINT_STALE
                 self.stale += 1
+            elif is_hint and entry and placement is not None and _awaits_purge(link, placement, register, entry):
+                # mark: hint-awaits-purge
+                outcome = m.HINT_LATER
             elif entry:
                 self._hlc.observe(entry_timestamp(entry), now_ms)
                 is_stored = self._store(key, register, entry) is _DONE
@@ -677,6 +680,12 @@ class Acceptor:
             self._groups.remove(key, sync=is_synced, callback=callback)
         else:
             self._groups.put(key, register.latest, sync=is_synced, callback=callback)
+
+
+def _awaits_purge(link: Link, placement: Placement, register: Register, entry: Entry) -> bool:
+    """Return whether a hinted write from a node that is no replica must wait until the key's purge has ended (R38)."""
+    is_from_replica = link.index >= 0 and placement.voters.members >> link.index & 1 == 1
+    return not is_from_replica and may_be_hidden(register.latest, entry_version(entry))
 
 
 def _is_being_deleted(state: KeyState) -> bool:

@@ -43,6 +43,10 @@ def a_discarded_result_leaves_a_tombstone(patch: Patcher) -> None:
     patch.setattr(WorkingState, "fill", mutated)
 
 
+def a_hint_ignores_the_purge(patch: Patcher) -> None:
+    patch.setattr("kvnode.server.replica.acceptor.may_be_hidden", lambda key_state, version: False)
+
+
 def an_anchor_proves_nothing(patch: Patcher) -> None:
     patch.setattr(WorkingState, "is_anchored", property(lambda key: False, lambda key, value: None))
 
