@@ -71,6 +71,6 @@ class CallLog(Recorder):
             ended_s = self._clock_ns() / 1e9
             self.failures += [Failure(complete(index, str(error)), level, ended_s, error) for index in indexes]
 
-    def returned(self, index: int, item: Item | None, *, result: bool = True) -> None:
+    def returned(self, index: int, item: Item | None, **more: Any) -> None:
         """Record the item that a call read or wrote."""
-        self.ok(index, None if item is None else item.value, (item and item.etag) or None, result=result)
+        self.ok(index, None if item is None else item.value, (item and item.etag) or None, **more)

@@ -15,16 +15,41 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import inf
 from typing import Any, Final, Literal, NamedTuple, cast
 
-from kvclient import Kv, OutcomeUnknown
+from kvclient import Kv, KvError, OutcomeUnknown
 from kvclient.operation_ids import parse_operation_id
 from scripts.harness.call_log import CallLog, Level
 from scripts.harness.checkers.keyed import value_after
-from scripts.harness.checkers.operation import KEEP_TTL, Function, Operation, Value
+from scripts.harness.checkers.operation import ANY_ETAG, KEEP_TTL, Function, Operation, Value
 
-Call = Literal["get", "put", "delete", "touch", "incr", "pop", "keep", "cas", "create", "drop"]
-"""The kinds of call. "keep" is a put with `ttl="keep"`, and "drop" is a delete on condition of an ETag."""
+Call = Literal[
+    "get",
+    "put",
+    "delete",
+    "touch",
+    "incr",
+    "pop",
+    "keep",
+    "cas",
+    "create",
+    "drop",
+    "exists",
+    "count",
+    "incr existing",
+    "update",
+    "delete prefix",
+]
+"""The kinds of call. "keep" and "update" write with `ttl="keep"`, and "drop" is a delete on condition of an ETag."""
 DEPENDENT: Final[tuple[Call, ...]] = ("touch", "incr", "pop", "keep", "cas", "create", "drop")
-_RECORDED_AS: Final = {"get": "read", "put": "write", "keep": "write", "drop": "delete"}
+_RECORDED_AS: Final = {
+    "get": "read",
+    "put": "write",
+    "keep": "write",
+    "drop": "delete",
+    "count": "exists",
+    "incr existing": "incr",
+    "update": "write",
+    "delete prefix": "delete",
+}
 PREFIX: Final = "p"
 """The usual start of the workload's keys."""
 SHARED_KEYS: Final = 2
@@ -100,9 +125,16 @@ PATTERNS: Final[dict[str, Pattern]] = {
 }
 """The patterns by name. "take over" is the first use of a key that another client wrote in "hand over"."""
 _MAJORITY_LEVELS: Final[tuple[Level, ...]] = ("two", "quorum", "quorum", "quorum once", "strong", "strong")
+_EVERYDAY: Final[tuple[Call, ...]] = (
+    "put", "put", "get", "get", "get", "touch", "touch", "keep", "update", "incr existing", "pop", "exists", "count",
+    "delete prefix",
+)  # fmt: skip
+_LONG_TTLS_S: Final = tuple(days * 86_400.0 for days in (30, 60, 90, 120))
+"""These are so far apart that an expiry shows its TTL, whatever the clocks do."""
 _NAMED_PATTERNS: Final[dict[str, Pattern]] = {
     **PATTERNS,
     "overwrite": lambda rng: [_write(rng)._replace(level=rng.choice(_MAJORITY_LEVELS)), Step("get")],
+    "everyday": lambda rng: [Step(rng.choice(_EVERYDAY), ttl_s=rng.choice((0.0, 0.1, *_LONG_TTLS_S)))],
     "read majority": lambda rng: [Step("get", "quorum")],
 }
 """Also the patterns that run only on request. "overwrite" writes first, so the client's token does not order it."""
@@ -154,6 +186,8 @@ class PromiseWorkload:
         if pattern == "take over" and (waiting := [each for each in self._handed_over if each[0] != client]):
             self._handed_over.remove(chosen := self._rng.choice(waiting))
             return chosen[1:]
+        if pattern == "everyday":
+            return f"{self._prefix}{generation}/everyday", generation
         if pattern in _ON_NEW_KEYS:
             return f"{self._prefix}{generation}/{client}/{len(self.log)}", generation
         name = client if self._rng.random() < 0.4 else self._rng.randrange(SHARED_KEYS)
@@ -178,35 +212,52 @@ class PromiseWorkload:
         """Make one call and record it."""
         held = self._etags.get((client, key))
         name = "create" if held is None and step.f in ("cas", "drop") else step.f
+        f = cast(Function, _RECORDED_AS.get(name, name))
         # The numbers are so large that neither a value nor a sum occurs twice.
-        value = self._rng.randrange(1, 1 << 48) if name in ("put", "keep", "cas", "create", "incr") else None
-        f, etag = cast(Function, _RECORDED_AS.get(name, name)), held if name in ("cas", "drop") else None
-        ttl_ms = KEEP_TTL if name == "keep" else round(step.ttl_s * 1000)
-        with self.log.calling(client, f, {key: value}, step.level, etag=etag, ttl_ms=ttl_ms, is_final=is_final) as (
+        value = self._rng.randrange(1, 1 << 48) if f in ("write", "cas", "create", "incr") else None
+        ttl_ms = KEEP_TTL if name in ("keep", "update") else round(step.ttl_s * 1000) if value or f == "touch" else 0
+        etag = {"cas": held, "drop": held, "incr existing": ANY_ETAG}.get(name)
+        # A listing reads a quorum without a round, and gives its client no version.
+        by, level = ("", "quorum") if name in ("count", "delete prefix") else (client, step.level)
+        with self.log.calling(by, f, {key: value}, cast(Level, level), etag=etag, ttl_ms=ttl_ms, is_final=is_final) as (
             index,
         ):
-            await self._send(kv, self.log[index], self.log.options[step.level], min(timeout_s, step.timeout_s))
+            await self._send(kv, name, self.log[index], self.log.options[step.level], min(timeout_s, step.timeout_s))
         call = self.log[index]
         if call.saw_etag and (held is None or self._rng.random() < 0.7):  # some conditions use an outdated ETag
             self._etags[client, key] = call.saw_etag
         return call
 
-    async def _send(self, kv: Kv, call: Operation, options: dict[str, Any], timeout_s: float) -> None:
+    async def _send(self, kv: Kv, name: Call, call: Operation, options: dict[str, Any], timeout_s: float) -> None:
         log, index, key = self.log, call.index, call.key
         ttl: Any = "keep" if call.ttl_ms == KEEP_TTL else call.ttl_ms / 1000 or None
         if call.is_dependent:
             options = {"create": True} if call.f == "create" else {"etag": call.etag}
-        match call.f:
-            case "read":
-                options = {name: each for name, each in options.items() if name != "w"}
-                log.returned(index, await kv.get(key, timeout=timeout_s, **options))
-            case "delete":
+        match name:
+            case "get":
+                item = await kv.get(key, timeout=timeout_s, **{each: options[each] for each in options if each != "w"})
+                expires_s = item.expires_at.timestamp() - self._epoch_s if item and item.expires_at else 0
+                log.returned(index, item, expires_ns=None if item is None else round(expires_s * 1e9))
+            case "exists":
+                log.ok(index, int(await kv.exists(key, timeout=timeout_s, **options)))
+            case "count":
+                log.ok(index, await kv.count(key, complete=True, timeout=timeout_s))
+            case "delete prefix":
+                try:
+                    log.ok(index, result=await kv.delete_prefix(key, timeout=timeout_s, **options) > 0)
+                except KvError as error:  # it describes only the last request
+                    log.info(index, str(error))
+            case "update":
+                log.returned(index, await kv.update(key, lambda _: call.value, ttl=ttl, timeout=timeout_s))
+            case "delete" | "drop":
                 await kv.delete(key, timeout=timeout_s, **options)
                 log.ok(index)
             case "touch":
                 log.ok(index, result=await kv.touch(key, ttl or "never", timeout=timeout_s))
-            case "incr":
-                log.returned(index, await kv.incr(key, cast(int, call.value), ttl=ttl, timeout=timeout_s))
+            case "incr" | "incr existing":
+                log.returned(
+                    index, await kv.incr(key, cast(int, call.value), create=name == "incr", ttl=ttl, timeout=timeout_s)
+                )
             case "pop":
                 popped = await kv.pop(key, timeout=timeout_s)
                 log.ok(index, None if popped is None else popped.value, result=popped is not None)

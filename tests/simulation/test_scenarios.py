@@ -36,7 +36,6 @@ def test_seeds_cover_every_fault_call_and_cluster_shape() -> None:
         "watch prefix",
         "canary",
         "backup",
-        "call",
         "promise",
         "outage",
         "strong burst",

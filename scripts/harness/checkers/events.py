@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from scripts.harness.checkers.keyed import ABSENT, KeyHistory, returned_ns, value_after
-from scripts.harness.checkers.operation import Operation, Value
+from scripts.harness.checkers.operation import ANY_ETAG, Operation, Value
 from scripts.harness.checkers.rules import (
     CACHED,
     CHOSEN,
@@ -66,7 +66,7 @@ def amount(incr: Operation) -> int:
 
 def before_incr(incr: Operation, total: int) -> Match:
     """Return what an increment with the result `total` has found. An absent key counts as zero."""
-    return Match((total - amount(incr),) if total != amount(incr) else (0, ABSENT))
+    return Match((total - amount(incr),) if total != amount(incr) or incr.is_checked else (0, ABSENT))
 
 
 def _reads(operation: Operation, history: KeyHistory) -> Iterator[Match]:
@@ -84,7 +84,7 @@ def _reads(operation: Operation, history: KeyHistory) -> Iterator[Match]:
         yield before_incr(operation, saw)
     elif operation.etag in history.etags:
         yield Match((history.etags[operation.etag],))
-    elif f in ("exists", "touch", "pop"):
+    elif f in ("exists", "touch", "pop") or operation.etag == ANY_ETAG:
         yield PRESENT
     elif operation.is_dependent:
         yield ANYTHING

@@ -102,10 +102,17 @@ class Recorder:
         return index
 
     def ok(
-        self, index: int, saw: Value = None, etag: str | None = None, *, node: str = "", result: bool = True
+        self,
+        index: int,
+        saw: Value = None,
+        etag: str | None = None,
+        *,
+        node: str = "",
+        result: bool = True,
+        expires_ns: int | None = None,
     ) -> Operation:
         """Record a success: the value and ETag that a read or `incr` returned, or the ETag that a write created."""
-        return self._complete(index, "ok", saw=saw, saw_etag=etag, node=node, result=result)
+        return self._complete(index, "ok", saw=saw, saw_etag=etag, node=node, result=result, expires_ns=expires_ns)
 
     def refused(self, index: int, saw: Value = None, etag: str | None = None, *, node: str = "") -> Operation:
         """Record a failed condition, with the key's current value and ETag (None if the key was absent)."""

@@ -55,6 +55,8 @@ def completion_line(operation: Operation, at_ns: int) -> str:
         has_value = operation.f in RETURNS_VALUE or not operation.result
         line["value"] = operation.saw if has_value else operation.value
         line["result"] = operation.result
+    if operation.expires_ns is not None:
+        line["expires"] = operation.expires_ns
     optional = {"etag": operation.saw_etag, "node": operation.node, "error": operation.error}
     line.update((name, value) for name, value in optional.items() if value)
     return json.dumps(line, separators=(",", ":")) + "\n"
@@ -149,6 +151,7 @@ class Reader:
             saw_etag=self._text(line, "etag") or None if is_ok else None,
             node=self._text(line, "node") or invoked.node,
             error=self._text(line, "error"),
+            expires_ns=None if line.get("expires") is None else self._integer(line, "expires"),
         )
 
     def _integer(self, line: dict[str, Any], name: str) -> int:

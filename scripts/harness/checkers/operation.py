@@ -17,6 +17,8 @@ FUNCTIONS: Final = frozenset(get_args(Function))
 MODES: Final = frozenset(get_args(Mode))
 RETURNS_VALUE: Final = ("read", "incr", "exists", "pop", "update")
 """The functions whose success sets `saw`."""
+ANY_ETAG: Final = "*"
+"""The `etag` of an `incr` that requires the key to exist."""
 KEEP_TTL: Final = -1
 """The `ttl_ms` of a write that keeps the key's expiry."""
 
@@ -60,6 +62,8 @@ class Operation:
     """How stale the response may be, because it may come from the client's cache (R78)."""
     copies: int | None = None
     """The W of a write or the R of a read, unless `mode` implies it. It is 0 for `w="any"`."""
+    expires_ns: int | None = None
+    """The expiry of the value that a read returned, if it was recorded; 0 means never."""
 
     @property
     def is_strong(self) -> bool:

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from scripts.harness.checkers.events import ANYTHING, PRESENT, Events, amount, before_incr, members
 from scripts.harness.checkers.keyed import ABSENT, NEVER_NS, value_after
-from scripts.harness.checkers.operation import KEEP_TTL, Value
+from scripts.harness.checkers.operation import KEEP_TTL, Operation, Value
 from scripts.harness.checkers.rules import CHOSEN, COMPUTED, COUNTERS, UNIQUE, ExtraRule, Rule
 
 _REMAINDERS_MAX: Final = 4096
@@ -191,7 +191,7 @@ class Ordering:
         may_be_removed = self._may_vanish and found.allows(ABSENT)
         for write in self._begun(writes if may_be_removed else writes & named, read):
             is_free = free >> write & 1
-            if found.is_negated if is_free else found.allows(self._value[write]):
+            if found.is_negated if is_free else found.allows(self._value[write]) and self._has_expiry(write, read):
                 yield write, PRESENT if is_free else self._value[write]
             if may_be_removed and not events.writers[ABSENT] >> write & 1 and self._may_be_removed(write, read):
                 yield write, ABSENT
@@ -220,21 +220,45 @@ class Ordering:
 
     def _may_be_removed(self, write: int, read: int) -> bool:
         """Return whether the value of `write` may have expired or been evicted by the end of `read`."""
-        events, setup = self._events, self._events.setup
-        if setup.may_evict and setup.may_evict(events[write].operation, events[read].operation):
+        setup, reader = self._events.setup, self._events[read].operation
+        if setup.may_evict and setup.may_evict(self._events[write].operation, reader):
             return True
-        todo, done = 1 << write, events.writers[ABSENT]
-        while todo := todo & ~done:
-            write = todo.bit_length() - 1
-            done |= 1 << write
-            touches = (at for at in members(events.touches) if any(self._begun(self._candidates(at) & 1 << write, at)))
-            for setter in (events[at].operation for at in (write, *touches)):
-                lasts_ns = max(0.0, setter.ttl_ms * 1e6 - setup.clock_error_s * 1e9)
-                if setter.ttl_ms > 0 and lasts_ns <= events.ended_ns[read] - setter.call_ns:
-                    return True
-            if events[write].operation.f == "incr" or events[write].operation.ttl_ms == KEEP_TTL:
-                todo |= sum(1 << at for at in self._begun(self._candidates(write - 1), write - 1))
-        return False
+        setters = (each for each in self._expiry_setters(write, read) if each.ttl_ms > 0)
+        return any(each.call_s + each.ttl_ms / 1000 - setup.clock_error_s <= reader.return_s for each in setters)
+
+    def _has_expiry(self, write: int, read: int) -> bool:
+        """Return whether the value of `write` may have the expiry that `read` returned."""
+        setup, reader = self._events.setup, self._events[read].operation
+        if reader.expires_ns is None:
+            return True
+        setters, error_s = list(self._expiry_setters(write, read)), setup.clock_error_s
+        if reader.expires_ns:
+            starts = ((each, reader.expires_ns / 1e9 - each.ttl_ms / 1000) for each in setters if each.ttl_ms > 0)
+            return any(each.call_s - error_s <= at_s <= each.return_s + error_s for each, at_s in starts)
+        if any(map(_keeps_expiry, setters)) and (setup.may_evict or self._may_be_removed(write, read)):
+            return True  # the write may have found no value, and so no expiry to keep
+        return any(not each.ttl_ms and not _keeps_expiry(each) for each in setters)
+
+    def _expiry_setters(self, write: int, read: int) -> Iterator[Operation]:
+        """Yield the operations whose TTL the value of `write` may have at `read`."""
+        events, todo, done = self._events, [(write, read)], set()
+        begun = sum(1 << touch for touch in self._begun(events.touches, read))
+        while todo:
+            write, read = todo.pop()
+            touches, since_ns = [], -NEVER_NS
+            for touch in self._begun(begun, read):
+                sources = self._candidates(touch)
+                if any(self._begun(sources & 1 << write, touch)):
+                    touches.append(touch)
+                    is_past = events[read].access.is_strong and events.ended_ns[touch] < events[read].operation.call_ns
+                    if is_past and not self._ignored >> touch & 1 and list(self._begun(sources, touch)) == [write]:
+                        since_ns = max(since_ns, events[touch].operation.call_ns)
+            yield from (events[touch].operation for touch in touches if events.ended_ns[touch] >= since_ns)
+            if since_ns == -NEVER_NS and write not in done:
+                done.add(write)
+                yield events[write].operation
+                if _keeps_expiry(events[write].operation):
+                    todo += [(source, write - 1) for source in self._begun(self._candidates(write - 1), write - 1)]
 
     def _bind(self, read: int, write: int, value: object) -> bool:
         """Make `write` the source of `read`, which found `value`. Return False if that is a contradiction."""
@@ -283,6 +307,10 @@ class Ordering:
         if self._sets[_UNSUMMED] >> source & 1:
             return self._fix_sum(source, found.values[0])
         return found.allows(self._value[source])
+
+
+def _keeps_expiry(write: Operation) -> bool:
+    return write.f == "incr" or write.ttl_ms == KEEP_TTL
 
 
 def _may_sum_to(totals: set[int], amounts: list[int]) -> bool:

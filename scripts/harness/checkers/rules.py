@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from scripts.harness.checkers.operation import Operation
 
 CLOCK_ERROR_S: Final = 1.0
-"""How early a value may expire while clocks are correct. A ballot's time may be ahead by `max_offset` (R5, R63)."""
+"""The error of an expiry while clocks are correct. A ballot's time may be ahead by `max_offset` (R5, R63)."""
 WRONG_CLOCK_ERROR_S: Final = 86_400.0
 """The same under any clock fault that a harness injects."""
 
@@ -117,7 +117,7 @@ class Setup:
     q2: int = 0
     """0 stands for a majority."""
     clock_error_s: float = inf
-    """How long before the end of its TTL a value may expire."""
+    """How far a value's expiry may be from the end of its TTL."""
     may_evict: Callable[[Operation, Operation], bool] | None = None
     """In a store that evicts, returns whether a write may have been evicted by the end of a read."""
     extra_rules: tuple[ExtraRule, ...] = ()

@@ -27,7 +27,7 @@ from scripts.harness.checkers.keyed import (
     returned_ns,
     reveals_value,
 )
-from scripts.harness.checkers.operation import Operation, describe
+from scripts.harness.checkers.operation import ANY_ETAG, Operation, describe
 from scripts.harness.checkers.report import Finding
 
 NAME: Final = "versions"
@@ -57,7 +57,7 @@ def _two_values(history: KeyHistory) -> Iterator[Finding]:
 
 def _unknown_etag(history: KeyHistory) -> Iterator[Finding]:
     for change in history.changes:
-        if change.is_ok and change.etag is not None and change.etag not in history.etags:
+        if change.is_ok and change.etag not in (None, ANY_ETAG) and change.etag not in history.etags:
             message = f"operation {change.index}, {describe(change)}, succeeded against an ETag that was never returned"
             yield Finding(NAME, history.key, message, [change])
 

@@ -104,6 +104,18 @@ def with_promises(rng: random.Random, scenario: Scenario, names: tuple[str, ...]
     return replace(scenario, clients=tuple(tuple(convert(acts)) for acts in scenario.clients))
 
 
+def with_calls(rng: random.Random, acts: tuple[Action, ...], count: int) -> tuple[Action, ...]:
+    """Insert `count` everyday strong calls among a client's calls, and make half of its eventual deletes by prefix."""
+    calls = list(acts)
+    for at, act in enumerate(acts):
+        if count and act.f == "delete" and not act.strong and rng.random() < 0.5:
+            calls[at] = replace(act, option="delete prefix")
+    for _ in range(count):
+        act = Action("promise", (PREFIX,), timeout_ms=rng.choice((300, 600)), option="everyday")
+        calls.insert(rng.randrange(len(calls) + 1), act)
+    return tuple(calls)
+
+
 class PromiseCheck:
     """The workload of one run, and what the checker needs to know about the run."""
 

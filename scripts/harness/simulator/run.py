@@ -38,7 +38,6 @@ from scripts.harness.simulator.backup_check import small_pages
 from scripts.harness.simulator.batch_counts import count_batches
 from scripts.harness.simulator.budget_check import QUEUE
 from scripts.harness.simulator.busy_nodes import busy_nodes
-from scripts.harness.simulator.calls_check import STORE as CALLS_STORE
 from scripts.harness.simulator.compiled import PassiveOracle, without_patches
 from scripts.harness.simulator.crdt_check import TYPES
 from scripts.harness.simulator.faults import clocks_are_correct
@@ -183,8 +182,6 @@ def make_config(cluster: Cluster) -> Config:
         stores[CACHE] = replace(store, name=CACHE, bytes_max=cluster.cache_bytes, when_full="evict")
     if cluster.queue_bytes:
         stores[QUEUE] = replace(store, name=QUEUE, bytes_max=cluster.queue_bytes)
-    if cluster.has_tags:
-        stores[CALLS_STORE] = replace(store.inherited_by(CALLS_STORE), hash_tags=True)
     if cluster.merges and not cluster.restored_keys:  # otherwise the backup declares them
         stores |= {name: replace(store, name=name, type=name) for name in TYPES}
     return Config("sim", nodes, Path("nowhere"), cluster.partitions, stores, Limits(**limits))
@@ -353,14 +350,15 @@ class Trial:
             for recorder in (context.recorder, log)
         )
         report = check_history(general, setup)
-        self.unjudged = len(report.unknown) + (not context.calls.check())
+        self.unjudged = len(report.unknown)
         yield from report.findings
         yield from context.aimed.findings(promises.began_s)
         yield from conditions.wrong_failures(log.failures, log.operations)
         setup = replace(
             setup, clock_error_s=CLOCK_ERROR_S if clocks_are_correct(self.scenario) else WRONG_CLOCK_ERROR_S
         )
-        yield from violations(mixed, replace(setup, may_evict=promises.may_evict, extra_rules=conditions.rules))
+        may_evict = promises.may_evict if self.scenario.cluster.bytes_max else None
+        yield from violations(mixed, replace(setup, may_evict=may_evict, extra_rules=conditions.rules))
 
     def _unknown_if_lost(self, write: Operation) -> Operation:
         """Mark an eventual write as unknown if the faults have destroyed all its copies."""

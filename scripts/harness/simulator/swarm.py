@@ -17,7 +17,6 @@ from typing import Final
 
 from scripts.harness.simulator import aimed, budget_check, faults, long_faults, promise_check, sick_node
 from scripts.harness.simulator.backup_check import with_backups
-from scripts.harness.simulator.calls_check import with_calls
 from scripts.harness.simulator.crdt_check import TYPES
 from scripts.harness.simulator.faults import CLOCK_FAULTS, PERMANENT
 from scripts.harness.simulator.hash_tags import with_tags
@@ -119,7 +118,7 @@ class Bias:
     backups: int = 0
     """Number of backups that the first client takes (`backup_check`)."""
     calls: int = 0
-    """Number of everyday calls, such as touch and pop, that each client makes (`calls_check`)."""
+    """Number of everyday calls, such as touch and pop, that each client makes."""
     write_bursts: float = 0.0
     """Fraction of the eventual writes that become bursts."""
     strong_bursts: float = 0.0
@@ -235,7 +234,7 @@ def _draw_without_zones(seed: int, bias: Bias) -> Scenario:
     scenario = with_settings(rng, scenario, rng.choice(SETTINGS) if bias == NO_BIAS else bias.settings)
     rng = random.Random(f"everyday calls {seed}")
     calls = rng.choice(EVERYDAY_CALLS) if bias == NO_BIAS else bias.calls
-    scenario = replace(scenario, clients=tuple(with_calls(rng, acts, calls) for acts in clients))
+    scenario = replace(scenario, clients=tuple(promise_check.with_calls(rng, acts, calls) for acts in clients))
     if bias.patterns or (bias == NO_BIAS and promises.random() < PROMISES_FRACTION):
         return promise_check.with_promises(promises, scenario, bias.patterns)
     rng = random.Random(f"backups {seed}")

@@ -28,7 +28,6 @@ from scripts.harness.checkers.operation import Function, Operation, Value
 from scripts.harness.simulator.aimed import AimedCheck
 from scripts.harness.simulator.backup_check import BackupWorkload
 from scripts.harness.simulator.budget_check import run_budgets
-from scripts.harness.simulator.calls_check import CallsWorkload
 from scripts.harness.simulator.crdt_check import CrdtWorkload
 from scripts.harness.simulator.lock_check import LockChecker
 from scripts.harness.simulator.oracle import Oracle
@@ -68,7 +67,6 @@ class RunContext:
         self.watchers: list[Watcher] = []
         self.prefix_watchers: list[PrefixWatcher] = []
         self.locks = LockChecker()
-        self.calls = CallsWorkload()
         self.promises = PromiseCheck(world, scenario)
         self.aimed = AimedCheck(world, scenario)
         self.transfers = TransferCheck(world, oracle, self.recorder, scenario)
@@ -199,8 +197,8 @@ class Worker:
             return  # holding and releasing a lock has no time limit while the holder is alive
         if act.f in ("promise", "outage", "aimed", "budgets"):
             return  # they consist of several calls
-        if act.option in ("count", "delete prefix"):
-            return  # their timeout applies to each page
+        if act.option == "delete prefix":
+            return  # its timeout applies to each page
         settles = act.option == "settle" or act.f in ("add", "join")
         calls = len(act.keys) + (SETTLE_MAX if settles else 0) + (act.f == "cas")
         took_s = self._loop.time() - begun_s
@@ -409,10 +407,6 @@ class Worker:
         amount, least = 4**number, 4**ADDS_MAX if number % 5 == 4 else None
         await self._mutate(act, key, "incr", amount, lambda options: self._kv.add(key, amount, least=least, **options))
 
-    async def call(self, act: Action, key: str) -> None:
-        """Make one of the everyday calls, such as touch or pop."""
-        await self._context.calls.operate(self._kv, act)
-
     async def promise(self, act: Action, key: str) -> None:
         """Run one pattern of the workload that mixes levels, TTLs and deletes."""
         await self._context.promises.workload.operate(self._kv, self._name, act.option, act.timeout_ms / 1000)
@@ -609,7 +603,6 @@ _CALLS: Final[dict[str, Callable[[Worker, Action, str], Awaitable[None]]]] = {
     "lock": Worker.lock,
     "sum": Worker.sum,
     "join": Worker.join,
-    "call": Worker.call,
     "promise": Worker.promise,
     "outage": Worker.outage,
     "aimed": Worker.aimed,

@@ -135,3 +135,26 @@ def test_a_touch_cannot_expire_a_value_that_was_written_after_it() -> None:
     touch, later = at(1, "strong touch", ttl_ms=1), at(2, "strong write", 2)
     assert broken_rule([OLD, touch, later, final(None)])
     assert not broken_rule([OLD, touch.as_unknown(), later, final(None)])
+
+
+@pytest.mark.parametrize(
+    ("change", "expires_s"),
+    [
+        (at(1, "strong touch", ttl_ms=90_000), 91),
+        (at(1, "strong touch"), 0),
+        (at(1, "strong write", 1), 0),
+        (at(1, "strong write", 1, ttl_ms=KEEP_TTL), 50),
+        (at(1, "strong incr", 0, saw=1), 50),
+    ],
+    ids=str,
+)
+def test_a_value_has_the_expiry_that_was_last_set(change, expires_s) -> None:
+    """R106."""
+    calls, setup = [replace(OLD, ttl_ms=50_000), change], Setup(clock_error_s=1)
+    reads = {each: at(2, "strong read", saw=1, expires_ns=each * 10**9) for each in (0, 50, 91)}
+    assert [each for each, read in reads.items() if not broken_rule([*calls, read], setup)] == [expires_s]
+    assert bool(broken_rule([*calls, at(60, "strong read")], setup)) == (expires_s != 50)
+
+
+def test_an_increment_of_an_existing_key_creates_none() -> None:
+    assert broken_rule([at(1, "strong incr", 5, saw=5, etag="*")]) == "origin"
