@@ -449,6 +449,7 @@ class World:
         sequence: int | None = None,
         attempt: int = 1,
         since_ms: int = 0,
+        w: int = 0,
         timeout_ms: int = 5000,
         issued_at_ms: int | None = None,
     ) -> Call:
@@ -462,7 +463,7 @@ class World:
         parts = [[name_of(key, store), 0, msgpack.packb(_steps_of(value))] for key, value in steps.items()]
         return self.request(
             index, m.Mutate, parts[0][0], SERIES, number, attempt, 0, issued, issued + timeout_ms,
-            m.ATOMIC, m.CHECK_NONE, "", msgpack.packb([since_ms, parts]), 0, 0,
+            m.ATOMIC, m.CHECK_NONE, "", msgpack.packb([since_ms, parts]), 0, w,
         )  # fmt: skip
 
     def get(self, key: str, at: int | None = None, *, strong: bool = True, r: int = 1, timeout_ms: int = 5000) -> Call:

@@ -34,6 +34,7 @@ from kvclient.ops.explain import peek, query_nodes
 from kvclient.ops.update_queue import UpdateQueue
 from kvclient.ops.usage import fetch_usage
 from kvclient.options import (
+    READ_QUORUM,
     Concurrency,
     ConnectOptions,
     Consistency,
@@ -660,7 +661,7 @@ class Partitions:
             if (settings.replicas, settings.q2) != (usual.replicas, usual.q2):  # the listing may have missed its quorum
                 names.add(name)
         for name in sorted(names):
-            read = self._kv.store(name)._strong_reader(timeout_s)
+            read = self._kv.store(name)._reader(READ_QUORUM, timeout_s)
             async for items in scans.pages(pool, name, read, timeout_s, partitions=only, keys_max=keys_max):
                 self._check_versions()
                 yield name, items

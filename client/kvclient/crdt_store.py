@@ -12,6 +12,7 @@ from copy import deepcopy
 from typing import Any, Final
 
 from kvclient import content as contents
+from kvclient.calls import CALLS
 from kvclient.errors import InvalidRequest, OperationRefused
 from kvclient.item import Item, TypedItem, item_from_body, merged_item
 from kvclient.operation_ids import OperationId
@@ -22,7 +23,7 @@ from kvclient.ops.write import Mutation
 from kvclient.options import Concurrency, Consistency, Copies, Options, PutTtl, Seconds, Ttl
 from kvclient.state.session import SessionVersions
 from kvclient.store import Store
-from kvclient.store.base import PUTS_AND_DELETES, name_class_after
+from kvclient.store.base import name_class_after
 from kvclient.store.presentation import presenting
 from kvclient.wire.client_messages import (
     ADD,
@@ -92,8 +93,8 @@ class MergingStore(Store):
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
             value: An integer for a counter, a list of strings for a set, or any value for siblings.
-            beside: Add `value` as one more sibling and replace none. Such a write is eventual unless it has an
-                `operation_id`. It ignores `etag` and `create`, with a warning.
+            beside: Add `value` as one more sibling and replace none. Such a write has no version check, so it
+                ignores `etag` and `create`, with a warning.
             **options: As for `Store.put`.
 
         Returns:
@@ -111,9 +112,9 @@ class MergingStore(Store):
             if (options.get("etag") is not None or options.get("create")) and not self._has_warned:
                 self._has_warned = True
                 _log.warning("a put with beside=True in store %r ignores etag and create; remove them", self._name)
-            return await self._operate(key, PUT, value, **_beside(options), read=_NOTHING_READ)
+            return await self._operate(key, PUT, value, **self._beside(options), read=_NOTHING_READ)
         if self._is_strong("put", options):
-            return await super().put(key, value, **{**options, "consistency": "strong"})
+            return await super().put(key, value, **options)
         return await self._operate(key, PUT, value, **options)
 
     async def delete(self, key: str, **options: Any) -> None:
@@ -130,7 +131,7 @@ class MergingStore(Store):
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
         if self._is_strong("delete", options):
-            await super().delete(key, **{**options, "consistency": "strong"})
+            await super().delete(key, **options)
         else:
             await self._operate(key, DELETE, None, **options)
 
@@ -227,7 +228,7 @@ class MergingStore(Store):
 
         In a siblings store, any replica accepts the write, and it replaces exactly the siblings that were read;
         concurrent writes remain as further siblings. For counters and sets, with strong consistency, or with
-        `operation_id`, this behaves like `Store.update`.
+        `operation_id`, this behaves like `Store.update`, but waits for as many replicas as a conditional put.
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
@@ -299,11 +300,10 @@ class MergingStore(Store):
         content = b"" if action == DELETE else self._defaults.encode(what)
         ttl_ms, _ = self._defaults.put_ttl(ttl)
         timeout_s = self._defaults.timeout(timeout)
-        self._defaults.plans.check_r(r)
-        plan = self._defaults.plans.for_write(consistency, concurrency, w, operation_id=operation_id)
+        plan = self._defaults.plans.for_write(consistency, concurrency, w, operation_id=operation_id, r=r)
         if plan.strong:
             action, version = (PUT_BESIDE, MIN_VERSION_BESIDE) if read == _NOTHING_READ else (action, 1)
-            change = Mutation(name, action, CHECK_NONE, "", content, ttl_ms, plan.strong_w, version)
+            change = Mutation(name, action, CHECK_NONE, "", content, ttl_ms, plan.w, version)
             reply: Any = (await write.mutate(self._context, change, timeout_s, operation_id))[0]
         else:
             message = Merge(0, name, plan.w, int(timeout_s * 1000) or 1, action, content, ttl_ms, read)
@@ -318,13 +318,24 @@ class MergingStore(Store):
             return Item(key, NO_VERSION, contents.encode(0 if self.type == "counter" else []), 0, 0)
         return merged_item(key, body)
 
+    def _beside(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the options of a put that adds a sibling, which has no version check."""
+        self._defaults.follow_settings()
+        level = self._defaults.plans.level(options.get("consistency"))
+        if level != "eventual" and self._router.version < MIN_VERSION_BESIDE:
+            level = "quorum"  # an older node cannot add a sibling strongly
+        return {**options, "consistency": level, "concurrency": "last-write", "etag": None, "create": False}
+
+    def _update_w(self, r: int | None) -> int:
+        return self._defaults.plans.for_write(None, None, None, r=r).checked_w
+
     def _is_strong(self, operation: str, options: Mapping[str, Any]) -> bool:
         if operation in ("add", "incr", "remove") or (operation == "update" and self.type == "siblings"):
             return self._defaults.write_plan({**options, "create": False}).strong  # that of `incr` is no version check
-        return (self.type == "counter" and operation in PUTS_AND_DELETES) or super()._is_strong(operation, options)
+        return (self.type == "counter" and CALLS[operation].writes) or super()._is_strong(operation, options)
 
     def _level(self, operation: str, options: Mapping[str, Any]) -> str:
-        return super()._level(operation, _beside(options) if options.get("beside") else options)
+        return super()._level(operation, self._beside(options) if options.get("beside") else options)
 
 
 @presenting
@@ -353,12 +364,6 @@ class MergedSiblingsStore(MergingStore):
 
 
 name_class_after("MergingStore", MergedSiblingsStore)
-
-
-def _beside(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of a put that adds a sibling, which only an operation id makes strong."""
-    consistency = "quorum" if options.get("consistency") == "quorum" else "eventual"
-    return {**options, "consistency": consistency, "concurrency": "last-write", "etag": None, "create": False}
 
 
 def _elements(given: Iterable[str]) -> list[str]:

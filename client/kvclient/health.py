@@ -69,7 +69,8 @@ class Health(_Fields):
 def default_quorums(settings: StoreSettings) -> tuple[int, int]:
     """Return how many replicas a write and a read without options need, at the store's consistency level."""
     write, read = plan_write(settings, Options()), plan_read(settings, Options())
-    return settings.quorum if write.strong else write.w, settings.quorum if read.strong else read.r
+    w = write.checked_w if write.check else write.w
+    return max(settings.quorum, w) if write.strong else w, settings.quorum if read.strong else read.r
 
 
 def replicas_needed(settings: StoreSettings) -> int:

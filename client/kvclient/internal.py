@@ -8,6 +8,7 @@ a name, check whether the public API can do the job. This module defines nothing
 """
 
 from kvclient import runtime
+from kvclient.calls import CALLS, Quorum
 from kvclient.client import CONNECT_TIMEOUT_S, Partitions
 from kvclient.health import (
     SERVING,
@@ -41,7 +42,7 @@ __all__ = [  # noqa: RUF022
     "MAX_AGE_S_MAX", "OPERATIONS_MAX", "Operation", "closest", "key_bytes", "seconds", "store_prefix",
     # Read the routing table, and evaluate the nodes' status as `Kv.health` does.
     "SERVING", "Table", "UNRESPONSIVE", "UP", "degraded_nodes", "describe_cause", "evaluate",
-    "default_quorums", "parse_settings", "replicas_needed", "serves_strong_calls",
+    "CALLS", "Quorum", "default_quorums", "parse_settings", "replicas_needed", "serves_strong_calls",
     # Work on a whole cluster's data with bounded concurrency.
     "AllReplicas", "BYTES_IN_FLIGHT_MAX", "IN_FLIGHT_MAX", "Partitions", "each",
     # Convert between items and their stored form.

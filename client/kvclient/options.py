@@ -1,8 +1,8 @@
 """Validation of call options, and their translation into request parameters (section 2 of the protocol).
 
 An option is taken from the call, then from the store's defaults, then from the client's, and finally from the cluster's
-settings for the store. `r` and `w` are raised to what the consistency level requires, and never lowered (R27). Invalid
-values are rejected before anything is sent.
+settings for the store. `quorum_sizes` decides how many replicas a call needs, and the plans build on it (R215).
+Invalid values are rejected before anything is sent.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ ETAG_CHARS_MAX = 64
 
 A valid ETag has 59 characters, so a string that exceeds this limit can never match.
 """
+_STRONG_LEVELS = ("session", "strong")
 _NO_ETAG = "?"
 _ZEROS = (0, timedelta(0))
 MAX_AGE_S_MAX = 86_400.0
@@ -147,35 +148,70 @@ SESSION_READ = ReadPlan(1, -1)
 
 One replica serves the read if it has everything that the session has observed. Otherwise the read is strong.
 """
+ONE_REPLICA = ReadPlan(0, 1)
+READ_QUORUM = ReadPlan(1, 0)
 
 
 class WritePlan(NamedTuple):
     """The parameters of a write.
 
-    A strong write is sent as a `Mutate` message. It waits for `strong_w` acknowledgements, where 0 means a quorum.
-    `check` is the version check (CHECK_*) of a put.
+    A strong write is sent as a `Mutate` message, and waits for at least a quorum. `check` is the version check
+    (CHECK_*) of a put.
 
-    An eventual write is sent as a `Write` message. It waits for `w` acknowledgements, where 0 means one copy on any
-    node. With `exactly_once`, it first obtains a timestamp, so that it can be retried safely (R25).
+    An eventual write is sent as a `Write` message, for which a `w` of 0 means one copy on any node. With
+    `exactly_once`, it first obtains a timestamp, so that it can be retried safely (R25).
     """
 
     strong: bool
     check: int
     w: int
-    strong_w: int
+    """The number of replicas that a write without a version check waits for."""
+    checked_w: int
+    """The number of replicas that a write with a version check consults and waits for."""
     exactly_once: bool = True
+
+
+class QuorumSizes(NamedTuple):
+    """The number of replicas for a call that writes, one that reads, and one that does both."""
+
+    w: int
+    r: int
+    both: int
+
+
+def quorum_sizes(settings: StoreSettings, options: Options) -> QuorumSizes:
+    """Return how many replicas the calls with these `options` need (R215). Raises InvalidRequest.
+
+    The nodes raise the number of a strong or conditional call to its Paxos quorum, so 0 asks for just that (R27).
+    """
+    level = consistency_level(settings, options)
+    is_strong = level in _STRONG_LEVELS
+    w, r = (0, 0) if is_strong else (settings.w, settings.r)
+    if options.w is not None:
+        w = 0 if options.w == ANY and isinstance(options.w, str) else _copies("w", options.w, settings.replicas)
+    if options.r is not None:
+        r = _copies("r", options.r, settings.replicas)
+    if is_strong:
+        return QuorumSizes(w, r, w)
+    if level == "quorum":
+        w, r = max(w, settings.majority), max(r, settings.majority)
+    return QuorumSizes(w, r, max(w, r, settings.majority) if max(w, r) > 1 else 0)
 
 
 def plan_read(settings: StoreSettings, options: Options) -> ReadPlan:
     """Resolve `options` against the store's settings into the parameters of a read. Raises InvalidRequest."""
-    consistency = consistency_level(settings, options)
-    r = settings.r if options.r is None else options.r
-    _check_copies("r", r, settings.replicas)
-    if consistency == "session" and options.r is None:
-        return SESSION_READ
-    if consistency in ("session", "strong"):
-        return ReadPlan(1, 0 if options.r is None else r)  # the store's r applies only to eventual reads
-    return ReadPlan(0, max(r, settings.majority) if consistency == "quorum" else r)
+    level, r = consistency_level(settings, options), quorum_sizes(settings, options).r
+    return SESSION_READ if level == "session" and not r else ReadPlan(int(level in _STRONG_LEVELS), r)
+
+
+def plan_listing(level: str, read: ReadPlan, complete: bool | None) -> ReadPlan:
+    """Return the parameters of a scan or count, in a store whose gets have this `level` and the parameters `read`.
+
+    A strong listing is complete: it reads at least a read quorum (R71).
+    """
+    if complete is None and level != "strong":
+        return read if read.r > 1 else ONE_REPLICA
+    return ReadPlan(1, max(read.r, 0)) if complete or complete is None else ONE_REPLICA
 
 
 def plan_write(settings: StoreSettings, options: Options, check: int | None = None) -> WritePlan:
@@ -183,26 +219,17 @@ def plan_write(settings: StoreSettings, options: Options, check: int | None = No
 
     `check` is the call's own version check. Any check, even CHECK_NONE, makes the write strong.
     """
-    consistency = consistency_level(settings, options)
+    sizes = quorum_sizes(settings, options)
     concurrency = settings.concurrency if options.concurrency is None else options.concurrency
     if concurrency not in ("last-write", "first-write"):
         raise InvalidRequest(f"concurrency must be 'last-write' or 'first-write', not {concurrency!r:.80}")
-    w = settings.w if options.w is None else options.w
-    if w == ANY and isinstance(w, str):
-        copies = 0
-    else:
-        _check_copies("w", w, settings.replicas)
-        copies = int(w)
-    if consistency == "quorum":
-        copies = max(copies, settings.majority)
     if concurrency == "first-write" and check != CHECK_ETAG:
         check = CHECK_ABSENT
-    strong_w = 0 if options.w is None else copies  # the store's w applies only to eventual writes
     once = options.exactly_once is None or options.exactly_once
     if not isinstance(once, bool):
         raise InvalidRequest(f"exactly_once must be True or False, not {once!r:.80}")
-    is_strong = check is not None or consistency in ("session", "strong")
-    return WritePlan(is_strong, CHECK_NONE if check is None else check, copies, strong_w, once)
+    is_strong = check is not None or consistency_level(settings, options) in _STRONG_LEVELS
+    return WritePlan(is_strong, CHECK_NONE if check is None else check, sizes.w, sizes.both, once)
 
 
 def consistency_level(settings: StoreSettings, options: Options) -> str:
@@ -213,12 +240,13 @@ def consistency_level(settings: StoreSettings, options: Options) -> str:
     return consistency
 
 
-def _check_copies(name: str, copies: object, replicas: int) -> None:
+def _copies(name: str, copies: object, replicas: int) -> int:
     if type(copies) is not int:
         expected = "int or 'any'" if name == "w" else "int"
         raise InvalidRequest(f"{name} must be {expected}, not {copies!r:.80}")
     if not 1 <= copies <= replicas:
         raise invalid_argument(name, f"must be between 1 and {replicas} (the store's replica count), not {copies}")
+    return copies
 
 
 def select_check(etag: object, create: object) -> int:

@@ -26,6 +26,7 @@ from typing import Any, Concatenate, Generic, Literal, NoReturn, ParamSpec, Type
 
 from kvclient import client as aio
 from kvclient import runtime
+from kvclient.calls import CALLS
 from kvclient.client import CONNECT_TIMEOUT_S, DEFAULT_STORE, HEALTH_TIMEOUT_S
 from kvclient.errors import InvalidRequest, KvError, NotConnected
 from kvclient.first_connection import limit_s, remaining
@@ -150,13 +151,14 @@ def connect(
 
 
 def _blocking(
-    call: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], *, has_effect: bool = False, direct: bool = False
+    call: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], *, direct: bool = False
 ) -> Callable[Concatenate[Any, P], T]:
     """Return a blocking method that wraps the async method `call`, and has its signature and docstring.
 
     A `direct` method starts on the calling thread; see `Thread.run_here` for what it may do.
     """
     name = call.__name__
+    has_effect = name in CALLS and CALLS[name].writes
 
     @wraps(call, assigned=("__name__", "__qualname__", "__annotations__", "__doc__"))
     def wait(self: Store, /, *arguments: P.args, **options: P.kwargs) -> T:
@@ -342,9 +344,10 @@ class Store(StoreHandle[V]):
     ) -> Iterator[Item[V]]:
         """Iterate over the store's items in key order.
 
-        By default, a scan is complete in a store with "strong" consistency, and eventually consistent elsewhere.
+        By default, a scan is complete in a store with "strong" consistency. Elsewhere it reads R replicas, as `get`
+        does, and reads a key again if they disagree about it.
 
-        An eventually consistent scan reads each partition from one replica. A key that exists throughout the scan is
+        With R = 1, a scan reads each partition from one replica. A key that exists throughout the scan is
         returned if that replica has it. A key that changes during the scan may be returned with its old value, with its
         new value, or not at all.
 
@@ -371,9 +374,9 @@ class Store(StoreHandle[V]):
             reverse: Start with the greatest key. `after` and `before` still mean "greater than" and "less than".
             values: If False, only `Item.key` is filled in.
             limit: Maximum number of items. None means no limit.
-            complete: Include every write that a quorum acknowledged before the scan started. The default, None, acts as
-                True in a store with "strong" consistency, and as False elsewhere. With None, a missing quorum is not an
-                error: the scan logs a warning and continues with eventual consistency.
+            complete: True reads a quorum, or R replicas if more, and so includes every write that a quorum acknowledged
+                before the scan started. False reads one replica. With the default, None, too few replicas are not an
+                error: the scan logs a warning and continues on one.
             internal: Include "lock-tokens", the store's fencing token counter. Set this when you copy a store, so that
                 tokens keep increasing in the copy.
             timeout: Seconds allowed for each page. None uses the store's default.
@@ -383,7 +386,7 @@ class Store(StoreHandle[V]):
 
         Raises:
             InvalidRequest: An argument is invalid. Raised at once; all other errors are raised during iteration.
-            QuorumUnreachable: `complete` is True and a partition has no read quorum.
+            QuorumUnreachable: `complete` is True and a partition has too few replicas.
             KvError: A page could not be read, for example because of `NotConnected` or `DeadlineExceeded`.
         """
         thread, store = self._here(timeout)
@@ -482,16 +485,16 @@ class Store(StoreHandle[V]):
             yield from chunk
 
     explain = _blocking(AsyncStore.explain)
-    put = _blocking(AsyncStore[V].put, has_effect=True, direct=True)
-    put_many = _blocking(AsyncStore[V].put_many, has_effect=True)
-    delete = _blocking(AsyncStore.delete, has_effect=True, direct=True)
-    add = _blocking(AsyncStore.add, has_effect=True, direct=True)
-    remove = _blocking(AsyncStore.remove, has_effect=True, direct=True)
-    update = _blocking(AsyncStore[V].update, has_effect=True)
-    incr = _blocking(AsyncStore.incr, has_effect=True, direct=True)
-    touch = _blocking(AsyncStore.touch, has_effect=True, direct=True)
-    pop = _blocking(AsyncStore[V].pop, has_effect=True)
-    delete_prefix = _blocking(AsyncStore.delete_prefix, has_effect=True)
+    put = _blocking(AsyncStore[V].put, direct=True)
+    put_many = _blocking(AsyncStore[V].put_many)
+    delete = _blocking(AsyncStore.delete, direct=True)
+    add = _blocking(AsyncStore.add, direct=True)
+    remove = _blocking(AsyncStore.remove, direct=True)
+    update = _blocking(AsyncStore[V].update)
+    incr = _blocking(AsyncStore.incr, direct=True)
+    touch = _blocking(AsyncStore.touch, direct=True)
+    pop = _blocking(AsyncStore[V].pop)
+    delete_prefix = _blocking(AsyncStore.delete_prefix)
 
     def delete_many(
         self,
@@ -517,7 +520,11 @@ class Store(StoreHandle[V]):
         """
         listed = unique_keys(keys)  # a generator must run on the caller's thread
         thread, store, timeout = self._start(timeout)
-        thread.run(store.delete_many(listed, consistency=consistency, w=w, timeout=timeout), timeout, has_effect=True)
+        thread.run(
+            store.delete_many(listed, consistency=consistency, w=w, timeout=timeout),
+            timeout,
+            has_effect=CALLS["delete_many"].writes,
+        )
 
     @overload
     def transact(
@@ -578,7 +585,7 @@ class Store(StoreHandle[V]):
         """
         thread, store, timeout = self._start(timeout)
         work = store.transact(cast(Any, key), operations, timeout=timeout, operation_id=operation_id)
-        return thread.run(work, timeout, has_effect=True)
+        return thread.run(work, timeout, has_effect=CALLS["transact"].writes)
 
     def atomically(self, function: Callable[[Transaction[V]], T], *, timeout: Seconds | None = None) -> T:
         """Run `function(tx)` as a serializable transaction, and return its result.

@@ -20,6 +20,7 @@ from importlib import import_module
 from typing import Any, Final
 
 from kvclient import errors
+from kvclient.calls import CALLS
 from kvclient.errors import ConfigError, InvalidRequest, KvError
 from kvclient.options import Tracing
 from kvclient.wire.values import KEY_BYTES_MAX
@@ -27,11 +28,6 @@ from kvclient.wire.values import KEY_BYTES_MAX
 VARIABLE: Final = "KVNODE_TRACING"
 _SETTINGS: Final[dict[str, Tracing]] = {"": False, "0": False, "false": False, "1": True, "true": True, "keys": "keys"}
 _OUTCOME: Final = "kvnode.outcome"
-_READS: Final = ("get", "get_many", "exists", "count", "scan", "snapshot", "explain")
-_WRITES: Final = (
-    "put", "put_many", "delete", "delete_many", "delete_prefix", "add", "incr", "remove", "touch", "pop", "update",
-    "transact", "atomically",
-)  # fmt: skip
 _LEVEL: Final = "kvnode.consistency"
 _FIRST_PARAMETERS: Final = ("key", "keys", "items", "prefix")
 _WITHOUT_VALUES: Final = (
@@ -100,7 +96,7 @@ class Tracer:
 
     def instrument(self, store: object) -> None:
         """Make each call of `store` create a span. Watches get none, because they do not end."""
-        for name in (*_READS, *_WRITES):
+        for name in [name for name, call in CALLS.items() if call.has_span]:
             wrap = self._wrap_iterator if name == "scan" else self._wrap_call
             setattr(store, name, wrap(name, getattr(store, name)))
 
@@ -173,7 +169,7 @@ class Tracer:
     @contextmanager
     def _ending(self, span: Any, operation: str) -> Iterator[None]:
         """End `span` when the `with` block ends, and record the block's exception in it, if there is one."""
-        is_write = operation not in _READS
+        is_write = CALLS[operation].writes
         if is_write:
             span.set_attribute(_OUTCOME, "applied")  # unless an exception or `note_outcome` replaces it
         outcome = "unknown"  # a cancelled write may still be applied

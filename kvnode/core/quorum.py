@@ -148,6 +148,13 @@ class Voters:
         """Bitmask of the nodes that are in the new replica set but not in the current one."""
         return self.joining & ~self.members
 
+    def min_replies(self, w: int) -> int:
+        """Return the `min_replies` of a strong write that asks for `w` replicas, or 0 if any round has as many (R27).
+
+        A round with a cached promise may consult only half of the replicas before its outcome is decided (R212).
+        """
+        return w if w > 1 and w > min(self.quorums.q1, self.quorums.q2, (self.quorums.n + 1) // 2) else 0
+
     def to_prepare(self, min_replies: int) -> Tally:
         """Return a vote counter for the prepare phase.
 

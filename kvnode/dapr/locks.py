@@ -51,7 +51,9 @@ async def try_lock(store: StateStore, resource: str, owner: str, expiry_s: int) 
     spare_s = 2 * store.max_offset_s
     try:
         claim_s = min(expiry_s, CLAIM_S_MAX) + spare_s
-        claim = await cluster.put(key, _record(0, owner), create=True, ttl=claim_s, timeout=store.left_s())
+        claim = await cluster.put(
+            key, _record(0, owner), create=True, consistency="strong", ttl=claim_s, timeout=store.left_s()
+        )
     except EtagMismatch as mismatch:
         if mismatch.current is not None and mismatch.current.expires_at is None:
             detail = f"the key {key!r:.80} holds data that never expires: delete it, or use another resource id"
@@ -63,10 +65,17 @@ async def try_lock(store: StateStore, resource: str, owner: str, expiry_s: int) 
     try:
         token = (await cluster.add(TOKENS, 1, ttl="never", timeout=store.left_s())).value
         # This fails if the claim has expired meanwhile, so a token is never used after a greater one.
-        await cluster.put(key, _record(token, owner), etag=claim.etag, ttl=expiry_s + spare_s, timeout=store.left_s())
+        await cluster.put(
+            key,
+            _record(token, owner),
+            etag=claim.etag,
+            consistency="strong",
+            ttl=expiry_s + spare_s,
+            timeout=store.left_s(),
+        )
     except KvError as error:
         with contextlib.suppress(KvError):
-            await cluster.delete(key, etag=claim.etag, timeout=WITHDRAW_S)
+            await cluster.delete(key, etag=claim.etag, consistency="strong", timeout=WITHDRAW_S)
         if isinstance(error, EtagMismatch) or (error.outcome == "unknown" and not token):
             detail = "the cluster did not issue a fencing token in time, so the lock is not held: try again"
             raise errors.make_error(Kind.UNAVAILABLE, Call.LOCK, store.name, resource, detail) from error
@@ -80,7 +89,7 @@ async def unlock(store: StateStore, resource: str, owner: str) -> Unlocked:
     try:
         item = await cluster.get(key, consistency="strong", max_age=0, timeout=store.left_s())
         if item is not None and _is_held_by(item, owner):
-            await cluster.delete(key, etag=item.etag, timeout=store.left_s())
+            await cluster.delete(key, etag=item.etag, consistency="strong", timeout=store.left_s())
             return Unlocked.SUCCESS
     except EtagMismatch as mismatch:
         item = mismatch.current

@@ -46,6 +46,8 @@ The limit is needed because a small request can ask for the largest value thousa
 """
 BULK_S_MAX = 30.0
 """Seconds after which a bulk call without a deadline stops starting new items."""
+_NO_ETAG = "?"
+"""An ETag that never matches, so that a write only checks the key, with the replicas of a conditional write."""
 _NULL = RawJson("null")
 _LAST = "\U0010ffff"
 
@@ -260,7 +262,7 @@ class StateStore:
         Pass the token back as `token` to continue; it is "" after the last page. `after`, `before` and `reverse` bound
         and order the keys as in `Store.scan`, and must be the same for every page. `complete` is passed to it too.
 
-        The listing is eventually consistent unless the store's consistency is strong (R140). Keys under another app's
+        The listing reads as many replicas as the store's consistency asks for (R215). Keys under another app's
         key prefix are omitted, because the caller could not read them.
 
         The optional callback `folder_of` returns the folder of a key, which is one of the key's prefixes. The page then
@@ -414,8 +416,11 @@ class StateStore:
     async def _remove(self, name: str, delete: Delete) -> None:
         if delete.concurrency == "first-write" and not delete.etag:
             # First-write without an ETag asserts that the key does not exist, so there is nothing to delete.
-            if (item := await self._store.get(name, consistency="strong", timeout=self.left_s())) is not None:
-                raise kvclient.EtagMismatch("a first-write delete needs the ETag", item)
+            try:
+                await self._store.delete(name, etag=_NO_ETAG, consistency=delete.consistency, timeout=self.left_s())
+            except kvclient.EtagMismatch as mismatch:
+                if mismatch.current is not None:
+                    raise kvclient.EtagMismatch("a first-write delete needs the ETag", mismatch.current) from None
             return
         await self._store.delete(
             name,

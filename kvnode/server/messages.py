@@ -36,6 +36,8 @@ from kvclient.wire.values import Ballot, Version
 
 MIN_VERSION_PEER: Final = 9
 """The oldest protocol version that a node accepts from another node. It is the version of release 0.6 (R137)."""
+MIN_VERSION_PREWRITE_W: Final = 10
+"""The first protocol version with `PrewriteWithW`."""
 
 BATCH_ITEMS_MAX: Final = 255
 """Maximum number of keys in one batch of requests between nodes."""
@@ -471,6 +473,12 @@ class Prewrite(TxnRequest, tag=51):
     """The transaction's operations on this key, encoded like `Mutate.content` for the action TRANSACT."""
 
 
+class PrewriteWithW(Prewrite, tag=55):
+    """A `Prewrite` whose intent `w` replicas must accept (R27)."""
+
+    w: int
+
+
 class CheckTxnStatus(TxnRequest, tag=52):
     """Query a transaction's outcome at its primary key.
 
@@ -744,7 +752,7 @@ BETWEEN_NODES: Final[Kinds] = (
     Entry, Written, Forward, ForwardReply, Commits, GenerationUpdate,
     Hints, HintsReply, TreeRoots, TreeDiff, TreeNodes, TreeKeys, TreeKeysReply, Records,
     RecordsReply, CheckCommits, CheckCommitsReply, Ring, PartitionStreamed, Progress, ProgressReply, Prewrite,
-    StoreQuery,
+    PrewriteWithW, StoreQuery,
     Contended,
     PrepareBatch, AcceptBatch, ReadBatch, BatchReply, BacklogQuery, BacklogOverdue, BacklogReport,
     CheckTxnStatus, ResolveIntent, HealthProbe, HealthReply, Chunk, ChunkAck, Entries, EntriesReply,

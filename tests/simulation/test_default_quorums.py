@@ -39,6 +39,7 @@ async def succeeds(call):
         {"consistency": "quorum"},
         {"w": 3, "consistency": "strong"},
         {"concurrency": "first-write"},
+        {"concurrency": "first-write", "w": 3},
     ],
     ids=str,
 )
@@ -81,3 +82,9 @@ def test_only_stores_that_differ_from_the_default_store_are_named():
         "N=3, W=1, R=1: 2 nodes may be down for default calls, and 1 for strong calls",
         "store 'a': N=3, W=3, R=1: 0 nodes may be down for writes, 2 for reads, 1 for strong calls",
     ]
+
+
+def test_one_warning_names_the_stores_whose_w_or_r_is_above_a_majority():
+    (warning,) = store_summary.quorum_warnings({"a": {"w": 3}, "b": {"r": 3}, "default": {"w": 2, "r": 2}})
+    assert warning.startswith("stores 'a', 'b': a W or R above a majority does not apply to")
+    assert "incr" in warning

@@ -12,6 +12,7 @@ from kvclient import Delete, Put, QuorumUnreachable
 from kvclient.ops import delete_listing
 from kvclient.ops.own_writes import OwnWrites
 from kvclient.ops.scan import QUORUM_WAIT_S
+from kvclient.options import ONE_REPLICA, READ_QUORUM
 from kvclient.store.prefixes import PrefixCalls
 from kvclient.testing import Simulator
 from kvnode.config import local
@@ -262,7 +263,7 @@ def client_accepts_outdated_rows(monkeypatch):
 
 
 def strong_store_scans_eventually(monkeypatch):
-    monkeypatch.setattr(PrefixCalls, "_is_complete", lambda _, complete: bool(complete))
+    monkeypatch.setattr(PrefixCalls, "_listing", lambda _, complete: READ_QUORUM if complete else ONE_REPLICA)
 
 
 def delete_prefix_trusts_its_scan(monkeypatch):

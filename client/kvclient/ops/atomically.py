@@ -104,7 +104,7 @@ class _Touched:
             read = item_from_body(self.part.key, self.body or b"")
             check, etag = (CHECK_ABSENT, "") if read is None else (CHECK_ETAG, read.etag)
         part = self.part
-        return KeySteps(part.label, part.key, part.name, [(action, check, etag, content, ttl_ms)], part.present)
+        return KeySteps(part.label, part.key, part.name, [(action, check, etag, content, ttl_ms)], part.present, part.w)
 
 
 class _Run(dict[bytes, _Touched]):

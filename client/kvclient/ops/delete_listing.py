@@ -23,6 +23,7 @@ from kvclient.ops.batch import each
 from kvclient.ops.first_error import raise_first_error
 from kvclient.ops.keys import Exists, Page
 from kvclient.ops.own_writes import OwnWrites, Row
+from kvclient.options import ONE_REPLICA, READ_QUORUM
 from kvclient.wire.client_messages import UNDECIDED_MARK
 from kvclient.wire.values import NO_VERSION, Version, body_version
 
@@ -39,7 +40,9 @@ async def pages(
     consistency. With `timestamps`, a single-replica scan also fetches a write timestamp for each key, so that each
     delete needs one round trip less.
     """
-    scan = scans.headers(pool, store, prefix, timeout_s, complete=complete, timestamps=timestamps)
+    scan = scans.headers(
+        pool, store, prefix, timeout_s, plan=READ_QUORUM if complete else ONE_REPLICA, timestamps=timestamps
+    )
     shares = holdings(pool, store, prefix)
     nodes = [_listed_by(pool, node, store, prefix, timeout_s, held) for node, held in shares.items()]
     replicas = pool.table.settings(store).replicas
@@ -62,6 +65,7 @@ async def _to_delete(
     for rows in by_node:
         for key, header in rows:
             copies.setdefault(key, []).append(header)
+    page = {key: stamp for key, stamp in page.items() if not _may_be_deleted(own, key, copies[key])}
     newest = {key: _newest(set(headers)) for key, headers in copies.items() if key not in page or len(set(headers)) > 1}
     doubtful = {}
     for key, version in newest.items():
@@ -93,6 +97,13 @@ async def _needs_delete(own: OwnWrites, exists: Exists, listed: dict[str, Versio
             raise
         _log.warning("delete_prefix leaves %.80r, which another client's undecided write may create: %s", key, error)
     return is_visible and own.is_ordered and listed[key] >= own.version(key)
+
+
+def _may_be_deleted(own: OwnWrites, key: str, headers: list[bytes]) -> bool:
+    """Return whether the listed `headers` of `key` may predate this client's delete, as just after a transaction."""
+    if own.is_ordered:
+        return (seen := own.version(key)) != NO_VERSION and seen > _newest(set(headers))
+    return not headers or any(header.startswith(UNDECIDED_MARK) for header in headers)
 
 
 def _is_just_written(headers: list[bytes], newest: Version, replicas: int) -> bool:

@@ -47,14 +47,22 @@ async def exists(context: ClientContext, seen: SessionVersions, name: bytes, pla
 
 
 async def count_complete(
-    context: ClientContext, own: OwnWrites, store: str, prefix: str, timeout_s: float, check: Exists, *, patient: bool
+    context: ClientContext,
+    own: OwnWrites,
+    store: str,
+    prefix: str,
+    timeout_s: float,
+    plan: ReadPlan,
+    check: Exists,
+    *,
+    patient: bool,
 ) -> int:
-    """Count the keys under `prefix` by scanning a read quorum, excluding the internal keys of locks (R71).
+    """Count the keys under `prefix` on the replicas of `plan`, excluding the internal keys of locks (R71).
 
-    If the replicas disagree on a key, the callback `check` decides with a strong read whether the key exists.
+    If the replicas disagree on a key, the callback `check` decides whether the key exists.
     """
     total = 0
-    async for listed in scans.headers(context.pool, store, prefix, timeout_s, complete=True, patient=patient):
+    async for listed in scans.headers(context.pool, store, prefix, timeout_s, plan=plan, patient=patient):
         rows = own.doubted(listed)
         found = raise_first_error(await each([key for key, header in rows if not header], check))
         total += sum(1 for key, header in rows if header or found[key])

@@ -135,15 +135,17 @@ class Lease:
         """
         began_s, is_first, ttl_s = runtime.now_s(), self._etag is None, self._ttl_s + self._spare_s
         value = self._record()
-        item = await self._store.put(self._key, value, create=is_first, etag=self._etag, ttl=ttl_s, timeout=timeout_s)
+        item = await self._store.put(
+            self._key, value, create=is_first, etag=self._etag, consistency="strong", ttl=ttl_s, timeout=timeout_s
+        )
         self._etag, self.lost.at_s = item.etag, began_s + self._ttl_s
 
     async def _delete(self) -> None:
         try:
-            await self._store.delete(self._key, etag=self._etag)
+            await self._store.delete(self._key, etag=self._etag, consistency="strong")
         except EtagMismatch as mismatch:
             if self._adopts(mismatch):
-                await self._store.delete(self._key, etag=self._etag)
+                await self._store.delete(self._key, etag=self._etag, consistency="strong")
 
     def _record(self) -> dict[str, Any]:
         return {"token": self.token, "holder": self._value}

@@ -346,9 +346,13 @@ class LockQueue:
         try:
             if entries:
                 value = [list(entry) for entry in entries]
-                self._observe(await self._store.put(key, value, etag=etag, create=etag is None, ttl=QUEUE_TTL_S))
+                self._observe(
+                    await self._store.put(
+                        key, value, etag=etag, consistency="strong", create=etag is None, ttl=QUEUE_TTL_S
+                    )
+                )
             elif etag is not None:
-                await self._store.delete(key, etag=etag)
+                await self._store.delete(key, etag=etag, consistency="strong")
                 self._observe(None)
         except EtagMismatch as mismatch:
             self._observe(mismatch.current)

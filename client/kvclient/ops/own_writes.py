@@ -6,7 +6,8 @@ therefore reads a scanned key again, as `get` would, in two cases:
 - The client has already seen a newer version of the key.
 - The client has used the key before, and the replica reports a write in progress.
 
-All other keys are returned as scanned, so a scan never waits for a transaction on keys that the client has not used.
+All other keys are returned as scanned, so a scan does not wait for a transaction on keys that the client has not used.
+The exception is a store whose W is N, where one replica must show every acknowledged write.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from kvclient.errors import DeadlineExceeded, KvError
 from kvclient.ops.batch import each
 from kvclient.ops.context import ClientContext
 from kvclient.ops.read import read_body
-from kvclient.options import SESSION_READ, ReadPlan, store_prefix
+from kvclient.options import ONE_REPLICA, SESSION_READ, ReadPlan, store_prefix
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import UNDECIDED_MARK
 from kvclient.wire.values import NO_VERSION, Version, body_is_absent, body_version
@@ -31,7 +32,6 @@ READS_S_MAX: Final = 2.0
 
 One read may wait a second for a transaction that has locked its key (R56).
 """
-_EVENTUAL_READ: Final = ReadPlan(0, 1)
 _log = logging.getLogger("kvclient.ops.scan")
 
 
@@ -45,9 +45,11 @@ class OwnWrites:
         self._seen = seen
         self._store = store
         self._prefix = store_prefix(store)
-        self._plan = plan if plan is SESSION_READ else _EVENTUAL_READ
+        self._plan = plan if plan is SESSION_READ else ONE_REPLICA
         self._reads_s = min(timeout_s, READS_S_MAX)
         self._has_failed = False
+        self.settles_all = False
+        """Whether every key with a write in progress is read again, even if the caller has not used it (R215)."""
         self.is_ordered = context.router.table.settings(store).type == "value"
         """Whether the store's versions can be compared. It is False for a CRDT store."""
         is_strong = bool(plan.strong) and plan is not SESSION_READ
@@ -85,7 +87,7 @@ class OwnWrites:
         for key, body in rows:
             if body.startswith(UNDECIDED_MARK):
                 bodies[key] = body.removeprefix(UNDECIDED_MARK)
-                if self.version(key) != NO_VERSION:
+                if self.settles_all or self.version(key) != NO_VERSION:
                     doubtful.append(key)
             elif self.is_outdated(key, body):
                 doubtful.append(key)

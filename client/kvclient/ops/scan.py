@@ -3,7 +3,7 @@
 `ScanReader` reads the rows for all of them. An ordinary scan reads each partition from one replica, and is eventually
 consistent; see `Store.scan`. A *complete* scan reads each partition from a read quorum, and reads a key strongly if the
 replicas disagree on it. This is necessary because a node that was down lacks acknowledged writes until it is repaired
-(R71).
+(R71). A scan with R > 1 likewise compares R replicas, and reads such a key as `get` would (R215).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvclient.net.pool import ConnectionPool
 from kvclient.ops.batch import each
 from kvclient.ops.own_writes import OwnWrites, Row
 from kvclient.ops.scan_reader import Read, ScanReader, key_only
-from kvclient.options import check_prefix
+from kvclient.options import ONE_REPLICA, ReadPlan, check_prefix
 from kvclient.tracing import note_level
 from kvclient.wire.client_messages import (
     SCAN_COMPLETE,
@@ -59,15 +59,15 @@ def scan(
     limit: int | None,
     timeout_s: float,
     own: OwnWrites,
-    read: Read | None = None,
+    plan: ReadPlan,
+    read: Read,
     may_fall_back: bool = False,
     with_tokens: bool = False,
 ) -> AsyncIterator[Item]:
     """Return an iterator over a store's items.
 
-    `read` is an optional callback that fetches several keys with strong consistency. If it is given, the scan queries a
-    quorum of replicas, and calls it for the keys on which they disagree. With `may_fall_back`, the scan continues on
-    single replicas if there is no quorum (R140).
+    If `plan` asks for several replicas, the callback `read` fetches the keys on which they disagree. With
+    `may_fall_back`, the scan continues on single replicas if too few are reachable (R140).
 
     InvalidRequest is raised at once; other errors are raised during iteration.
     """
@@ -86,9 +86,10 @@ def scan(
         made.fetches_ahead = limit is None
         return made
 
-    if read is None:
+    if plan == ONE_REPLICA:
         return _eventual_items(reader(SCAN_MARKS), own)
-    complete = reader(SCAN_COMPLETE)
+    complete = reader(0)
+    complete.consult(plan)
     complete.fits_any_quorum = own.fits_any_quorum
     if not may_fall_back:
         return _complete_items(complete, read, own)
@@ -99,7 +100,7 @@ def scan(
 async def read_keys_only(
     exists: Callable[[str], Awaitable[bool]], keys: list[str]
 ) -> Mapping[str, Item | KvError | None]:
-    """Read `keys` for a complete scan without values. The callback `exists` tests one key strongly."""
+    """Read `keys` for a complete scan without values. The callback `exists` tests one key."""
 
     async def one(key: str) -> Item | None:
         return key_only(key) if await exists(key) else None
@@ -150,7 +151,7 @@ async def _complete_if_possible(
 
 
 def warn_incomplete(call: str, store: str, error: KvError) -> None:
-    """Log that a scan or count of a strong store continues without a quorum."""
+    """Log that a listing continues with fewer replicas than it should read."""
     note_level("eventual")
     _log.warning("the %s of store %r is not complete and may miss acknowledged writes: %s", call, store, error)
 
@@ -178,23 +179,33 @@ async def _rows(reader: ScanReader, partitions: Sequence[int] = ()) -> AsyncGene
 
 async def headers(
     pool: ConnectionPool, store: str, prefix: str, timeout_s: float,
-    *, complete: bool, timestamps: bool = False, patient: bool = True,
+    *, plan: ReadPlan, timestamps: bool = False, patient: bool = True,
 ) -> AsyncGenerator[list[Row], None]:  # fmt: skip
     """Yield pages of (key, metadata) tuples for the keys under `prefix`, without the internal keys of locks (R107).
 
     The metadata depends on the options:
 
-    - With `complete`, the scan reads a quorum. The metadata is the key's encoded version and times, or is empty if the
-      key needs a strong read. Unless `patient` is set, the scan waits only briefly for connections to a quorum.
+    - If `plan` asks for several replicas, the metadata is the key's encoded version and times, or is empty if the key
+      needs a read of its own. Unless `patient` is set, the scan waits only briefly for connections to those replicas.
     - With only `timestamps`, the metadata may be a timestamp for a later eventual write of the key.
     - With neither, the metadata is empty.
     """
-    options = SCAN_VALUES | SCAN_HEADERS | SCAN_COMPLETE if complete else SCAN_TIMESTAMPS if timestamps else 0
+    options = SCAN_VALUES | SCAN_HEADERS if plan != ONE_REPLICA else SCAN_TIMESTAMPS if timestamps else 0
     listing = ScanReader(pool, store, prefix, options, None, timeout_s, pool.table.settings(store).type != "value")
+    if plan != ONE_REPLICA:
+        listing.consult(plan)
     listing.wait_s = math.inf if patient else QUORUM_WAIT_S
     async with aclosing(_rows(listing)) as batches:
         async for rows in batches:
             yield listing.listed(rows)
+
+
+async def check_replicas(pool: ConnectionPool, store: str, prefix: str, timeout_s: float, plan: ReadPlan) -> None:
+    """Raise one of `QUORUM_ERRORS` unless as many replicas as `plan` asks for can list the keys under `prefix`."""
+    listing = ScanReader(pool, store, prefix, SCAN_VALUES | SCAN_HEADERS, 1, timeout_s)
+    listing.consult(plan)
+    listing.wait_s = QUORUM_WAIT_S
+    await listing.next_rows()
 
 
 async def marked_headers(

@@ -32,6 +32,7 @@ from kvclient.ops import connection_checks
 from kvclient.ops.own_writes import OwnWrites, Row
 from kvclient.ops.results import new_item
 from kvclient.ops.retry import DEATHS_MAX, PAUSE_S, REFUSALS_MAX, make_error
+from kvclient.options import ReadPlan
 from kvclient.wire.bitmaps import to_bitmap
 from kvclient.wire.client_messages import (
     MIN_VERSION_BITMAPS,
@@ -136,6 +137,8 @@ class ScanReader:
         """The partitions to read. If empty, the scan reads all partitions that may have keys with the prefix."""
         self.wait_s = math.inf
         """Maximum seconds to wait for a connection to a replica. The wait never exceeds `timeout_s`."""
+        self.r = 1
+        """The number of replicas to read for each partition. A complete scan reads at least a read quorum."""
         self.node = ""
         """The only node to read, or "" for any."""
         self.fits_any_quorum = False
@@ -156,6 +159,12 @@ class ScanReader:
         self._read_at: dict[str, set[int]] = {}
         """For each node, the groups of partitions that are being read from it."""
         self._refusals: dict[str, int] = {}
+
+    def consult(self, plan: ReadPlan) -> None:
+        """Read as many replicas as `plan` asks for. If they form a read quorum, they also confirm the ring (R71)."""
+        self.r = plan.r
+        if plan.strong or plan.r >= read_quorum(self.pool, self.store):
+            self.options |= SCAN_COMPLETE
 
     def listed(self, rows: list[Row]) -> list[Row]:
         """Return `rows` without the internal keys of locks.
@@ -217,8 +226,9 @@ class ScanReader:
         self._epoch, self._ring = table.epoch, table.ring
         partitions = self.partitions or table.prefix_partitions(self.store, self.prefix)
         self._groups = table.grouped(partitions)
-        self._copies = read_quorum(self.pool, self.store) if self.options & SCAN_COMPLETE else 1
         self._replicas = table.settings(self.store).replicas
+        quorum = read_quorum(self.pool, self.store) if self.options & SCAN_COMPLETE else 1
+        self._copies = max(quorum, min(self.r, self._replicas))
         self._read_at, self._refusals = {}, {}
         if not partitions and not self.node and (streams := self._planned_streams()):
             return [], streams
@@ -363,7 +373,7 @@ class ScanReader:
         if self.limit is not None:
             limit = min(limit, self.limit)
         options = self.options | SCAN_STEPS
-        if (options & SCAN_COMPLETE or self.node) and stream.link.version >= MIN_VERSION_UNDECIDED:
+        if (options & SCAN_COMPLETE or self.r > 1 or self.node) and stream.link.version >= MIN_VERSION_UNDECIDED:
             options |= SCAN_UNDECIDED
         bitmap = stream.bitmap if stream.link.version >= MIN_VERSION_BITMAPS else b""
         partitions = [] if bitmap else self._partitions_of(stream.groups)

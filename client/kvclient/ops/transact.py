@@ -48,7 +48,9 @@ _MIN_VERSIONS: Final = {ADD: add.VERSION, KEEP: MIN_VERSION_ATOMIC, PUT_KEEP_TTL
 class KeySteps:
     """The steps that a transaction applies to one key. Treat it as immutable."""
 
-    def __init__(self, label: Any, key: str, name: bytes, steps: list[Step], present: Callable[[Item], Item]) -> None:
+    def __init__(
+        self, label: Any, key: str, name: bytes, steps: list[Step], present: Callable[[Item], Item], w: int
+    ) -> None:
         self.label = label
         """The key in the form in which the caller gave it: a string or `(store, key)`."""
         self.key = key
@@ -56,6 +58,8 @@ class KeySteps:
         self.steps = steps
         self.present = present
         """Converts an item of this key as its store does, with a model or a merge function."""
+        self.w = w
+        """The number of replicas that must acknowledge a write of this key, if more than a quorum."""
 
     @property
     def last_write(self) -> Mutation | None:
@@ -101,13 +105,14 @@ async def run(
     version = max(_MIN_VERSIONS.get(action, 1) for action in actions)
     if ADD in actions and any(step[0] == ADD and add.has_maximum(step[3]) for step in sent[0].steps):
         version = max(version, MIN_VERSION_EXPIRY)
+    w = max([part.w for part in sent if part.w and part.last_write is not None], default=0)
     kept_expiry_ms = 0  # the reply to a multi-key transaction does not have it
     if len(packed) > 1:
         timeout_s = await _fold_own_writes(context, sent, timeout_s)
-        change = Mutation(name, ATOMIC, CHECK_NONE, "", b"", 0, 0, max(version, MIN_VERSION_ATOMIC), packed, since_s)
+        change = Mutation(name, ATOMIC, CHECK_NONE, "", b"", 0, w, max(version, MIN_VERSION_ATOMIC), packed, since_s)
         outcome, issued_at_ms = await write.commit(context, change, timeout_s, operation_id)
     else:
-        change = Mutation(name, TRANSACT, CHECK_NONE, "", steps, 0, version=version)
+        change = Mutation(name, TRANSACT, CHECK_NONE, "", steps, 0, w, version)
         reply, issued_at_ms = await write.mutate(context, change, timeout_s, operation_id)
         outcome = ConflictAt(0, 0, reply.body) if isinstance(reply, Conflict) else Committed(0, [reply.version])
         kept_expiry_ms = 0 if isinstance(reply, Conflict) else reply.kept_expiry_ms()

@@ -58,6 +58,7 @@ class Update:
     encode: Callable[[Any], bytes]
     read: Read
     r: int | None
+    w: int
     ttl_ms: int
     timeout_s: float
     keeps_ttl: bool = False
@@ -114,8 +115,8 @@ class Update:
         check, etag = (CHECK_ABSENT, "") if base is None else (CHECK_ETAG, base.etag)
         timer = next((call for call in (self, *reversed(earlier)) if not call.keeps_ttl), None)
         if timer is None and base is not None:
-            return Mutation(self.name, PUT_KEEP_TTL, check, etag, self.made, 0, version=MIN_VERSION_EXPIRY)
-        return Mutation(self.name, PUT, check, etag, self.made, (timer or (*earlier, self)[0]).ttl_ms)
+            return Mutation(self.name, PUT_KEEP_TTL, check, etag, self.made, 0, self.w, MIN_VERSION_EXPIRY)
+        return Mutation(self.name, PUT, check, etag, self.made, (timer or (*earlier, self)[0]).ttl_ms, self.w)
 
     def expiry_after(self, before_ms: int | None, issued_at_ms: int) -> int:
         """Return the key's expiry time after this update, in Unix milliseconds; 0 means never.
@@ -202,7 +203,7 @@ async def _settle(context: ClientContext, call: Update, operation: OperationId) 
     """
     shared = operation._replace(part=0)
     # This ETag never matches, so the write only uses up the operation id.
-    never = Mutation(call.name, DELETE, CHECK_ETAG, "?", b"", 0)
+    never = Mutation(call.name, DELETE, CHECK_ETAG, "?", b"", 0, call.w)
     try:
         reply, _ = await write.mutate(context, never, call.left_s(), str(shared))
     except DeadlineExceeded:  # definite: the write was not applied before its deadline

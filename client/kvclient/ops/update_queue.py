@@ -173,7 +173,7 @@ class _Key:
         until_s = self._loop.time() + APPLYING_S
         content = b""
         calls: list[Update] = []
-        while self._waiting and (not calls or self._loop.time() < until_s):
+        while self._waiting and (not calls or (self._loop.time() < until_s and self._waiting[0].w == calls[0].w)):
             call = self._waiting.popleft()
             if call.outcome.done():
                 continue

@@ -23,10 +23,12 @@ class Store(ComputeCalls[V], TransactionCalls[V], IncrementCalls[V], WatchCalls[
     - `consistency`: "eventual"; "quorum" (eventual, with `r` and `w` set to a majority); "session" (writes are strong,
       and reads reflect everything that this client or session has written or read); or "strong" (linearizable).
     - `concurrency`: "last-write" or "first-write". With "first-write", a write without an ETag succeeds only if the key
-      does not exist. Such a write is always strong, as is every write with `etag=` or `create=True`.
+      does not exist. Such a write runs a Paxos round, as does every write with `etag=` or `create=True`.
     - `r`, `w`: the number of replicas that an eventual read or write waits for, from 1 to the replication factor.
-      `w="any"` accepts one durable copy on any node. Both are raised to what the consistency level requires. Writes
-      also accept `r`, so that one set of options suits all calls, but only `update` uses it.
+      `w="any"` accepts one durable copy on any node. Both are raised to what the consistency level requires. A put or
+      delete with a version check waits for the greatest of `w`, `r` and a majority. Strong calls, and those that are
+      always strong, such as `incr` and `lock`, ignore the cluster's `w` and `r`. A `w` that the program sets raises
+      their writes too.
     - `ttl`: seconds until the key expires, greater than 0, or "never". **A write replaces the key's expiry**, so a
       `put` or `update` without a `ttl` makes a key permanent unless the store has a default. Pass `ttl="keep"` to these
       calls to keep the expiry.

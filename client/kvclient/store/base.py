@@ -10,15 +10,19 @@ from contextlib import (
 from types import FunctionType
 from typing import Any, NoReturn
 
+from kvclient.calls import CALLS, Quorum
 from kvclient.errors import DeadlineExceeded, InvalidRequest
 from kvclient.handle import StoreHandle
 from kvclient.item import Item, V
 from kvclient.ops.context import ClientContext
 from kvclient.ops.update_queue import UpdateQueue
 from kvclient.options import (
+    ONE_REPLICA,
     SESSION_READ,
     Options,
+    ReadPlan,
     Seconds,
+    plan_listing,
     seconds,
 )
 from kvclient.state.session import SessionVersions
@@ -28,8 +32,6 @@ from kvclient.wire.lock_keys import TOKENS, is_queue_key
 
 TOTAL_TIMEOUT_S_MAX = 86_400.0
 NOT_PICKLED = "a client cannot be copied or pickled: connect separately in each process"
-PUTS_AND_DELETES = ("put", "put_many", "delete", "delete_many", "delete_prefix")
-_READS_WITH_LEVEL = ("get", "get_many", "exists", "explain")
 
 
 class StoreBase(StoreHandle[V]):
@@ -105,23 +107,27 @@ class StoreBase(StoreHandle[V]):
         """
         return getattr(getattr(self, method.__name__), "__func__", None) is method
 
-    def _is_complete(self, complete: bool | None) -> bool:
-        """Return whether a scan or count with this argument reads a quorum."""
+    def _listing(self, complete: bool | ReadPlan | None) -> ReadPlan:
+        """Return the parameters of a scan or count with this argument. A prefix watch passes its own parameters."""
         self._defaults.follow_settings()
-        return self._defaults.plans.level() == "strong" if complete is None else complete
+        plans = self._defaults.plans
+        return complete if isinstance(complete, ReadPlan) else plan_listing(plans.level(), plans.read, complete)
 
     def _is_strong(self, operation: str, options: Mapping[str, Any]) -> bool:
         """Return whether the method `operation` is strong with the keyword arguments `options`."""
-        if operation in _READS_WITH_LEVEL:
-            plan = self._defaults.plans.for_read(options.get("consistency"), options.get("r"))
-            return bool(plan.strong) and plan != SESSION_READ
-        return operation not in PUTS_AND_DELETES or self._defaults.write_plan(options).strong
+        if CALLS[operation].quorum is Quorum.STRONG:
+            return True
+        if CALLS[operation].writes:
+            return self._defaults.write_plan(options).strong
+        plan = self._defaults.plans.for_read(options.get("consistency"), options.get("r"))
+        return bool(plan.strong) and plan != SESSION_READ
 
     def _level(self, operation: str, options: Mapping[str, Any]) -> str:
         """Return the consistency level at which a call runs, for its span. Raises InvalidRequest."""
         self._defaults.follow_settings()
-        if operation in ("scan", "count"):
-            return "complete" if self._is_complete(options.get("complete")) else "eventual"
+        if CALLS[operation].quorum is Quorum.LISTING:
+            plan = self._listing(options.get("complete"))
+            return "complete" if plan.strong else "eventual" if plan == ONE_REPLICA else self._defaults.plans.level()
         if self._is_strong(operation, options):
             return "strong"
         return self._defaults.plans.level(options.get("consistency"))

@@ -130,7 +130,7 @@ class BatchCalls(KeyCalls[V]):
             create: Write each key only if it does not exist.
             consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
             concurrency: "last-write" or "first-write". None uses the store's default.
-            r: Validated but unused, so that one set of options can be passed to reads and writes.
+            r: Number of replicas that a version check consults at the levels "eventual" and "quorum".
             w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
             ttl: Seconds until the keys expire, "never", or "keep" as for `put`. None uses the store's default.
             timeout: Seconds allowed for each key, counted from the start of its write.

@@ -224,7 +224,7 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
     async def _put_computed(self, call: Computation, fill_lease: FillLease, value: V) -> Item[V]:
         """Store the computed `value` unless the key has changed. Return the key's item, or else one for `value`."""
         key = call.key
-        put = self._defaults.put(key, value, None, True, None, None, None, None, call.ttl, call.timeout, None, None)
+        put = self._defaults.put(key, value, None, True, "strong", None, None, None, call.ttl, call.timeout, None, None)
         create = cast(StrongKeyWrite, put).change
         with self._span("put", key, create=True):
             item = await fill_lease.fill(key, create, put.deadline_s - put.began_s)

@@ -56,7 +56,7 @@ _running_loop: Final = get_running_loop  # compiled code looks up an imported na
 class Plans:
     """Maps the options of one store's calls to quorum sizes and version checks, and caches the results.
 
-    Calls, batches, transactions and spans all ask `for_read` or `for_write`, and have no such rule of their own.
+    Calls, batches, transactions and spans all ask this class, and have no such rule of their own.
     """
 
     def __init__(self, settings: StoreSettings, options: Options) -> None:
@@ -71,15 +71,12 @@ class Plans:
         self._reads: dict[str, ReadPlan] = {}  # at most one entry per consistency level
         self._writes: dict[object, WritePlan] = {}  # and per version check
         self._level = consistency_level(settings, options)
+        self.strong_w: int = self.for_write("strong", None, None).w
+        """The W of the calls that are always strong: that of the handle or the client, or else 0."""
 
     def level(self, consistency: Any = None) -> str:
         """Return the consistency level that a call asks for, or else the default. Raises InvalidRequest."""
         return self._level if consistency is None else consistency_level(self._settings, Options(consistency))
-
-    def check_r(self, r: Any) -> None:
-        """Raise InvalidRequest unless `r` is None or valid for this store."""
-        if r is not None:
-            plan_read(self._settings, Options(r=r))
 
     def for_read(self, consistency: Any, r: Any) -> ReadPlan:
         """Return the parameters of a read, given the options of one call. Raises InvalidRequest."""
@@ -102,19 +99,25 @@ class Plans:
         create: Any = False,
         keeps_ttl: bool = False,
         operation_id: Any = None,
+        r: Any = None,
     ) -> WritePlan:
         """Return the parameters of a write, given the options of one call. Raises InvalidRequest."""
         if etag is not None or create or keeps_ttl or operation_id is not None:  # these depend on the key's state
             check: int | None = select_check(etag, create)
+            if keeps_ttl:
+                self.level(consistency)  # only to validate it
+                consistency = "strong"
             cache_key: object = (consistency, check)
-        elif consistency is None and concurrency is None and w is None:
+        elif consistency is None and concurrency is None and w is None and r is None:
             return self.write
         else:
             check, cache_key = None, consistency
-        is_cached = concurrency is None and w is None and (consistency is None or type(consistency) is str)
+        is_cached = (
+            concurrency is None and w is None and r is None and (consistency is None or type(consistency) is str)
+        )
         plan = self._writes.get(cache_key) if is_cached else None
         if plan is None:
-            given = Options(consistency=consistency, concurrency=concurrency, w=w)
+            given = Options(consistency=consistency, concurrency=concurrency, r=r, w=w)
             plan = plan_write(self._settings, given.over(self._options), check)
             if is_cached:
                 self._writes[cache_key] = plan
@@ -136,6 +139,8 @@ class StoreDefaults:
         table = context.router.table
         context.store_names.check(name, table.stores)
         self._type: str = table.settings(name).type
+        self._is_counter: bool = self._type == "counter"
+        """Whether a put or delete needs a Paxos round at every level (R87)."""
         self._adopt(table)
 
     def _adopt(self, table: Table) -> None:
@@ -252,15 +257,14 @@ class StoreDefaults:
         timeout_s = self.timeout_s if timeout is None else self.timeout(timeout)
         if len(content) > BULK_BYTES and timeout is None and self._options.timeout is None:
             timeout_s = min(self.table.timeout_s_max, timeout_s + len(content) / BYTES_PER_S_MIN)
-        if r is not None:
-            self.plans.check_r(r)
-        plan = self.plans.for_write(consistency, concurrency, w, etag, create, keeps_ttl, operation_id)
-        if not plan.strong:
+        plan = self.plans.for_write(consistency, concurrency, w, etag, create, keeps_ttl, operation_id, r)
+        if not (plan.strong or self._is_counter):
             once = plan.exactly_once if exactly_once is None else bool(exactly_once)
             return EventualWrite(self._context, self._seen, key, name, content, ttl_ms, plan.w, timeout_s, once)
         action, version = (PUT_KEEP_TTL, MIN_VERSION_EXPIRY) if keeps_ttl else (PUT, 1)
         etag = "" if etag is None else etag_on_wire(etag)
-        change = Mutation(name, action, plan.check, etag, content, ttl_ms, plan.strong_w, version)
+        check = plan.check
+        change = Mutation(name, action, check, etag, content, ttl_ms, plan.checked_w if check else plan.w, version)
         return StrongKeyWrite(self._context, self._seen, key, change, timeout_s, operation_id)
 
     def delete(
@@ -278,13 +282,12 @@ class StoreDefaults:
         """Validate the arguments of `Store.delete`, apply the defaults, and return an object that sends the delete."""
         name = self.row_name(key)
         timeout_s = self.timeout(timeout)
-        self.plans.check_r(r)
-        plan = self.plans.for_write(consistency, concurrency, w, etag, False, False, operation_id)
+        plan = self.plans.for_write(consistency, concurrency, w, etag, False, False, operation_id, r)
         if concurrency == "first-write" and etag is None:
             raise invalid_argument("etag", "is required to delete with first-write concurrency")
-        if not plan.strong:
+        if not (plan.strong or self._is_counter):
             once = plan.exactly_once if exactly_once is None else bool(exactly_once)
             return EventualWrite(self._context, self._seen, key, name, b"", 0, plan.w, timeout_s, once)
         check = CHECK_NONE if etag is None else plan.check  # only a put can require a missing key
-        change = Mutation(name, DELETE, check, etag_on_wire(etag), b"", 0, plan.strong_w)
+        change = Mutation(name, DELETE, check, etag_on_wire(etag), b"", 0, plan.checked_w if check else plan.w)
         return StrongKeyWrite(self._context, self._seen, key, change, timeout_s, operation_id)

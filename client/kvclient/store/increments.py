@@ -75,7 +75,7 @@ class IncrementCalls(StoreBase[V]):
         ttl_ms = self._defaults.ttl_ms if ttl is None else parse_ttl_ms(ttl)
         check = CHECK_NONE if create else CHECK_PRESENT
         version = add.VERSION if create and max is None else MIN_VERSION_EXPIRY
-        change = Mutation(name, ADD, check, "", operand, ttl_ms, self._defaults.plans.write.strong_w, version)
+        change = Mutation(name, ADD, check, "", operand, ttl_ms, self._defaults.plans.strong_w, version)
         reply, issued_at_ms = await write.mutate(self._context, change, self._defaults.timeout(timeout), operation_id)
         if isinstance(reply, Conflict):
             raise add.make_error(amount, min, results.current_item(self._seen, key, change, reply), max, create=create)
@@ -124,7 +124,7 @@ class IncrementCalls(StoreBase[V]):
         operand = add.make_operand(amount, least)
         ttl_ms = self._defaults.ttl_ms if ttl is None else parse_ttl_ms(ttl)
         timeout_s = self._defaults.timeout(timeout)
-        strong_w = self._defaults.plans.for_write(None, None, w).strong_w
+        strong_w = self._defaults.plans.for_write("strong", None, w).w
         change = Mutation(name, ADD, CHECK_NONE, "", operand, ttl_ms, strong_w, add.VERSION)
         reply, issued_at_ms = await write.mutate(self._context, change, timeout_s, operation_id)
         if isinstance(reply, Conflict):

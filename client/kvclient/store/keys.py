@@ -151,7 +151,7 @@ class KeyCalls(StoreBase[V]):
             create: Write only if the key does not exist.
             consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
             concurrency: "last-write" or "first-write". None uses the store's default.
-            r: Validated but unused, so that one set of options can be passed to reads and writes.
+            r: Number of replicas that a version check consults at the levels "eventual" and "quorum".
             w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
             ttl: Seconds until the key expires, "never" or "keep". None uses the store's default, not the old value's
                 expiry. "keep" keeps the expiry of an existing key, and gives a new key the default. With "keep", the
@@ -208,7 +208,7 @@ class KeyCalls(StoreBase[V]):
             concurrency: "last-write" or "first-write". Passing "first-write" requires `etag`. If the argument is None
                 and the store's default is "first-write", `etag` is optional. A delete without `etag` is then strong and
                 unconditional.
-            r: Validated but unused, so that one set of options can be passed to reads and writes.
+            r: Number of replicas that a version check consults at the levels "eventual" and "quorum".
             w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
             timeout: Seconds until the call gives up. None uses the store's default.
             exactly_once: If True (the default), an eventual write is retried after a failure, and takes effect once.
@@ -249,7 +249,7 @@ class KeyCalls(StoreBase[V]):
         timeout_s = self._defaults.timeout(timeout)
         deadline_s = self._loop.time() + timeout_s
         item = await self.get(key, consistency="strong", timeout=timeout_s, max_age=0)
-        item = await pop.take(self._context, self._seen, name, item, deadline_s, self._defaults.plans.write.strong_w)
+        item = await pop.take(self._context, self._seen, name, item, deadline_s, self._defaults.plans.strong_w)
         if item is not None:
             note_write(self._context, name)
         return item
@@ -283,7 +283,7 @@ class KeyCalls(StoreBase[V]):
         """
         name = self._defaults.row_name(key)
         self._require_values("touch", key)
-        w = self._defaults.plans.write.strong_w
+        w = self._defaults.plans.strong_w
         change = Mutation(name, TOUCH, CHECK_NONE, "", b"", parse_ttl_ms(ttl), w, MIN_VERSION_EXPIRY)
         reply, _ = await write.mutate(self._context, change, self._defaults.timeout(timeout), operation_id)
         if isinstance(reply, Conflict):

@@ -82,7 +82,8 @@ class LeaseCalls(StoreBase[V]):
         name = self._defaults.row_name(key)
         self._require_values("keep_alive", key)
         ttl_s = parse_ttl_s(ttl, TOTAL_TIMEOUT_S_MAX)
-        put = Mutation(name, PUT, CHECK_NONE, "", self._defaults.encode(value), parse_ttl_ms(ttl_s))
+        w = self._defaults.plans.strong_w
+        put = Mutation(name, PUT, CHECK_NONE, "", self._defaults.encode(value), parse_ttl_ms(ttl_s), w)
         return keep_alive.hold(self._context, self._seen, key, put, min(ttl_s, self._defaults.timeout_s))
 
     @asynccontextmanager

@@ -12,8 +12,10 @@ from kvclient.ops import scan as scans
 from kvclient.ops.own_writes import OwnWrites
 from kvclient.ops.scan_reader import Read, read_quorum
 from kvclient.options import (
+    ONE_REPLICA,
     Consistency,
     Copies,
+    ReadPlan,
     Seconds,
     check_prefix,
 )
@@ -39,9 +41,10 @@ class PrefixCalls(BatchCalls[V]):
     ) -> AsyncIterator[Item[V]]:
         """Iterate over the store's items in key order.
 
-        By default, a scan is complete in a store with "strong" consistency, and eventually consistent elsewhere.
+        By default, a scan is complete in a store with "strong" consistency. Elsewhere it reads R replicas, as `get`
+        does, and reads a key again if they disagree about it.
 
-        An eventually consistent scan reads each partition from one replica. A key that exists throughout the scan is
+        With R = 1, a scan reads each partition from one replica. A key that exists throughout the scan is
         returned if that replica has it. A key that changes during the scan may be returned with its old value, with its
         new value, or not at all.
 
@@ -68,9 +71,9 @@ class PrefixCalls(BatchCalls[V]):
             reverse: Start with the greatest key. `after` and `before` still mean "greater than" and "less than".
             values: If False, only `Item.key` is filled in.
             limit: Maximum number of items. None means no limit.
-            complete: Include every write that a quorum acknowledged before the scan started. The default, None, acts as
-                True in a store with "strong" consistency, and as False elsewhere. With None, a missing quorum is not an
-                error: the scan logs a warning and continues with eventual consistency.
+            complete: True reads a quorum, or R replicas if more, and so includes every write that a quorum acknowledged
+                before the scan started. False reads one replica. With the default, None, too few replicas are not an
+                error: the scan logs a warning and continues on one.
             internal: Include "lock-tokens", the store's fencing token counter. Set this when you copy a store, so that
                 tokens keep increasing in the copy.
             timeout: Seconds allowed for each page. None uses the store's default.
@@ -80,11 +83,11 @@ class PrefixCalls(BatchCalls[V]):
 
         Raises:
             InvalidRequest: An argument is invalid. Raised at once; all other errors are raised during iteration.
-            QuorumUnreachable: `complete` is True and a partition has no read quorum.
+            QuorumUnreachable: `complete` is True and a partition has too few replicas.
             KvError: A page could not be read, for example because of `NotConnected` or `DeadlineExceeded`.
         """
         timeout_s = self._defaults.timeout(timeout)
-        read = self._strong_reader(timeout_s, values=values) if self._is_complete(complete) else None
+        plan = self._listing(complete)
         return scans.scan(
             self._pool,
             self._name,
@@ -95,8 +98,9 @@ class PrefixCalls(BatchCalls[V]):
             values=values,
             limit=limit,
             timeout_s=timeout_s,
-            own=self._own_writes(timeout_s),
-            read=read,
+            own=self._own_writes(timeout_s, complete),
+            plan=plan,
+            read=self._reader(plan, timeout_s, values=values),
             may_fall_back=complete is None,
             with_tokens=bool(internal) or self.type != "value",  # a CRDT store has no locks, so the key is the user's
         )
@@ -110,10 +114,7 @@ class PrefixCalls(BatchCalls[V]):
 
         Args:
             prefix: Count only keys that start with this prefix.
-            complete: Reflect every write that a quorum acknowledged before the call, even if a replica lags. This is
-                about as slow as a complete scan. The default, None, acts as True in a store with "strong" consistency,
-                and as False elsewhere. With None, a missing quorum is not an error: the call logs a warning and counts
-                with eventual consistency.
+            complete: As for `scan`. A count that reads several replicas is about as slow as such a scan.
             timeout: Seconds allowed for each batch of keys. None uses the store's default.
 
         Returns:
@@ -126,12 +127,12 @@ class PrefixCalls(BatchCalls[V]):
         self._pool.check_loop()
         check_prefix("a prefix", prefix)
         timeout_s = self._defaults.timeout(timeout)
-        context, own = self._context, self._own_writes(timeout_s)
-        if self._is_complete(complete):
-            check, is_required = self._strong_check(timeout_s), complete is not None
+        context, plan, own = self._context, self._listing(complete), self._own_writes(timeout_s, complete)
+        if plan != ONE_REPLICA:
+            check, is_required = self._check(plan, timeout_s), complete is not None
             try:
                 return await key_ops.count_complete(
-                    context, own, self._name, prefix, timeout_s, check, patient=is_required
+                    context, own, self._name, prefix, timeout_s, plan, check, patient=is_required
                 )
             except scans.QUORUM_ERRORS as error:
                 if is_required:
@@ -153,7 +154,8 @@ class PrefixCalls(BatchCalls[V]):
         The keys are listed and deleted in batches, not atomically, so a key that is written during the call may remain.
         After an error, it is safe to repeat the call. The key of a held lock is deleted like any other.
 
-        Every replica that the client can reach is asked for its keys, so a write that has not spread is deleted too.
+        Every replica that the client can reach is asked for its keys, so a write that has not spread is deleted too. If
+        they are fewer than R, the call logs a warning.
 
         Args:
             prefix: The prefix of the keys to delete.
@@ -178,23 +180,44 @@ class PrefixCalls(BatchCalls[V]):
         timestamps = not plan.strong and plan.w <= 1 and self._is_inherited(KeyCalls.delete)  # R178
         timeout_s = self._defaults.timeout(timeout)
         complete = self._defaults.plans.level(consistency) != "eventual"
-        eventual_check = partial(self.exists, consistency="eventual", r=1, timeout=timeout_s)
-        check = self._strong_check(timeout_s) if complete else eventual_check
-        own = self._own_writes(timeout_s)
+        r = await self._reachable_r(prefix, consistency, timeout_s, complete=complete)
+        check = self._check(ReadPlan(int(complete), r), timeout_s)
+        own = self._own_writes(timeout_s, complete)
         listed = delete_listing.pages(
             self._pool, own, self._name, prefix, timeout_s, check, complete=complete, timestamps=timestamps
         )
         return await key_ops.delete_pages(listed, partial(self._delete_page, consistency, w, timeout))
 
-    def _own_writes(self, timeout_s: float) -> OwnWrites:
-        return OwnWrites(self._context, self._seen, self._name, self._defaults.plans.read, timeout_s)
+    async def _reachable_r(
+        self, prefix: str, consistency: Consistency | None, timeout_s: float, *, complete: bool
+    ) -> int:
+        """Return the R with which `delete_prefix` reads a key. Warn and return 1 if too few replicas are reachable."""
+        plan = self._defaults.plans.for_read(consistency, None)
+        if plan.r <= (read_quorum(self._pool, self._name) if complete else 1):
+            return 1
+        try:
+            await scans.check_replicas(self._pool, self._name, prefix, timeout_s, plan)
+        except scans.QUORUM_ERRORS as error:
+            scans.warn_incomplete("delete_prefix", self._name, error)
+            return 1
+        return plan.r
 
-    def _strong_reader(self, timeout_s: float, *, values: bool = True) -> Read:
+    def _own_writes(self, timeout_s: float, complete: bool | None) -> OwnWrites:
+        plan, settings = self._defaults.plans.read, self._defaults.settings
+        own = OwnWrites(self._context, self._seen, self._name, plan, timeout_s)
+        own.settles_all = complete is None and not plan.strong and settings.w == settings.replicas > 1
+        return own
+
+    def _reader(self, plan: ReadPlan, timeout_s: float, *, values: bool = True) -> Read:
+        """Return the function that reads the keys on which the replicas of a listing disagree."""
         if not values:
-            return partial(scans.read_keys_only, self._strong_check(timeout_s))
-        copies = read_quorum(self._pool, self._name)
-        return partial(self.get_many, consistency="strong", r=copies, timeout=timeout_s, max_age=0, raise_errors=False)
+            return partial(scans.read_keys_only, self._check(plan, timeout_s))
+        level, r = self._level_and_r(plan)
+        return partial(self.get_many, consistency=level, r=r, timeout=timeout_s, max_age=0, raise_errors=False)
 
-    def _strong_check(self, timeout_s: float) -> key_ops.Exists:
-        copies = read_quorum(self._pool, self._name)
-        return partial(self.exists, consistency="strong", r=copies, timeout=timeout_s)
+    def _check(self, plan: ReadPlan, timeout_s: float) -> key_ops.Exists:
+        level, r = self._level_and_r(plan)
+        return partial(self.exists, consistency=level, r=r, timeout=timeout_s)
+
+    def _level_and_r(self, plan: ReadPlan) -> tuple[Consistency, int]:
+        return ("strong", max(plan.r, read_quorum(self._pool, self._name))) if plan.strong else ("eventual", plan.r)

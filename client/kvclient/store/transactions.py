@@ -83,7 +83,7 @@ class TransactionCalls(KeyCalls[V]):
         self._defaults.follow_settings()
         ttl_ms, keeps_ttl = self._defaults.put_ttl(ttl)
         timeout_s = self._defaults.timeout(timeout)
-        self._defaults.plans.check_r(r)
+        w = self._update_w(r)
 
         async def read(r: int | None, left_s: float) -> Item | None:
             # The item is shared with the updates of other handles, so each update converts it for itself.
@@ -91,7 +91,7 @@ class TransactionCalls(KeyCalls[V]):
 
         name = self._defaults.row_name(key)
         call = Update(
-            key, name, function, default, self._present, self._defaults.encode, read, r, ttl_ms, timeout_s, keeps_ttl
+            key, name, function, default, self._present, self._defaults.encode, read, r, w, ttl_ms, timeout_s, keeps_ttl
         )
         try:
             item = await update.run(self._context, self._updates.take, call, operation_id)
@@ -100,6 +100,10 @@ class TransactionCalls(KeyCalls[V]):
         finally:  # updates are batched across sessions, so take the observed version from the client
             if version := self._context.seen.version(call.name):
                 self._seen.note(call.name, version)
+
+    def _update_w(self, r: int | None) -> int:
+        """Return the W of the write of an `update` with the argument `r`. Raises InvalidRequest."""
+        return self._defaults.plans.for_write("strong", None, None, r=r).w
 
     @overload
     async def transact(
@@ -252,14 +256,15 @@ class TransactionCalls(KeyCalls[V]):
                 self._own_handle(store) if isinstance(store, StoreHandle) else self._other_store(store)
             )
             part = other._part(key, operations)
-            return KeySteps(label, part.key, part.name, part.steps, part.present)
+            w = max(part.w, min(self._defaults.plans.strong_w, other._defaults.settings.replicas))
+            return KeySteps(label, part.key, part.name, part.steps, part.present, w)
         name = self._defaults.row_name(key)
         steps = make_steps(operations, self._defaults.ttl_ms, self._defaults.plans.write.check)
         if len(steps) > 1 and self.type != "value":
             raise InvalidRequest(f"store {store!r} holds CRDTs and allows only one operation per key in a transaction")
         if steps and steps[0][0] == PUT_KEEP_TTL and self.type != "value":
             self._require_values('ttl="keep"')
-        return KeySteps(label, key, name, steps, self._present)
+        return KeySteps(label, key, name, steps, self._present, self._defaults.plans.strong_w)
 
     def _other_store(self, name: str) -> TransactionCalls[Any]:
         """Return the store `name` of the same session, with the client's default options."""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
-from typing import Any
+from typing import Any, cast
 
 from kvclient.errors import KvError
 from kvclient.item import Item, V
 from kvclient.ops import watch
 from kvclient.ops.watch_prefix import PrefixWatch
 from kvclient.options import (
+    READ_QUORUM,
     Seconds,
     check_prefix,
 )
@@ -82,7 +83,7 @@ class WatchCalls(PrefixCalls[V]):
             self._pool,
             self._name,
             prefix,
-            lambda after: self.scan(prefix, after=after, complete=True, timeout=timeout_s),
+            lambda after: self.scan(prefix, after=after, complete=cast(Any, READ_QUORUM), timeout=timeout_s),
             self._read_listed,
             timeout_s,
             wait_for_cluster,

@@ -118,6 +118,7 @@ class Operation:
         "min_replies",
         "on_result",
         "part",
+        "runs_alone",
         "sequence",
         "series",
         "spares_disk",
@@ -153,6 +154,8 @@ class Operation:
         self.is_explained = False
         self.spares_disk = False
         self.identity = 0
+        self.runs_alone = False
+        """Whether the operation shares its round with no other."""
         self.min_replies = 0
         """Number of replies to wait for if the caller wants more than a quorum, and otherwise 0 (R27).
 
@@ -206,6 +209,7 @@ def identity_read(
     that must accept, and 0 means a quorum.
     """
     operation = read_operation(now_ms, 1000 * round(timeout_s), callback, min_replies)
+    operation.runs_alone = min_replies > 0
     operation.identity = kind
     return operation
 

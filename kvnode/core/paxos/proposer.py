@@ -133,7 +133,7 @@ class Round:
         self.next_ballot = next_ballot
         self.operations = operations
         self.voters = voters
-        self.tally = voters.to_prepare(operations[0].min_replies if operations and operations[0].is_read else 0)
+        self.tally = voters.to_prepare(operations[0].min_replies if operations else 0)
         self.promises: dict[int, ReplicaState] = {}
         self.base_ballot = NO_BALLOT
         self.base = NO_RECORD
@@ -253,6 +253,8 @@ class Round:
         if 0 < base.expires_at_ms <= now_ms or (entry and 0 < expiry_ms(entry, ENTRY_BODY_AT) <= now_ms):
             # mark: cached-promise-behind-expiry
             return Next.RETRY  # The cached ballot's time may be too old to apply the expiry (R63).
+        if self.operations[0].min_replies and depends_on_value(self.operations):
+            return Next.RETRY  # Only a prepare consults the further replicas before the outcome is decided (R27).
         if depends_on_value(self.operations) and not self.voters.meets_every_majority(1):
             # A later round may complete a proposal that only one replica has accepted. That replica and this one must
             # therefore suffice to find every majority write (R212).

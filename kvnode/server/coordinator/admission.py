@@ -340,7 +340,7 @@ class Admission:
         if self._contention.clients:
             callback = self._contention.advising(request.link, key, callback)
         operation = Operation(steps, series, sequence, attempt, first_incomplete, issued_at_ms, deadline_ms, callback)
-        operation.min_replies = w if w > placement.quorums.q2 else 0
+        operation.min_replies = placement.voters.min_replies(w)
         request.weigh(content)
         self._strong.submit(key, placement, operation)
 
@@ -386,6 +386,7 @@ class Admission:
         step = Edit(CHECK_NONE, NO_VERSION, message.content, 0, never_lowers=True)
         series, now_ms = self._rng.getrandbits(64).to_bytes(8, "big"), self._clock.wall_ms()
         operation = Operation((step,), series, 1, 1, 1, now_ms, now_ms + message.timeout_ms, request.reply_result)
+        operation.min_replies = placement.voters.min_replies(message.w)
         self._strong.submit(placement.prefix + message.name, placement, operation)
 
     def _merge(self, request: Request, placement: Placement, merge: m.Merge) -> None:

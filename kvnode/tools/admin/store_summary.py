@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from kvclient.internal import default_quorums, parse_settings
+from kvclient.internal import CALLS, Quorum, default_quorums, parse_settings
 from kvnode.tools.admin import output
 
 _HEADERS = ("store", "type", "keys", "replicas", "consistency", "concurrency", "ttl", "W", "R", "may fail")
@@ -32,6 +32,25 @@ def quorum_lines(stores: Mapping[str, Fields]) -> list[str]:
         alike.setdefault(_describe(stores[name]), []).append(name)
     lines = [text if "default" in names else f"{_name_stores(names)}: {text}" for text, names in alike.items()]
     return lines if len(lines) <= _LINES_MAX else [*lines[:_LINES_MAX], "`kvnode stores` shows the other stores"]
+
+
+def quorum_warnings(stores: Mapping[str, Fields]) -> list[str]:
+    """Return the warnings of `up` and `plan` about quorum settings: one line for all stores to which each applies."""
+    alike: dict[str, list[str]] = {}
+    for name in sorted(stores, key=lambda name: (name != "default", name)):
+        for text in _warnings(stores[name]):
+            alike.setdefault(text, []).append(name)
+    return [f"{_name_stores(names)}: {text}" for text, names in alike.items()]
+
+
+def _warnings(fields: Fields) -> Iterator[str]:
+    settings = parse_settings(dict(fields))
+    if max(settings.w, settings.r) > settings.majority:
+        calls = ", ".join(name for name, call in CALLS.items() if call.quorum is Quorum.STRONG)
+        yield (
+            "a W or R above a majority does not apply to strong and session calls, restores, or these calls on plain"
+            f' values: {calls}, ttl="keep"'
+        )
 
 
 def _describe(fields: Fields) -> str:

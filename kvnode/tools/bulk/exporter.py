@@ -197,7 +197,8 @@ async def _write(kv: Kv, job: ExportJob, writer: LineWriter, last: jsonl.Line | 
                 after = last.key if last is not None and last.store in ("", name) else ""
                 explicit_expiry = not job.store or partitions.table.settings(name).ttl_s > 0
                 written = 0
-                async for item in kv.store(name).scan(job.prefix, after=after, complete=job.is_complete, internal=True):
+                store = kv.store(name, consistency="strong" if job.is_complete else None)
+                async for item in store.scan(job.prefix, after=after, complete=job.is_complete, internal=True):
                     text = jsonl.json_text(item)
                     exported.invalid_json += item.is_json and text is None
                     await writer.add(

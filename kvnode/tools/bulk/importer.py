@@ -77,6 +77,8 @@ RESUMED_LINES_MIN = 1000
 If an invalid line stops an import earlier than that, the next run starts from the beginning.
 """
 PROBLEMS_SHOWN_MAX = 20
+BESIDE_AT_MAJORITY = {"beside": True, "consistency": "quorum", "w": 1}
+"""The options that add a sibling on a majority of the replicas. `w` overrides a greater W of the store (R215)."""
 STORES_MAX = 1024
 """Maximum number of `Store` objects that an import caches. An input file may name any number of stores."""
 KEYS_REMEMBERED_MAX = 250_000
@@ -555,7 +557,7 @@ class Importer:
             if line.older:
                 options["concurrency"] = "last-write"
             if number:
-                options |= {"beside": True, "consistency": "quorum" if self._is_strong else self._job.consistency}
+                options |= BESIDE_AT_MAJORITY if self._is_strong else {"beside": True}
             elif self._is_strong:
                 options["operation_id"] = operation_id
             await self._put(store, line, value, options)

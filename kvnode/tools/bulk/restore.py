@@ -127,7 +127,7 @@ async def _open_checkpoint(kv: Kv, job: ImportJob, stores: list[str], source: So
     path = job.progress or progress_path(job.file, source)
     old = checkpoint.load(path)
     for store in stores:
-        async for item in kv.store(store).scan(complete=True, limit=1, internal=True):
+        async for item in kv.store(store, consistency="strong").scan(complete=True, limit=1, internal=True):
             if old is None or not old.source.is_same(source):
                 if old is not None:
                     old.close()
@@ -158,7 +158,7 @@ async def _raise_tokens(kv: Kv, stores: dict[str, Tally]) -> None:
     for name, tally in stores.items():
         if kv.store(name).type == "value":
             with suppress(EtagMismatch):
-                await kv.store(name).put(TOKENS, raised_tokens(tally), create=True, ttl="never")
+                await kv.store(name, consistency="strong").put(TOKENS, raised_tokens(tally), create=True, ttl="never")
 
 
 def raised_tokens(tally: Tally) -> int:

@@ -40,7 +40,6 @@ from kvnode.tools.bulk.streams import Entry
 
 CHANGED = 3
 """The exit code if a selected key was written after the preview. It is that of an ETag mismatch."""
-_BESIDE = {"beside": True, "consistency": "quorum", "concurrency": "last-write"}
 _SKIPPED_AT_ONCE = 16
 """Number of backup lines outside the restored part that a worker skips before it lets the event loop run."""
 
@@ -324,7 +323,7 @@ class _PartRestorer(Importer):
         for value in (*line.older, line.value)[len(held) :]:
             # This is not retried, because a resent sibling would appear twice. The next run reads the key again.
             if (ttl := ttl_of(line, self._kv.new_operation_id().issued_at_ms)) != EXPIRED:
-                await self._put(store, line, value, {"ttl": ttl, **_BESIDE})
+                await self._put(store, line, value, {"ttl": ttl, **importer.BESIDE_AT_MAJORITY})
         return True
 
     async def _raise_counter(self, store: Store, current: Item | None, saved: int) -> str:

@@ -471,7 +471,9 @@ def _print_processes(config: Config, reply: dict[str, Any], warn: Callable[[str]
     directory, children = _shortened(config.data_dir), statefile.parse_children(reply)
     rows = [(child.id, child.state, child.address, child.pid or "-") for child in children]
     _echo(output.table(("node", "state", "address", "pid"), rows))
-    for line in store_summary.quorum_lines({name: asdict(store) for name, store in config.stores.items()}):
+    stores = {name: asdict(store) for name, store in config.stores.items()}
+    warnings = [f"warning: {warning}" for warning in store_summary.quorum_warnings(stores)]
+    for line in store_summary.quorum_lines(stores) + warnings:
         _echo(output.wrapped(line, sys.stdout))
     for name, url in reply.get("metrics", {}).items():
         _echo(f"metrics of {name}: {url}")

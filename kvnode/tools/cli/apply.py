@@ -9,6 +9,7 @@ import asyncio
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
@@ -116,6 +117,7 @@ class ApplyRunner(ChangeRunner):
         listed = {node.id for node in self._config.nodes}
         self._unlisted = [node["name"] for node in before["nodes"] if node["stays"] and node["name"] not in listed]
         self._warn_of_unlisted()
+        self._warn_of_quorums()
         planned = self._send_stores(dry_run=True)
         if not planned.changes and not planned.refused:
             if not self._dry_run:
@@ -177,6 +179,11 @@ class ApplyRunner(ChangeRunner):
         for name in self._unlisted:
             leave = shell.command("leave", name, *where)
             self._warn([f"{name} is not in the file, but remains a member and holds data; remove it with {leave}"])
+
+    def _warn_of_quorums(self) -> None:
+        from kvnode.tools.admin.store_summary import quorum_warnings
+
+        self._warn(quorum_warnings({name: asdict(store) for name, store in self._config.stores.items()}))
 
     def _warn_of_settings(self, planned: Outcome) -> None:
         from kvnode.tools.admin import consequences

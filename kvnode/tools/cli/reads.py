@@ -161,8 +161,8 @@ def watch(key: str | None, prefix: str | None, cluster: ClusterOptions, as_json:
 _complete_option = click.option(
     "--complete/--no-complete",
     default=None,
-    help="Reflect every write that a quorum has acknowledged, or fail. This is slower. Default: complete if the"
-    " store's consistency is strong, but with only a warning if there is no quorum.",
+    help="Reflect every write that a quorum has acknowledged, or fail. This is slower. With --no-complete, read"
+    " one replica. Default: as many replicas as a get, but with only a warning if too few are up.",
 )
 
 
@@ -205,9 +205,8 @@ def scan(
 ) -> None:
     """List the keys that start with PREFIX, in order.
 
-    The list is eventually consistent: it may miss a write that is in progress or has not reached every replica. With
-    --complete, the default in a strong store, it reflects every write that a quorum has acknowledged. With --json, each
-    line is one object.
+    The list has the store's consistency: with R=1, it may miss a write that has not reached every replica. With
+    --complete, it reflects every write that a quorum has acknowledged. With --json, each line is one object.
     """
 
     async def work(kv: Kv) -> None:
@@ -227,7 +226,7 @@ def scan(
             await warn_if_unknown_store(kv, cluster.store)
 
     if output.is_terminal(sys.stdout):
-        output.echo("keys:" if complete else "keys (eventually consistent, unless the store is strong):", err=True)
+        output.echo("keys:" if complete else "keys (at the store's consistency level):", err=True)
     with _showing_warnings():
         cluster.run(work)
 
@@ -240,8 +239,8 @@ def scan(
 def count(prefix: str, cluster: ClusterOptions, complete: bool | None, as_json: bool) -> None:
     """Print the number of keys that start with PREFIX.
 
-    The count is eventually consistent. With --complete, the default in a strong store, it reflects every write that a
-    quorum has acknowledged. A key that is created or deleted meanwhile is counted once or not at all.
+    The count has the store's consistency. With --complete, it reflects every write that a quorum has acknowledged.
+    A key that is created or deleted meanwhile is counted once or not at all.
     """
     with _showing_warnings():
         keys = cluster.use(lambda store: store.count(prefix, complete=complete))

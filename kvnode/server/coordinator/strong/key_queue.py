@@ -294,18 +294,31 @@ class KeyQueue(KeyRpc):
 
         If transactions are waiting to lock the key, the oldest transaction's lock request is added to the batch last.
         """
+        if self.prewrites and self._prewrite_goes_first():
+            self.batch = [self._take_oldest_prewrite()]
+            return
         empty = [] if self.batch else self.batch  # a new queue's batch is empty, which saves an allocation
         self.batch, self.waiting = self.waiting, empty
         if len(self.batch) > 1:
             count = batch_size(self.batch)
             self.batch, self.waiting = self.batch[:count], self.batch[count:]
-        if self.prewrites and not (self.batch and self.batch[0].min_replies):
+        if self.prewrites and may_share_round(self.batch[0], self._oldest_prewrite()):
             self.batch.append(self._take_oldest_prewrite())
+
+    def _prewrite_goes_first(self) -> bool:
+        """Return whether the oldest prewrite runs alone now. Of two that cannot share a round, the older goes first."""
+        if not self.waiting:
+            return True
+        first, prewrite = self.waiting[0], self._oldest_prewrite()
+        return not may_share_round(first, prewrite) and prewrite.created_at_ms < first.created_at_ms
+
+    def _oldest_prewrite(self) -> Operation:
+        return min(self.prewrites.values(), key=_priority)
 
     def _take_oldest_prewrite(self) -> Operation:
         if len(self.prewrites) == 1:
             return self.prewrites.popitem()[1]
-        return self.prewrites.pop(min(self.prewrites.values(), key=_priority).name)
+        return self.prewrites.pop(self._oldest_prewrite().name)
 
     def take_while_locked(self, intent: Intent) -> None:
         """Move into `batch` the queued operations that may run while a transaction holds the key's lock, `intent`.
@@ -316,8 +329,8 @@ class KeyQueue(KeyRpc):
         own = self.prewrites.pop(intent.name, None)
         self.batch = [own] if own is not None else []
         if own is None and not intent.body and self.holder is None:
-            self.batch = [each for each in self.waiting if each.is_read and not each.min_replies]
-            self.waiting = [each for each in self.waiting if not each.is_read or each.min_replies]
+            self.batch = [each for each in self.waiting if _is_plain_read(each)]
+            self.waiting = [each for each in self.waiting if not _is_plain_read(each)]
 
     def has_older(self, intent: Intent) -> bool:
         """Return whether a transaction older than the owner of `intent` is waiting for the key."""
@@ -343,18 +356,21 @@ class KeyQueue(KeyRpc):
         self.waiting = [each for each in self.waiting if each.on_result is not None]
 
 
-def batch_size(waiting: list[Operation]) -> int:
-    """Return how many operations at the front of `waiting` share the next round or read.
+def may_share_round(one: Operation, other: Operation) -> bool:
+    """Return whether two operations may be in one batch, so that neither waits for replicas that it does not need."""
+    return one.min_replies == other.min_replies and not (one.runs_alone or other.runs_alone)
 
-    An operation that requires more replicas than a quorum runs alone, so that the others neither wait for those
-    replicas nor fail without them.
-    """
-    if waiting and waiting[0].min_replies:
-        return 1
-    for index, operation in enumerate(waiting):
-        if operation.min_replies or index == BATCH_MAX:
+
+def batch_size(waiting: list[Operation]) -> int:
+    """Return how many operations at the front of `waiting` share the next round or read."""
+    for index in range(1, len(waiting)):
+        if index == BATCH_MAX or not may_share_round(waiting[0], waiting[index]):
             return index
     return len(waiting)
+
+
+def _is_plain_read(operation: Operation) -> bool:
+    return operation.is_read and not (operation.min_replies or operation.runs_alone)
 
 
 def _priority(operation: Operation) -> tuple[int, bytes, int]:

@@ -58,7 +58,16 @@ from kvnode.server.coordinator.contention import Contention
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.request import describe_no_quorum, no_quorum_result
 from kvnode.server.coordinator.strong.commits import Commits
-from kvnode.server.coordinator.strong.key_queue import BATCH_MAX, KeyQueue, QueueOwner, Setback, State, batch_size, fail
+from kvnode.server.coordinator.strong.key_queue import (
+    BATCH_MAX,
+    KeyQueue,
+    QueueOwner,
+    Setback,
+    State,
+    batch_size,
+    fail,
+    may_share_round,
+)
 from kvnode.server.coordinator.strong.promise_cache import PromiseCache
 from kvnode.server.coordinator.strong.reads import AGAIN, WAIT, Found, Reading, StrongReads
 from kvnode.server.coordinator.strong.row_window import RowWindow
@@ -497,7 +506,7 @@ class Strong(QueueOwner):
 
     def _take_more(self, queue: KeyQueue) -> None:
         """Add newly queued operations to a batch of reads that is falling back to a Paxos round (R20)."""
-        if not queue.batch[0].min_replies:
+        if queue.waiting and may_share_round(queue.batch[0], queue.waiting[0]):
             count = min(BATCH_MAX - len(queue.batch), batch_size(queue.waiting))
             queue.batch, queue.waiting = queue.batch + queue.waiting[:count], queue.waiting[count:]
 
@@ -584,7 +593,7 @@ class Strong(QueueOwner):
         placement, cached = queue.placement, self._promises.take(queue.key)
         if (
             self.piggybacked
-            and not queue.batch[0].min_replies
+            and not (queue.batch[0].min_replies or queue.batch[0].runs_alone)
             and (cleanup := self.piggybacked.pop(queue.key, None)) is not None
         ):
             queue.batch.append(cleanup)
@@ -787,7 +796,7 @@ class Strong(QueueOwner):
             # the disks may be full, and then still take reads and deletes (R68)
             queue.note(Setback.FULL_DISK)
             return ""
-        if voters.can_complete_round(~queue.refusers):
+        if voters.can_complete_round(~queue.refusers, round_.operations[0].min_replies):
             return ""
         horizon_ms = self._clock.wall_ms() + self._limits.max_offset_ms
         if queue.rejection_code == codes.CLOCK_SKEW and ballot_ms(round_.ballot) > horizon_ms:
@@ -829,7 +838,7 @@ class Strong(QueueOwner):
         operations, queue.batch = [op for op in queue.batch if op.on_result is not None], []
         if len(operations) > 1:
             for operation in operations:
-                operation.min_replies = operation.min_replies or 1  # runs alone, but needs no more than a quorum
+                operation.runs_alone = True
             queue.requeue(operations)
         else:
             for operation in operations:

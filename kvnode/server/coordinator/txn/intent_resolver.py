@@ -252,6 +252,7 @@ class IntentResolver:
         """Return the handlers for the transaction messages of other nodes, by message type."""
         return {
             m.Prewrite: self._take,
+            m.PrewriteWithW: self._take,
             m.CheckTxnStatus: self._on_check_status,
             m.ResolveIntent: self._take,
         }
@@ -313,6 +314,8 @@ class IntentResolver:
             steps, message.series, message.sequence, 1, first_incomplete, message.issued_at_ms, deadline_ms,
             callback, part,
         )  # fmt: skip
+        if isinstance(message, m.PrewriteWithW):
+            operation.min_replies = placement.voters.min_replies(message.w)
         self._strong.submit_part(key, placement, operation)
 
 

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Final
 
 from msgspec import msgpack
+from msgspec.structs import asdict
 from xxhash import xxh3_64_digest
 
 from kvclient.wire import codes
@@ -27,6 +28,7 @@ from kvclient.wire.values import VERSION_BYTES, Version, body_version
 from kvnode.config import Limits
 from kvnode.core.model.intents import CommitRecord, TxnId
 from kvnode.core.model.operation import (
+    ACCEPT_AGAIN,
     APPLIED,
     CONFLICT,
     NOT_APPLIED,
@@ -36,12 +38,14 @@ from kvnode.core.model.operation import (
     Operation,
     Result,
     TxnStep,
+    identity_read,
 )
 from kvnode.core.paxos.key_state import precondition_fails
 from kvnode.core.paxos.register import visible_body
 from kvnode.core.txn.coordinator import Next, TxnStateMachine
 from kvnode.core.txn.participant import ATTEMPT_MAX, CheckTxnStatus, CommitPrimary, DropCommitRecords, restarts
 from kvnode.server import messages as m
+from kvnode.server.cluster.peers import Peers
 from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.server.cluster.timings import TXN_LAST_QUERY_MS
 from kvnode.server.coordinator.request import Request, make_reply
@@ -216,16 +220,19 @@ class Transactions:
         """Drive the state machine `txn` until the transaction ends, and return its final step."""
         events: Inbox[_Event] = Inbox(rpc)
         step, calls = Next.PREWRITE, ParticipantCalls([])
+        was_checked = False
         while step < Next.APPLIED:
             if step is not Next.WAIT:
                 calls.end()
             if step is Next.PREWRITE:
                 self.intent_resolver.coordinating[work.name] = txn.run
-                calls = self.intent_resolver.send_all(_prewrite_calls(events, work, txn), work.deadline_s, work.is_near)
+                prewrites = _prewrite_calls(events, work, txn, self._peers)
+                calls = self.intent_resolver.send_all(prewrites, work.deadline_s, work.is_near)
             elif step is Next.COMMIT_PRIMARY:
                 decide = CommitPrimary(txn.run, work.since_ms, work.keys[1:])
                 self._submit(events, work, work.steps, decide, txn.on_commit_result)
             elif step is Next.CHECK_STATUS:
+                was_checked = True
                 check = CheckTxnStatus(txn.run_to_fence, work.mutate.deadline_ms)
                 self._submit(events, work, (), check, txn.on_status_result)
             step = (yield from events.get())()
@@ -233,7 +240,21 @@ class Transactions:
                 doublings = min(max(0, restarts(txn.run) - _RESTARTS_AT_ONCE), _DOUBLINGS_MAX)
                 yield from sleep(_PAUSE_S * 2**doublings * self._rng.random())
         calls.end()
+        if step is Next.APPLIED and was_checked and not (yield from self._copy_commit(rpc, work)):
+            txn.failure = None
+            return Next.UNKNOWN
         return step
+
+    def _copy_commit(self, rpc: Rpc, work: _Work) -> Waiting[bool]:
+        """Have W replicas accept a commit that a status check found on a quorum. Return whether they have (R27)."""
+        placement = self._peers.view.of_key(work.keys[0])
+        if not (copies := placement.voters.min_replies(work.mutate.w)):
+            return True
+        # mark: commit-needs-more-copies
+        results: Inbox[Result] = Inbox(rpc)
+        again = identity_read(ACCEPT_AGAIN, copies, self._clock.wall_ms(), TXN_LAST_QUERY_MS / 1000, results.put)
+        self._strong.execute(work.keys[0], placement, again)
+        return not (yield from results.get()).code
 
     def _now_s(self) -> float:
         return self._clock.monotonic_s()
@@ -270,7 +291,10 @@ class Transactions:
             mutate.deadline_ms + (0 if steps else TXN_LAST_QUERY_MS),
             lambda result: events.put(partial(on_result, result)), part,
         )  # fmt: skip
-        self._strong.execute(key, self._peers.view.of_key(key), operation)
+        placement = self._peers.view.of_key(key)
+        if isinstance(part, CommitPrimary):
+            operation.min_replies = placement.voters.min_replies(mutate.w)
+        self._strong.execute(key, placement, operation)
 
     # -- resolving secondaries
 
@@ -336,7 +360,7 @@ class Transactions:
         cleanups.clear()
 
 
-def _prewrite_calls(events: Inbox[_Event], work: _Work, txn: TxnStateMachine) -> list[ParticipantCall]:
+def _prewrite_calls(events: Inbox[_Event], work: _Work, txn: TxnStateMachine, peers: Peers) -> list[ParticipantCall]:
     """Build the Prewrite request to each secondary for the transaction's current run (try)."""
     mutate, run = work.mutate, txn.run
     series, sequence = work.name
@@ -346,10 +370,13 @@ def _prewrite_calls(events: Inbox[_Event], work: _Work, txn: TxnStateMachine) ->
         events.put(lambda: txn.on_prewrite_result(at, run, result))
 
     def make_request(at: int, number: int, epoch: int, key: bytes) -> m.TxnRequest:
-        return m.Prewrite(
+        prewrite = m.Prewrite(
             number, epoch, key, series, sequence, run, issued_at_ms, deadline_ms, work.first_incompletes[at],
             work.since_ms, work.digest, work.keys[0], work.packed[at],
         )  # fmt: skip
+        if mutate.w > 1 and all(peers.nodes[other].version >= m.MIN_VERSION_PREWRITE_W for other in peers.view.others):
+            return m.PrewriteWithW(**asdict(prewrite), w=mutate.w)
+        return prewrite
 
     return [(key, partial(on_prewrite, at), partial(make_request, at)) for at, key in enumerate(work.keys) if at]
 

@@ -6,6 +6,7 @@ from typing import Any
 
 from kvclient.ops import pop, scan
 from kvclient.ops.write import Mutation
+from kvclient.options import ONE_REPLICA, ReadPlan
 from kvnode.core.paxos import key_state
 from kvnode.core.paxos.key_state import WorkingState
 from kvnode.server.messages import CHECK_NONE
@@ -42,8 +43,8 @@ def pop_deletes_unconditionally(patch: Patcher) -> None:
 def complete_count_reads_one_replica(patch: Patcher) -> None:
     headers = scan.headers
 
-    async def mutated(*arguments: Any, complete: bool, **options: Any) -> Any:
-        async for rows in headers(*arguments, complete=False, **options):
-            yield [(key, b"listed") for key, _ in rows] if complete else rows
+    async def mutated(*arguments: Any, plan: ReadPlan, **options: Any) -> Any:
+        async for rows in headers(*arguments, plan=ONE_REPLICA, **options):
+            yield [(key, b"listed") for key, _ in rows] if plan.strong else rows
 
     patch.setattr(scan, "headers", mutated)

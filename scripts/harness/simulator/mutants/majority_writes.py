@@ -1,9 +1,11 @@
-"""Mutants in which a write or a read at a majority misses an earlier one (R31, R178, R179)."""
+"""Mutants in which a write or a read at a majority misses an earlier one (R27, R31, R178, R179, R215)."""
 
 from __future__ import annotations
 
 from typing import Any
 
+from kvclient import options
+from kvclient.store import base
 from kvnode.core.eventual_write import version_to_exceed
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.quorum import Voters
@@ -50,6 +52,27 @@ def read_ignores_the_stores_w(patch: Patcher) -> None:
 
 def late_replies_are_dropped(patch: Patcher) -> None:
     patch.setattr(ReadFanout, "_has_room", lambda fanout: False)
+
+
+def version_check_drops_w_and_r(patch: Patcher) -> None:
+    sizes = options.quorum_sizes
+    patch.setattr(options, "quorum_sizes", lambda settings, given: sizes(settings, given)._replace(both=0))
+
+
+def listing_ignores_r(patch: Patcher) -> None:
+    def mutated(level: str, read: options.ReadPlan, complete: bool | None) -> options.ReadPlan:
+        return options.plan_listing(level, options.ONE_REPLICA, complete)
+
+    patch.setattr(base, "plan_listing", mutated)
+
+
+def strong_write_ignores_w(patch: Patcher) -> None:
+    patch.setattr(Voters, "min_replies", lambda voters, w: 0)
+
+
+def condition_consults_only_a_quorum(patch: Patcher) -> None:
+    to_prepare = Voters.to_prepare
+    patch.setattr(Voters, "to_prepare", lambda voters, min_replies: to_prepare(voters, 0))
 
 
 def counts_ignore_a_change_of_replicas(patch: Patcher) -> None:

@@ -37,7 +37,7 @@ def promised(round_: Round, *promises: ReplicaState) -> Next:
 
 def proposing(*operations: Operation, quorums: Quorums = N3) -> Round:
     round_ = make_round(*operations, quorums=quorums)
-    assert promised(round_, *[promise(committed=3)] * quorums.q1) is PROPOSE
+    assert promised(round_, *[promise(committed=3)] * max(quorums.q1, round_.operations[0].min_replies)) is PROPOSE
     return round_
 
 

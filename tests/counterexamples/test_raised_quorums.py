@@ -1,0 +1,102 @@
+"""A strong write with a W above its quorums consults W replicas, and is on W when it is acknowledged (R27)."""
+
+from __future__ import annotations
+
+import pytest
+from schedule import Case, both_ways, catch, claim, finished, put, trio, watch, write
+from world import World
+
+from kvnode.config import StoreConfig
+from kvnode.server import messages as m
+from scripts.harness.simulator.mutants import majority_writes as mutants
+
+ACCEPTS = m.Accept, m.AcceptBatch
+
+
+def a_condition_sees_an_eventual_write_on_any_of_w_replicas() -> None:
+    for n, holders in ((3, [2]), (4, [2, 3])):
+        world = World(n, store=StoreConfig("default", replicas=n), is_repair_held=True)
+        etag = put(world, b"old", 0).etag
+        world.run(0.2)
+        for target in (0, 1):
+            catch(world, m.Entry, target=target)
+        write(world, b"eventual", 2, w=len(holders))
+        with world.silenced(*holders):
+            call = world.put("k", b"conditional", 0, etag=etag, w=3)
+            world.run()
+        claim(finished(world, call).kind is m.Conflict, f"N={n}: an outdated ETag gets {call.reply}")
+
+
+def a_retry_is_acknowledged_only_with_w_copies() -> None:
+    world, a, b, c = trio()
+    catch(world, *ACCEPTS, target=c)
+    name = {"sequence": 1, "issued_at_ms": world.now_ms(), "timeout_ms": 500}
+    put(world, b"new", a, **name)
+    claim(finished(world, world.put("k", b"new", b, attempt=2, w=3, **name), 19).outcome == "unknown", "two suffice")
+
+
+@pytest.mark.reaches("commit-needs-more-copies")
+def a_retried_transaction_is_acknowledged_only_with_w_copies() -> None:
+    world, a, _, c = trio()
+    world.crash(c)
+    steps, name = {"k": b"new", "other": b"new"}, {"sequence": 1, "issued_at_ms": world.now_ms()}
+    assert finished(world, world.transact(steps, a, **name)).kind is m.Committed
+    claim(finished(world, world.transact(steps, a, attempt=2, w=3, **name)).outcome == "unknown", "two copies suffice")
+
+
+def without_a_replica_of_the_secondary() -> tuple[World, dict[str, bytes]]:
+    world = World(4)
+    (dead,) = {0, 1, 2, 3} - set(world.owners("k"))
+    secondary = next(key for key in map(str, range(99)) if dead in world.owners(key))
+    world.crash(dead)
+    return world, {"k": b"new", secondary: b"new"}
+
+
+def a_transaction_needs_w_replicas_of_each_key() -> None:
+    world, steps = without_a_replica_of_the_secondary()
+    claim(finished(world, world.transact(steps, w=3)).outcome == "not applied", "two copies suffice")
+    assert finished(world, world.transact(steps)).kind is m.Committed
+
+
+test_holds, test_breaks_without_the_rule = both_ways(
+    [
+        Case("R27", a_condition_sees_an_eventual_write_on_any_of_w_replicas, mutants.condition_consults_only_a_quorum),
+        Case("R27", a_retry_is_acknowledged_only_with_w_copies, mutants.strong_write_ignores_w),
+        Case("R27", a_retried_transaction_is_acknowledged_only_with_w_copies, mutants.strong_write_ignores_w),
+        Case("R27", a_transaction_needs_w_replicas_of_each_key, mutants.strong_write_ignores_w),
+    ]
+)
+
+
+def test_a_cluster_with_an_older_node_sends_plain_prewrites() -> None:
+    world, steps = without_a_replica_of_the_secondary()
+    coordinator, older, _ = world.owners("k")
+    world.hosts[coordinator].node.peers.nodes[older].version = m.MIN_VERSION_PREWRITE_W - 1
+    assert finished(world, world.transact(steps, w=3)).kind is m.Committed
+
+
+def test_writes_with_the_same_w_share_rounds() -> None:
+    world, a, b, _ = trio()
+    accepts = watch(world, *ACCEPTS)
+    calls = [world.put("k", b"new", a, w=3) for _ in range(50)]
+    assert {finished(world, call).kind for call in calls} == {m.Applied}
+    assert [target for _, target, _ in accepts].count(b) == 2
+
+
+def test_a_full_disk_fails_a_write_to_all_replicas_before_its_deadline() -> None:
+    world, a, _, c = trio()
+    world.hosts[c].engine.writable = False
+    call = finished(world, world.put("k", b"new", a, create=True, w=3), 1.0)
+    assert (call.code, call.outcome) == ("overloaded", "not applied")
+
+
+def test_a_transaction_that_lacks_a_replica_fails_no_other_write_of_its_keys() -> None:
+    world, steps = without_a_replica_of_the_secondary()
+    secondary = list(steps)[1]
+    at = next(index for index in world.owners(secondary) if world.hosts[index].is_up)
+    replies = catch(world, m.BatchReply, target=at)
+    puts = [world.put(secondary, b"plain", at) for _ in range(2)]
+    transaction = world.transact(steps, w=3)
+    world.run()
+    replies.release()
+    assert [finished(world, call).kind for call in (*puts, transaction)] == [m.Applied, m.Applied, m.Failed]
