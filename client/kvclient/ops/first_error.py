@@ -42,4 +42,6 @@ def widen_outcome(error: KvError, outcome: Outcome) -> None:
     """Give `error` the `outcome` of its whole call, if it would wrongly report that nothing was applied."""
     if error.outcome == "not applied" and outcome != "not applied":
         error.outcome = outcome
-        error.add_note(f"the call {'may have' if outcome == 'unknown' else 'has'} changed other keys")
+        verb = "may have" if outcome == "unknown" else "has"
+        # A note would not do: logs and the command line show only the message, which may say "nothing was applied".
+        error.args = (f"{error}; however, the call {verb} changed other keys", *error.args[1:])

@@ -49,6 +49,7 @@ async def test_a_half_written_batch_is_partial(kv, model) -> None:
         with pytest.raises(kvclient.EtagMismatch) as raised:
             await store.put_many(dict.fromkeys("abc", 2), create=True, raise_errors=True)
         assert raised.value.outcome == outcome
+        assert str(raised.value).endswith("the call has changed other keys") == (outcome == "partial")
     with pytest.raises(kvclient.InvalidRequest) as raised:
         await store.delete_many(["", "a"])
     assert raised.value.outcome == "partial"
@@ -74,3 +75,4 @@ async def test_a_listing_that_fails_after_deletes_makes_delete_prefix_partial(pa
     with pytest.raises(kvclient.QuorumUnreachable) as raised:
         await keys.delete_pages(listed(), delete)
     assert raised.value.outcome == outcome
+    assert str(raised.value) == "no quorum" + pages * "; however, the call has changed other keys"
