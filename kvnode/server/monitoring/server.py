@@ -82,7 +82,8 @@ class Server:
         try:
             return await self._loop.create_server(lambda: _Connection(self), host, port, backlog=CONNECTIONS_MAX)
         except (OSError, OverflowError, UnicodeError) as error:
-            raise AddressError(f"cannot listen on {host}:{port}: {error}; change [metrics] port or host") from error
+            address = f"{host or '*'}:{port}"
+            raise AddressError(f"cannot listen on {address}: {error}; change [metrics] port or host") from error
 
     def enter(self, connection: _Connection) -> None:
         """Register a new connection.

@@ -138,7 +138,8 @@ class Listener:
                 backlog=self._limits.handshakes_max,
             )
         except (OSError, OverflowError, UnicodeError) as error:
-            raise AddressError(f"cannot listen on {self.host}:{self.port}: {_describe_bind_error(error)}") from error
+            address = f"{self.host or '*'}:{self.port}"
+            raise AddressError(f"cannot listen on {address}: {_describe_bind_error(error)}") from error
         self.port = self._server.sockets[0].getsockname()[1]
         _log.info("listening on %s, port %d", ", ".join(self.addresses), self.port)
         self._ticker.start()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import sys
 from typing import Any
 
 import pytest
@@ -513,9 +514,24 @@ async def test_unserializable_message_raises_and_the_link_survives(server: Liste
 # -- start and shutdown
 
 
-async def test_port_in_use_raises_an_error_that_names_the_address(server: ListenerFixture) -> None:
+@pytest.mark.parametrize(
+    ("host", "shown"),
+    [
+        ("127.0.0.1", "127.0.0.1"),
+        pytest.param(
+            "",
+            r"\*",
+            marks=pytest.mark.skipif(
+                sys.platform != "linux", reason="only Linux refuses a wildcard beside a specific address"
+            ),
+        ),
+    ],
+)
+async def test_port_in_use_raises_an_error_that_names_the_address(
+    server: ListenerFixture, host: str, shown: str
+) -> None:
     second = Listener(
-        "127.0.0.1",
+        host,
         server.listener.port,
         server.handler,
         server.listener._queue,
@@ -525,7 +541,7 @@ async def test_port_in_use_raises_an_error_that_names_the_address(server: Listen
         lambda link: None,
     )
     with pytest.raises(
-        AddressError, match=f"cannot listen on 127.0.0.1:{server.listener.port}: the address is in use by "
+        AddressError, match=f"cannot listen on {shown}:{server.listener.port}: the address is in use by "
     ):
         await second.start()
 
