@@ -45,8 +45,8 @@ _NAMES_SHOWN_MAX = 8
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
 _ZONE = re.compile(r" ?(?:UTC|GMT)$| ([+-][\d:]{2,5})$")
-_DASHED_TIME = re.compile(r"(?!\d{8}T\d{4})[^:]*-\d+")
-"""Matches a time as in the file name 2030-12-31_14-10, whose last part `fromisoformat` would take for a UTC offset."""
+_MISREAD_TIME = re.compile(r"(?![\d-]+T\d{4})[^:]*-[\d.]+|[\d-]+\D\d\d[.,].*")
+"""Matches the times 14-10 and 14.10, in which `fromisoformat` takes 10 for a UTC offset or a fraction of a second."""
 _PLAIN_TEXT = r'"([^"\\\x00-\x1f]*+)"'
 _usual_head = re.compile(rf'\{{(?:"store": ?{_PLAIN_TEXT}, ?)?"key": ?{_PLAIN_TEXT}, ?"(value|base64)": ?').match
 _usual_tail = re.compile(rf'(, ?"expires_at": ?null)?(?:,"created_at":{_PLAIN_TEXT})?\}}\r?\n?').fullmatch
@@ -292,8 +292,8 @@ def parse_time(text: str) -> datetime:
     """Parse an ISO 8601 time that ends in a UTC offset, "Z" or "UTC". Raises ValueError."""
     text = _ZONE.sub(lambda zone: zone[1] or "Z", text.strip().upper())
     time = datetime.fromisoformat(text)
-    if time.tzinfo is None or _DASHED_TIME.fullmatch(text):
-        raise ValueError("the time has no zone")
+    if time.tzinfo is None or _MISREAD_TIME.fullmatch(text):
+        raise ValueError("the time is ambiguous")
     return time
 
 

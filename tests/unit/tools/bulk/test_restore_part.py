@@ -88,7 +88,14 @@ async def test_an_unpacked_backup_is_restored_under_another_name(
 
 
 @pytest.mark.parametrize(
-    "time", ["2030-12-31 14:05:00.000 UTC", "2030-12-31 15:05:00 +0100", "2030-12-31 04:05-10", "20301231T0405-1000"]
+    "time",
+    [
+        "2030-12-31 14:05:00.000 UTC",
+        "2030-12-31 15:05:00 +0100",
+        "2030-12-31 04:05-10",
+        "20301231T0405-1000",
+        "2030-12-31T040500-1000",
+    ],
 )
 def test_a_time_is_read_as_kvnode_and_other_programs_print_it(time: str) -> None:
     context = bulk.restore.make_context("restore", ["missing.gz", "--since", time])
@@ -96,7 +103,19 @@ def test_a_time_is_read_as_kvnode_and_other_programs_print_it(time: str) -> None
 
 
 @pytest.mark.parametrize(
-    "time", ["2030-12-31_14-10", "20301231_1410-05", "2030-12-31T14:05", "14:05", "6M", "2030", "9" * 12 + "d", ""]
+    "time",
+    [
+        "2030-12-31_14-10",
+        "20301231_1410-05",
+        "2030-12-31 14.10 UTC",
+        "2030-12-31_14-10.5",
+        "2030-12-31T14:05",
+        "14:05",
+        "6M",
+        "2030",
+        "9" * 12 + "d",
+        "",
+    ],
 )
 def test_an_ambiguous_or_invalid_time_is_refused(time: str) -> None:
     result = CliRunner().invoke(bulk.restore, ["missing.gz", "--store", "a", "--dry-run", "--since", time])
