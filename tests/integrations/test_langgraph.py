@@ -418,10 +418,27 @@ def test_deleting_a_run_keeps_the_delta_channel_of_later_runs(saver, caplog):
     assert "the runs ['b'] stay" in caplog.text
 
 
-def test_a_listing_skips_the_remains_of_a_thread_that_was_deleted_during_a_run(saver, caplog):
+def test_deleting_a_run_keeps_a_needed_parent_whose_id_is_later_than_its_childs(saver):
+    """Ids come from the clocks of the hosts."""
+    graph = one_step_graph(saver, delta())
+    graph.invoke({"log": ["a"]}, thread("t") | {"metadata": {"run_id": "a"}})
+    parent = saver.get_tuple(thread("t"))
+    child = saver.put(parent.config, parent.checkpoint | {"id": "0" * 32}, parent.metadata | {"run_id": "b"}, {})
+    saver.delete_for_runs(["a"])
+    assert graph.get_state(child).values["log"] == ["a", "step"]
+
+
+def test_deleting_a_thread_also_deletes_the_checkpoints_that_a_run_saves_meanwhile(saver):
     graph = document_graph(saver)
-    graph.invoke({"document": DOCUMENT}, thread("kept"))
-    running = interrupted(saver, ["delete_prefix"], 1, lambda: graph.invoke({"document": DOCUMENT}, thread("deleted")))
-    running.delete_thread("deleted")
+    running = interrupted(saver, ["delete_prefix"], 1, lambda: graph.invoke({"document": DOCUMENT}, thread("t")))
+    running.delete_thread("t")
+    assert stored_bytes(saver) == 0
+
+
+def test_a_listing_skips_the_remains_of_a_thread_that_was_deleted_during_a_save(saver, caplog):
+    document_graph(saver).invoke({"document": DOCUMENT}, thread("kept"))
+    latest = saver.get_tuple(thread("kept"))
+    saving = interrupted(saver, ["put"], 0, lambda: saver.delete_thread("deleted"))
+    saving.put(thread("deleted"), latest.checkpoint, latest.metadata, {})
     assert {each.config["configurable"]["thread_id"] for each in saver.list(None)} == {"kept"}
     assert caplog.text.count("skipping incomplete checkpoints of thread 'deleted'") == 1

@@ -7,7 +7,6 @@ through its parent and not by the version, because two forks of a thread use the
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -29,7 +28,7 @@ from langgraph.checkpoint.base import (
 from kvclient.errors import EtagMismatch, InvalidRequest
 from kvclient.integrations._common import connect, in_thread, key_part, resolve, to_thread
 from kvclient.integrations.langgraph._history import delta_history, large_values, ordered_writes
-from kvclient.integrations.langgraph._pruning import Owner, keep_latest, needs_parent, owners_in, sweep
+from kvclient.integrations.langgraph._pruning import delete_runs, keep_latest
 from kvclient.integrations.langgraph._records import (
     CHECKPOINTS,
     UNREADABLE,
@@ -59,6 +58,8 @@ LOADS_MAX: Final = 100
 _TRANSACTION_OVERHEAD_BYTES: Final = 4096
 MERGES_MAX: Final = 100
 """The number of times that the writes of a task are merged with concurrent ones before `EtagMismatch` is raised."""
+DELETES_MAX: Final = 3
+"""The number of times that a thread's data is deleted, if a run keeps saving checkpoints."""
 _FIXED_OPTIONS: Final = {"consistency": "strong", "ttl": "never", "max_age": 0}
 _log = logging.getLogger(__name__)
 
@@ -166,7 +167,11 @@ class KvnodeSaver(BaseCheckpointSaver):
     def delete_thread(self, thread_id: str) -> None:
         """Delete a thread's checkpoints and writes, in all namespaces."""
         self._kv.delete_prefix(prefix(CHECKPOINTS, thread_id))
-        self._kv.delete_prefix(prefix(WRITES, thread_id))
+        for _ in range(DELETES_MAX):
+            self._kv.delete_prefix(prefix(WRITES, thread_id))
+            # A checkpoint that a run has saved meanwhile may have just lost its values.
+            if not self._kv.delete_prefix(prefix(CHECKPOINTS, thread_id)):
+                return
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
         """Delete the checkpoints of these runs with their writes. This reads the checkpoints of all threads.
@@ -174,25 +179,7 @@ class KvnodeSaver(BaseCheckpointSaver):
         A checkpoint stays if another run's `DeltaChannel` is rebuilt from it.
         """
         wanted = set(map(str, _listed("run_ids", run_ids)))
-        last_ids: dict[str, dict[str, str]] = defaultdict(dict)
-        released: dict[str, set[Owner]] = defaultdict(set)
-        needed: set[str] = set()
-        kept: set[str] = set()
-        for saved in self._records.descending(CHECKPOINTS) if wanted else ():
-            metadata = self._metadata(saved)
-            if (run_id := str(metadata.get("run_id"))) not in wanted or saved.key in needed:
-                kept |= wanted & {run_id}
-                needed.discard(saved.key)
-                if saved.parent_id and needs_parent(metadata):
-                    needed.add(saved.place.checkpoints() + saved.parent_id)
-            else:
-                self._kv.delete_prefix(saved.place.writes(saved.id))  # first, so that a repeated call finds the rest
-                self._kv.delete(saved.key)
-                last_ids[saved.thread_id].setdefault(saved.namespace, saved.id)
-                released[saved.thread_id] |= owners_in(saved)
-        for thread_id, ids in last_ids.items():
-            sweep(self._records, thread_id, released[thread_id], ids)
-        if kept:
+        if wanted and (kept := delete_runs(self._records, self.serde, wanted)):
             _log.warning(
                 "checkpoints of the runs %.200r stay, because later runs rebuild a DeltaChannel from them: delete those"
                 " runs too, or the thread",

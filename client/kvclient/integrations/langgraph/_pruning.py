@@ -10,8 +10,10 @@ therefore gets a grace period, like an unreachable object in Git.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from itertools import groupby
 from typing import Final
 
 from langgraph.checkpoint.base import SerializerProtocol
@@ -54,31 +56,61 @@ def keep_latest(records: Records, serde: SerializerProtocol, thread_id: str) -> 
     kept, outdated = [], []
     for saved in records.descending(start):
         metadata = serde.loads_typed(saved.metadata)
-        if needs_parent(metadata):
+        if _needs_parent(metadata):
             return False
         # The namespace of a subgraph's call contains ":" and a task id. The call ends with its step of the graph.
         has_ended = ":" in saved.namespace and (metadata.get("parents") or {}).get("", root_id) < root_id
         if latest_ids.setdefault(saved.namespace, saved.id) == saved.id and not has_ended:
             kept.append(saved)
         else:
-            released |= owners_in(saved)
+            released |= _owners_in(saved)
             outdated.append(saved.key)
     if outdated and any(_has_snapshot(records, serde, saved) for saved in kept):
         return False
     records.kv.delete_many(outdated)
-    sweep(records, thread_id, released, latest_ids, root_id, [key for saved in kept for key in _shared_keys(saved)])
+    _sweep(records, thread_id, released, latest_ids, root_id, [key for saved in kept for key in _shared_keys(saved)])
     for saved in kept:
         if saved.parent_id:
             _forget_parent(records, saved.key)
     return True
 
 
-def needs_parent(metadata: Mapping[str, object]) -> bool:
+def delete_runs(records: Records, serde: SerializerProtocol, run_ids: set[str]) -> set[str]:
+    """Delete the checkpoints of these runs, except those from which another run rebuilds a `DeltaChannel`.
+
+    Return the runs that still have checkpoints.
+    """
+    last_ids: dict[str, dict[str, str]] = defaultdict(dict)
+    released: dict[str, set[Owner]] = defaultdict(set)
+    kept: set[str] = set()
+    for place, checkpoints in groupby(records.descending(CHECKPOINTS), lambda saved: saved.place):
+        selected: dict[str, tuple[str, set[Owner]]] = {}
+        parents: dict[str, str] = {}
+        for saved in checkpoints:  # all are read first, because ids come from clocks, and a parent's may be the later
+            metadata = serde.loads_typed(saved.metadata)
+            if (run_id := str(metadata.get("run_id"))) in run_ids:
+                selected[saved.id] = run_id, _owners_in(saved)
+            if saved.parent_id and _needs_parent(metadata):
+                parents[saved.id] = saved.parent_id
+        for needed in parents.keys() - selected.keys():
+            while (needed := parents.get(needed, "")) in selected:
+                kept.add(selected.pop(needed)[0])
+        for checkpoint_id, (_, owners) in selected.items():
+            records.kv.delete_prefix(place.writes(checkpoint_id))  # first, so that a repeated call finds the rest
+            records.kv.delete(place.checkpoints() + checkpoint_id)
+            last_ids[place.thread_id].setdefault(place.namespace, checkpoint_id)
+            released[place.thread_id] |= owners
+    for thread_id, ids in last_ids.items():
+        _sweep(records, thread_id, released[thread_id], ids)
+    return kept
+
+
+def _needs_parent(metadata: Mapping[str, object]) -> bool:
     """Return whether the checkpoint with this metadata rebuilds a `DeltaChannel` from its ancestors."""
     return bool(metadata.get(_DELTA_CHANNELS))
 
 
-def sweep(
+def _sweep(
     records: Records,
     thread_id: str,
     released: set[Owner],
@@ -89,7 +121,7 @@ def sweep(
     """Delete the writes and blobs of a thread that no checkpoint uses, except for the keys in `spared`.
 
     Only the data of checkpoints up to an id is deleted. `last_ids` has that id by namespace, and `other_id` applies to
-    all other namespaces. `released` has the `owners_in` each checkpoint that the caller has deleted.
+    all other namespaces. `released` has the `_owners_in` each checkpoint that the caller has deleted.
     """
     limits = {key_part(namespace): key_part(last_id) for namespace, last_id in last_ids.items()}
     owners = {key: owner_of(key) for key in records.keys(prefix(WRITES, thread_id))}
@@ -108,7 +140,7 @@ def sweep(
     )
 
 
-def owners_in(saved: Saved) -> set[Owner]:
+def _owners_in(saved: Saved) -> set[Owner]:
     """Return the owners of all blobs that a checkpoint and its writes can refer to."""
     ids = {saved.id, *(blob.owner for blob in saved.channels.values())}
     return {(key_part(saved.namespace), key_part(each)) for each in ids}
