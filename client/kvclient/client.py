@@ -6,7 +6,6 @@ The client is itself the store "default". It also provides the other stores and 
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Sequence
 from math import inf
@@ -67,7 +66,6 @@ _UNSET = {"cache_bytes_max": (BYTES_MAX,), "connect_timeout": (CONNECT_TIMEOUT_S
 For an argument that is not listed here, None and "" mean "not given". An option in the connection URL applies only if
 its argument was not given.
 """
-_log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Where = str | os.PathLike[str] | Iterable[str] | None
@@ -241,11 +239,7 @@ class Connecting(AsyncOnly):
             await self._client.close()
 
     async def _open(self, outage: Outage | None = None, wait_s: float = inf) -> Kv:
-        if runtime.is_frozen(asyncio.get_running_loop().time):
-            _log.warning(
-                "the event loop's clock is frozen, so retries will hang and strong writes will time out:"
-                " pass real_asyncio=True to freeze_time"
-            )
+        runtime.warn_if_frozen(asyncio.get_running_loop().time)
         pool = await ConnectionPool.open(
             self._seeds,
             self._connect_timeout_s,

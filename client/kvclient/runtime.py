@@ -5,12 +5,14 @@ Call these functions through the module (`runtime.now_s()`), so that the simulat
 
 from __future__ import annotations
 
+import logging
 import os
 import random
 import sys
 import time
 import weakref
 from collections.abc import Callable
+from functools import cache
 from importlib.util import module_from_spec
 
 monotonic_s: Callable[[], float] = module_from_spec(time.__spec__).monotonic
@@ -47,9 +49,18 @@ def slept_s() -> float:
     return now_s() - monotonic_s()
 
 
-def is_frozen(clock: Callable[[], float]) -> bool:
-    """Return whether `clock` follows a replacement of `time.monotonic` that stands still, as under freezegun."""
-    return abs(time.monotonic() - monotonic_s()) > 1 and clock() == time.monotonic()
+def warn_if_frozen(loop_time: Callable[[], float]) -> None:
+    """Log a warning, once in a process, if an event loop's clock stands still, as under freezegun."""
+    if abs(time.monotonic() - monotonic_s()) > 1 and loop_time() == time.monotonic():
+        _warn_once()
+
+
+@cache
+def _warn_once() -> None:
+    logging.getLogger(__name__).warning(
+        "the event loop's clock is frozen, so calls cannot time out, retries hang, and locks are not renewed:"
+        " pass real_asyncio=True to freeze_time"
+    )
 
 
 def sleep(seconds: float) -> None:

@@ -77,7 +77,7 @@ class NodeConnection(FramedProtocol):
         self.on_contended: Callable[[bytes], None] | None = None
         """Called with a store-qualified key when the node reports that several coordinators compete for it (R127)."""
         self.in_flight_max = 1
-        self.clock = NodeClock()
+        self.clock = NodeClock(self.loop)
         self.health = NodeHealth()
         self.requests = RequestTable(self.loop, self.health, self._on_expired)
         self.hedges = HedgeTimer(
@@ -280,7 +280,7 @@ class NodeConnection(FramedProtocol):
         was_ejected = health.outlier.is_ejected
         health.tick(self.requests.count)
         if health.outlier.is_ejected:
-            self._write(m.Ping(int(self.loop.time() * 1e9)))
+            self._send_ping()
         elif was_ejected:
             self._on_change()
         is_awaited = self.has_requests or self._confirming is not None
@@ -309,7 +309,10 @@ class NodeConnection(FramedProtocol):
         """Send a PING, unless one is outstanding."""
         if not self.liveness.is_pinging:
             self.liveness.note_ping()
-            self._write(m.Ping(int(self.loop.time() * 1e9)))
+            self._send_ping()
+
+    def _send_ping(self) -> None:
+        self._write(m.Ping(int(self.clock.real_s(self.loop.time()) * 1e9)))
 
     def confirm(self) -> asyncio.Future[None]:
         """Ping a usable node. The shared future resolves when it replies or is suspected, or the connection ends."""
@@ -318,7 +321,7 @@ class NodeConnection(FramedProtocol):
             confirming = self._confirming = self.loop.create_future()
             if not self.liveness.is_pinging:
                 self.liveness.note_ping()
-            self._write(m.Ping(int(self.loop.time() * 1e9)))
+            self._send_ping()
         return confirming
 
     def _end_confirming(self) -> None:
@@ -355,9 +358,9 @@ class NodeConnection(FramedProtocol):
     def _receive_other(self, message: m.Message) -> bool:
         """Handle a message that does not complete a request. Return False if the connection was closed."""
         if isinstance(message, m.Pong):
-            sent_s, now_s = message.sent_ns / 1e9, self.loop.time()
+            self.confirmed_s = self.loop.time()
+            sent_s, now_s = message.sent_ns / 1e9, self.clock.real_s(self.confirmed_s)
             self.clock.learn(sent_s, now_s, message.time_ms)
-            self.confirmed_s = now_s
             self._end_confirming()
             self.health.outlier.note_probe(is_timely=now_s - sent_s <= self.hedges.policy.delays_s[READ])
         elif isinstance(message, m.HealthUpdate):
@@ -425,7 +428,7 @@ class NodeConnection(FramedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send HELLO."""
         super().connection_made(transport)
-        self._hello_at = self.loop.time()
+        self._hello_at = self.clock.real_s(self.loop.time())
         self._write(hello(self._cluster, self._hello_fields))
 
     def _welcome(self, stats: dict[str, Any]) -> None:
@@ -439,7 +442,7 @@ class NodeConnection(FramedProtocol):
         self.zone = str(stats.get("zone", ""))
         self.in_flight_max = limits["link_requests_max"]
         self.confirmed_s = self.loop.time()
-        self.clock.learn(self._hello_at, self.confirmed_s, stats["time_ms"])
+        self.clock.learn(self._hello_at, self.clock.real_s(self.confirmed_s), stats["time_ms"])
         self.health.note_serving(stats["serving"])
         self.health.degraded = str(stats.get("degraded", ""))
         self.welcomed.set_result(stats)

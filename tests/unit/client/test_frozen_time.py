@@ -37,17 +37,22 @@ def test_the_sync_client_works_while_the_time_is_frozen_or_jumps(served, setup) 
 
 
 @pytest.mark.starts_process
-@pytest.mark.parametrize("real_asyncio", [False, True])
-def test_the_asyncio_client_warns_if_its_loop_is_frozen(served, real_asyncio) -> None:
+@pytest.mark.parametrize(("when", "real_asyncio"), [("before", False), ("after", False), ("before", True)])
+def test_the_asyncio_client_keeps_the_nodes_time_and_warns_of_a_frozen_loop(served, when, real_asyncio) -> None:
     program = f"""
 import asyncio, sys, freezegun, kvclient
-async def main():
+freezer = freezegun.freeze_time("2024-01-01", real_asyncio={real_asyncio})
+async def main(clock):
     async with kvclient.connect(sys.argv[1], timeout=30, connect_timeout=30) as kv:
-        print((await kv.put("k", 1)).value)
-with freezegun.freeze_time("2024-01-01", real_asyncio={real_asyncio}):
-    asyncio.run(main())
+        first_ms = kv.new_operation_id().issued_at_ms
+        clock = clock or freezer.start()
+        for jump in (lambda: clock.tick(86400), freezer.stop):
+            jump()
+            assert abs(kv.new_operation_id().issued_at_ms - first_ms) < 600_000
+            print((await kv.put("k", 1, consistency="strong")).value)
+asyncio.run(main({when == "before"} and freezer.start()))
 """
     command = [sys.executable, "-c", program, served.nodes[0].address]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-    assert done.stdout == "1\n"
-    assert ("pass real_asyncio=True" in done.stderr) != real_asyncio
+    assert done.stdout == "1\n1\n", done.stderr
+    assert done.stderr.count("pass real_asyncio=True") == (not real_asyncio)
