@@ -2,7 +2,7 @@
 
 Every expected error is reported as one line on stderr. Exit codes: 0 success; 1 not found, or a local cluster or node
 failed (such as a port in use or a rejected data directory); 2 usage or configuration error; 3 ETag mismatch or a
-rejected `add`; 4 rejected, nothing was applied; 5 outcome unknown.
+rejected `add`; 4 rejected, nothing was applied; 5 outcome unknown or partial.
 
 `kvnode node` also starts here, so dependencies that only other commands need (rich, the client) are imported lazily.
 """
@@ -170,7 +170,7 @@ def cli() -> None:
     \b
     Exit codes: 0 success; 1 not found, or a local cluster or node failed;
     2 usage or configuration error; 3 ETag mismatch, or a rejected `add` or `incr`;
-    4 rejected, nothing was applied; 5 outcome unknown, the write may have been applied.
+    4 rejected, nothing was applied; 5 outcome unknown or partial, the write may have been applied.
     """
 
 
