@@ -23,14 +23,15 @@ class Call:
         self.store = client.store("default", consistency=step.level, w=step.w, r=step.r, exactly_once=step.exactly_once)
         self.indexes: list[int] = []
         """The call's operations in the history."""
-        self._open: dict[str, int] = {}
+        self._open: dict[str, list[int]] = {key: [] for key in step.keys}
+        """For each key, the operations without a result. A result belongs to the last of them."""
 
     async def run(self) -> None:
         """Make the call and record its outcome. Raises the errors that no fault explains."""
         try:
             await CALLS[self.step.name].make(self)
         except KvError as error:
-            for key in list(self._open):
+            for key in filter(self._open.get, self._open):
                 self.end(key, error)
 
     def expected(self, key: str) -> tuple[Value, str | None]:
@@ -47,8 +48,8 @@ class Call:
         step = self.step
         ttl_ms = KEEP_TTL if step.ttl == "keep" else 1000 * (step.ttl or 0)
         fields = {"client": step.by, "session": step.by if step.level == "session" else "", "ttl_ms": ttl_ms, **fields}
-        self._open[key] = self._recorder.invoke(f=f, key=key, value=value, **fields)
-        self.indexes.append(self._open[key])
+        self.indexes.append(self._recorder.invoke(f=f, key=key, value=value, **fields))
+        self._open[key].append(self.indexes[-1])
 
     def begin_read(self, f: Function, key: str) -> None:
         """Record the start of a read at the step's level."""
@@ -79,17 +80,17 @@ class Call:
         elif not isinstance(result, KvError):
             self.end_with(key, *_value_and_etag(result))
         elif result.outcome == "unknown" or not CALLS[self.step.name].reports_outcome:
-            self._recorder.info(self._open.pop(key), type(result).__name__)
+            self._recorder.info(self._open[key].pop(), type(result).__name__)
         else:
             self.discard(key)
 
     def end_with(self, key: str, saw: Value, etag: str | None = None, *, result: bool = True) -> None:
         """Record a result, as `Recorder.ok` does."""
-        self._recorder.ok(self._open.pop(key), saw, etag, result=result)
+        self._recorder.ok(self._open[key].pop(), saw, etag, result=result)
 
     def discard(self, key: str) -> None:
         """Record that an operation had no effect."""
-        self._recorder.fail(self._open.pop(key))
+        self._recorder.fail(self._open[key].pop())
 
 
 def _value_and_etag(item: Item | None) -> tuple[Value, str | None]:
@@ -160,9 +161,13 @@ async def _delete_many(call: Call) -> None:
 
 
 async def _delete_prefix(call: Call) -> None:
-    is_complete = call.begin_listing("delete", call.key)
-    if await call.store.delete_prefix(call.key) or is_complete:
+    call.begin_listing("exists", call.key)
+    call.begin_write("delete", call.key)
+    if await call.store.delete_prefix(call.key):
         call.end(call.key)
+    else:
+        call.discard(call.key)
+        call.end_with(call.key, 0)
 
 
 async def _incr(call: Call) -> None:

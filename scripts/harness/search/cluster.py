@@ -23,6 +23,8 @@ CLIENT_KINDS: Final = ("zone", "only", "reader")
 
 `reader-n1` never writes, so its memory of its own writes cannot hide a stale reply.
 """
+PLAIN_CLIENT: Final = "plain"
+"""A client with the default routing."""
 FIRST_VALUES: Final = {"a": 10_000, "b": 20_000}
 _PARTITION: Final = b"\0\0"
 _STORE: Final = b"default\0"
@@ -83,7 +85,8 @@ class Cluster:
                 await kv.delete(self.items.pop(start.key).key, consistency=start.level)
         if start.state in ("anchoring", "settling", "purged"):
             until_s = await self._approach_purge()
-        await asyncio.gather(*[self._connect(kind, node.id) for node in world.config.nodes for kind in CLIENT_KINDS])
+        names = [PLAIN_CLIENT, *(f"{kind}-{node.id}" for node in world.config.nodes for kind in CLIENT_KINDS)]
+        await asyncio.gather(*map(self._connect, names))
         await asyncio.sleep(until_s - _LEAD_S - world.loop.now_s)
 
     async def _approach_purge(self) -> float:
@@ -97,10 +100,10 @@ class Cluster:
         await _idle(until_s - _CONNECTED_S - loop.now_s)
         return until_s
 
-    async def _connect(self, kind: str, node: str) -> None:
-        name = f"{kind}-{node}"
+    async def _connect(self, name: str) -> None:
+        kind, _, node = name.partition("-")
         for other in self.names:
-            self.world.network.wire(name, other).is_refused = kind != "zone" and other != node
+            self.world.network.wire(name, other).is_refused = kind in ("only", "reader") and other != node
 
         async def connect() -> kvclient.Kv:
             return await kvclient.connect(self.world.addresses, zone=node if kind == "zone" else "")

@@ -21,7 +21,7 @@ from scripts.harness.checkers.keyed import by_key
 from scripts.harness.checkers.ordering import Ordering, Verdict
 from scripts.harness.checkers.rules import RULES
 from scripts.harness.search.calls import CALLS
-from scripts.harness.search.cluster import value_of
+from scripts.harness.search.cluster import PLAIN_CLIENT, value_of
 from scripts.harness.search.holds import Chooser
 from scripts.harness.search.scenario import CLOCK_OFFSET_MS, Scenario
 from scripts.harness.search.script import KEYS, Start, Step
@@ -34,12 +34,11 @@ STARTS: Final = (
     Start("expiring", level="eventual"),
     Start("deleted"),
     Start("anchoring"),
-    Start("settling"),
-    Start("settling", level="eventual"),
+    *(Start("settling"), Start("settling", level="eventual")) * 3,
     Start("settling", key="neighbour"),
     Start("purged", level="eventual"),
 )
-"""The start states, on three nodes with the default settings."""
+"""The start states, on three nodes with the default settings. "settling" precedes two steps of the purge."""
 _SHAPES: Final = ((3, 0, 3), (3, 0, 3), (3, 0, 2), (3, 1, 3), (4, 0, 3), (4, 0, 3), (4, 0, 4), (5, 0, 5))
 """The numbers of nodes, spare nodes and replicas."""
 _LEVELS: Final = (None, None, None, "quorum", "quorum", "quorum", "quorum", "strong", "strong", "session")
@@ -80,7 +79,7 @@ class Draw:
     def step(self) -> Step:
         """Draw the next step."""
         rng = self._rng
-        if not self._scenario.steps and self._start.state.endswith("ing") and self._chance(0.7):
+        if not self._scenario.steps and self._start.state.endswith("ing") and self._chance(0.6):
             step = Step("wait", ms=100)  # the background work begins
         elif self._may_change_ring and self._chance(0.25):
             step = replace(self._ring_change(), ms=rng.choice((5, 30, 600, 1300)))
@@ -115,13 +114,15 @@ class Draw:
         earlier = [step.by for step in self._scenario.steps if step.by and not step.by.startswith("reader")]
         if earlier and self._chance(0.15):
             return earlier[-1]
+        if self._chance(0.15):
+            return PLAIN_CLIENT
         linked = [node for node in self._nodes if self._peers(node) or self._chance(0.2)]
         return f"{self._rng.choice(('zone', 'only'))}-{self._rng.choice(linked or self._nodes)}"
 
     def _call(self, name: str, by: str, condition_chance: float = 0.2) -> Step:
         rng, kind, number = self._rng, CALLS[name], len(self._scenario.steps) + 1
         keys = rng.sample(KEYS, 2) if kind.keys == 2 else ["b" if self._chance(0.03) else "a"]
-        row, level = self._cluster.rows(keys[0]).get(_node_of(by)), rng.choice(self._levels)
+        row, level = self._cluster.rows(keys[0]).get(self._node_of(by)), rng.choice(self._levels)
         copies = rng.randint(1, 2 if self._may_change_ring else self._start.n)
         is_conditional = "parts" in kind.fields or self._chance(condition_chance)
         drawn: dict[str, Any] = {
@@ -139,7 +140,7 @@ class Draw:
 
     def _with_lag(self, step: Step) -> Step:
         """Often keep a call from the replicas that it does not need, preferably from those that already lag."""
-        node = _node_of(step.by)
+        node = self._node_of(step.by)
         peers = self._peers(node)
         peers.sort(key=lambda peer: self._rng.random() - 0.4 * any(fault.endswith(peer) for fault in self._faults))
         needs_one = "w" in CALLS[step.name].fields and step.level is None and step.expect is None
@@ -160,7 +161,10 @@ class Draw:
     def chooser(self, step: Step) -> Chooser:
         """Return the function that decides which points of `step` are held."""
         chance = self._rng.choice((0.05, 0.1, 0.2)) if step.name == "wait" or self._chance(self._hold_chance) else 0
-        requests, late_request = count(1), self._rng.choice((2, 2, 3, 4)) if chance and self._chance(0.3) else 0
+        requests, late_request = (
+            count(1),
+            self._rng.choice((2, 2, 2, 3, 4)) if self._chance(self._hold_chance / 2) else 0,
+        )
         held: list[tuple[str, str]] = []
 
         def is_held(place: str, kind: str) -> bool:
@@ -191,10 +195,13 @@ class Draw:
         if is_last or self._chance(0.4):
             for node in rng.sample(self._nodes, len(self._nodes)):
                 if node in rows and self._peers(node) and is_outdated(exposed_body(rows[node])):
-                    if self._chance(0.6):
+                    if self._chance(0.5):
                         return self._call(self._weighted(self._calls), f"only-{node}", condition_chance=0.7)
-                    by = f"reader-{node}" if self._chance(0.7) else self._scenario.steps[-1].by or f"zone-{node}"
-                    return self._call(rng.choice(("get", "get", "get_many")), by)
+                    read, writer = (
+                        self._call(rng.choice(("get", "get_many")), f"reader-{node}"),
+                        self._scenario.steps[-1].by,
+                    )
+                    return replace(read, by=writer, level="session", r=None) if writer and self._chance(0.3) else read
         return None
 
     def _is_outdated(self, body: bytes) -> bool:
@@ -204,6 +211,5 @@ class Draw:
         (history,) = by_key([*(each for each in scenario.history() if each.key == "a"), read])
         return Ordering(Events(history, scenario.setup), RULES).search(STEPS_MAX) is Verdict.CONTRADICTED
 
-
-def _node_of(client: str) -> str:
-    return client.partition("-")[2]
+    def _node_of(self, client: str) -> str:
+        return client.partition("-")[2] or self._cluster.owners()[0].name

@@ -98,7 +98,7 @@ class Runner:
             if number % _SCENARIOS_PER_SHAPE == 0:
                 shape = draw_start(rng)
             script = archive.choose(rng) if rng.random() < min(0.65, number / 100) else None
-            start = shape if rng.random() < 0.4 else rng.choice(STARTS)
+            start = shape if rng.random() < 0.3 else rng.choice(STARTS)
             outcome = self.run(script or Script(start), rng.getrandbits(48))
             if not outcome.failure:
                 archive.add(outcome.script, outcome.situations)

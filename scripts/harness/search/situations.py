@@ -45,7 +45,7 @@ def observe(scenario: Scenario, elapsed_s: float) -> Iterator[Situation]:
         kinds = (_kind(old), _kind(new), old.committed_ballot == new.committed_ballot)
         pending = [(row.overlay[:1], bool(row.accepted_ballot), has_write_intent(row)) for row in (old, new)]
         order = (old.overlay == new.overlay, exposed_body(old) > exposed_body(new))
-        coarse = ("joint", len(epochs)) if is_joint else (kinds, "value" in kinds and order)
+        coarse = ("joint", len(epochs)) if is_joint else kinds
         yield Situation(str(coarse), str((kinds, pending, order, scenario.is_calling, epochs)), steps, cost)
 
 
@@ -85,7 +85,7 @@ class Archive:
         """Return the script of a situation that is rare and cheap to reach, if any is known."""
         if not self._routes:
             return None
-        coarse = min(rng.choices(list(self._routes), k=2), key=self._visits.__getitem__)
+        coarse = min(rng.choices(list(self._routes), k=3), key=self._visits.__getitem__)
         route = min(self._routes[coarse].values(), key=lambda route: (route.uses + 1) * 2**route.cost)
         self._visits[coarse] += 1
         route.uses += 1
