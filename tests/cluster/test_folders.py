@@ -159,7 +159,7 @@ def test_a_file_that_replaces_the_options_of_up_says_what_changes(shop: Path) ->
         "[stores.extra] is removed",
     ]
     must("down")
-    assert "changing [stores.default] r: 1 -> 2" in must("up -d --no-gateway -r 2")
+    assert "[stores.default] r: 1 -> 2" in must("up -d --no-gateway -r 2")
 
 
 def test_a_cluster_without_a_file_grows_through_init_and_apply(shop: Path) -> None:

@@ -411,7 +411,7 @@ def up(
         )
     if not statefile.is_supervised(planned.data_dir) and (before := plan.last_served(planned.data_dir)):
         for edit in edits.of_stores(before, planned):
-            output.line(f"changing {edit}")
+            output.line(edit)
     if backup is not None:
         plan.prepare(planned, with_gateway=not no_gateway)  # a port in use is reported before the long build
         _restore(planned, [each.id for each in planned.nodes], backup)

@@ -121,7 +121,7 @@ def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
     directory = target.find_directory(config, data_dir)
     file = plan.find_source(config, data_dir) or directory / statefile.CONFIG_FILE
     reply = statefile.send_request(directory, 10.0, do="reload", config=str(file.absolute()), node=node)
-    output.echo(
+    output.line(
         f"{node or 'every node'} is reloading its certificates, and the users and stores in {file}; see its log"
     )
     for edit in reply.get("edits", ()):  # a supervisor of release 0.6 reports none
