@@ -1,4 +1,4 @@
-"""Draw the results of `compare.py` as an SVG bar chart for the README, with one bar per store and measurement.
+"""Draw the results of `compare.py` as an SVG bar chart, with one bar per store and measurement.
 
 A bar shows the median of all rounds. The thin line on it spans the minimum to the maximum.
 """
@@ -66,8 +66,8 @@ def _panel(stores: Mapping[str, Mapping[str, Any]], measure: str, what: str, num
     yield f'<text x="{x}" y="38" fill="#222" font-weight="600">{what}</text>'
     for row, (name, store) in enumerate(stores.items()):
         figures = store["rounds"][measure]
-        y = TOP + ROW * row
+        y, colour = TOP + ROW * row, COLOURS.get(name.partition("-")[0], OTHERS)
         end, low, high = (scale * figure for figure in (statistics.median(figures), min(figures), max(figures)))
-        yield f'<rect x="{x}" y="{y}" width="{end:.1f}" height="22" rx="3" fill="{COLOURS.get(name, OTHERS)}"/>'
+        yield f'<rect x="{x}" y="{y}" width="{end:.1f}" height="22" rx="3" fill="{colour}"/>'
         yield f'<path d="M{x + low:.1f} {y + 11}H{x + high:.1f}" stroke="#222" stroke-width="1.5"/>'
         yield f'<text x="{x + max(end, high) + 6:.1f}" y="{y + 16}" fill="#222">{format_median(figures)}</text>'

@@ -1,4 +1,4 @@
-"""Compare kvnode with etcd, NATS JetStream KV and Redis, each with three replicas and its asyncio client.
+"""Compare kvnode with PostgreSQL, etcd, NATS JetStream KV and Redis, each with three replicas and its asyncio client.
 
 In every round, each store is started on this machine (free ports, a temporary directory), filled, measured and stopped.
 The order rotates between rounds. One process on uvloop drives all stores in the same way: workers with one request in
@@ -9,6 +9,10 @@ skips a missing store and prints the command that installs it.
 
 With `--many-keys`, it measures listings, batches and transactions instead, on kvnode and etcd (`many_keys.py`).
 
+With `--ycsb`, it runs YCSB's workloads (`ycsb.py`). Loading takes long, so the stores are started and loaded once, and
+then take turns. Each turn begins when the machine is idle.
+
+    scripts/compare.py --ycsb A E --only kvnode-quorum postgres
     scripts/compare.py --many-keys list-10 txn-3
     scripts/compare.py --json > figures.json
     scripts/compare.py --figures figures.json --svg docs/pictures/comparison.svg --page docs/explanation/performance.md
@@ -18,13 +22,14 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import importlib.util
 import itertools
 import random
 import signal
 import statistics
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -33,11 +38,12 @@ from typing import Any
 import uvloop
 
 from kvnode.tools.admin import output
-from scripts.benchmarks import chart, many_keys
+from scripts.benchmarks import chart, many_keys, ycsb
 from scripts.benchmarks.command import LOAD, Report, UsageError, number, options, path, saved, some_of
 from scripts.benchmarks.common import machine, markdown, progress, quantile_ms, write_into
 from scripts.benchmarks.load import WARM_UP_S, blocking_loop, closed_loop, fill, key_names
 from scripts.benchmarks.other_stores import PEERS, Calls, Peer
+from scripts.benchmarks.ycsb_tables import TABLES
 
 MEASURES = {
     "put_per_s": "put/s",
@@ -57,9 +63,22 @@ OPTIONS = options(
     many_keys=some_of(many_keys.WORKLOADS) | {"nargs": "*", "default": None},
     nodes=number(3, "number of kvnode's nodes, with --many-keys", least=3),
     partitions=number(None, "number of kvnode's partitions, with --many-keys"),
+    ycsb=some_of(ycsb.WORKLOADS) | {"nargs": "*", "default": None},
+    records=number(100_000, "number of records, with --ycsb"),
+    summary=path("write the medians of --ycsb into a Markdown page, between its markers"),
     figures=saved("load saved --json output instead of measuring"),
     svg=path("write a bar chart as SVG"),
 )
+_STORES: Mapping[str, Mapping[str, object]] = {"": PEERS, "many_keys": many_keys.STORES, "ycsb": TABLES}
+"""The stores of each suite. A suite is named after the option that selects it."""
+_OWN_OPTIONS = {
+    "": {"svg", "concurrency", "keys", "value_bytes"},
+    "many_keys": {"many_keys", "nodes", "partitions", "keys", "value_bytes"},
+    "ycsb": {"ycsb", "records", "summary", "concurrency"},
+}
+"""The options of each suite, apart from those that all have."""
+Turn = Callable[[], Awaitable[dict[str, float]]]
+"""Measures one store for one round."""
 
 
 async def measure(peer: Peer, arguments: argparse.Namespace) -> dict[str, float]:
@@ -111,6 +130,25 @@ def blocking_gets(connect: Callable[[], AbstractContextManager[Any]] | None, key
         return blocking_loop(lambda rng: client.get(f"key{rng.randrange(keys):08}"), seconds)
 
 
+async def _ycsb_turn(name: str, arguments: argparse.Namespace, running: AsyncExitStack) -> Turn:
+    """Start and load a store, which runs until `running` is closed."""
+    directory = running.enter_context(tempfile.TemporaryDirectory(prefix="kvnode-compare-"))
+    calls = await running.enter_async_context(PEERS[name].run(Path(directory)))
+    driver = ycsb.Driver(TABLES[name](calls), arguments.records)
+    await driver.load()
+    await ycsb.until_idle(5 * arguments.seconds)
+    progress(f"loaded {name}")
+
+    async def turn() -> dict[str, float]:
+        await ycsb.until_idle(arguments.seconds)
+        try:
+            return await driver.measure(arguments.ycsb or [*ycsb.WORKLOADS], arguments.concurrency, arguments.seconds)
+        except ycsb.WrongResult as error:
+            raise ycsb.WrongResult(f"{PEERS[name].title}: {error}") from None
+
+    return turn
+
+
 async def compare(names: Sequence[str], arguments: argparse.Namespace) -> dict[str, Any]:
     """Measure the named stores in alternating rounds, and return the document that --json prints.
 
@@ -120,27 +158,42 @@ async def compare(names: Sequence[str], arguments: argparse.Namespace) -> dict[s
     assert task is not None
     for ending in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(ending, task.cancel)
-    is_many = arguments.many_keys is not None
-    measures = (arguments.many_keys or many_keys.WORKLOADS) if is_many else MEASURES
-    rounds: dict[str, dict[str, list[float]]] = {name: {measure: [] for measure in measures} for name in names}
-    for turn in range(arguments.rounds):
-        first = turn % len(names)
-        for name in (*names[first:], *names[:first]):
-            found = await (many_keys.measure(name, arguments) if is_many else measure(PEERS[name], arguments))
-            for what, figure in found.items():
-                rounds[name][what].append(figure)
-            progress(f"{turn + 1}/{arguments.rounds} {name}")
+    suite = _suite(vars(arguments))
+    settings = {key: getattr(arguments, key) for key in ("concurrency", "value_bytes", "seconds", "keys", "rounds")}
+    turns: dict[str, Turn]
+    async with AsyncExitStack() as running:
+        if suite == "ycsb":
+            measures, details = arguments.ycsb or ycsb.WORKLOADS, {suite: {"records": arguments.records}}
+            settings |= {"keys": arguments.records, "value_bytes": ycsb.RECORD_BYTES}
+            turns = {name: await _ycsb_turn(name, arguments, running) for name in names}
+        elif suite == "many_keys":
+            measures = arguments.many_keys or many_keys.WORKLOADS
+            details = {suite: {"nodes": arguments.nodes, "partitions": arguments.partitions}}
+            turns = {name: partial(many_keys.measure, name, arguments) for name in names}
+        else:
+            measures, details = MEASURES, {}
+            turns = {name: partial(measure, PEERS[name], arguments) for name in names}
+        rounds: dict[str, dict[str, list[float]]] = {name: {what: [] for what in measures} for name in names}
+        for turn in range(arguments.rounds):
+            first = turn % len(names)
+            for name in (*names[first:], *names[:first]):
+                for what, figure in (await turns[name]()).items():
+                    rounds[name][what].append(figure)
+                progress(f"{turn + 1}/{arguments.rounds} {name}")
     described = {name: {key: getattr(PEERS[name], key) for key in ("title", "put", "get")} for name in names}
     return {
         "machine": machine(),
-        **({"many_keys": {"nodes": arguments.nodes, "partitions": arguments.partitions}} if is_many else {}),
-        "settings": {
-            key: getattr(arguments, key) for key in ("concurrency", "value_bytes", "seconds", "keys", "rounds")
-        },
+        **details,
+        "settings": settings,
         "stores": {
             name: {**described[name], "versions": PEERS[name].versions(), "rounds": rounds[name]} for name in names
         },
     }
+
+
+def _suite(fields: Mapping[str, Any]) -> str:
+    """Return the suite that the command's options select, or that saved figures belong to."""
+    return next((suite for suite in _STORES if fields.get(suite) is not None), "")
 
 
 # -- output
@@ -186,7 +239,24 @@ def many_keys_table(figures: Mapping[str, Any]) -> tuple[tuple[str, ...], list[t
     return ("workload", "in flight", *titles, "kvnode / etcd"), lines
 
 
+def ycsb_table(figures: Mapping[str, Any], *, is_summary: bool) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
+    """Return the headers and rows for `--ycsb`. A summary has neither versions nor ranges."""
+    stores = list(figures["stores"].values())
+    titles = [f"{name}: {ycsb.WORKLOADS[name].title}" for name in stores[0]["rounds"]]
+    lines = [
+        (
+            store["title"] if is_summary else f"{store['title']} ({store['versions']})",
+            *(spread([statistics.median(rates)] if is_summary else rates) for rates in store["rounds"].values()),
+            store["put"],
+        )
+        for store in stores
+    ]
+    return ("calls/s", *titles, "an acknowledged write is"), lines
+
+
 def _tables(figures: Mapping[str, Any]) -> list[tuple[tuple[str, ...], list[tuple[str, ...]]]]:
+    if "ycsb" in figures:
+        return [ycsb_table(figures, is_summary=False)]
     return [many_keys_table(figures)] if "many_keys" in figures else tables(rows(figures["stores"]))
 
 
@@ -205,6 +275,8 @@ def conditions(figures: Mapping[str, Any]) -> str:
     scale = (
         f"{figures['many_keys']['nodes']} nodes" if "many_keys" in figures else f"{settings['concurrency']} in flight"
     )
+    if "ycsb" in figures:
+        scale += f", {figures['ycsb']['records']:,} records"
     return (
         f"{scale}, values of {settings['value_bytes']} bytes, {settings['rounds']} rounds; "
         f"all on one machine with {place['cpus']} cores, where an fsync takes {place['sync_ms']:.2f} ms; "
@@ -219,22 +291,31 @@ def as_markdown(figures: Mapping[str, Any]) -> str:
     return "\n\n".join([heading, *(markdown(*table) for table in _tables(figures))])
 
 
-def _check_options(arguments: argparse.Namespace, is_many: bool) -> None:
-    for name in ("svg", "concurrency") if is_many else ("nodes", "partitions"):
-        if getattr(arguments, name) != OPTIONS[f"--{name}"]["default"]:
-            raise UsageError(f"--{name} has no effect {'with' if is_many else 'without'} --many-keys; leave it out")
-    if is_many and arguments.only != tuple(PEERS) and not set(arguments.only) <= many_keys.STORES.keys():
-        raise UsageError(f"--many-keys measures only {' and '.join(many_keys.STORES)}; remove the others from --only")
+def _flag(name: str) -> str:
+    return f"--{name.replace('_', '-')}"
+
+
+def _check_options(arguments: argparse.Namespace, suite: str) -> None:
+    for other, names in _OWN_OPTIONS.items():
+        for name in sorted(names - _OWN_OPTIONS[suite]):
+            if getattr(arguments, name) != OPTIONS[_flag(name)]["default"]:
+                condition = f"with {_flag(suite)}" if suite else f"without {_flag(other)}"
+                raise UsageError(f"{_flag(name)} has no effect {condition}; leave it out")
+    if arguments.only != tuple(PEERS) and not set(arguments.only) <= _STORES[suite].keys():
+        *most, last = _STORES[suite]
+        raise UsageError(f"{_flag(suite)} measures only {', '.join(most)} and {last}; remove the others from --only")
+    if suite == "ycsb" and not importlib.util.find_spec("psutil"):
+        raise UsageError("--ycsb needs psutil: pip install psutil")
 
 
 def run(arguments: argparse.Namespace) -> Report:
     """Run the comparison, or load saved figures."""
-    is_many = "many_keys" in arguments.figures if arguments.figures else arguments.many_keys is not None
-    _check_options(arguments, is_many)
+    suite = _suite(arguments.figures or vars(arguments))
+    _check_options(arguments, suite)
     if arguments.figures:
         figures = arguments.figures
     else:
-        wanted = [name for name in arguments.only if not is_many or name in many_keys.STORES]
+        wanted = [name for name in arguments.only if name in _STORES[suite]]
         missing = {name: message for name in wanted if (message := PEERS[name].missing())}
         for message in missing.values():
             output.notice(message)
@@ -243,11 +324,13 @@ def run(arguments: argparse.Namespace) -> Report:
             raise SystemExit(1)
         try:
             figures = uvloop.run(compare(names, arguments))
-        except (asyncio.CancelledError, TimeoutError) as error:
+        except (asyncio.CancelledError, TimeoutError, ycsb.WrongResult) as error:
             raise SystemExit(str(error) or "interrupted; all stores were stopped") from None
     if arguments.svg:
         arguments.svg.write_text(chart.draw(figures["stores"], conditions(figures)), encoding="utf-8")
     if arguments.page:
-        write_into(arguments.page, "compare.py --many-keys" if is_many else "compare.py", as_markdown(figures))
+        write_into(arguments.page, f"compare.py {_flag(suite)}" if suite else "compare.py", as_markdown(figures))
+    if arguments.summary:
+        write_into(arguments.summary, "compare.py --ycsb", markdown(*ycsb_table(figures, is_summary=True)), "--summary")
     first, *others = _tables(figures)
     return Report(figures, *first, [f"\n{output.table(*table)}" for table in others])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -37,3 +38,14 @@ def test_compare_reports_every_measurement_of_a_store() -> None:
     stores = json.loads(done.stdout)["stores"]
     assert stores["floor"]["rounds"].keys() == compare.MEASURES.keys()
     assert [len(stores["kvnode"]["rounds"][name]) for name in compare.MEASURES] == [1] * len(compare.MEASURES)
+
+
+@pytest.mark.slow
+def test_compare_runs_ycsb_and_writes_its_summary(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text("<!-- scripts/compare.py --ycsb --summary writes this: -->\n<!-- until here -->\n")
+    small = ["--rounds", "1", "--seconds", "0.5", "--records", "200", "--concurrency", "4", "--summary", page]
+    command = [sys.executable, SCRIPTS / "compare.py", "--ycsb", "A", "E", "F", "--only", "kvnode-quorum", *small]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert re.search(r"\| kvnode, quorum( \| [\d,.]+){3} \| synced on 2 of 3", page.read_text())
