@@ -63,6 +63,12 @@ A key that is read often still enters the cache soon, and a key that is read onc
 """
 _UNWRITTEN_MAX: Final = 16_384
 """Maximum number of commits that are only in memory. A shutdown has to write one row for each."""
+_UNWRITTEN_LARGE_MAX: Final = 512
+"""The same limit for a commit of at least `SHARED_BYTES_MIN`.
+
+Until its commit is written, a row holds both the old and the new value. An early commit replaces that row while it is
+only in the write-ahead log, so RocksDB stores one value instead of three.
+"""
 _UNWRITTEN_S: Final = 2.0
 """How long a commit may stay only in memory."""
 _WRITES_PER_TICK: Final = 16
@@ -351,7 +357,7 @@ class Registers:
                 self._dirty[key] = register
             if not was_held or (self.deltas.held and key in self.deltas.held):  # the old value still takes space
                 self._write(register)
-            elif len(self._dirty) > _UNWRITTEN_MAX:
+            elif len(self._dirty) > self._unwritten_max(register.latest.committed):
                 self._write_oldest(_WRITTEN_TOGETHER, _BYTES_TOGETHER)
             if not before.committed_ballot and register.pins:
                 # mark: commit-before-first-row
@@ -359,6 +365,10 @@ class Registers:
         elif verdict is Verdict.FLOOR:
             register.needs_recovery = max(register.needs_recovery, ballot)
         return register, verdict
+
+    def _unwritten_max(self, record: Record) -> int:
+        is_early = len(record.body) >= SHARED_BYTES_MIN and self._groups.has_space
+        return _UNWRITTEN_LARGE_MAX if is_early else _UNWRITTEN_MAX
 
     def commit_settled(self, key: bytes, ballot: Ballot, record: Record, now_ms: int) -> None:
         """Store a *settled* tombstone, which is one that is ready to be purged (R42).

@@ -211,6 +211,20 @@ def test_unwritten_commits_are_bounded_and_the_oldest_are_written() -> None:
     assert not any(register.pins for register in registers._cache.values())
 
 
+@pytest.mark.parametrize("has_space", [True, False])
+def test_commits_of_large_values_are_written_early_unless_the_disk_is_full(has_space: bool) -> None:
+    registers, engine, callbacks = bare()
+    engine.groups.has_space = has_space
+    for number in range(600):
+        registers.get(row_key(number)).accept(
+            BALLOTS[1], Record(RECORD.body + bytes(1000), b""), NO_VERSION, BALLOTS[2]
+        )
+        registers.commit(row_key(number), BALLOTS[1], NO_RECORD)
+    run(callbacks)
+    assert (engine.load(row_key(0)) is not None) == has_space
+    assert engine.load(row_key(599)) is None
+
+
 def test_a_commit_included_in_the_next_row_of_its_key_is_not_written_again() -> None:
     registers, _, callbacks = committed_in_memory(3)
     registers.on_put(registers.get(row_key(1)))
