@@ -29,6 +29,7 @@ ROOT = Path(__file__).resolve().parent
 COMPILED = (
     "client/kvclient/wire/bitmaps.py",
     "client/kvclient/wire/frames.py",
+    "client/kvclient/wire/lock_keys.py",
     "client/kvclient/wire/values.py",
     "client/kvclient/net/bulk_lane.py",
     "client/kvclient/net/connection.py",

@@ -110,11 +110,23 @@ async def a_complete_scan_reads_the_node_that_took_an_eventual_write(world, kv):
         claim(await listing == [key], "the scan misses a write that only the first replica had")
 
 
+@scenario(CONFIG)
+async def deleted_keys_of_other_nodes_do_not_shorten_a_scan(world, kv):
+    store = await filled(kv)
+    kept = [key for key in KEYS if world.owners(b"default\0" + key.encode())[0] is not world.hosts[0]]
+    await store.delete_many(sorted({*KEYS} - {*kept}))
+    await asyncio.sleep(1)
+    for complete, reverse, limit in product((False, True), (False, True), (1, 9, 40, 200)):
+        listed = await keys(kv, "", complete=complete, reverse=reverse, limit=limit)
+        claim(listed == sorted(kept, reverse=reverse)[:limit], "a scan with a limit misses keys")
+
+
 test_rule_holds, test_mutant_breaks_it = both_ways(
     [
         Case("R198", a_stalled_disk_hides_no_committed_key, mutants.index_omits_tombstones),
         Case("R198", a_stalled_disk_hides_no_committed_key, mutants.index_omits_unwritten_keys),
         Case("R198", keys_among_tombstones_are_listed, mutants.one_gap_stands_for_all),
+        Case("R200", deleted_keys_of_other_nodes_do_not_shorten_a_scan, mutants.a_shared_limit_ends_the_listing),
         Case("R200", a_node_checks_a_bitmap_again_in_a_new_ring, mutants.checked_bitmap_outlives_its_ring),
         Case(
             "R200", a_complete_scan_reads_the_node_that_took_an_eventual_write, mutants.any_quorum_after_eventual_writes
@@ -141,7 +153,8 @@ async def test_any_range_is_listed_alike_under_faults_and_a_transfer(world, kv):
             host = rng.choice([host for host in world.hosts if host.is_serving])
             prefix, after, before = (rng.choice(("", "", rng.choice(names)[:size])) for size in (1, 3, 3))
             options = m.SCAN_VALUES | rng.choice((0, m.SCAN_MARKS)) | rng.choice((0, m.SCAN_REVERSE))
-            partitions = rng.sample(range(16), rng.randint(2, 16))
+            options |= m.SCAN_SHARED_LIMIT * (step % 2)
+            partitions = rng.sample(range(16), rng.choice((1, rng.randint(2, 16))))
             scan = m.Scan(0, "default", prefix, partitions, after, rng.choice((1, 5, 1000)), options, before)
             assert not index_check.difference(host.engine, host.node.registers, scan)
         await writes
@@ -234,6 +247,23 @@ def test_a_short_listing_asks_two_nodes_which_neither_seek_nor_confirm(sent, mon
         assert {node: type(message) for node, message, _ in sent[-2:]} == {"n2": RangeScan, "n3": m.Scan}
 
     list_ten()
+
+
+@pytest.mark.patches
+@pytest.mark.reaches("scan-reaches-shared-limit")
+@pytest.mark.parametrize(("complete", "copies"), [(False, 1), (True, 2)])
+def test_the_nodes_together_send_one_key_more_than_the_limit(sent, complete, copies):
+    @scenario(replace(CONFIG, partitions=32))
+    async def list_thirty(world, kv):
+        await filled(kv)
+        sent.clear()
+        assert await keys(kv, "", after=KEYS[9], limit=30, complete=complete) == KEYS[10:40]
+        assert len(sent) == len({node for node, *_ in sent})
+        assert sum(bool(body) for *_, reply in sent for _, body in reply.result().rows) <= 31 * copies
+        kv._pool.links["n2"].version = 9
+        assert await keys(kv, "", after=KEYS[9], limit=30, complete=complete) == KEYS[10:40]
+
+    list_thirty()
 
 
 @pytest.mark.patches

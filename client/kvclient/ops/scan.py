@@ -15,7 +15,7 @@ from contextlib import aclosing
 from typing import Final, TypeVar
 
 from kvclient.errors import DeadlineExceeded, InvalidRequest, KvError, NotConnected, QuorumUnreachable
-from kvclient.item import Item, item_from_body
+from kvclient.item import Item
 from kvclient.net.pool import ConnectionPool
 from kvclient.ops.batch import each
 from kvclient.ops.own_writes import OwnWrites, Row
@@ -83,7 +83,7 @@ def scan(
 
     def reader(kind: int) -> ScanReader:
         made = ScanReader(pool, store, prefix, options | kind, limit, timeout_s, with_tokens, start, stop)
-        made.fetches_ahead = limit is None
+        made.fetches_ahead, made.shares_limit = limit is None, limit is not None
         return made
 
     if plan == ONE_REPLICA:
@@ -108,34 +108,27 @@ async def read_keys_only(
     return await each(keys, one)
 
 
-async def _complete_items(reader: ScanReader, read: Read, own: OwnWrites) -> AsyncIterator[Item]:
-    left = reader.limit
-    while left != 0 and not reader.is_finished:
-        page = await reader.next_items(read, own)
-        for item in page[:left]:
-            yield item
-        left = None if left is None else max(0, left - len(page))
+def _complete_items(reader: ScanReader, read: Read, own: OwnWrites) -> AsyncIterator[Item]:
+    return _up_to_limit(reader, lambda: reader.next_items(read, own))
 
 
-async def _eventual_items(reader: ScanReader, own: OwnWrites) -> AsyncIterator[Item]:
+def _eventual_items(reader: ScanReader, own: OwnWrites) -> AsyncIterator[Item]:
+    return _up_to_limit(reader, lambda: reader.next_eventual_items(own))
+
+
+async def _up_to_limit(reader: ScanReader, next_batch: Callable[[], Awaitable[list[Item]]]) -> AsyncIterator[Item]:
     reader.pool.check_loop()
-    values = not reader.options & SCAN_HEADERS
     while reader.limit != 0 and not reader.is_finished:
-        for key, body in await own.corrected(reader.listed(await reader.next_rows()), values=values):
-            item = item_from_body(key, body) if values else key_only(key)
-            if item is None:
-                continue
+        items = (await next_batch())[: reader.limit]
+        if reader.limit is not None:
+            reader.limit -= len(items)
+        for item in items:
             yield item
-            if reader.limit is not None:
-                reader.limit -= 1
-                if reader.limit == 0:
-                    return
 
 
 async def _complete_if_possible(
     complete: ScanReader, eventual: ScanReader, read: Read, own: OwnWrites
 ) -> AsyncIterator[Item]:
-    complete.pool.check_loop()
     try:
         async for item in _complete_items(complete, read, own):
             yield item

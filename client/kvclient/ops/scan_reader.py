@@ -37,11 +37,13 @@ from kvclient.wire.bitmaps import to_bitmap
 from kvclient.wire.client_messages import (
     MIN_VERSION_BITMAPS,
     MIN_VERSION_RANGES,
+    MIN_VERSION_SHARED_LIMIT,
     MIN_VERSION_UNDECIDED,
     MORE_AFTER_CURSOR,
     SCAN_COMPLETE,
     SCAN_HEADERS,
     SCAN_REVERSE,
+    SCAN_SHARED_LIMIT,
     SCAN_STEPS,
     SCAN_UNDECIDED,
     Failed,
@@ -145,6 +147,8 @@ class ScanReader:
         """Whether the scan may read all partitions from the same nodes, instead of from their first replicas (R200)."""
         self.fetches_ahead = False
         """Whether each page after the second is requested while the caller works on the previous one."""
+        self.shares_limit = False
+        """Whether the nodes' next pages should hold `limit` rows together, instead of each (R200)."""
         self.is_finished = False
         self._streams: list[_Stream] = []
         self._ring: object = None
@@ -188,6 +192,7 @@ class ScanReader:
                 break
             except _RingChanged:
                 self._streams = []
+        self.shares_limit = False  # if these pages fall short, deleted keys have counted towards the limit
         ends = [stream.after for stream in self._streams if not stream.is_last]
         if not ends:
             self.is_finished = True
@@ -216,6 +221,13 @@ class ScanReader:
         if self.options & SCAN_HEADERS:
             return [key_only(key) for key, header in rows if header or found[key] is not None]
         return _items(rows, found)
+
+    async def next_eventual_items(self, own: OwnWrites) -> list[Item]:
+        """Return the next batch of items of a scan that reads each partition from one replica."""
+        values = not self.options & SCAN_HEADERS
+        batch = await self.next_rows()
+        rows = await own.corrected(self.listed(batch), values=values)
+        return _items(rows, {}) if values else [key_only(key) for key, _ in rows]
 
     def _take_ring(self) -> tuple[list[int], list[_Stream]]:
         """Plan the scan from the client's current routing table.
@@ -377,6 +389,8 @@ class ScanReader:
             options |= SCAN_UNDECIDED
         bitmap = stream.bitmap if stream.link.version >= MIN_VERSION_BITMAPS else b""
         partitions = [] if bitmap else self._partitions_of(stream.groups)
+        if self.shares_limit and limit == self.limit and stream.link.version >= MIN_VERSION_SHARED_LIMIT:
+            options |= SCAN_SHARED_LIMIT
         after, before = (self.stop, stream.after) if options & SCAN_REVERSE else (stream.after, self.stop)
         # A node without a quorum then refuses at once, whereas the strong reads of many keys would have to time out.
         must_confirm = not self.store or (len(partitions) != 1 and stream.link.health.degraded == NO_QUORUM)

@@ -76,6 +76,8 @@ MIN_VERSION_RANGES: Final = 8
 """First version in which nodes accept SCAN_REVERSE, and the fields of `RangeScan` that `ShortScan` lacks (R161)."""
 MIN_VERSION_BITMAPS: Final = 9
 """First version in which nodes accept `Scan.bitmap` (R200)."""
+MIN_VERSION_SHARED_LIMIT: Final = 10
+"""First version in which nodes honour SCAN_SHARED_LIMIT (R200)."""
 MIN_VERSION_TAGS: Final = 8
 """First version in which nodes and clients place keys by their hash tags (R162)."""
 MIN_VERSION_STORES: Final = 7
@@ -269,6 +271,11 @@ absent. This option overrides SCAN_UNDECIDED. Nodes before release 0.5 ignore th
 """
 SCAN_REVERSE: Final = 2048
 """Scan option: list the keys in descending order (R161). To get the next page, pass the last key as `before`."""
+SCAN_SHARED_LIMIT: Final = 4096
+"""Scan option, with SCAN_STEPS: the keys of other partitions count towards `limit` too (R200).
+
+The client reads those partitions from other nodes. A node may ignore this option.
+"""
 UNDECIDED_MARK: Final = b"\xff" * 16
 """The bytes that precede a value in a scan's result if the key has a write still in progress.
 

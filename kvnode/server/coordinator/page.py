@@ -1,10 +1,9 @@
 """Builds one page of a scan from the rows that this node has in the scan's partitions (R161).
 
-There are three ways to find the rows, which list the same keys:
+There are two ways to find the rows, which list the same keys:
 
-- A short range within one partition is read directly into a list.
-- For several partitions, the name index gives the keys in order, and each row is looked up (R198). This is abandoned if
-  most of those keys are deleted or in other partitions.
+- The name index gives the keys in order, and each row is looked up (R198). This is abandoned if most of those keys are
+  deleted or in other partitions, or if they are many and all in one partition.
 - Otherwise a k-way merge reads the partitions, and records runs of tombstones (R96). Reading a partition costs a disk
   seek, so a cheaper test first skips those that have no row in the range.
 
@@ -37,9 +36,13 @@ _STEP_BYTES: Final = 16 * 1024
 HEADS_BYTES_MAX: Final = 16 << 20
 """A merge pauses after it has loaded this many bytes of large rows just to find their keys."""
 _TESTS_MIN: Final = 8
-_NAMES_MIN: Final = 32
+_NAMES_FIRST_MAX: Final = 128
 _NAMES_MAX: Final = 256
-"""The most keys in one read of the name index. The first read takes up to `_NAMES_MIN`, and each later one more."""
+"""The most keys in the first read of the name index, and in later ones. Each read takes twice as many as the last."""
+_NAMES_SINGLE_MAX: Final = 32
+"""From this many keys on, the rows of a single partition are read in sequence instead of being looked up."""
+_SHARED_NAMES_MIN: Final = 8
+"""The fewest keys that a page with a shared limit covers. Fewer would save little, and risk a second request."""
 _ROW_COST: Final = 4
 """The cost of looking up a row, in units of reading one key from the name index. A partition in a merge costs 30."""
 
@@ -60,6 +63,7 @@ class PageReader:
         self._now_ms = now_ms
         self._limit: int = scan.limit
         options: int = scan.options
+        self._shared_limit = max(self._limit, _SHARED_NAMES_MIN) if options & m.SCAN_SHARED_LIMIT else 0
         self._with_values = bool(options & m.SCAN_VALUES)
         self._with_undecided = bool(options & (m.SCAN_UNDECIDED | m.SCAN_MARKS))
         self._with_marks = bool(options & m.SCAN_MARKS)
@@ -84,9 +88,7 @@ class PageReader:
         Return a code that says whether more keys follow: NO_MORE, MORE or MORE_AFTER_CURSOR.
         """
         start, end = self._bounds()
-        if (few := self._few_rows(start, end)) is not None:
-            return self._take(few[::-1] if self._reverse else few)
-        if len(self._scan.partitions) > 1:
+        if len(self._scan.partitions) > 1 or self._scan.prefix:
             if (indexed := self._read_by_name(start, end)) is not None:
                 return indexed
             # mark: scan-without-index
@@ -97,7 +99,10 @@ class PageReader:
         """Read the page through the name index. Return None if that is unavailable, or costs too much for each key."""
         partitions: list[int] = self._scan.partitions
         bitmap: bytes = self._scan.bitmap or to_bitmap(partitions)
-        count, allowance = min(self._limit + 2, _NAMES_MIN), _ROW_COST * min(len(partitions), STEPS // 4)
+        is_single = len(partitions) == 1
+        count = _NAMES_SINGLE_MAX if is_single else min((self._shared_limit or self._limit) + 2, _NAMES_FIRST_MAX)
+        allowance = _ROW_COST * min(len(partitions), STEPS // 4)
+        covered = examined = 0
         start, end = self._registers.gaps.narrow(partitions, start, end, self._reverse)
         while start < end:
             if allowance + 4 * _ROW_COST * len(self.rows) < 0:
@@ -106,12 +111,22 @@ class PageReader:
             if found is None:
                 return None
             keys, start, end = found
+            if is_single and start < end:
+                return None
             wanted = rows_within(bitmap, keys)
             for key in wanted:
                 if more := self._add(key, EMPTY_KEY_STATE):
                     return more
             allowance -= len(keys) + _ROW_COST * len(wanted)
             count = min(2 * count, _NAMES_MAX)
+            covered, examined = covered + len(keys), examined + len(wanted)
+            # If some of these keys are deleted, those of other partitions probably are too, and must not count.
+            if self._shared_limit and examined == len(self.rows) and start < end:
+                if covered > self._shared_limit:
+                    # mark: scan-reaches-shared-limit
+                    self._reached = keys[-1][2 + len(self._store) :]
+                    return m.MORE_AFTER_CURSOR
+                count = min(count, self._shared_limit - covered + 2)
         return m.NO_MORE
 
     def _read_by_partition(self, start: bytes, end: bytes) -> int:
@@ -143,20 +158,6 @@ class PageReader:
         if scan.before:
             end = min(end, scan.before.encode())
         return self._store + start, self._store + end
-
-    def _few_rows(self, start: bytes, end: bytes) -> list[tuple[bytes, KeyState]] | None:
-        """Read the whole range at once if it is a short prefix scan of one partition; otherwise return None.
-
-        A range with a known run of tombstones also gives None, because the general path skips those runs (R96).
-        """
-        partitions: list[int] = self._scan.partitions
-        if len(partitions) != 1 or not self._scan.prefix or start >= end:
-            return None
-        prefix = partitions[0].to_bytes(2, "big")
-        gaps = self._registers.gaps.partitions.get(prefix)
-        if gaps is not None and gaps.touches(prefix + start, prefix + end):
-            return None
-        return self._scans.few_rows(prefix + start, prefix + end)
 
     def _heads(self, reading: LiveRows, start: bytes, end: bytes) -> _Heads:
         """Yield the first position at which a partition may have a key, and then its rows, large ones as empty."""

@@ -122,15 +122,6 @@ class RowScans:
         keys = [] if rowless is None else [key for key in rowless if start <= key < end]
         return _with(scan, sorted(keys, reverse=reverse), reverse) if keys else scan
 
-    def few_rows(self, start: bytes, end: bytes) -> list[tuple[bytes, KeyState]] | None:
-        """Return the rows with start <= key < end as a list, or None if the caller must use the slower `rows`.
-
-        The result is None if the range has many rows, or if pending writes or separately stored changes may affect it.
-        """
-        if self._arriving or self._deltas.held or start[:2] in self.rowless:
-            return None
-        return self._engine.few_rows(start, end)
-
     def keys_by_name(
         self, start: bytes, end: bytes, reverse: bool, count: int
     ) -> tuple[list[bytes], bytes, bytes] | None:

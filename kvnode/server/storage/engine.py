@@ -26,8 +26,6 @@ from kvnode.server.storage.snapshot import Snapshot
 
 BACKLOG_BYTES_MAX: Final = 64 << 20
 """Maximum bytes queued for the disk before writes are rejected. At 100 MB/s this is more than half a second of work."""
-FEW_ROWS_MAX: Final = 32
-"""Maximum number of rows that `Engine.few_rows` returns."""
 
 
 class Footprint(NamedTuple):
@@ -125,12 +123,6 @@ class Engine(Protocol):
         """Lazily yield the rows with start <= key < end, in key order or its reverse, from one snapshot.
 
         Close the generator if you do not exhaust it. Raises DamagedRow if a row is corrupt.
-        """
-
-    def few_rows(self, start: bytes, end: bytes) -> list[tuple[bytes, KeyState]] | None:
-        """Return the rows with start <= key < end as a list, which is cheaper than `scan`, or None if there are many.
-
-        The result is None for more than `FEW_ROWS_MAX` rows, and may be None if they are large or were removed.
         """
 
     def keys_by_name(self, start: bytes, end: bytes, reverse: bool, count: int) -> list[bytes] | None:

@@ -27,14 +27,13 @@ from typing import Final, TypeVar
 from kvnode.core.model.record import KeyState
 from kvnode.server.storage import name_codec
 from kvnode.server.storage.database import Database
-from kvnode.server.storage.engine import FEW_ROWS_MAX
 from kvnode.server.storage.group_commit import Callback, Group, GroupCommitter
 from kvnode.server.storage.log_files import WITNESS, LogFolder
 from kvnode.server.storage.log_format import CHECKPOINT_KEY, Checkpoint, Rows, record_at
 from kvnode.server.storage.log_writer import LogWriter
 from kvnode.server.storage.name_index import NameIndex
 from kvnode.server.storage.pending_rows import Item, PendingRows, overlay
-from kvnode.server.storage.row_codec import decode, with_checksum
+from kvnode.server.storage.row_codec import decode, decode_content, with_checksum
 from kvnode.server.storage.snapshot import FrozenRows
 from kvnode.server.storage.worker import Worker
 
@@ -47,11 +46,6 @@ keys pauses the event loop for up to 8 ms.
 SLICE_ROWS: Final = 256
 _SLICE_BYTES: Final = 512 * 1024
 """Maximum bytes that a checkpoint writes per event-loop iteration, which takes about half a millisecond."""
-_FEW_BYTES_MAX: Final = 64 * 1024
-"""Total size of rows above which `few_rows` gives up and returns None.
-
-The caller then reads the same rows again with a scan, so this limit bounds the wasted work.
-"""
 _OVERFLOW: Final = 1.5
 _RETRY_S: Final = 0.02
 _BEHIND_S: Final = 1.0
@@ -176,18 +170,25 @@ class LoggedRows:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the row of `key` with its checksum, or None."""
-        rows = self._current.rows
-        if key not in rows:
-            rows = self._previous.rows
-            if key not in rows:
-                return self._database.get(key)
+        rows = self._pending(key)
+        if rows is None:
+            return self._database.get(key)
         row = rows[key]
         return None if row is None else with_checksum(key, row)
 
     def load(self, key: bytes) -> KeyState | None:
         """Return the state stored under `key`, or None. Raises DamagedRow if the row is corrupt."""
-        row = self.get(key)
-        return None if row is None else decode(key, row)
+        rows = self._pending(key)
+        row = self._database.get(key) if rows is None else rows[key]
+        if row is None:
+            return None
+        return decode(key, row) if rows is None else decode_content(key, row, len(row))
+
+    def _pending(self, key: bytes) -> Rows | None:
+        """Return the rows of the newest log segment that has `key`, if any has."""
+        if key in self._current.rows:
+            return self._current.rows
+        return self._previous.rows if key in self._previous.rows else None
 
     def scan(
         self, start: bytes, end: bytes, reverse: bool, convert: Callable[[bytes, bytes], T]
@@ -212,37 +213,6 @@ class LoggedRows:
                 previous.release(older)
             if newer is not None:
                 current.release(newer)
-
-    def few_rows(self, start: bytes, end: bytes) -> list[tuple[bytes, KeyState]] | None:
-        """Return the rows with start <= key < end in key order, or None if there are too many or they are large."""
-        older, newer = (
-            self._previous.few_keys(start, end, FEW_ROWS_MAX),
-            self._current.few_keys(start, end, FEW_ROWS_MAX),
-        )
-        if older is None or newer is None:
-            return None
-        pending = {key: self._previous.rows[key] for key in older}
-        for key in newer:
-            pending[key] = self._current.rows[key]
-        found: dict[bytes, bytes] = {}
-        size_bytes = 0
-        stored = self._database.scan(start, end, False)
-        for key, row in stored:
-            if row is not None:
-                found[key] = row
-                size_bytes += len(row)
-            if len(found) > FEW_ROWS_MAX or size_bytes > _FEW_BYTES_MAX:
-                stored.close()
-                return None
-        for key, row in pending.items():
-            if row is None:
-                found.pop(key, None)
-                continue
-            size_bytes += len(row)
-            if size_bytes > _FEW_BYTES_MAX:
-                return None
-            found[key] = with_checksum(key, row)
-        return [(key, decode(key, found[key])) for key in sorted(found)] if len(found) <= FEW_ROWS_MAX else None
 
     def keys_by_name(self, start: bytes, end: bytes, reverse: bool, count: int) -> list[bytes] | None:
         """Return the first `count` row keys with start <= name < end, as `Engine.keys_by_name` does."""

@@ -17,7 +17,7 @@ from collections.abc import Callable, Generator
 
 from kvnode.core.model.record import KeyState
 from kvnode.server.storage import name_codec, row_codec, row_delta
-from kvnode.server.storage.engine import FEW_ROWS_MAX, Footprint
+from kvnode.server.storage.engine import Footprint
 from kvnode.server.storage.group_commit import Callback, Group, GroupCommitter
 from kvnode.server.storage.snapshot import Snapshot
 
@@ -122,11 +122,6 @@ class MemoryEngine:
         """Yield the rows with start <= key < end, in key order or its reverse, from a snapshot taken at the call."""
         rows = self._snapshot(start, min(end, row_codec.META_PREFIX))
         return ((key, row_codec.decode(key, row)) for key, row in (reversed(rows) if reverse else rows))
-
-    def few_rows(self, start: bytes, end: bytes) -> list[tuple[bytes, KeyState]] | None:
-        """Return the rows with start <= key < end, or None if there are more than `FEW_ROWS_MAX`."""
-        is_short = bisect_left(self.disk.keys, end) - bisect_left(self.disk.keys, start) <= FEW_ROWS_MAX
-        return list(self.scan(start, end)) if is_short else None
 
     def keys_by_name(self, start: bytes, end: bytes, reverse: bool, count: int) -> list[bytes] | None:
         """Return the first `count` row keys with start <= name < end, by name or in reverse."""

@@ -1,8 +1,8 @@
 """The rows of one log segment that are not yet in RocksDB, with snapshots for scans.
 
 A write costs one dictionary update. Keys are sorted in steps, because sorting a whole segment would pause the event
-loop for tens of milliseconds. A row's checksum is computed only when the row is read or moved to RocksDB, so a row that
-is overwritten before then never needs one.
+loop for tens of milliseconds. A row's checksum is computed only when the row is scanned or moved to RocksDB, so a row
+that is overwritten before then never needs one.
 """
 
 from __future__ import annotations
@@ -116,15 +116,6 @@ class PendingRows:
         self._sort()
         at: int = bisect_left(self._keys, start, self._dropped)
         return at < len(self._keys) and self._keys[at] < end
-
-    def few_keys(self, start: bytes, end: bytes, keys_max: int) -> list[bytes] | None:
-        """Return the sorted keys with start <= key < end, or None if there are more than `keys_max`."""
-        if not self.rows:
-            return []
-        self._sort()
-        at: int = bisect_left(self._keys, start, self._dropped)
-        stop: int = bisect_left(self._keys, end, at, min(len(self._keys), at + keys_max + 1))
-        return self._keys[at:stop] if stop - at <= keys_max else None
 
     def first_entries(self, start: bytes, end: bytes, reverse: bool, count: int) -> list[bytes] | None:
         """Return the first or, with `reverse`, the last `count` name index entries with start <= entry < end.

@@ -80,7 +80,7 @@ class RocksEngine:
         self._rows.before_append = self.space.check
         self.load, self.put, self.remove = self._rows.load, groups.put, groups.remove
         self.put_meta, self.remove_meta = groups.put_meta, groups.remove_meta
-        self.few_rows, self.may_have_rows = self._rows.few_rows, self._rows.may_have_rows
+        self.may_have_rows = self._rows.may_have_rows
         self._scans: WeakSet[Generator[Any, None, None] | Snapshot] = WeakSet()
         self._closed = False
         self.keys_by_name = self._rows.keys_by_name

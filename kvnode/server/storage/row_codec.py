@@ -39,10 +39,10 @@ No row key has this prefix, because a row key starts with its partition number, 
 """
 
 _crc32c: Final = crc32c
-_JOINED_BYTES_MAX: Final = 4096
+_JOINED_BYTES_MAX: Final = 440
 """Maximum size of a row that is concatenated with its key to compute their checksum.
 
-Up to this size, the copy and one CRC call are cheaper than two CRC calls.
+Up to this size, the copy fits Python's allocator for small objects, and is cheaper than another CRC call.
 """
 _HEAD: Final = struct.Struct(">BB5I")
 _CRC: Final = struct.Struct(">I")
@@ -86,7 +86,11 @@ def _checksum(key: bytes, unchecked: bytes) -> int:
 
 def has_checksum(key: bytes, row: bytes) -> bool:
     """Return whether a row ends in the correct checksum."""
-    return row == with_checksum(key, row[:-_CRC_BYTES])
+    end = len(row) - _CRC_BYTES
+    if end <= _JOINED_BYTES_MAX:
+        return end >= 0 and _checksum(key, row[:end]) == read_u32(row, end)
+    # Two CRCs are equal exactly if they are equal after the same further bytes, so the row needs no copy.
+    return _checksum(key, row) == _crc32c(row[end:], read_u32(row, end))
 
 
 def content(state: KeyState) -> bytes:
@@ -122,6 +126,11 @@ def content(state: KeyState) -> bytes:
 def decode(key: bytes, row: bytes) -> KeyState:
     """Decode a row into a key's state. Raises DamagedRow unless `encode` produced the row for this key."""
     _check_crc(key, row, _ROW_BYTES_MIN)
+    return decode_content(key, row, len(row) - _CRC_BYTES)
+
+
+def decode_content(key: bytes, row: bytes, end: int) -> KeyState:
+    """Decode `row[:end]`, which is a row without its checksum. Raises DamagedRow if it is malformed."""
     form, flags = row[0], row[1]
     accepted_bytes, accepted_dedup = read_u32(row, 2), read_u32(row, 6)
     committed_bytes, committed_dedup, overlay_bytes = read_u32(row, 10), read_u32(row, 14), read_u32(row, 18)
@@ -133,14 +142,14 @@ def decode(key: bytes, row: bytes) -> KeyState:
     accepted_at = anchor_at + (_ANCHOR_BYTES if flags & _ANCHORED else 0)
     committed_at = accepted_at + accepted_bytes + accepted_dedup
     overlay_at = committed_at + committed_bytes + committed_dedup
-    if overlay_at + overlay_bytes + _CRC_BYTES != len(row):
+    if overlay_at + overlay_bytes != end:
         raise_damaged(key, f"has {len(row)} bytes, which does not match its header")
     promised = Ballot(row[_HEAD_BYTES:promised_end])
     accepted_ballot = Ballot(row[promised_end:accepted_end])
     committed_ballot = Ballot(row[accepted_end:anchor_at])
     accepted = _record(row, accepted_at, accepted_bytes, committed_at) if committed_at > accepted_at else NO_RECORD
     committed = _record(row, committed_at, committed_bytes, overlay_at) if overlay_at > committed_at else NO_RECORD
-    overlay = Entry(row[overlay_at:-_CRC_BYTES]) if overlay_bytes else NO_ENTRY
+    overlay = Entry(row[overlay_at:end]) if overlay_bytes else NO_ENTRY
     anchored_ms = _ANCHOR.unpack_from(row, anchor_at)[0] if flags & _ANCHORED else 0
     is_settled = flags & _SETTLED != 0
     return KeyState(promised, accepted_ballot, accepted, committed_ballot, committed, overlay, is_settled, anchored_ms)
@@ -182,7 +191,7 @@ def decode_meta(key: bytes, row: bytes) -> bytes:
 def _check_crc(key: bytes, row: bytes, bytes_min: int) -> None:
     if len(row) < bytes_min:
         raise_damaged(key, f"has {len(row)} bytes and needs at least {bytes_min}")
-    if _checksum(key, row[:-_CRC_BYTES]) != read_u32(row, len(row) - _CRC_BYTES):
+    if not has_checksum(key, row):
         raise_damaged(key, "fails its CRC32C check")
 
 

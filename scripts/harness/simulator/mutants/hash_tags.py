@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from kvclient.net.router import Router
 from kvnode.core import store_record
-from kvnode.core.model.record import KeyState
 from kvnode.server.cluster import view
 from kvnode.server.coordinator.page import PageReader
 from kvnode.server.coordinator.scan import Scans
@@ -14,14 +13,8 @@ from scripts.harness.simulator.patching import Patcher
 
 def reverse_scan_reads_partitions_forwards(patch: Patcher) -> None:
     """Merge the partitions in descending order, but read each in ascending order."""
-    few_rows = PageReader._few_rows
-
-    def forwards(reader: PageReader, start: bytes, end: bytes) -> list[tuple[bytes, KeyState]] | None:
-        rows = few_rows(reader, start, end)
-        return rows[::-1] if rows and reader._reverse else rows
-
     patch.setattr(LiveRows, "rows_reversed", LiveRows.rows)
-    patch.setattr(PageReader, "_few_rows", forwards)
+    patch.setattr(PageReader, "_read_by_name", lambda reader, start, end: None)
 
 
 def nodes_hash_whole_keys(patch: Patcher) -> None:

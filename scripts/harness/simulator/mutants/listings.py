@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvclient.ops.scan_reader import ScanReader, _Stream
 from kvnode.server import messages as m
+from kvnode.server.coordinator.page import PageReader
 from kvnode.server.coordinator.partition_sets import PartitionSets
 from kvnode.server.replica.gaps import Gaps, is_deleted
 from kvnode.server.replica.row_scans import RowScans
@@ -42,6 +43,17 @@ def checked_bitmap_outlives_its_ring(patch: Patcher) -> None:
         return are_local(sets, scan)
 
     patch.setattr(PartitionSets, "are_local", mutated)
+
+
+def a_shared_limit_ends_the_listing(patch: Patcher) -> None:
+    """Report that no keys follow a page that has reached a shared limit."""
+    read = PageReader.read
+
+    def mutated(reader: PageReader) -> int:
+        more = read(reader)
+        return m.NO_MORE if reader._shared_limit and more == m.MORE_AFTER_CURSOR else more
+
+    patch.setattr(PageReader, "read", mutated)
 
 
 def any_quorum_after_eventual_writes(patch: Patcher) -> None:

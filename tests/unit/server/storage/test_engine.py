@@ -115,21 +115,7 @@ async def test_interleaved_scans_keep_their_own_bounds_and_order(engine: Engine,
     for (start, end, reverse), first, scan in zip(asked, firsts, scans, strict=True):
         expected = sorted((row for row in rows if key(start, 1) <= row[0] < key(end, 1)), reverse=reverse)
         assert engine.may_have_rows(key(start, 1), key(end, 1)) == bool(expected)
-        assert engine.few_rows(key(start, 1), key(end, 1)) == sorted(expected)
         assert first + list(scan) == expected
-
-
-@pytest.mark.parametrize("stored", [0, 20, 40])
-async def test_a_range_is_read_as_a_list_only_while_it_is_short(engine: Engine, stored: int) -> None:
-    await put_all(engine, stored, 1)
-    done = asyncio.Event()
-    engine.checkpoint(done.set)
-    await done.wait()
-    for i in range(stored, 40):
-        engine.put(key(i, 1), key_state(i), sync=True, callback=None)
-    await written(engine)
-    assert engine.few_rows(key(1, 1), key(33, 1)) == [(key(i, 1), key_state(i)) for i in range(1, 33)]
-    assert engine.few_rows(key(1, 1), key(34, 1)) is None
 
 
 async def test_a_scan_does_not_see_writes_made_after_its_first_row(engine: Engine) -> None:

@@ -69,6 +69,17 @@ def test_trailing_bytes_are_refused(key_state: KeyState, more: bytes) -> None:
         row_codec.decode(KEY, row_codec.encode(KEY, key_state) + more)
 
 
+def test_rows_of_every_size_have_the_same_checksum_and_detect_damage() -> None:
+    """Long rows are checked without a copy."""
+    for size in range(600):
+        row = row_codec.with_checksum(KEY, unchecked := b"v" * size)
+        assert row[size:] == crc32c(KEY + unchecked).to_bytes(4, "big")
+        assert row_codec.has_checksum(KEY, row)
+        assert not row_codec.has_checksum(KEY + b"x", row)
+        for at in (0, size // 2, size, size + 3):
+            assert not row_codec.has_checksum(KEY, row[:at] + bytes([row[at] ^ 1]) + row[at + 1 :])
+
+
 @pytest.mark.parametrize("key_state", SOME)
 def test_any_flipped_bit_is_caught_by_the_checksum(key_state: KeyState) -> None:
     """R46."""
