@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from kvclient.net.hedging import CHECK_S, TRANSACTION, WRITE, Hedging, Outlier
+from kvclient.net.hedging import CHECK_S, TRANSACTION, Hedging, Outlier
 from kvclient.net.replies import Late
 from kvclient.net.request_table import RequestTable
 
@@ -79,10 +79,12 @@ class HedgeTimer:
             self._is_running = True
             if entry.is_reported or is_transferring:
                 continue
-            delay_s = policy.delays_s[WRITE if is_leaving and entry.hedge == TRANSACTION else entry.hedge]
+            delay_s = policy.delays_s[entry.hedge]
+            if entry.hedge == TRANSACTION:
+                delay_s = min(delay_s, entry.deadline_s - self._loop.time())
             if entry.waited_s < delay_s:
                 entry.waited_s += CHECK_S
-            elif is_leaving or (number not in requests.large and policy.spend()):
+            elif is_leaving or (entry.hedge != TRANSACTION and number not in requests.large and policy.spend()):
                 future, entry.future, entry.is_reported = entry.future, self._loop.create_future(), True
                 future.set_result(Late(entry))
         if self._is_running:

@@ -22,6 +22,10 @@ It is used for requests that must not be repeated, or that are expected to wait.
 READ: Final = 1
 WRITE: Final = 2
 TRANSACTION: Final = 3
+"""A multi-key transaction, which is hedged only from an avoided node.
+
+On a healthy node it is slow because of its size, a queue or a lock, and a second coordinator would add to that load.
+"""
 
 CHECK_S: Final = 0.01
 """Interval at which a connection with pending requests looks for overdue ones."""
@@ -30,11 +34,8 @@ DELAY_S_MAX: Final = 1.0
 DELAY_S_INITIAL: Final = 0.5
 """The delay before a request is hedged. It applies only until some node has `SAMPLES_MIN` latency samples."""
 SAMPLES_MIN: Final = 8
-TRANSACTION_FACTOR: Final = 8
-"""The hedging delay of a transaction, as a multiple of that of a write.
-
-It is longer because a transaction takes several rounds and may wait for locks.
-"""
+TRANSACTION_DELAY_S: Final = 2.5
+"""A transaction is overdue after this long, or after half of its timeout, when it has left a busy node's queue."""
 READ_TRIPS: Final = 2
 """For a client with a zone, the minimum delay before a read is hedged, in round trips to the farthest node."""
 WRITE_TRIPS: Final = 4
@@ -89,7 +90,7 @@ class Hedging:
     """One client's hedging delays and budget, shared by its connections."""
 
     def __init__(self) -> None:
-        self.delays_s = [DELAY_S_INITIAL] * (TRANSACTION + 1)
+        self.delays_s = [DELAY_S_INITIAL] * TRANSACTION + [TRANSACTION_DELAY_S]
         """The seconds after which a request is overdue and may be hedged, indexed by READ, WRITE or TRANSACTION."""
         self.requests = 0
         """Number of requests sent since the hedging budget was last updated. Each one earns a fraction of a hedge."""
@@ -102,7 +103,11 @@ class Hedging:
         """Recompute the delays from the latencies of all nodes."""
         read_s = max(_delay_s(reads), min(DELAY_S_MAX, READ_TRIPS * self.distance_s))
         write_s = max(_delay_s(writes), min(DELAY_S_MAX, WRITE_TRIPS * self.distance_s))
-        self.delays_s = [DELAY_S_INITIAL, read_s, write_s, min(DELAY_S_MAX, TRANSACTION_FACTOR * write_s)]
+        self.delays_s = [DELAY_S_INITIAL, read_s, write_s, TRANSACTION_DELAY_S]
+
+    def note_overload(self) -> None:
+        """Empty the budget after a rejection for overload. Hedges would add to the load that delays the replies."""
+        self._budget, self.requests = 0.0, 0
 
     def spend(self) -> bool:
         """Charge one hedged request to the budget. Return False if the budget does not allow another."""

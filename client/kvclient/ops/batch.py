@@ -26,6 +26,7 @@ from kvclient.wire.client_messages import (
     GET_MANY_BYTES_MAX,
     GET_MANY_MAX,
     MIN_VERSION_GET_MANY,
+    Failed,
     GetMany,
     ItemReply,
     ItemsReply,
@@ -37,6 +38,8 @@ BYTES_IN_FLIGHT_MAX: Final = 4 * 1024 * 1024
 
 On a slow link, calls would otherwise time out in a queue. A read is assumed to be as large as the last value received.
 """
+_WINDOW_GROWTH: Final = 0.125
+"""Each success allows this many more calls in flight, so an overloaded node rejects about one call in eight."""
 _SHARED_NAME_BYTES_MAX: Final = 512
 _SHARED_VALUE_BYTES_MAX: Final = GET_MANY_BYTES_MAX // 32
 """A read with a longer name or a larger expected value gets a request of its own."""
@@ -78,7 +81,7 @@ class _Pipeline(Generic[Key, Result]):
         """The futures of the `GetMany` requests in flight, each with its reads."""
         self._in_flight = 0
         self._bytes = self._read_bytes = 0
-        self._window = IN_FLIGHT_MAX
+        self._window = float(IN_FLIGHT_MAX)
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()
         self._ended: asyncio.Future[None] = self._loop.create_future()
@@ -194,6 +197,13 @@ class _Pipeline(Generic[Key, Result]):
     def _on_reply(self, key: Key, call: Call[Result], size: int, reply: Reply) -> None:
         if call.is_answer(reply):
             self._end(key, call, size, reply, None)
+        elif isinstance(reply, Failed) and reply.code == Overloaded.code and self._in_flight > 1:
+            error = Overloaded(
+                reply.text
+            )  # its own retries would compete with the batch's new calls until it times out
+            call.abandon(error)
+            self._release(size)
+            self._fail(key, error)
         else:
             self._retry(key, call, size, reply)
 
@@ -219,7 +229,7 @@ class _Pipeline(Generic[Key, Result]):
         sent_bytes = call.size
         try:
             self._results[key] = call.finish(reply) if task is None else task.result()
-            self._window = min(IN_FLIGHT_MAX, self._window + 1)
+            self._window = min(float(IN_FLIGHT_MAX), self._window + _WINDOW_GROWTH)
         except KvError as error:
             self._fail(key, error)
         if call.size != sent_bytes:
@@ -231,7 +241,7 @@ class _Pipeline(Generic[Key, Result]):
 
     def _fail(self, key: Key, error: KvError) -> None:
         if isinstance(error, Overloaded) and self._in_flight:
-            self._window = self._in_flight
+            self._window = float(self._in_flight)
             self._todo.appendleft(key)
         else:
             self._results[key] = error

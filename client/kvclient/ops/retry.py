@@ -57,6 +57,7 @@ from kvclient.ops.mutation import reads_value
 from kvclient.state.series import Series
 from kvclient.wire.client_messages import (
     ADD,
+    ATOMIC,
     PUT,
     Applied,
     Committed,
@@ -77,6 +78,8 @@ DEATHS_MAX = 2
 PAUSE_S = 0.1
 OVERLOAD_PAUSE_S = 0.01
 OVERLOAD_PAUSE_S_MAX = 1.0
+_BYTES_PER_PAUSE = 64 * 1024
+"""The backoff grows with the size of a write, because a node must receive the whole value to reject it."""
 
 T = TypeVar("T")
 Kind = TypeVar("Kind", bound=Message)
@@ -104,8 +107,9 @@ _log = logging.getLogger(__name__)
 class Failover:
     """Chooses the node for each retry of one request, and decides when to give up."""
 
-    def __init__(self, context: ClientContext, name: bytes, deadline_s: float) -> None:
+    def __init__(self, context: ClientContext, name: bytes, deadline_s: float, size_bytes: int = 0) -> None:
         self._context = context
+        self._pause_s = OVERLOAD_PAUSE_S * (1 + size_bytes // _BYTES_PER_PAUSE)
         self._name = name
         self._deadline_s = deadline_s
         self._refusals: dict[str, int] = {}
@@ -134,6 +138,7 @@ class Failover:
             if isinstance(error, Overloaded):
                 self._overloads += 1
                 link.health.overloads += 1
+                link.hedges.policy.note_overload()
                 self._again = link
             else:
                 self._refusals[link.name] = self._refusals.get(link.name, 0) + 1
@@ -181,11 +186,7 @@ class Failover:
             if left_s <= 0:
                 raise self._deadline_error()
             if (again := self._overloaded()) is not None:
-                pause_s = min(OVERLOAD_PAUSE_S_MAX, OVERLOAD_PAUSE_S * 4 ** min(self._overloads, OVERLOADS_MAX))
-                pause_s *= 0.5 + runtime.fraction()
-                if 2 * pause_s > left_s and not self.retry_until_deadline and self._last is not None:
-                    raise self._last  # a retry this close to the deadline would risk an unknown outcome
-                await asyncio.sleep(min(left_s, pause_s))
+                await self._back_off(left_s)
                 self._again = None
                 if again.is_usable:
                     return again
@@ -200,6 +201,16 @@ class Failover:
             else:
                 await asyncio.sleep(min(left_s, PAUSE_S * (0.5 + runtime.fraction() / 2)))
                 paused = True
+
+    async def _back_off(self, left_s: float) -> None:
+        """Pause after a rejection for overload. Raises it if a retry that late would risk an unknown outcome."""
+        pause_s = min(OVERLOAD_PAUSE_S_MAX, self._pause_s * 4 ** min(self._overloads, OVERLOADS_MAX))
+        pause_s *= 0.5 + runtime.fraction()
+        has_time = 2 * pause_s <= left_s
+        if has_time or self.retry_until_deadline:
+            await asyncio.sleep(min(left_s, pause_s))  # meanwhile, an overdue attempt may be rejected too
+        if not (has_time or self.retry_until_deadline) and self._last is not None:
+            raise self._last
 
     def _overloaded(self) -> NodeConnection | None:
         again = self._again
@@ -433,7 +444,7 @@ class WriteRetryLoop:
                     chosen = await failover.race(self._next_link(reply), self._on_earlier)
                     if isinstance(chosen, Won):
                         return cast(Kind, self._answered(*chosen))
-                    link, sending = chosen, self._send(chosen)
+                    link, sending = chosen, self._send(chosen, is_same_attempt=self._was_only_shed(reply))
                 result = await failover.race(sending, self._on_earlier)
             except KvError as error:
                 if (won := await failover.wait_for_earlier(self._on_earlier)) is not None:
@@ -458,7 +469,7 @@ class WriteRetryLoop:
         return reply
 
     def __post_init__(self) -> None:
-        self._failover = Failover(self.context, self.message.name, self.deadline_s)
+        self._failover = Failover(self.context, self.message.name, self.deadline_s, len(self.message.content))
 
     @property
     def _is_in_doubt(self) -> bool:
@@ -479,11 +490,22 @@ class WriteRetryLoop:
                 await asyncio.sleep(min(PAUSE_S, self.deadline_s - self.context.loop.time()))
         return await self._failover.next()
 
-    def _send(self, link: NodeConnection) -> Awaitable[Reply]:
+    def _was_only_shed(self, reply: Reply) -> bool:
+        """Return whether `reply` rejects a first attempt for overload, so that the retry is a first attempt too (R23).
+
+        A hot key can then reject the retry as not applied, although it has evicted outcomes. A transaction is excluded,
+        because a late rollback of the first attempt would discard the intents of the retry.
+        """
+        message = self.message
+        if not isinstance(message, Mutate) or message.action == ATOMIC or message.attempt > 1 or self._is_in_doubt:
+            return False
+        return isinstance(reply, Failed) and reply.code == Overloaded.code
+
+    def _send(self, link: NodeConnection, *, is_same_attempt: bool = False) -> Awaitable[Reply]:
         """Send the next attempt to `link`. If that raises Overloaded, `message` still holds the previous attempt."""
         message, may_repeat = copy_for_retry(self.message, self.context, self.deadline_s), self.may_repeat
         if isinstance(message, Mutate):
-            message.attempt += 1
+            message.attempt += 0 if is_same_attempt else 1
             if self.series is not None:
                 message.first_incomplete = self.series.first_incomplete(message.name)
         elif self._lacks_timestamp():
@@ -519,6 +541,7 @@ class WriteRetryLoop:
             return True
         is_rejected = reply is UNSENT or (isinstance(reply, Failed) and reply.outcome == "not applied")
         self.maybe_applied = self.maybe_applied or not is_rejected
+        self._failover.retry_until_deadline = self._is_in_doubt
         return False
 
     def _classify_failure(self, reply: Reply, error: KvError) -> None:

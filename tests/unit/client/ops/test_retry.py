@@ -285,6 +285,39 @@ async def test_overloaded_is_not_retried_while_most_requests_are_rejected(
     assert counts[-1] == 1
 
 
+async def test_a_batch_starts_a_rejected_write_again_as_a_new_operation(cluster: Any, kv: kvclient.Kv) -> None:
+    """With its first deadline, the write would time out behind the batch's later ones."""
+    node = cluster.primary("k")
+    keys = [key for key in map(str, range(30)) if cluster.primary(key) is node]
+    once(node, m.Mutate, "overloaded")
+    await kv.put_many(dict.fromkeys(keys, 1), consistency="strong", raise_errors=True)
+    assert len({request.sequence for request in node.kinds(m.Mutate)}) == len(keys) + 1
+    assert cluster.changes == len(keys)
+
+
+async def test_only_a_transaction_counts_an_attempt_that_was_rejected_for_overload(
+    cluster: Any, kv: kvclient.Kv
+) -> None:
+    """R23"""
+    node = cluster.primary("k")
+    once(node, m.Mutate, "overloaded")
+    await kv.put("k", 1, consistency="strong")
+    once(node, m.Mutate, "invalid-request")
+    once(node, m.Mutate, "overloaded")
+    with pytest.raises(kvclient.InvalidRequest):
+        await kv.transact(dict.fromkeys(("k", "other"), kvclient.Put(2)))
+    assert [request.attempt for request in node.kinds(m.Mutate)] == [1, 1, 1, 2]
+
+
+async def test_a_rejection_for_overload_empties_the_budget_for_hedges(cluster: Any, kv: kvclient.Kv) -> None:
+    """R104"""
+    policy = next(iter(kv._pool.links.values())).hedges.policy
+    assert policy.spend()
+    once(cluster.primary("k"), m.Get, "overloaded")
+    await kv.get("k")
+    assert not policy.spend()
+
+
 # -- the first incomplete sequence (R23)
 
 
