@@ -19,6 +19,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvnode.core.health import DISTANCE_S
+
 MISSED_READS_S: Final = 0.5
 """Seconds for which reads try a node last, after that node has failed to answer several reads in time."""
 
@@ -65,6 +67,11 @@ class HealthTable:
 
         There are several orders, so that equally healthy replicas take turns. A change in any node's rank clears them.
         """
+
+    @property
+    def farthest_s(self) -> float:
+        """The round-trip time to the farthest node, without any delay that load adds."""
+        return DISTANCE_S * max([row.distance for row in self.rows])
 
     def on_epoch(self, nodes: int) -> None:
         """Extend the table to `nodes` rows for a new ring, and clear the cached replica orders."""

@@ -196,13 +196,17 @@ class Peers:
             loopback.send(message)
         return reached
 
-    def is_delayed_by_transfer(self, awaited: int, overdue_s: float) -> bool:
-        """Return whether a large transfer explains why replies are late, so that the caller should keep waiting.
+    def is_delayed_by_links(self, awaited: int, overdue_s: float) -> bool:
+        """Return whether a large transfer or slow links explain why replies are late, so that the caller should wait.
 
         `awaited` is the bitmask of the nodes that have not replied, and `overdue_s` is how late they are. Repeating the
-        request would not help, because the copy would also queue behind the transfer (R103).
+        request would not help, because the copy would be just as slow (R103, R210).
         """
-        return bool(awaited & self.transferring) and overdue_s < self._overdue_s_max
+        if overdue_s >= self._overdue_s_max:
+            return False
+        healthy = awaited & self.up & ~self.health_table.avoided
+        trips_s = [self.round_trip_s(index) for index in self.view.others if healthy >> index & 1]
+        return bool(awaited & self.transferring) or overdue_s < 2 * max(trips_s, default=0.0)
 
     # -- events
 

@@ -158,6 +158,20 @@ class Rpc:
         self.pending |= reached
         return reached
 
+    def send_also(self, index: int, until_s: float, message: m.Message) -> None:
+        """Send the current request to one more node, and await all outstanding replies until `until_s`."""
+        self.keep_waiting(index, until_s)
+        if not self._rpcs.peers.send((index,), message):
+            self.on_no_reply(index, UNSENT)
+
+    def keep_waiting(self, index: int, until_s: float) -> None:
+        """Await the reply of node `index` until `until_s`, although it has just counted as EXPIRED.
+
+        A link loses no message while it is open, so a slow node would only be slowed further by a second request.
+        """
+        self.pending |= 1 << index
+        self.until_s = until_s
+
     def renew(self, until_s: float) -> None:
         """Prepare this RPC for a new request with the deadline `until_s`, and drop replies to earlier requests.
 
@@ -359,10 +373,10 @@ class RpcTable:
     def tick(self, now_s: float) -> None:
         """Time out the RPCs whose deadline has passed.
 
-        A background RPC, which serves no client, does not time out while a large message delays its replies.
+        A background RPC, which serves no client, does not time out while the links explain the delay.
         """
         for rpc in [late for late in self.open.values() if late.until_s < now_s]:
-            if rpc.owner is not None or not self.peers.is_delayed_by_transfer(rpc.pending, now_s - rpc.until_s):
+            if rpc.owner is not None or not self.peers.is_delayed_by_links(rpc.pending, now_s - rpc.until_s):
                 rpc.expire()
         self.batcher.tick()
 

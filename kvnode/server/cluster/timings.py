@@ -115,13 +115,15 @@ transaction. To avoid aborting a slow transaction again and again, the wait doub
 INTENT_DOUBLINGS_MAX: Final = 5
 INTENT_WAIT_S: Final = 1.0
 """Maximum time that an eventually consistent read or write waits for a transaction to release its lock on the key."""
-TXN_REPLY_S: Final = 0.5
-"""How long a coordinator waits for the reply to a transaction step before it sends the step again.
+TXN_CHECK_S: Final = 0.5
+"""Interval at which a node checks the health of a replica that has not answered a transaction step (R210)."""
+TXN_DEGRADED_S: Final = 2.0
+"""How long a step waits for a replica that is degraded but responsive, before it also goes to another one.
 
-If the replica has become unhealthy, the step goes to the next replica instead (R102).
+Under load, nodes take turns at being degraded, and two replicas that run the same step preempt each other.
 """
-TXN_STATUS_S: Final = 2.0
-"""Total time allowed for querying a transaction's status."""
+TXN_STEP_S: Final = 10.0
+"""Time allowed for one step that has no client's deadline: a status query, or the resolution of one intent."""
 TXN_LAST_QUERY_MS: Final = 1000
 """How long after a transaction's deadline a node may still ask whether the transaction committed.
 
@@ -129,7 +131,7 @@ The query goes to the transaction's primary key, which records the outcome.
 """
 
 assert INTENT_GRACE_S * 2**INTENT_DOUBLINGS_MAX < INTENT_WAIT_S, "an abandoned intent must be resolved within the wait"
-assert 2 * TXN_REPLY_S <= TXN_STATUS_S, "a query must be able to try a second replica"
+assert TXN_CHECK_S < TXN_DEGRADED_S < TXN_STEP_S / 2, "a query must be able to try a second replica"
 assert TXN_LAST_QUERY_MS < KEEP_AFTER_DEADLINE_MS, "the primary must still have the outcome"
 
 # -- changes of membership and store settings
@@ -142,7 +144,7 @@ HURRIED_REPORT_S: Final = 0.4
 The wait is short so that `kvnode status` stays fast.
 """
 FENCED_S: Final = 4.0
-"""How long a change of a store's type waits for all nodes to report that the store is empty (R121).
+"""How long each step of a change of a store's type waits for all nodes to report that the store is empty (R121).
 
 The store's writes are blocked meanwhile. After this time, the change is rejected and they are unblocked.
 """

@@ -38,6 +38,7 @@ from kvnode.server.coordinator.eventual.quorum_reads import QuorumReads
 from kvnode.server.coordinator.explain import Explanations
 from kvnode.server.coordinator.request import LARGE_BYTES, ForwardLink, Request, RequestHandlers
 from kvnode.server.coordinator.scheduling.backlog import TEXT, Backlog
+from kvnode.server.coordinator.scheduling.window import WEIGHT_BYTES, AnyWrite, Windows
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.coordinator.txn.two_phase_commit import Transactions
 from kvnode.server.coordinator.validation import BadField, Edits, is_token_counter
@@ -80,6 +81,7 @@ class Admission:
         transactions: Transactions,
         explanations: Explanations,
         backlog: Backlog,
+        windows: Windows,
         statistics: Statistics,
         runtime: Runtime,
         limits: Limits,
@@ -102,6 +104,7 @@ class Admission:
         self._transactions = transactions
         self._explanations = explanations
         self._backlog = backlog
+        self._windows = windows
         self._statistics = statistics
         self._clock, self._rng = runtime.clock, runtime.rng
         self._monotonic_s = runtime.clock.monotonic_s
@@ -188,8 +191,8 @@ class Admission:
     def begin(self, request: Request, message: Any) -> None:
         """Start an admitted request, or forward it if this node is not a replica of its key.
 
-        This is called again for a request that had to wait, either for room in its store or for a change of the store's
-        settings.
+        This is called again for a request that had to wait: for room in its store, for a change of the store's
+        settings, or for a place in a window.
         """
         path = _PATHS.get(type(message))
         try:
@@ -232,8 +235,21 @@ class Admission:
 
         If the result is False, the request has been rejected, or it will be started again after a wait.
         """
+        if self._windows.is_resumed(request):  # the budgets have counted it before its wait
+            return True
         timeout_s = _timeout_s(message, self._batcher.now_ms())
         return self._budgets.admit(request, placement, message, timeout_s, self.begin)
+
+    def _has_place(self, request: Request, write: AnyWrite) -> bool:
+        """Return whether the write of a large value may run now. If not, it waits or has been rejected (R209)."""
+        request.weigh(write.content)
+        self._fence.check(write.name)  # a write that the fence holds must not occupy a place
+        window = self._windows.values
+        if not window.admits(request):
+            window.wait(request, write, partial(self.begin, request, write))
+            return False
+        request.on_end = partial(window.leave, window.enter(write, 1 + len(write.content) // WEIGHT_BYTES))
+        return True
 
     def _hold(self, request: Request, message: Any, reason: str) -> None:
         """Retry a request shortly, because its store is blocked while its settings change (R121).
@@ -325,13 +341,15 @@ class Admission:
         is_unchecked = self._peers.view.has_budgets and action == m.ATOMIC and not placement.store.bytes_max
         if is_unchecked and not self._fits_budget(request, placement, mutate):
             return
-        request.open_writes = self._fence.admit(name)
         is_plain = action in (m.PUT, m.PUT_KEEP_TTL, m.TOUCH) and check == CHECK_NONE
         request.kind = "strong put" if is_plain else _ACTIONS.get(action, "first-write")
         if action == m.ATOMIC:
             request.weigh(content)
-            self._transactions.begin(request, mutate)
+            self._transactions.begin(request, mutate, self.begin)
             return
+        if len(content) > LARGE_BYTES and not self._has_place(request, mutate):
+            return
+        request.open_writes = self._fence.admit(name)
         steps = self._edits.parse(placement, name, action, check, etag, content, ttl_ms, issued_at_ms)
         if not 0 <= w <= 1 or self._counts.grown:
             w = self._copies("w", w, placement)
@@ -341,7 +359,6 @@ class Admission:
             callback = self._contention.advising(request.link, key, callback)
         operation = Operation(steps, series, sequence, attempt, first_incomplete, issued_at_ms, deadline_ms, callback)
         operation.min_replies = placement.voters.min_replies(w)
-        request.weigh(content)
         self._strong.submit(key, placement, operation)
 
     def _check_times(self, issued_at_ms: int, deadline_ms: int) -> None:
@@ -354,11 +371,12 @@ class Admission:
 
     def _write(self, request: Request, placement: Placement, message: m.Write) -> None:
         name, content, ttl_ms, timestamp = message.name, message.content, message.ttl_ms, message.stamp
+        if len(content) > LARGE_BYTES and not self._has_place(request, message):
+            return
         request.open_writes = self._fence.admit(name)
         write = self._eventual_write(request, placement, name, message.timeout_ms, message.w, message.token)
         self._edits.check_content(content, ttl_ms)
         write.content, write.ttl_ms = content, ttl_ms
-        request.weigh(content)
         if is_token_counter(name):
             self._write_token_counter(request, placement, message)
         elif not placement.is_local:
@@ -390,6 +408,8 @@ class Admission:
         self._strong.submit(placement.prefix + message.name, placement, operation)
 
     def _merge(self, request: Request, placement: Placement, merge: m.Merge) -> None:
+        if len(merge.content) > LARGE_BYTES and not self._has_place(request, merge):
+            return
         request.open_writes = self._fence.admit(merge.name)
         deadline_s, w = self._check_eventual(request, placement, merge.timeout_ms, merge.w)
         expires_at_ms = self._clock.wall_ms() + merge.ttl_ms if merge.ttl_ms else 0
@@ -398,7 +418,6 @@ class Admission:
         )
         if merge.action in (m.PUT, m.DELETE) and crdt_op.tag == TAG_COUNTER:
             raise BadField("setting or deleting a counter requires strong consistency")
-        request.weigh(merge.content)
         key = placement.prefix + merge.name
         if not (self._crdts.is_stuck and self._unsynced.merge_elsewhere(request, key, placement, merge)):
             self._crdts.merge(request, key, placement, max(1, w), deadline_s, crdt_op)

@@ -63,6 +63,7 @@ class Request:
         "may_have_effect",
         "number",
         "omits_value",
+        "on_end",
         "open_writes",
         "sample_weight",
         "started_s",
@@ -102,6 +103,8 @@ class Request:
         A change of a store's type waits until the writes that were admitted earlier have finished (R121).
         """
         self._value_bytes = 0
+        self.on_end: Callable[[], None] | None = None
+        """For a request with a large value, a callback that runs after the reply."""
         self.is_open = True
 
     def set_read_flags(self, flags: int) -> None:
@@ -139,6 +142,8 @@ class Request:
         statistics = self.statistics
         if self._value_bytes:
             statistics.value_bytes_in_flight -= self._value_bytes
+            if self.on_end is not None:
+                self.on_end()
         if self.sample_weight:
             statistics.time(self.kind, self.started_s, self.sample_weight)
         traffic = self.traffic

@@ -81,7 +81,7 @@ class BackgroundTasks:
         self.store_changes = StoreChanges(
             rpcs, self.reconfiguration, identities, engine, registers, clock, limits, audit
         )
-        self.txn_recovery = TxnRecovery(view, registers, transactions, identities.own.node_id)
+        self.txn_recovery = TxnRecovery(rpcs.peers, registers, transactions, runtime.clock, identities.own.node_id)
         registers.listeners.append(self.trees.on_change)
         registers.special_listeners += [self.purge.on_change, self.txn_recovery.on_change, self.walker.on_change]
         self.compaction = Compaction(rpcs, engine, self.trees, clock)

@@ -55,6 +55,7 @@ from kvnode.server.coordinator.request import Request, RequestHandlers
 from kvnode.server.coordinator.scan import Scans
 from kvnode.server.coordinator.scheduling.backlog import Backlog
 from kvnode.server.coordinator.scheduling.fair_queue import FairQueue
+from kvnode.server.coordinator.scheduling.window import Windows
 from kvnode.server.coordinator.snapshots import Snapshots
 from kvnode.server.coordinator.status_reply import StatusReplies
 from kvnode.server.coordinator.strong.commits import Commits
@@ -245,7 +246,8 @@ class Node:
             rpcs, registers, ceiling, commits, hints, reads, runtime, limits, self._on_blocked, self.contention
         )
         self.intent_resolver = intent_resolver = IntentResolver(rpcs, registers, strong, runtime, limits)
-        self.transactions = Transactions(rpcs, registers, strong, intent_resolver, runtime, limits)
+        self.windows = Windows(rpcs, strong, limits)
+        self.transactions = Transactions(rpcs, registers, strong, intent_resolver, self.windows, runtime, limits)
         self.recovery = recovery = Recovery(rpcs, registers, strong, commits, runtime)
 
         self.acceptor = acceptor = Acceptor(
@@ -286,7 +288,7 @@ class Node:
         }
         self.admission = Admission(
             rpcs, strong, eventual, self.reads, crdts, self.transactions, Explanations(rpcs, clock), backlog,
-            statistics, runtime, limits, self._authorizer, self.budgets, self.restore_time, keyless,
+            self.windows, statistics, runtime, limits, self._authorizer, self.budgets, self.restore_time, keyless,
         )  # fmt: skip
 
     def _begin_request(self, request: Request, message: Message) -> None:
@@ -390,6 +392,7 @@ class Node:
         self.identities.tick(now_s)
         self.strong.tick(now_s)
         self.rpcs.tick(now_s)
+        self.windows.tick(now_s)
         self.recovery.tick(now_s)
         self.reads.tick(now_s)
         self.eventual.tick(now_s)

@@ -328,8 +328,9 @@ class Reconfiguration:
         if result.kind == APPLIED:
             self._epochs.take(epoch)
             return ""
-        if result.kind == CONFLICT:
-            other = parse_decision(result.body)
+        # Another node may learn the decision first. The round then fails, because its epoch has ended.
+        if result.kind == CONFLICT or self._view.membership.number == epoch.number:
+            other = parse_decision(result.body) if result.kind == CONFLICT else self._view.membership
             self._epochs.take(other)
             return (
                 "" if other == epoch else f"ring {other.number} was decided concurrently: {membership.describe(other)}"

@@ -316,18 +316,18 @@ class StoreChanges:
 
     def _fence_and_drain(self, rpc: Rpc, epoch: Epoch, stores: list[str], wanted: Tables) -> Waiting[Epoch]:
         """Block writes to `stores`, and return an epoch in which they are known to be empty. Raises ChangeRejected."""
-        until_s = self._clock.monotonic_s() + FENCED_S
         for _ in range(2):
             epoch = yield from self._advance(rpc, epoch, epoch.stores._replace(fenced=tuple(stores)))
             try:
-                yield from self._await_empty(rpc, epoch, wanted, until_s)
+                yield from self._await_empty(rpc, epoch, wanted)
             except ChangeRejected:
                 yield from self._lift(rpc, epoch)
                 raise
         return epoch
 
-    def _await_empty(self, rpc: Rpc, epoch: Epoch, wanted: Tables, until_s: float) -> Steps:
+    def _await_empty(self, rpc: Rpc, epoch: Epoch, wanted: Tables) -> Steps:
         """Wait until every node reports that the stores blocked in `epoch` are empty and have no writes in progress."""
+        until_s = self._clock.monotonic_s() + FENCED_S
         while self._view.membership.number <= epoch.number:
             reports = yield from self._gather(rpc, list(epoch.stores.fenced))
             _check_no_data(reports, self._view.store_tables, wanted)

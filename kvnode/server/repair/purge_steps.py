@@ -179,7 +179,7 @@ class PurgeSteps:
         """End the attempts whose replies are overdue."""
         for attempt in [late for late in self._attempts.values() if late.until_s < now_s]:
             pending = attempt.pending
-            if not self._peers.is_delayed_by_transfer(pending, now_s - attempt.until_s):
+            if not self._peers.is_delayed_by_links(pending, now_s - attempt.until_s):
                 self.on_reply(attempt, (pending & -pending).bit_length() - 1, EXPIRED)
 
     def end(self, attempt: Attempt, ending: Ending) -> None:

@@ -5,7 +5,8 @@ module detects them even if no request touches their keys, and lets the replicas
 `kvnode.server.coordinator.txn` performs the recovery.
 
 A key is tracked while it has an intent or a commit record, and is checked every second. At most `_KEYS_MAX` keys are
-tracked. A background scan of the rows finds the others, and those from before a restart.
+tracked. A background scan of the rows finds the others, and those from before a restart. Recovery works on a
+limited number of keys at once, and gives a coordinator that is merely slow the time to finish (R211).
 """
 
 from __future__ import annotations
@@ -15,12 +16,16 @@ from typing import Final
 
 from kvclient.wire.status import TransactionStatus
 from kvnode.core.model.dedup import decode_txn_state, has_txn_state
-from kvnode.core.model.intents import TxnId, TxnState
+from kvnode.core.model.intents import Intent, TxnId, TxnState
 from kvnode.core.model.record import KeyState
 from kvnode.core.model.version import ballot_node_id
-from kvnode.server.cluster.view import Placement, View
+from kvnode.core.txn.participant import restarts
+from kvnode.server.cluster.peers import Peers
+from kvnode.server.cluster.timings import INTENT_DOUBLINGS_MAX, TXN_STEP_S
+from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.txn.two_phase_commit import Transactions
 from kvnode.server.replica.register_cache import Registers
+from kvnode.server.runtime import Clock
 
 _AFTER_S: Final = 1.0
 """Time that a transaction gets to finish before recovery checks it. Most need only a few milliseconds."""
@@ -29,18 +34,27 @@ _STAGGER_S: Final = 2.0
 
 The replicas take turns so that they do not all act at once.
 """
+_PATIENCE_S: Final = 30.0
+"""How long an intent is left to a coordinator that may be running. It doubles with each restart of the transaction."""
+_PATIENCE_PER_KEY_S: Final = 0.005
 _NO_NAMES: Final[frozenset[TxnId]] = frozenset()
 _KEYS_MAX: Final = 65_536
 _CHECKED_MAX: Final = 64
 """Maximum number of keys checked per tick."""
+_RESOLVING_MAX: Final = 256
+"""Recovery pauses while this node is resolving this many intents for other coordinators."""
 
 
 class TxnRecovery:
     """Tracks the keys on this node that hold state of a multi-key transaction, and finishes abandoned transactions."""
 
-    def __init__(self, view: View, registers: Registers, transactions: Transactions, node_id: int) -> None:
+    def __init__(
+        self, peers: Peers, registers: Registers, transactions: Transactions, clock: Clock, node_id: int
+    ) -> None:
         self._node_id = node_id
-        self._view = view
+        self._peers = peers
+        self._view = peers.view
+        self._clock = clock
         self._registers = registers
         self._transactions = transactions
         self._known: dict[bytes, tuple[float, float, frozenset[TxnId]]] = {}
@@ -79,7 +93,7 @@ class TxnRecovery:
         if not self._known:
             return
         for key, (checked_s, since_s, before) in list(islice(self._known.items(), _CHECKED_MAX)):
-            if now_s - checked_s < _AFTER_S:
+            if now_s - checked_s < _AFTER_S or self._is_busy():
                 return
             if self._known.pop(key, None) is None:  # the check of an earlier key has ended its transaction
                 continue
@@ -89,10 +103,13 @@ class TxnRecovery:
                 continue
             still = names & before if before else names
             self._known[key] = now_s, since_s if still else now_s, still or names
-            if still and now_s - since_s >= _AFTER_S + _STAGGER_S * self._turn(key, placement):
-                self._end(key, tail, still)
+            if still:
+                self._end(key, placement, tail, still, now_s - since_s)
             if self._registers.loads.is_full:  # R192
                 return
+
+    def _is_busy(self) -> bool:
+        return self._transactions.recovering_keys + self._transactions.intent_resolver.blocked_keys >= _RESOLVING_MAX
 
     def _turn(self, key: bytes, placement: Placement) -> int:
         """Return this node's turn (0 is first) among the replicas that may finish an abandoned transaction on `key`.
@@ -105,14 +122,32 @@ class TxnRecovery:
             return 0
         return max(1, placement.owners.index(self._view.local))
 
-    def _end(self, key: bytes, tail: TxnState, names: frozenset[TxnId]) -> None:
-        if tail.intent is not None and tail.intent.name in names:
-            self.ended += 1
-            self._transactions.intent_resolver.resolve(key, tail.intent, is_older=False)
-        elif key not in self._transactions.resolved_primaries:
-            self.ended += 1
-            for name in sorted(names.intersection(tail.commit_records)):  # sorted, so that a simulator seed replays
-                self._transactions.resolve_secondaries(key, tail.commit_records[name])
+    def _end(self, key: bytes, placement: Placement, tail: TxnState, names: frozenset[TxnId], age_s: float) -> None:
+        """Resolve the transactions `names`, which were first seen on `key` `age_s` ago, if it is this node's turn."""
+        intent, transactions, turn = tail.intent, self._transactions, self._turn(key, placement)
+        if intent is not None and intent.name in names:
+            if age_s >= _AFTER_S + _STAGGER_S * turn and not self._may_be_running(intent, age_s):
+                self.ended += 1
+                transactions.intent_resolver.resolve(key, intent, is_older=False)
+            return
+        for name in sorted(names.intersection(tail.commit_records)):  # sorted, so that a simulator seed replays
+            record, stagger_s = tail.commit_records[name], _STAGGER_S
+            if self._are_responsive(placement):  # the coordinator is probably at work
+                stagger_s = TXN_STEP_S + len(record.keys) * _PATIENCE_PER_KEY_S
+            if age_s >= _AFTER_S + stagger_s * turn and not (transactions.is_finishing(key, name) or self._is_busy()):
+                self.ended += 1
+                transactions.resolve_secondaries(key, record)
+
+    def _may_be_running(self, intent: Intent, age_s: float) -> bool:
+        """Return whether the intent's coordinator may still be at work, so that a status query could abort its run."""
+        patience_s = _PATIENCE_S * 2.0 ** min(restarts(intent.run), INTENT_DOUBLINGS_MAX)
+        if age_s >= patience_s or self._clock.wall_ms() > intent.deadline_ms:
+            return False
+        return self._view.is_row_key(intent.txn_primary) and self._are_responsive(self._view.of_key(intent.txn_primary))
+
+    def _are_responsive(self, primary: Placement) -> bool:
+        """Return whether all replicas of a primary key respond. One of them is the transaction's coordinator."""
+        return not primary.members & ~self._peers.responsive
 
     def stats(self) -> TransactionStatus:
         """Return the statistics of transaction recovery for the node's STATUS reply."""

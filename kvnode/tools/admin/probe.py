@@ -29,6 +29,8 @@ TIMEOUT_S = 2.0
 LOOKUP_TIMEOUT_S = 6.0
 """Timeout for a name lookup. The system's resolver waits 5 seconds for a dead name server before it asks the next."""
 CHANGE_TIMEOUT_S = 10.0
+DECISION_TIMEOUT_S = 20.0
+"""Time for a change that is not a preview. Setting a store's type takes about 14 round trips between the nodes."""
 """Timeout for a membership change request.
 
 The cluster decides on a change within 5 seconds or not at all. The timeout is longer because the node may first wait
@@ -96,10 +98,12 @@ async def compact(host: str, port: int, cluster: str, begin: int, timeout_s: flo
 
 async def change(addresses: Iterable[tuple[str, int]], cluster: str, change_request: m.ChangeMembership) -> Stats:
     """Send a membership change or query to the first of these nodes that is serving. Raises ProbeError."""
+    is_decision = change_request.what and not change_request.options & m.CHANGE_DRY_RUN
+    timeout_s = DECISION_TIMEOUT_S if is_decision else CHANGE_TIMEOUT_S
     errors = []
     for host, port in addresses:
         try:
-            return dict((await request(host, port, cluster, change_request, CHANGE_TIMEOUT_S)).message.stats)
+            return dict((await request(host, port, cluster, change_request, timeout_s)).message.stats)
         except ProbeError as error:
             errors.append(error)
     raise _most_informative(errors)

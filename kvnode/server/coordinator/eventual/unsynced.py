@@ -155,7 +155,7 @@ class UnsyncedWrites:
                 continue
             target = (untried & ~self._peers.health_table.suspected or untried).bit_length() - 1
             tried |= 1 << target
-            rpc.send((target,), min(deadline_s, now_s + _REPLY_S), _forward, get)
+            rpc.send((target,), min(deadline_s, now_s + _REPLY_S + 2 * self._peers.round_trip_s(target)), _forward, get)
             _, reply = yield NEXT_REPLY
             if not isinstance(reply, m.ForwardReply):
                 continue

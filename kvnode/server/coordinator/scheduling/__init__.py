@@ -12,7 +12,9 @@ A request passes these stages in order. On a node that is not busy, it waits at 
 4. The budget gate (`budget.gate`) holds a write while it could take a store well over its budget (R130).
 5. The write fence (`cluster.write_fence`) holds a write while the type or `hash_tags` of its store changes (R121). Once
    the cluster has decided such a change, the fence holds reads too, and comes before the budget gate (R163).
-6. A strong operation waits in the `KeyQueue` of its key for the next round (R14). If the key's row is large,
+6. A multi-key transaction, or the write of a large value, waits for a place in a `Window`, for at most half of its
+   timeout (R209). It then passes the write fence, but not the budget gate again.
+7. A strong operation waits in the `KeyQueue` of its key for the next round (R14). If the key's row is large,
    the round waits for a place in the `RowWindow` (R193).
 
 Stages 4 and 5 hold a request for at most half of its timeout, and then check both conditions again. They run only at a

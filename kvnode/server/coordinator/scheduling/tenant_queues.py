@@ -7,6 +7,7 @@ limit of their own, because `admission` limits the number of requests in flight.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from typing import Generic, TypeVar, cast
 
 from kvclient.wire import codes
@@ -72,6 +73,19 @@ class TenantQueues(Generic[T]):
                 return request, start
             request.fail(codes.NOT_CONNECTED, "the client has disconnected")
         return None
+
+    def remove(self, matches: Callable[[T], bool]) -> list[Request]:
+        """Remove and return the requests whose values match. The others keep their turns."""
+        removed: list[Request] = []
+        for queue in self._turns:
+            if found := [request for request, start in queue.waiting if matches(start)]:
+                removed += found
+                queue.waiting = deque([each for each in queue.waiting if not matches(each[1])])
+                if not queue.waiting:
+                    del self._queues[queue.tenant]
+        self._turns = deque([queue for queue in self._turns if queue.waiting])
+        self.count -= len(removed)
+        return removed
 
     def starts_ahead(self, link: Link) -> int:
         """Return an upper bound on how many queued requests would start before a new request on `link`.

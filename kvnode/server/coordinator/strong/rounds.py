@@ -875,7 +875,7 @@ class Strong(QueueOwner):
                         _expire(operation)
                 is_abandoned_read = queue.until_s == inf and not any(op.on_result for op in queue.batch)
                 overdue_s = now_s - queue.until_s
-                is_overdue = overdue_s > 0 and not self._peers.is_delayed_by_transfer(queue.pending, overdue_s)
+                is_overdue = overdue_s > 0 and not self._peers.is_delayed_by_links(queue.pending, overdue_s)
                 if is_overdue or (queue.batch and is_abandoned_read):
                     queue.until_s = inf
                     self.on_reply(queue, -1, EXPIRED)

@@ -26,8 +26,8 @@ from kvnode.core.model.operation import APPLIED, FENCED, NOT_APPLIED, Edit, Oper
 from kvnode.core.txn.participant import CheckTxnStatus, Prewrite, ResolveIntent, restarts
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
-from kvnode.server.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
-from kvnode.server.cluster.timings import INTENT_DOUBLINGS_MAX, INTENT_GRACE_S, TXN_REPLY_S, TXN_STATUS_S
+from kvnode.server.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Inbox, NoReply, Rpc, RpcTable, Steps, Waiting, sleep
+from kvnode.server.cluster.timings import INTENT_DOUBLINGS_MAX, INTENT_GRACE_S, TXN_CHECK_S, TXN_DEGRADED_S, TXN_STEP_S
 from kvnode.server.cluster.view import BadName, Placement
 from kvnode.server.cluster.write_fence import OpenWrites
 from kvnode.server.coordinator.request import describe_no_quorum, make_reply, no_quorum_result, parse_reply
@@ -55,14 +55,19 @@ ParticipantCall = tuple[bytes, Callable[[Result], None], MakeRequest]
 class ParticipantCalls:
     """A set of requests to the keys of one transaction, of which a limited number run concurrently."""
 
-    def __init__(self, left: list[ParticipantCall], is_near: bool = False) -> None:
+    def __init__(self, left: list[ParticipantCall], deadline_s: float | None = None, is_near: bool = False) -> None:
         self.left = left
+        self._deadline_s = deadline_s
         self.is_near = is_near
         self.rpcs: list[Rpc] = []
         self.local: dict[int, ParticipantCall] = {}
         """The unfinished calls that this node runs itself without a message, by position."""
         self.timer: Rpc | None = None
         """The RPC whose deadline limits the wait for the `local` calls."""
+
+    def until_s(self, now_s: float) -> float:
+        """Return the monotonic deadline of a call that starts now."""
+        return now_s + TXN_STEP_S if self._deadline_s is None else self._deadline_s
 
     def on_local_result(self, at: int, result: Result) -> None:
         """Pass on the result of a local call, in the form in which a message would have delivered it."""
@@ -100,6 +105,11 @@ class IntentResolver:
         self._resolving: set[bytes] = set()
 
     # -- blocked keys
+
+    @property
+    def blocked_keys(self) -> int:
+        """The number of keys whose intents this node is waiting for or resolving."""
+        return len(self._polling) + len(self._resolving)
 
     def resolve(self, key: bytes, intent: Intent, is_older: bool) -> None:
         """Start to resolve a lock on `key`: query the transaction's outcome, then commit or discard `intent`.
@@ -144,13 +154,14 @@ class IntentResolver:
 
     def _resolve(self, rpc: Rpc, key: bytes, intent: Intent, *, is_older: bool) -> Steps:
         """Ask a transaction's primary key for the outcome and, if it is known, commit or discard `intent` on `key`."""
-        until_s = self._clock.monotonic_s() + TXN_STATUS_S
+        until_s = self._clock.monotonic_s() + TXN_STEP_S
         status = yield from self._call(rpc, intent.txn_primary, until_s, _status_request(intent, is_older))
         code = ""
         if status.kind in (APPLIED, FENCED):
             part = ResolveIntent(status.kind is APPLIED, status.run)
             results: Inbox[Result] = Inbox(rpc)
             operation = Operation((), *intent.name, 1, 0, 0, NO_DEADLINE_MS, results.put, part)
+            rpc.renew(self._clock.monotonic_s() + TXN_STEP_S)
             self._strong.execute(key, self._peers.view.of_key(key), operation)
             yield from results.get_before_deadline()
         elif status.code != codes.TXN_IN_PROGRESS:
@@ -161,25 +172,25 @@ class IntentResolver:
 
     # -- outgoing participant requests
 
-    def send_all(self, calls: list[ParticipantCall], until_s: float, is_near: bool = False) -> ParticipantCalls:
-        """Send each call to a replica of its key, with the monotonic deadline `until_s`.
+    def send_all(self, calls: list[ParticipantCall], deadline_s: float | None, is_near: bool) -> ParticipantCalls:
+        """Send each call to a replica of its key. Without a monotonic deadline for all, each gets `TXN_STEP_S`.
 
         With `is_near`, replicas in this node's zone are preferred (R126). Return a handle to cancel the calls.
         """
-        group = ParticipantCalls(calls, is_near)
-        self._strong.start_together(partial(self._start_calls, group, until_s))
+        group = ParticipantCalls(calls, deadline_s, is_near)
+        self._strong.start_together(partial(self._start_calls, group))
         return group
 
-    def _start_calls(self, group: ParticipantCalls, until_s: float) -> None:
+    def _start_calls(self, group: ParticipantCalls) -> None:
         now_s = self._rpcs.batcher.now_s()
+        until_s = group.until_s(now_s)
         # R127's advice for clients with a zone needs the link of a message
         if len(group.left) <= _AT_ONCE_MAX and now_s < until_s and not self._strong.contention.clients:
             group.left = [call for at, call in enumerate(group.left) if not self._run_locally(group, at, call)]
         if group.local:
             timer = group.timer = self._rpcs.begin()
-            timer.renew(min(until_s, now_s + TXN_REPLY_S))
-            timer.run(self._retry_local_calls(group, until_s))
-        self._send_left(group, until_s)
+            timer.run(self._watch_local_calls(timer, group, until_s))
+        self._send_left(group)
 
     def _run_locally(self, group: ParticipantCalls, at: int, call: ParticipantCall) -> bool:
         """Submit a call that `_call` would send to this node, which saves an RPC. Return False for any other call."""
@@ -198,21 +209,27 @@ class IntentResolver:
         self._submit(make_request(0, placement.epoch, key), placement, partial(group.on_local_result, at))
         return True
 
-    def _retry_local_calls(self, group: ParticipantCalls, until_s: float) -> Steps:
-        yield NEXT_REPLY  # the deadline
+    def _watch_local_calls(self, timer: Rpc, group: ParticipantCalls, until_s: float) -> Steps:
+        """Hand the unfinished local calls to `_call` at the deadline, or once this node is unhealthy."""
+        while (now_s := self._rpcs.batcher.now_s()) < until_s:
+            timer.renew(min(until_s, now_s + TXN_DEGRADED_S))
+            yield NEXT_REPLY  # the timer
+            if self._peers.health_table.avoided & self._peers.view.local_bit:
+                break
         group.left.extend(group.local.values())
         group.local.clear()
-        self._send_left(group, until_s)
+        self._send_left(group)
 
-    def _send_left(self, group: ParticipantCalls, until_s: float) -> None:
+    def _send_left(self, group: ParticipantCalls) -> None:
         while group.left and len(group.rpcs) < _AT_ONCE_MAX:
             rpc = self._rpcs.begin()
             group.rpcs.append(rpc)
-            rpc.run(self._run_calls(rpc, group, until_s))
+            rpc.run(self._run_calls(rpc, group))
 
-    def _run_calls(self, rpc: Rpc, calls: ParticipantCalls, until_s: float) -> Steps:
+    def _run_calls(self, rpc: Rpc, calls: ParticipantCalls) -> Steps:
         while calls.left:
             key, callback, make_request = calls.left.pop()
+            until_s = calls.until_s(self._rpcs.batcher.now_s())
             callback((yield from self._call(rpc, key, until_s, make_request, calls.is_near)))
 
     def _call(
@@ -234,10 +251,13 @@ class IntentResolver:
             owners = tuple(index for index in placement.owners if placement.voters.members >> index & 1)
             if is_near:
                 owners = self._strong.contention.own_zone_first(key, owners)
-            owners = self._peers.health_table.order(owners)
-            rpc.send((owners[refusals % len(owners)],), min(until_s, now_s + TXN_REPLY_S), make_request, key)
+            chosen = self._peers.health_table.order(owners)[refusals % len(owners)]
+            rpc.send((chosen,), min(until_s, now_s + TXN_CHECK_S), make_request, key)
             self._strong.start_ready()  # a request to this node arrives outside any frame
             _, reply = yield NEXT_REPLY
+            if reply is EXPIRED:
+                request = make_request(rpc.number, rpc.epoch, key)
+                reply = yield from self._await_late_reply(rpc, chosen, owners, until_s, request)
             if isinstance(reply, m.ForwardReply):
                 return parse_reply(reply.answer)
             if reply is not EXPIRED:
@@ -245,6 +265,29 @@ class IntentResolver:
                 refusals += not rpc.has_moved(reply)
                 yield from sleep(MOVED_S)
         return Result(NOT_APPLIED, code=codes.DEADLINE_EXCEEDED)
+
+    def _await_late_reply(
+        self, rpc: Rpc, index: int, owners: tuple[int, ...], until_s: float, request: m.TxnRequest
+    ) -> Waiting[Message | NoReply]:
+        """Keep waiting for node `index`. While every awaited replica is unhealthy, also ask a better one (R210)."""
+        health, asked, awaited = self._peers.health_table, 1 << index, 1 << index
+        reply: Message | NoReply = EXPIRED
+        sent_s = self._clock.monotonic_s() - TXN_CHECK_S
+        while True:
+            now_s = self._clock.monotonic_s()
+            if reply is EXPIRED and now_s < until_s:
+                rpc.keep_waiting(index, min(until_s, now_s + TXN_CHECK_S))
+                best = health.order(owners)[0]
+                unhealthy = health.suspected if now_s < sent_s + TXN_DEGRADED_S else health.avoided
+                if not (awaited & ~unhealthy or asked >> best & 1):
+                    asked, awaited = asked | 1 << best, awaited | 1 << best
+                    rpc.send_also(best, rpc.until_s, request)
+                    self._strong.start_ready()
+            else:
+                awaited &= ~(1 << index)
+                if not awaited or (isinstance(reply, m.ForwardReply) and not isinstance(reply.answer, m.Failed)):
+                    return reply
+            index, reply = yield NEXT_REPLY
 
     # -- incoming participant requests
 
@@ -331,4 +374,5 @@ def _end_prewrite(open_writes: OpenWrites, reply: Callable[[Result], None], resu
 
 
 def _send_result(link: Link, number: int, result: Result) -> None:
-    link.send(m.ForwardReply(number, make_reply(number, result)))
+    if not link.send(m.ForwardReply(number, make_reply(number, result))):
+        link.send_short(m.Refused(number, codes.NOT_CONNECTED, "the link is full"))  # makes the sender retry

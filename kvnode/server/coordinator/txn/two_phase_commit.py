@@ -15,7 +15,7 @@ key in `core.txn.participant`, and conflict handling in `intent_resolver`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -49,6 +49,7 @@ from kvnode.server.cluster.peers import Peers
 from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.server.cluster.timings import TXN_LAST_QUERY_MS
 from kvnode.server.coordinator.request import Request, make_reply
+from kvnode.server.coordinator.scheduling.window import WEIGHT_BYTES, Place, Window, Windows
 from kvnode.server.coordinator.strong.key_queue import NO_DEADLINE_MS
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.coordinator.txn.intent_resolver import IntentResolver, ParticipantCall, ParticipantCalls
@@ -77,11 +78,6 @@ The removal joins any Paxos round on the record's key during this time. Otherwis
 _CLEANUP_GATHER_S: Final = 0.1
 """Transactions that finish within this time share a timer, and the messages that remove their commit records."""
 _CLEANUPS_MAX: Final = 64
-_RESOLVE_S: Final = 5.0
-"""How long the coordinator keeps trying to commit or roll back a decided transaction's writes on its other keys.
-
-After that, any request that finds one of those keys still locked finishes the work.
-"""
 
 _Event = Callable[[], Next]
 """A callable that feeds one result into a transaction's state machine and returns the next step."""
@@ -98,12 +94,14 @@ class _Work:
         "keys",
         "mutate",
         "packed",
+        "place",
         "since_ms",
         "steps",
     )
 
     def __init__(self, mutate: m.Mutate, deadline_s: float, is_near: bool) -> None:
         self.mutate = mutate
+        self.place: Place | None = None
         self.is_near = is_near
         """Whether the client has stated its zone, in which case replicas in this node's zone are preferred (R126)."""
         self.deadline_s = deadline_s
@@ -125,6 +123,11 @@ class _Work:
         """The transaction's id, which is the client's operation id: a random series id and a sequence number."""
         return self.mutate.series, self.mutate.sequence
 
+    def note_progress(self) -> None:
+        """Record that a step has ended, so that the transaction keeps its place."""
+        if self.place is not None:
+            self.place.has_progressed = True
+
 
 class Transactions:
     """Coordinates two-phase commit for the transactions whose primary key this node replicates."""
@@ -135,6 +138,7 @@ class Transactions:
         registers: Registers,
         strong: Strong,
         intent_resolver: IntentResolver,
+        windows: Windows,
         runtime: Runtime,
         limits: Limits,
     ) -> None:
@@ -149,23 +153,37 @@ class Transactions:
         self._cleanups: list[tuple[bytes, Operation]] = []
         """The removals of commit records that the latest timer will run. Others join until `_gathers_until_s`."""
         self._gathers_until_s = 0.0
+        self._windows = windows
+        self._resolving: set[TxnId] = set()
+        """The committed transactions whose intents this node is resolving."""
+        self.recovering_keys = 0
+        """The total number of secondaries in the running calls of `resolve_secondaries`."""
 
-    def begin(self, request: Request, mutate: m.Mutate) -> None:
-        """Validate and start a multi-key transaction (ATOMIC). Raises BadField or BadName."""
-        left_s = (mutate.deadline_ms - self._clock.wall_ms()) / 1000
-        work = _Work(mutate, self._clock.monotonic_s() + left_s, request.link in self._strong.contention.clients)
-        self._read(work)
-        rpc = self._rpcs.begin(request)
-        rpc.run(self._coordinate(rpc, request, work))
+    def begin(self, request: Request, mutate: m.Mutate, resume: Callable[[Request, m.Mutate], None]) -> None:
+        """Validate and start a multi-key transaction (ATOMIC). Raises BadField, BadName or StoreFenced.
 
-    def _read(self, work: _Work) -> None:
-        """Parse and validate the request, and fill in `work`."""
-        mutate, view = work.mutate, self._peers.view
+        If the transaction must wait for its turn, it is later passed to `resume`, or rejected (R209).
+        """
         if mutate.attempt > ATTEMPT_MAX:  # its run numbers would not fit into a message
             raise BadField(f"transaction attempt number must be at most {ATTEMPT_MAX}, got {mutate.attempt}")
         if len(mutate.content) > self._bytes_max:
             raise BadField(f"transaction is too large: {len(mutate.content)} bytes, limit {self._bytes_max}")
         since_ms, parts = parse_transaction(mutate)
+        weight = len(parts) + len(mutate.content) // WEIGHT_BYTES
+        window = self._windows.of_transaction(weight)
+        if not window.admits(request):
+            window.wait(request, mutate, partial(resume, request, mutate))
+            return
+        request.open_writes = self._peers.view.fence.admit(mutate.name)
+        left_s = (mutate.deadline_ms - self._clock.wall_ms()) / 1000
+        work = _Work(mutate, self._clock.monotonic_s() + left_s, request.link in self._strong.contention.clients)
+        self._read(work, since_ms, parts)
+        rpc = self._rpcs.begin(request)
+        rpc.run(_in_window(window, weight, work, self._coordinate(rpc, request, work)))
+
+    def _read(self, work: _Work, since_ms: int, parts: list[tuple[bytes, int, bytes]]) -> None:
+        """Validate the keys and steps of the request, and fill in `work`."""
+        mutate, view = work.mutate, self._peers.view
         count = 0
         for name, first_incomplete, packed in parts:
             place = view.of(name)
@@ -206,15 +224,14 @@ class Transactions:
             txn.versions = [body_version(each) for each in txn.versions]  # the values would not fit into the reply
         if step is Next.APPLIED and txn.lacks_versions:
             # mark: commit-lacks-versions
-            yield from self._resolve(rpc, work.keys[0], work.name, work.keys[1:], txn.versions, work.is_near)
+            yield from self._resolve(rpc, work.keys[0], work.name, work.keys[1:], txn.versions, work)
             request.reply(_make_final_reply(request.number, txn, step))
             return
         request.reply(_make_final_reply(request.number, txn, step))
         if step is Next.APPLIED:
-            yield from self._resolve(rpc, work.keys[0], work.name, work.keys[1:], [], work.is_near)
+            yield from self._resolve(rpc, work.keys[0], work.name, work.keys[1:], [], work)
         elif step is Next.REFUSED:
-            calls = _resolve_calls(work.keys[1:], work.name, txn.refused_up_to, lambda at, result: None)
-            self.intent_resolver.send_all(calls, self._now_s() + _RESOLVE_S, work.is_near)
+            yield from self._end_intents(rpc, work.name, work.keys[1:], txn.refused_up_to, [], work)
 
     def _run(self, rpc: Rpc, work: _Work, txn: TxnStateMachine) -> Waiting[Next]:
         """Drive the state machine `txn` until the transaction ends, and return its final step."""
@@ -236,6 +253,7 @@ class Transactions:
                 check = CheckTxnStatus(txn.run_to_fence, work.mutate.deadline_ms)
                 self._submit(events, work, (), check, txn.on_status_result)
             step = (yield from events.get())()
+            work.note_progress()
             if step is Next.PREWRITE:
                 doublings = min(max(0, restarts(txn.run) - _RESTARTS_AT_ONCE), _DOUBLINGS_MAX)
                 yield from sleep(_PAUSE_S * 2**doublings * self._rng.random())
@@ -298,10 +316,9 @@ class Transactions:
 
     # -- resolving secondaries
 
-    @property
-    def resolved_primaries(self) -> Container[bytes]:
-        """The primary keys of finished transactions whose commit records are already scheduled for removal."""
-        return self._strong.piggybacked
+    def is_finishing(self, key: bytes, name: TxnId) -> bool:
+        """Return whether this node is working on a transaction, or about to clean up its primary `key`."""
+        return name in self._resolving or name in self.intent_resolver.coordinating or key in self._strong.piggybacked
 
     def resolve_secondaries(self, key: bytes, commit_record: CommitRecord) -> None:
         """Finish a committed transaction by committing its tentative writes (intents) on its other keys.
@@ -309,31 +326,43 @@ class Transactions:
         `key` is the primary key, which holds `commit_record`. Any node may have coordinated the transaction.
         """
         rpc = self._rpcs.begin()
-        rpc.run(self._resolve(rpc, key, (commit_record.series, commit_record.sequence), commit_record.keys, []))
+        rpc.run(self._recover(rpc, key, (commit_record.series, commit_record.sequence), commit_record.keys))
 
-    def _resolve(
-        self,
-        rpc: Rpc,
-        key: bytes,
-        name: TxnId,
-        secondaries: list[bytes],
-        versions: list[Version],
-        is_near: bool = False,
-    ) -> Steps:
-        """Commit a transaction's intents on `secondaries`, then schedule the removal of its commit record from `key`.
+    def _recover(self, rpc: Rpc, key: bytes, name: TxnId, secondaries: list[bytes]) -> Steps:
+        self.recovering_keys += len(secondaries)
+        yield from self._resolve(rpc, key, name, secondaries, [], None)
+        self.recovering_keys -= len(secondaries)
 
-        `versions` is either empty or has one slot for each secondary key. Each slot is overwritten with that key's new
-        version.
+    def _end_intents(
+        self, rpc: Rpc, name: TxnId, keys: list[bytes], refused_up_to: int, versions: list[Version], work: _Work | None
+    ) -> Waiting[bool]:
+        """Commit or discard a transaction's intents (see `_resolve_calls`), and return whether all `keys` confirm it.
+
+        `versions` is either empty or has one slot for each key of the transaction, which gets that key's new version.
+        `work` is None if this node does not coordinate the transaction.
         """
         results: Inbox[tuple[int, Result]] = Inbox(rpc)
-        calls = _resolve_calls(secondaries, name, 0, lambda at, result: results.put((at, result)))
-        self.intent_resolver.send_all(calls, self._now_s() + _RESOLVE_S, is_near)
+        calls = _resolve_calls(keys, name, refused_up_to, lambda at, result: results.put((at, result)))
+        self.intent_resolver.send_all(calls, None, work is not None and work.is_near)
         is_done = True
-        for _ in secondaries:
+        for _ in keys:
             at, result = yield from results.get()
             is_done = is_done and result.kind is APPLIED
             if versions:
                 versions[at] = result.version or versions[at]
+            if work is not None:
+                work.note_progress()
+        return is_done
+
+    def _resolve(
+        self, rpc: Rpc, key: bytes, name: TxnId, secondaries: list[bytes], versions: list[Version], work: _Work | None
+    ) -> Steps:
+        """Commit a transaction's intents on `secondaries`, then schedule the removal of its record from `key`."""
+        self._resolving.add(name)
+        try:
+            is_done = yield from self._end_intents(rpc, name, secondaries, 0, versions, work)
+        finally:
+            self._resolving.discard(name)
         if is_done:
             cleanup = self._strong.piggybacked.get(key)
             if cleanup is None:
@@ -358,6 +387,13 @@ class Transactions:
                 del self._strong.piggybacked[key]
                 self._strong.submit_part(key, self._peers.view.of_key(key), cleanup)
         cleanups.clear()
+
+
+def _in_window(window: Window, weight: int, work: _Work, transaction: Steps) -> Steps:
+    """Hold a place in `window` until `transaction` has resolved its intents, which is after its reply."""
+    place = work.place = window.enter(work.mutate, weight)
+    yield from transaction
+    window.leave(place)
 
 
 def _prewrite_calls(events: Inbox[_Event], work: _Work, txn: TxnStateMachine, peers: Peers) -> list[ParticipantCall]:

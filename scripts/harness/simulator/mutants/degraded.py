@@ -53,4 +53,4 @@ def retry_has_the_same_timeout(patch: Patcher) -> None:
 
 def round_is_retried_during_transfer(patch: Patcher) -> None:
     """Time out a round although its large value is still on its way."""
-    patch.setattr(Peers, "is_delayed_by_transfer", lambda self, awaited, overdue_s: False)
+    patch.setattr(Peers, "is_delayed_by_links", lambda self, awaited, overdue_s: False)

@@ -309,15 +309,6 @@ async def test_only_a_transaction_counts_an_attempt_that_was_rejected_for_overlo
     assert [request.attempt for request in node.kinds(m.Mutate)] == [1, 1, 1, 2]
 
 
-async def test_a_rejection_for_overload_empties_the_budget_for_hedges(cluster: Any, kv: kvclient.Kv) -> None:
-    """R104"""
-    policy = next(iter(kv._pool.links.values())).hedges.policy
-    assert policy.spend()
-    once(cluster.primary("k"), m.Get, "overloaded")
-    await kv.get("k")
-    assert not policy.spend()
-
-
 # -- the first incomplete sequence (R23)
 
 

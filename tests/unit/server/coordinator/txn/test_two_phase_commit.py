@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 import pytest
-from schedule import finished
+from schedule import catch, finished
 from world import Call, World, keep, name_of, put_over
 
 from kvclient.item import item_from_body
@@ -242,13 +242,13 @@ def test_an_intent_that_only_checks_a_key_does_not_block_reads(world: World) -> 
     primary, checked = key_at(world, 0), key_at(world, 1)
     put = world.put(checked, b"old")
     world.run()
-    world.on_post = lambda source, target, message: not isinstance(message, m.ForwardReply)
+    replies = catch(world, m.ForwardReply)
     world.transact({primary: b"1", checked: keep(put.etag)})
     world.run(0.0)
     get, other = world.get(checked), world.put(checked, b"new")
-    world.run()
+    world.run(0.1)
     assert (get.value, other.reply) == (b"old", None)
-    world.on_post = lambda source, target, message: True
+    replies.release()
     world.run(1.0)
     assert other.kind is m.Applied
 
@@ -358,14 +358,15 @@ def test_full_disks_leave_no_key_locked(world: World) -> None:
     for key in (secondary, other):
         world.put(key, b"old")
     world.run(0.2)
-    world.on_post = lambda source, target, message: not isinstance(message, m.ResolveIntent)
+    lost = catch(world, m.ResolveIntent)
     assert finished(world, world.transact({primary: b"1", secondary: b"1"})).kind is m.Committed
-    world.on_post = lambda source, target, message: not isinstance(message, m.ForwardReply)
+    lost.stop()
+    replies = catch(world, m.ForwardReply)
     world.transact({primary: b"2", other: b"2"})
     world.run()
     for host in world.hosts:
         host.engine.writable = False
-    world.on_post = lambda source, target, message: True
+    replies.release()
     reads = [world.get(secondary), world.get(other)]
     world.run(5.0)
     assert [read.value for read in reads] == [b"1", b"old"]

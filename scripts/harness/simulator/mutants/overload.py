@@ -1,0 +1,55 @@
+"""Mutants that let a burst or slow links create more work than the nodes can finish (R209-R211).
+
+The history checkers ignore waiting times, so the schedules of tests/simulation/test_overload.py catch these.
+"""
+
+from __future__ import annotations
+
+from kvclient.ops.retry import WriteRetryLoop
+from kvnode.server.cluster.peers import Peers
+from kvnode.server.cluster.rpc import EXPIRED, NoReply, Waiting
+from kvnode.server.coordinator.scheduling.window import Window, Windows
+from kvnode.server.coordinator.txn.intent_resolver import IntentResolver
+from kvnode.server.coordinator.txn.two_phase_commit import Transactions
+from kvnode.server.repair.txn_recovery import TxnRecovery
+from scripts.harness.simulator.patching import Patcher
+
+
+def windows_admit_everything(patch: Patcher) -> None:
+    patch.setattr(Window, "admits", lambda window, request: True)
+
+
+def limit_is_fixed(patch: Patcher) -> None:
+    patch.setattr(Window, "leave", Window._free)
+
+
+def transactions_share_one_window(patch: Patcher) -> None:
+    patch.setattr(Windows, "of_transaction", lambda windows, weight: windows._large)
+
+
+def shed_attempt_counts(patch: Patcher) -> None:
+    patch.setattr(WriteRetryLoop, "_was_only_shed", lambda loop, reply: False)
+
+
+def late_step_is_sent_again(patch: Patcher) -> None:
+    def give_up(*_: object) -> Waiting[NoReply]:
+        yield from ()
+        return EXPIRED
+
+    patch.setattr(IntentResolver, "_await_late_reply", give_up)
+
+
+def timeouts_ignore_round_trips(patch: Patcher) -> None:
+    patch.setattr(Peers, "round_trip_s", lambda peers, index: 0.0)
+
+
+def recovery_repeats_own_work(patch: Patcher) -> None:
+    patch.setattr(Transactions, "is_finishing", lambda transactions, key, name: False)
+
+
+def recovery_overtakes_live_coordinator(patch: Patcher) -> None:
+    patch.setattr(TxnRecovery, "_are_responsive", lambda recovery, primary: False)
+
+
+def recovery_is_unlimited(patch: Patcher) -> None:
+    patch.setattr(TxnRecovery, "_is_busy", lambda recovery: False)
