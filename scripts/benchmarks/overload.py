@@ -11,6 +11,8 @@ requests outstanding. It sends in batches, because the loops of `load.py` need a
 The flood also queues in the sender's own connections. An observer therefore sends `OBSERVER_HZ` requests per second
 over separate connections, to measure how quickly other clients are rejected. It also measures the latency of Ping,
 which costs a node no work and so gives the lower bound on this machine.
+
+With `--calls`, the benchmark instead overloads a new cluster with each kind of call, through the client (`bursts.py`).
 """
 
 from __future__ import annotations
@@ -27,8 +29,9 @@ import uvloop
 from kvclient.net.routing import Table
 from kvclient.wire.frames import Decoder, encode
 from kvnode.server import messages as m
+from scripts.benchmarks import bursts
 from scripts.benchmarks.cluster import BenchCluster, running
-from scripts.benchmarks.command import Report, listed, options
+from scripts.benchmarks.command import Report, listed, number, options, some_of
 from scripts.benchmarks.common import quantile_ms
 
 TIMES = 10
@@ -38,7 +41,11 @@ OBSERVER_HZ = 100
 _FRAME_BYTES_MAX = 1 << 24
 
 Stats = dict[str, Any]
-OPTIONS = options("nodes value-bytes seconds keys")
+OPTIONS = options(
+    "nodes value-bytes seconds keys",
+    calls=some_of(bursts.KINDS) | {"nargs": "*", "default": None},
+    callers=number(None, "callers in a burst of --calls (default: ten times as many as saturate the cluster)"),
+)
 
 
 class _Wire(asyncio.Protocol):
@@ -213,8 +220,27 @@ async def measure(arguments: argparse.Namespace, cluster: BenchCluster) -> Stats
     return stats
 
 
+def _run_calls(arguments: argparse.Namespace) -> Report:
+    results = {}
+    for kind in arguments.calls or bursts.KINDS:
+        with running(arguments.nodes) as cluster:
+            burst = bursts.measure(cluster, bursts.KINDS[kind], arguments.seconds, TIMES, arguments.callers)
+            results[kind] = uvloop.run(burst)
+    with running(arguments.nodes) as cluster:
+        largest_s = uvloop.run(bursts.largest_transaction_s(cluster))
+    return Report(
+        {"calls": {kind: each._asdict() for kind, each in results.items()}, "largest_transaction_s": largest_s},
+        ("call", *bursts.HEADERS),
+        [(kind, *each.cells()) for kind, each in results.items()],
+        [f"The largest transaction commits alone in {largest_s:.2f} s."],
+        all(each.is_met for each in results.values()),
+    )
+
+
 def run(arguments: argparse.Namespace) -> Report:
     """Run the benchmark."""
+    if arguments.calls is not None:
+        return _run_calls(arguments)
     with running(arguments.nodes) as cluster:
         stats = uvloop.run(measure(arguments, cluster))
     return listed(stats)
