@@ -14,7 +14,7 @@ section 2.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TextIO
@@ -22,7 +22,7 @@ from typing import Any, TextIO
 from scripts.harness.checkers.lines import HistoryError, Reader, completion_line, invoke_line
 from scripts.harness.checkers.operation import Function, Mode, Operation, Status, Value, describe
 
-__all__ = ["HistoryError", "Operation", "Recorder", "describe", "dump", "load", "loads"]
+__all__ = ["HistoryError", "Operation", "Recorder", "describe", "load"]
 
 
 class Recorder:
@@ -154,17 +154,6 @@ class Recorder:
         return completed
 
 
-def dump(operations: Iterable[Operation], out: TextIO) -> None:
-    """Write operations to `out` as a history file, with lines in time order as a `Recorder` would write them."""
-    lines: list[tuple[int, str]] = []
-    for operation in sorted(operations, key=lambda operation: operation.call_ns):
-        lines.append((operation.call_ns, invoke_line(operation)))
-        if operation.return_ns is not None or operation.error:
-            at_ns = operation.call_ns if operation.return_ns is None else operation.return_ns
-            lines.append((at_ns, completion_line(operation, at_ns)))
-    out.writelines(text for _, text in sorted(lines, key=lambda line: line[0]))
-
-
 def load(path: Path | str) -> list[Operation]:
     """Read a history file and return its operations in invocation order. Raises HistoryError at the first invalid line.
 
@@ -175,12 +164,4 @@ def load(path: Path | str) -> list[Operation]:
     with open(path, encoding="utf-8") as lines:
         for number, line in enumerate(lines, 1):
             reader.parse_line(number, line)
-    return reader.operations
-
-
-def loads(text: str) -> list[Operation]:
-    """Parse a history from a string, like `load`."""
-    reader = Reader("history")
-    for number, line in enumerate(text.splitlines(keepends=True), 1):
-        reader.parse_line(number, line)
     return reader.operations

@@ -27,7 +27,7 @@ from scripts.harness.simulator.faults import clocks_are_correct
 from scripts.harness.simulator.hints_only import enable_anti_entropy, find_exemption
 from scripts.harness.simulator.index_check import first_difference
 from scripts.harness.simulator.nemesis import Nemesis
-from scripts.harness.simulator.restart_check import RestartCheck
+from scripts.harness.simulator.restart_check import check_restart
 from scripts.harness.simulator.scenario import Scenario
 from scripts.harness.simulator.violation import fail_check
 from scripts.harness.simulator.watchers import FINAL_STATE_S
@@ -46,7 +46,7 @@ TRANSACTIONS_S: Final = 20.0
 PURGE_S: Final = 20.0
 """Time after gc_grace within which tombstones must be purged, given the waits in `short_timeouts`."""
 RESTART_CHECK_FRACTION: Final = 0.3
-"""Fraction of the eligible runs that end with a `RestartCheck`."""
+"""Fraction of the eligible runs that end with `check_restart`."""
 POLL_S: Final = 0.25
 POLL_S_MAX: Final = 2.0
 
@@ -96,10 +96,10 @@ class QuiescenceCheck:
         await self._world.run_client("judge", self._make_final_reads)
         await self._write_everywhere()
         if self._allows_restart_check() and self._world.stream("revival?").random() < RESTART_CHECK_FRACTION:
-            await RestartCheck(self._world, self._nemesis).run()
+            await check_restart(self._world, self._nemesis)
 
     def _allows_restart_check(self) -> bool:
-        """Return whether the run has no lasting fault or setting that would invalidate a `RestartCheck`."""
+        """Return whether the run has no lasting fault or setting that would invalidate `check_restart`."""
         cluster = self._scenario.cluster
         is_whole = all(host.is_serving for host in self._world.members) and not self._nemesis.damaged
         is_usual = cluster.mix == "allow" and cluster.durability == "fsync" and not cluster.bytes_max
@@ -108,7 +108,7 @@ class QuiescenceCheck:
     async def _check_hints_converge(self) -> None:
         """Check that hints alone make the replicas converge, unless the run is exempt. Then enable anti-entropy."""
         differing = await self._wait_for_convergence(CONVERGENCE_S)
-        if differing and not find_exemption(self._world, self._scenario, self._context.recorder.operations):
+        if differing and not find_exemption(self._world, self._scenario, self._context.operations):
             fail_check("hint was lost", differing)
         enable_anti_entropy(self._world)
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 from random import Random
+from typing import TextIO
 
 from scripts.harness.checkers.guarantees import first_violation
 from scripts.harness.checkers.keyed import KeyHistory, by_key
+from scripts.harness.checkers.lines import Reader, completion_line, invoke_line
 from scripts.harness.checkers.operation import Function, Mode, Operation, Value
 from scripts.harness.checkers.rules import Setup
 
@@ -95,6 +97,25 @@ def hard_history() -> list[Operation]:
     """Return a history that is expensive to refute: one create too many, among deletes that may come at any time."""
     deletes = [deleted(number, None) for number in range(12)]
     return history(*deletes, *(created(number, 20, 30) for number in range(14)))
+
+
+def dump(operations: Iterable[Operation], out: TextIO) -> None:
+    """Write operations to `out` as a history file, with lines in time order as a `Recorder` would write them."""
+    lines: list[tuple[int, str]] = []
+    for operation in sorted(operations, key=lambda operation: operation.call_ns):
+        lines.append((operation.call_ns, invoke_line(operation)))
+        if operation.return_ns is not None or operation.error:
+            at_ns = operation.call_ns if operation.return_ns is None else operation.return_ns
+            lines.append((at_ns, completion_line(operation, at_ns)))
+    out.writelines(text for _, text in sorted(lines, key=lambda line: line[0]))
+
+
+def loads(text: str) -> list[Operation]:
+    """Parse a history from a string, like `load`."""
+    reader = Reader("history")
+    for number, line in enumerate(text.splitlines(keepends=True), 1):
+        reader.parse_line(number, line)
+    return reader.operations
 
 
 class Register:

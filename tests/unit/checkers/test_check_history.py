@@ -10,10 +10,9 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from unit.checkers.histories import at, eventual_write, good_history, hard_history, history, read, wrote
+from unit.checkers.histories import at, dump, eventual_write, good_history, hard_history, history, read, wrote
 
 from scripts import check_history
-from scripts.harness.checkers.history import dump
 from scripts.harness.checkers.operation import Operation
 
 BAD = [

@@ -7,8 +7,9 @@ import json
 from itertools import count
 
 import pytest
+from unit.checkers.histories import dump, loads
 
-from scripts.harness.checkers.history import HistoryError, Operation, Recorder, describe, dump, loads
+from scripts.harness.checkers.history import HistoryError, Operation, Recorder, describe
 
 INVOKE = {"i": 0, "process": 0, "type": "invoke", "f": "read", "key": "k", "time": 1}
 OK = {"i": 0, "process": 0, "type": "ok", "f": "read", "key": "k", "time": 2, "value": "a"}
@@ -35,6 +36,19 @@ def test_recorded_history_round_trips() -> None:
     out = io.StringIO()
     recorder = recorded(out)
     assert loads(out.getvalue()) == recorder.operations
+
+
+def test_zero_copies_and_no_expiry_round_trip() -> None:
+    recorder = Recorder(lambda: 0, out := io.StringIO())
+    recorder.ok(recorder.invoke("ada", "write", "k", 1, mode="eventual", copies=0))
+    recorder.ok(recorder.invoke("ada", "read", "k", mode="quorum"), 1, expires_ns=0)
+    assert loads(out.getvalue()) == recorder.operations
+
+
+def test_consecutive_calls_do_not_overlap_while_the_clock_stands_still() -> None:
+    recorder = Recorder(lambda: 0)
+    first, second = (recorder.ok(recorder.invoke("ada", "read", "k")) for _ in range(2))
+    assert first.return_ns < second.call_ns
 
 
 def test_dumped_history_round_trips() -> None:
