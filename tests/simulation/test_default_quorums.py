@@ -88,3 +88,13 @@ def test_one_warning_names_the_stores_whose_w_or_r_is_above_a_majority():
     (warning,) = store_summary.quorum_warnings({"a": {"w": 3}, "b": {"r": 3}, "default": {"w": 2, "r": 2}})
     assert warning.startswith("stores 'a', 'b': a W or R above a majority does not apply to")
     assert "incr" in warning
+
+
+@pytest.mark.parametrize(
+    ("n", "q1", "q2", "least"), [(3, 1, 3, 2), (3, 3, 1, 2), (5, 2, 4, 3), (3, 2, 3, 0), (4, 2, 3, 0), (1, 1, 1, 0)]
+)
+def test_a_warning_names_a_store_whose_strong_quorums_miss_a_majority(n, q1, q2, least):
+    sizes = {"replicas": n, "q1": q1, "q2": q2}
+    warnings = store_summary.quorum_warnings({"a": sizes | {"mix": "allow"}, "b": sizes | {"mix": "strong-only"}})
+    assert len(warnings) == bool(least)
+    assert all(each.startswith(f"store 'a': with q1 = {q1}") and f"at least {least}," in each for each in warnings)

@@ -51,6 +51,12 @@ def _warnings(fields: Fields) -> Iterator[str]:
             "a W or R above a majority does not apply to strong and session calls, restores, or these calls on plain"
             f' values: {calls}, ttl="keep"'
         )
+    least = settings.replicas - settings.majority + 1
+    if min(settings.q1, settings.q2) < least and fields.get("mix") != "strong-only":
+        yield (
+            f'with q1 = {settings.q1} and q2 = {settings.q2}, strong and "quorum" calls can miss or overwrite each'
+            f' other\'s earlier writes; set q1 and q2 to at least {least}, or set mix = "strong-only"'
+        )
 
 
 def _describe(fields: Fields) -> str:
