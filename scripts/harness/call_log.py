@@ -4,27 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal
 
 from kvclient import EtagMismatch, Item, KvError, OperationRefused
 from scripts.harness.checkers.history import Recorder
 from scripts.harness.checkers.operation import Function, Mode, Operation, Value
+from scripts.harness.checkers.outages import Failure
 
 Level = Literal["default", "once", "any", "two", "all", "quorum", "quorum once", "session", "strong"]
 """The level of a call. "once" means without retries; "any", "two" and "all" give W or R."""
 _MODES: Final[dict[Level, Mode]] = {"quorum": "quorum", "quorum once": "quorum", "strong": "strong"}
-
-
-class Failure(NamedTuple):
-    """A call that raised an error other than a failed condition."""
-
-    operation: Operation
-    level: Level
-    ended_s: float
-    error: KvError
-
-    def __str__(self) -> str:
-        return f"{self.operation} ({self.error})"
 
 
 class CallLog(Recorder):

@@ -13,7 +13,6 @@ from typing import Final
 import kvclient
 from kvclient import Kv
 from kvnode.tools.admin import probe
-from scripts.harness.call_log import Failure
 from scripts.harness.chaos import membership
 from scripts.harness.chaos.cluster import ChaosCluster, LocalError, LostDisk, NodeExit
 from scripts.harness.chaos.convergence import CONVERGE_S, Convergence, wait_for_convergence
@@ -26,6 +25,7 @@ from scripts.harness.chaos.schedule import Plan
 from scripts.harness.chaos.workload import FailedOperation, FailedRead, Load
 from scripts.harness.checkers.history import Recorder
 from scripts.harness.checkers.operation import Operation, Value
+from scripts.harness.checkers.outages import Failure
 
 Log = Callable[[str], None]
 AFTER_FAULTS: Final = "after the last fault"

@@ -12,9 +12,8 @@ from enum import Enum
 from math import inf
 from typing import Final, NamedTuple
 
-from kvclient import InvalidRequest
+from kvclient import InvalidRequest, KvError
 from kvclient.ops.read_check import STRONG_READ_S
-from scripts.harness.call_log import Failure
 from scripts.harness.checkers.operation import Operation, Value
 from scripts.harness.checkers.report import Finding
 from scripts.harness.checkers.rules import ExtraRule
@@ -46,6 +45,18 @@ class Outage(NamedTuple):
     ended_s: float
     recovered_s: float
     """The time by which connections are open again and hints are delivered."""
+
+
+class Failure(NamedTuple):
+    """A call that raised an error other than a failed condition."""
+
+    operation: Operation
+    level: str
+    ended_s: float
+    error: KvError
+
+    def __str__(self) -> str:
+        return f"{self.operation} ({self.error})"
 
 
 @dataclass(frozen=True)

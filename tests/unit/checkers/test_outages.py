@@ -8,8 +8,7 @@ import pytest
 from unit.checkers.histories import at, broken_rule
 
 from kvclient import InvalidRequest, KvError
-from scripts.harness.call_log import Failure
-from scripts.harness.checkers.outages import Conditions, Kind, Outage
+from scripts.harness.checkers.outages import Conditions, Failure, Kind, Outage
 from scripts.harness.checkers.rules import Setup
 
 HEALTHY = Conditions()
