@@ -176,10 +176,12 @@ def _showing_warnings() -> Iterator[None]:
     """A context manager that prints the client's warnings about incomplete key listings to stderr."""
     log, handler = logging.getLogger("kvclient.ops.scan"), _Notices(logging.WARNING)
     log.addHandler(handler)
+    log.propagate = False  # the command's log would repeat each warning
     try:
         yield
     finally:
         log.removeHandler(handler)
+        log.propagate = True
 
 
 @command(short_help="List keys by prefix.")
