@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 WATCH_INTERVAL_S = 1.0
 _WAIT_INTERVAL_S = 0.25
+_SLOW_TXN_S = 40.0
+"""Replaces `_STUCK_TXN_S` while all keys have a quorum, because recovery then waits for slow coordinators (R211)."""
 _STUCK_TXN_S = 10.0
 """Age in seconds at which `kvnode status` reports an open transaction as stuck.
 
@@ -299,7 +301,7 @@ def status_notes(nodes: Sequence[NodeStatus]) -> list[str]:
             undecided = counted(proposals["undecided"], "proposal")
             notes.append(f"{node['node']}: {undecided} still undecided; background Paxos rounds will resolve them")
         transactions = node.get("transactions") or {}
-        if transactions.get("open") and transactions["oldest_s"] >= _STUCK_TXN_S:
+        if transactions.get("open") and transactions["oldest_s"] >= (_STUCK_TXN_S if lacks_quorum else _SLOW_TXN_S):
             keys = counted(transactions["open"], "key")
             notes.append(
                 f"{node['node']}: {keys} locked by transactions while some keys have no quorum;"

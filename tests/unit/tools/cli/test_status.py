@@ -166,7 +166,7 @@ def test_status_names_the_nodes_that_block_a_tombstone_purge() -> None:
 
 def test_status_reports_stuck_transactions() -> None:
     """R55"""
-    busy = {"node": "n1", "transactions": {"open": 300, "oldest_s": 0.4}}
+    busy = {"node": "n1", "transactions": {"open": 300, "oldest_s": 20.0}}
     stuck = {"node": "n2", "transactions": {"open": 2, "oldest_s": 42.0}}
     assert status.status_notes([busy, stuck]) == [
         "n2: 2 keys in unfinished transactions, the oldest for 42 s; the cause is unknown"
