@@ -17,6 +17,7 @@ from kvnode.core import membership
 from kvnode.core.load import Load
 from kvnode.core.quorum import Quorums
 from kvnode.server import messages as m
+from scripts.harness.simulator.mutants import hints
 from scripts.harness.simulator.mutants import membership as mutants
 
 # -- R39: each ring has exactly one successor, even if nodes are down
@@ -265,6 +266,36 @@ def a_write_rejected_for_its_epoch_gets_a_hint() -> None:
     claim(read_local(world, b) == b"new", "a replica never received the write that it rejected")
 
 
+def a_rejection_after_the_quorum_gets_a_hint() -> None:
+    """R40."""
+    world, a, b, c, d = four()
+    catch(world, m.TreeRoots, optional=True)
+    world.exchange(c, d, a, c, d)
+    world.adopt(membership.abort_change(world.membership), a, c, d)
+    entries = catch(world, m.Entry, target=b)
+    write(world, b"new", a, w=2)
+    entries.release()
+    world.run()
+    world.adopt(world.membership, b)
+    world.run(2.0)
+    claim(read_local(world, b) == b"new", "a replica never received the write that it rejected")
+
+
+def a_commit_rejected_for_its_epoch_gets_a_hint() -> None:
+    """R40: the replica lacks the proposal, and so has no reason to ask for its outcome."""
+    world, a, b, c, d = four()
+    catch(world, m.Accept, target=b)
+    catch(world, m.TreeRoots, optional=True)
+    commits = catch(world, m.Commits, target=b)
+    put(world, b"new", a)
+    world.run(0.1)
+    world.exchange(c, d, d)
+    world.adopt(membership.abort_change(world.membership), a, b, c, d)
+    commits.release()
+    world.run(2.0)
+    claim(read_local(world, b) == b"new", "a replica never received a chosen record")
+
+
 @pytest.mark.reaches("write-follows-new-ring", "replication-follows-new-ring")
 def test_an_inactive_node_coordinates_writes_during_a_join() -> None:
     """The coordinator is itself a new replica of some keys, and is not connected to the joining node."""
@@ -324,6 +355,8 @@ def no_quorum_waits_for_a_dead_node() -> None:
 
 
 CASES = [
+    Case("R40", a_rejection_after_the_quorum_gets_a_hint, hints.only_unnumbered_requests_get_epoch_hints),
+    Case("R40", a_commit_rejected_for_its_epoch_gets_a_hint, hints.commits_of_other_epochs_are_dropped_silently),
     Case("R39", two_rings_never_have_one_number, mutants.non_participant_proposes_under_wrong_epoch),
     Case("R39", a_joining_node_does_not_vote_on_the_change, mutants.joining_nodes_vote_on_next_ring),
     Case("R39", the_first_change_names_no_empty_disk, mutants.node_serves_without_identity_check),

@@ -299,7 +299,8 @@ class Acceptor:
     def on_read_repair(self, link: Link, message: m.Records) -> None:
         """Handle a read repair: store the key states that a coordinator has sent (R12, R176).
 
-        There is no acknowledgement. A reply is sent only to reject a value that could revive a purged key.
+        There is no acknowledgement. A reply is sent only to reject another epoch, or a value that could revive a
+        purged key.
 
         If the disk is full, only the deletes are stored. If it is too slow, nothing is stored. The node catches up once
         the disk accepts writes again.
@@ -307,6 +308,7 @@ class Acceptor:
         records = check_records(message.fields)
         if message.epoch != self._view.epoch:
             # mark: repair-from-other-epoch
+            self.refuse(link, 0, message.epoch)
             return
         if self.disk.is_write_stalled:
             parts = [[*record[:-1], NO_ENTRY] for record in records if record[1]]
@@ -324,6 +326,7 @@ class Acceptor:
         """
         if message.epoch != self._view.epoch:
             # mark: commits-from-other-epoch
+            self.refuse(link, 0, message.epoch)
             return
         commits = message.commits
         if len(commits) % 2:

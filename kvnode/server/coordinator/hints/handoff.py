@@ -182,7 +182,7 @@ class Hints:
 
     def on_refused(self, link: Link, refused: m.Refused) -> None:
         """Handle a replica's rejection: arrange hints for updates that it may have missed, and notify the RPC."""
-        if refused.code == codes.STALE_EPOCH and not refused.number:  # an entry that no RPC waits for
+        if refused.code == codes.STALE_EPOCH:
             # mark: entry-refused-for-epoch
             self._refusing |= 1 << link.index
         if refused.code in (codes.OVERLOADED, codes.CLOCK_SKEW):

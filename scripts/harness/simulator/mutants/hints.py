@@ -11,8 +11,31 @@ from kvnode.server.cluster.rpc import UNSENT, NoReply
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.hints.store import HintStore
 from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.replica.acceptor import Acceptor
 from scripts.harness.simulator.mutants.purge import stale_writes_are_accepted
 from scripts.harness.simulator.patching import Patcher
+
+
+def only_unnumbered_requests_get_epoch_hints(patch: Patcher) -> None:
+    on_refused = Hints.on_refused
+
+    def mutated(hints: Hints, link: Any, refused: m.Refused) -> None:
+        before = hints._refusing
+        on_refused(hints, link, refused)
+        if refused.number:
+            hints._refusing = before
+
+    patch.setattr(Hints, "on_refused", mutated)
+
+
+def commits_of_other_epochs_are_dropped_silently(patch: Patcher) -> None:
+    on_commits = Acceptor.on_commits
+
+    def mutated(acceptor: Acceptor, link: Any, message: m.Commits) -> None:
+        if message.epoch == acceptor._view.epoch:
+            on_commits(acceptor, link, message)
+
+    patch.setattr(Acceptor, "on_commits", mutated)
 
 
 def hints_carry_proposals(patch: Patcher) -> None:
