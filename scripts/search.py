@@ -79,6 +79,7 @@ def main(
     else:
         sizes = [min(SCENARIOS_PER_SEED, left) for left in range(scenarios, 0, -SCENARIOS_PER_SEED)]
         tasks = [(name, *each) for name in names for each in enumerate(sizes, first)]
+        click.echo(f"Searching {scenarios:,} scenarios from seed {first}", err=True)
         with multiprocessing.get_context("fork").Pool(jobs) as pool:
             found = pool.starmap(partial(search, failures=failures, shrink=shrink is not False), tasks, 1)
         checks = [(task[0], check) for task, each in zip(tasks, found, strict=True) for check in each]

@@ -11,8 +11,11 @@ import pytest
 import kvclient
 from scripts.harness.search.calls import CALLS
 from scripts.harness.search.cluster import Cluster
+from scripts.harness.search.holds import Holds
 from scripts.harness.search.runner import Runner
+from scripts.harness.search.scenario import Scenario
 from scripts.harness.search.script import Script, Start, Step, format_script, parse
+from scripts.harness.simulator.patching import Patcher
 
 NOT_ON_VALUES = {
     "explain": "reports the replicas' states",
@@ -97,6 +100,21 @@ def test_the_search_finds_a_mutant_and_shrinks_its_script() -> None:
         assert runner.run(Script(start, steps)).check == found.check
         for at in range(len(steps)):
             assert runner.run(Script(start, steps[:at] + steps[at + 1 :])).check != found.check
+
+
+@pytest.mark.parametrize(
+    ("change", "replicas"), [("join n5", 3), ("leave n1", 3), ("resize value=4", 4), ("resize value=2", 2)]
+)
+def test_a_ring_change_finishes_before_the_final_read(change, replicas) -> 3:
+    start, (step,) = parse(f"start value nodes=4 spares=1\n{change} by=reader-n2")
+    cluster = Cluster(start)
+    with closing(cluster.world), Patcher() as patch:
+        scenario = Scenario(cluster, Holds(cluster.world, patch))
+        before = cluster.owners()[0].node.view.membership
+        cluster.world.run(scenario.play(step))
+        cluster.world.run(scenario.finish())
+        after = cluster.owners()[0].node.view.membership
+        assert (after.number, after.is_joint, len(cluster.owners())) == (before.number + 2, False, replicas)
 
 
 def test_a_script_keeps_its_text() -> None:

@@ -65,11 +65,14 @@ class Call:
             copies = None  # of the writes that need consensus, only conditions promise the store's W to readers
         self.begin(f, key, value, etag=etag, mode="strong" if level == "session" else level, copies=copies)
 
-    def begin_listing(self, f: Function, key: str) -> bool | None:
-        """Record the start of a scan or count, and return its argument `complete`."""
-        is_complete = self.step.level in ("quorum", "strong")
-        self.begin(f, key, client="", session="", mode="quorum" if is_complete else "eventual")
-        return is_complete or None
+    def begin_listing(self, f: Function, key: str, *, uses_r: bool = True) -> bool | None:
+        """Record the start of a listing. Return its argument `complete`, without which it may read fewer replicas."""
+        is_quorum = self.step.level in ("quorum", "strong")
+        r = self.step.r or self._start.r if uses_r and self.step.level is None else 1
+        self.begin(
+            f, key, client="", session="", mode="quorum" if is_quorum else "eventual", copies=None if is_quorum else r
+        )
+        return is_quorum or r > 1 or None
 
     def end(self, key: str, result: Item | KvError | None = None) -> None:
         """Record the item that an operation read or wrote, or its error."""
@@ -161,7 +164,7 @@ async def _delete_many(call: Call) -> None:
 
 
 async def _delete_prefix(call: Call) -> None:
-    call.begin_listing("exists", call.key)
+    call.begin_listing("exists", call.key, uses_r=False)
     call.begin_write("delete", call.key)
     if await call.store.delete_prefix(call.key):
         call.end(call.key)

@@ -43,6 +43,8 @@ _SHAPES: Final = ((3, 0, 3), (3, 0, 3), (3, 0, 2), (3, 1, 3), (4, 0, 3), (4, 0, 
 """The numbers of nodes, spare nodes and replicas."""
 _LEVELS: Final = (None, None, None, "quorum", "quorum", "quorum", "quorum", "strong", "strong", "session")
 _FAULTS: Final = ("kill", "restart", "power_off", "power_cycle", "power_cycle", "isolate", "fill_disk", "set_clock")
+_PROBES: Final = {name: min(kind.weight, 8) for name, kind in CALLS.items() if "r" not in kind.fields}
+"""The calls other than plain reads that an outdated replica coordinates, with flatter weights."""
 _WAITS_MS: Final = {5: 20, 30: 20, 100: 30, 300: 15, 1300: 12, 6000: 1}
 _CALLS_MS: Final = {20: 3, 150: 12, 400: 3, 1500: 1}
 """The durations of steps, with their weights. Virtual time is most of the cost of a scenario."""
@@ -97,6 +99,8 @@ class Draw:
         name, node = self._rng.choice((*_FAULTS, "wait", "wait", "wait", "repair")), self._rng.choice(self._nodes)
         if name not in _FAULTS:
             return Step(name, by=f"reader-{node}" if name == "repair" else "")
+        if name == "power_cycle" and self._chance(0.3):
+            node = ",".join(self._nodes)
         return Step(name, node, self._rng.choice((-1, 1)) * CLOCK_OFFSET_MS if name == "set_clock" else 0)
 
     def _ring_change(self) -> Step:
@@ -194,9 +198,9 @@ class Draw:
                 return Step(name, "a", by=f"reader-{node}", level=level, delay=delay, ms=1500)
         if is_last or self._chance(0.4):
             for node in rng.sample(self._nodes, len(self._nodes)):
-                if node in rows and self._peers(node) and is_outdated(exposed_body(rows[node])):
+                if node in rows and self._peers(node) and is_outdated(exposed_body(rows[node]), is_final=True):
                     if self._chance(0.5):
-                        return self._call(self._weighted(self._calls), f"only-{node}", condition_chance=0.7)
+                        return self._call(self._weighted(_PROBES), f"only-{node}", condition_chance=0.7)
                     read, writer = (
                         self._call(rng.choice(("get", "get_many")), f"reader-{node}"),
                         self._scenario.steps[-1].by,
@@ -204,10 +208,10 @@ class Draw:
                     return replace(read, by=writer, level="session", r=None) if writer and self._chance(0.3) else read
         return None
 
-    def _is_outdated(self, body: bytes) -> bool:
-        """Return whether a quorum read must not return `body` now."""
+    def _is_outdated(self, body: bytes, *, is_final: bool = False) -> bool:
+        """Return whether a quorum read, or a final one, must not return `body` now."""
         scenario = self._scenario
-        read = scenario.read_of("a", value_of(body), mode="quorum")
+        read = scenario.read_of("a", value_of(body), mode="quorum", is_final=is_final)
         (history,) = by_key([*(each for each in scenario.history() if each.key == "a"), read])
         return Ordering(Events(history, scenario.setup), RULES).search(STEPS_MAX) is Verdict.CONTRADICTED
 

@@ -71,7 +71,10 @@ class Runner:
     def run(self, script: Script, seed: int | None = None, *, is_traced: bool = False) -> Outcome:
         """Play `script` and, with a seed, a few random steps after it."""
         if script.start not in self._clusters:
-            self._clusters[script.start] = Cluster(script.start)
+            try:
+                self._clusters[script.start] = Cluster(script.start)
+            except Exception as error:
+                return Outcome(Script(script.start), _describe(error), {}, [])
         source, sink = os.pipe()
         if not (child := os.fork()):
             try:
@@ -110,13 +113,13 @@ class Runner:
         while before != outcome.script:
             before = outcome.script
             for at in reversed(range(-1, len(before.steps))):
-                while True:
-                    others = map(self.run, _simpler(outcome.script, at))
-                    if (other := next((each for each in others if each.check == outcome.check), None)) is None:
-                        break
-                    is_shorter, outcome = len(other.script.steps) < len(outcome.script.steps), other
-                    if is_shorter:
-                        break
+                outcome = self._shrink_step(outcome, at)
+        return outcome
+
+    def _shrink_step(self, outcome: Outcome, at: int) -> Outcome:
+        for other in map(self.run, _simpler(outcome.script, at)):
+            if other.check == outcome.check:
+                return other if len(other.script.steps) < len(outcome.script.steps) else self._shrink_step(other, at)
         return outcome
 
 
@@ -148,11 +151,15 @@ def _run(cluster: Cluster, script: Script, seed: int | None, *, is_traced: bool)
         trace(scenario)
     try:
         cluster.world.run(_play(scenario, script, seed, situations))
-    except Violation as violation:
-        failure = str(violation)
     except Exception as error:
-        failure = f"{EXCEPTION}: {''.join(traceback.format_exception(error.__cause__ or error, limit=-4))}"
+        failure = _describe(error)
     return Outcome(Script(script.start, scenario.steps), failure, scenario.results(), situations)
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, Violation):
+        return str(error)
+    return f"{EXCEPTION}: {''.join(traceback.format_exception(error.__cause__ or error, limit=-4))}"
 
 
 async def _play(scenario: Scenario, script: Script, seed: int | None, situations: list[Situation]) -> None:

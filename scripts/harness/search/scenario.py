@@ -97,9 +97,11 @@ class Scenario:
         self._played.append((step, self.holds.reached))
         if step.name in CALLS:
             self._calls[len(self._played) - 1] = await self._call(step)
-        else:
+        elif step.name in EVENTS:
             EVENTS[step.name](self, step)
             await asyncio.sleep(step.ms / 1000)
+        else:
+            raise ValueError(f"there is no step {step.name!r}: use one of {', '.join([*CALLS, *EVENTS])}")
 
     async def _call(self, step: Step) -> Call:
         client = (self._sessions if step.level == "session" else self.cluster.clients)[step.by]
@@ -163,13 +165,13 @@ class Scenario:
     # -- events
 
     def _crash(self, step: Step, *, keep_unsynced: int | None, restarts: bool) -> None:
-        host = self._world.host(step.on)
-        if host.is_up:
-            self._world.crash(host.index, keep_unsynced=keep_unsynced)
-            self.holds.release(f"disk-{host.name}")
-            self.holds.active[f"down-{host.name}"] = partial(self._start, host)
-        if restarts:
-            self.holds.release(f"down-{host.name}")
+        for host in map(self._world.host, step.on.split(",")):
+            if host.is_up:
+                self._world.crash(host.index, keep_unsynced=keep_unsynced)
+                self.holds.release(f"disk-{host.name}")
+                self.holds.active[f"down-{host.name}"] = partial(self._start, host)
+            if restarts:
+                self.holds.release(f"down-{host.name}")
 
     def _start(self, host: SimHost) -> None:
         if not host.has_left:

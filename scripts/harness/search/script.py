@@ -44,7 +44,7 @@ class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
 
     name: str
     on: str = ""
-    """The keys of a call, separated by commas; or the node or fault of an event."""
+    """The keys of a call or the nodes of a crash, separated by commas; or the node or fault of another event."""
     value: int = 0
     """The value to write, the amount to add, a clock's offset in milliseconds, or a new N."""
     by: str = ""
