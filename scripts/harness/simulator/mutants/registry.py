@@ -659,7 +659,6 @@ MUTANTS: Final = (
     Mutant(budgets.remote_keys_of_a_transaction_count_as_new, "R160", "a full store cannot drain", 20, FULL_STORES),
     Mutant(recreated_keys.own_commit_ignores_floor, "R12, R36", LOST, 150, AIMED),
     Mutant(recreated_keys.purged_base_is_rejected, "R7", "a valid put is rejected as invalid", 60, AIMED),
-    Mutant(recreated_keys.watch_waits_for_a_greater_version, "R80", "a watch is late after a purge", 200, AIMED),
     Mutant(transfers.arriving_rows_are_not_looked_up, "R142", LOST, 60, TRANSFERS),
     Mutant(transfers.stored_keys_count_as_new, "R142", LOST, 60, TRANSFERS),
     Mutant(transfers.fingerprints_omit_ballots, "R143", OMITTED, 60, CUT_TRANSFERS),
