@@ -21,6 +21,7 @@ from kvnode.core.model.operation import CHECK_NONE, CONFLICT, Edit, Operation
 from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, NO_RECORD, Record
 from kvnode.core.model.version import (
     ABSENT_VERSION,
+    PURGE_PLACEHOLDER,
     ballot_make,
     version_base_ballot,
     version_eventual,
@@ -283,13 +284,13 @@ def test_a_read_is_trusted_for_less_time_than_a_purge_takes():
 
 
 @pytest.mark.parametrize("is_settled", [False, True])
-def test_a_refused_result_renews_only_a_settled_tombstone(is_settled):
+def test_a_refused_result_leaves_a_placeholder_only_over_a_settled_tombstone(is_settled):
     tombstone = Record(body_pack(version_strong(ballot_make(1, 1, 1, 1), 0), 0, 0, TOMBSTONE), b"")
     put = Operation((Edit(CHECK_STILL_ABSENT, NO_VERSION, b"\0value", 0),), bytes(16), 1, 1, 0, 1, 1000)
     outcome = change.apply(ballot_make(2, 1, 1, 1), tombstone, NO_ENTRY, [put], 1, is_settled=is_settled)
     assert outcome.results[0].kind == CONFLICT
     assert outcome.record.is_tombstone
-    assert outcome.needs_accept == (outcome.record.version > tombstone.version) == is_settled
+    assert outcome.needs_accept == (outcome.record.body == PURGE_PLACEHOLDER) == is_settled
 
 
 def run_round(base, check, seen, now_ms, *, issued_ms=NOW_MS):
