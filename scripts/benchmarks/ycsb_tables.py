@@ -90,8 +90,8 @@ class _Postgres(_CompareAndSwap):
         self.put = partial(self._client.fetch, "UPDATE records SET value = $2 WHERE key = $1")  # cheaper than an upsert
 
     async def insert(self, records: dict[str, bytes]) -> None:
-        query = "INSERT INTO records SELECT * FROM unnest($1::text[], $2::bytea[])"
-        await self._client.fetch(query, list(records), list(records.values()))
+        rows = ", ".join(f"(${2 * at + 1}, ${2 * at + 2})" for at in range(len(records)))
+        await self._client.fetch(f"INSERT INTO records VALUES {rows}", *chain.from_iterable(records.items()))
 
     async def scan(self, start: str, count: int, end: bytes) -> list[bytes]:
         rows = await self._client.fetch("SELECT value FROM records WHERE key >= $1 ORDER BY key LIMIT $2", start, count)
