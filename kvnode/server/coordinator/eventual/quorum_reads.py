@@ -71,8 +71,9 @@ class QuorumReads:
         `seen` is the newest version that the client has seen. Return "" if the read was served. Otherwise return the
         reason why a strong read is needed.
         """
-        key_state = self._registers.get(key).durable
-        if self._registers.awaited or self._peers.health.is_stalled:
+        register = self._registers.get(key)
+        key_state = register.durable
+        if register.needs_recovery or self._registers.awaited or self._peers.health.is_stalled:
             return "it has missed writes and has not caught up yet"
         if not (reason := local_read_obstacle(key_state, seen, self._clock.wall_ms())):
             self._reply(request, key_state.committed.body)

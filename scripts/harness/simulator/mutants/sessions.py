@@ -61,6 +61,17 @@ def _serve_session_reads_from(patch: Patcher, select: Any) -> None:
     patch.setattr(quorum_reads.QuorumReads, "try_local_read", mutated)
 
 
+def session_read_skips_recovery(patch: Patcher) -> None:
+    read = quorum_reads.QuorumReads.try_local_read
+
+    def mutated(reads: Any, request: Any, key: bytes, seen: Any) -> str:
+        with Patcher() as inner:
+            inner.setattr(reads._registers.get(key), "needs_recovery", b"")
+            return read(reads, request, key, seen)
+
+    patch.setattr(quorum_reads.QuorumReads, "try_local_read", mutated)
+
+
 def session_ignores_its_client(patch: Patcher) -> None:
     patch.setattr(SessionVersions, "version", lambda seen, name: seen.version_by_hash(name_hash(name)))
 
