@@ -10,7 +10,7 @@ skips a missing store and prints the command that installs it.
 With `--many-keys`, it measures listings, batches and transactions instead, on kvnode and etcd (`many_keys.py`).
 
 With `--ycsb`, it runs YCSB's workloads (`ycsb.py`). Loading takes long, so the stores are started and loaded once, and
-then take turns. Each turn begins when the machine is idle.
+then take turns. Each turn begins when the store's files are in the page cache and the machine is idle.
 
     scripts/compare.py --ycsb A E --only kvnode-quorum postgres
     scripts/compare.py --many-keys list-10 txn-3
@@ -140,6 +140,7 @@ async def _ycsb_turn(name: str, arguments: argparse.Namespace, running: AsyncExi
     progress(f"loaded {name}")
 
     async def turn() -> dict[str, float]:
+        await asyncio.to_thread(ycsb.warm_page_cache, Path(directory))
         await ycsb.until_idle(arguments.seconds)
         try:
             return await driver.measure(arguments.ycsb or [*ycsb.WORKLOADS], arguments.concurrency, arguments.seconds)

@@ -16,7 +16,9 @@ import string
 import time
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from hashlib import blake2b
+from pathlib import Path
 from typing import NamedTuple
 
 from scripts.benchmarks.load import closed_loop, fill
@@ -163,6 +165,16 @@ WORKLOADS = {
     "E": Workload("scans", Driver.scan, Driver.insert, 0.05),
     "F": Workload("read-modify-write", Driver.read, Driver.modify, 0.5),
 }
+
+
+def warm_page_cache(directory: Path) -> None:
+    """Read a store's files, except its logs. Some virtual machines drop the cached pages of an idle store."""
+    buffer = bytearray(1 << 20)
+    for path in directory.rglob("*"):
+        if path.is_file() and path.suffix not in (".wal", ".aof") and path.parent.name != "pg_wal":
+            with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
+                while file.readinto(buffer):
+                    pass
 
 
 async def until_idle(seconds_max: float) -> None:
