@@ -67,12 +67,11 @@ class Call:
 
     def begin_listing(self, f: Function, key: str, *, uses_r: bool = True) -> bool | None:
         """Record the start of a listing. Return its argument `complete`, without which it may read fewer replicas."""
-        is_quorum = self.step.level in ("quorum", "strong")
-        r = self.step.r or self._start.r if uses_r and self.step.level is None else 1
-        self.begin(
-            f, key, client="", session="", mode="quorum" if is_quorum else "eventual", copies=None if is_quorum else r
-        )
-        return is_quorum or r > 1 or None
+        level, r = self.step.level, self.step.r or self._start.r if uses_r else 1
+        half = (self._start.n + 1) // 2  # enough to meet every majority (R71)
+        copies = {None: r, "eventual": r, "session": 1, "quorum": None, "strong": half}[level]
+        self.begin(f, key, client="", session="", mode="eventual" if copies else "quorum", copies=copies)
+        return level == "strong" or copies != 1 or None
 
     def end(self, key: str, result: Item | KvError | None = None) -> None:
         """Record the item that an operation read or wrote, or its error."""

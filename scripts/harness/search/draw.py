@@ -78,10 +78,13 @@ class Draw:
     def _weighted(self, weights: dict[Any, int]) -> Any:
         return self._rng.choices(list(weights), list(weights.values()))[0]
 
+    def _is_background_due(self) -> bool:
+        return not self._scenario.steps and self._start.state.endswith("ing")
+
     def step(self) -> Step:
         """Draw the next step."""
         rng = self._rng
-        if not self._scenario.steps and self._start.state.endswith("ing") and self._chance(0.6):
+        if self._is_background_due() and self._chance(0.6):
             step = Step("wait", ms=100)  # the background work begins
         elif self._may_change_ring and self._chance(0.25):
             step = replace(self._ring_change(), ms=rng.choice((5, 30, 600, 1300)))
@@ -165,9 +168,10 @@ class Draw:
     def chooser(self, step: Step) -> Chooser:
         """Return the function that decides which points of `step` are held."""
         chance = self._rng.choice((0.05, 0.1, 0.2)) if step.name == "wait" or self._chance(self._hold_chance) else 0
+        is_slow = self._is_background_due() or self._chance(self._hold_chance / 2)  # a quick call would miss that work
         requests, late_request = (
             count(1),
-            self._rng.choice((2, 2, 2, 3, 4)) if self._chance(self._hold_chance / 2) else 0,
+            self._rng.choice((2, 2, 2, 3, 4)) if is_slow else 0,
         )
         held: list[tuple[str, str]] = []
 
@@ -207,6 +211,13 @@ class Draw:
                     )
                     return replace(read, by=writer, level="session", r=None) if writer and self._chance(0.3) else read
         return None
+
+    def seems_lost(self) -> bool:
+        """Return whether the replicas are about to agree on an outdated value."""
+        rows = self._cluster.rows("a").values()
+        if len(rows) < len(self._cluster.owners()) or any(map(has_write_intent, rows)):
+            return False
+        return self._is_outdated(max(max(exposed_body(row), row.accepted.body) for row in rows), is_final=True)
 
     def _is_outdated(self, body: bytes, *, is_final: bool = False) -> bool:
         """Return whether a quorum read, or a final one, must not return `body` now."""

@@ -169,10 +169,12 @@ async def _play(scenario: Scenario, script: Script, seed: int | None, situations
     if seed is not None:
         rng = Random(seed)
         draw = Draw(scenario, rng)
-        for left in reversed(range(rng.randint(2, 5) if script.steps else rng.randint(4, 8))):
+        for left in reversed(range(rng.randint(1, 4 if script.steps else 8))):
             step = draw.step()
             await scenario.play(step, draw.chooser(step))
             situations += observe(scenario, (scenario.now_ns() - began_ns) / 1e9)
             if (probe := draw.probe(is_last=not left)) is not None:
                 await scenario.play(probe)
+            if draw.seems_lost():  # another write would hide the loss
+                break
     await scenario.finish()

@@ -45,7 +45,7 @@ def observe(scenario: Scenario, elapsed_s: float) -> Iterator[Situation]:
         kinds = (_kind(old), _kind(new), old.committed_ballot == new.committed_ballot)
         pending = [(row.overlay[:1], bool(row.accepted_ballot), has_write_intent(row)) for row in (old, new)]
         order = (old.overlay == new.overlay, exposed_body(old) > exposed_body(new))
-        coarse = ("joint", len(epochs)) if is_joint else kinds
+        coarse = ("joint", len(epochs)) if is_joint else (kinds, old.overlay > new.overlay)
         yield Situation(str(coarse), str((kinds, pending, order, scenario.is_calling, epochs)), steps, cost)
 
 
