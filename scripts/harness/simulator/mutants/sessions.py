@@ -72,6 +72,10 @@ def session_read_skips_recovery(patch: Patcher) -> None:
     patch.setattr(quorum_reads.QuorumReads, "try_local_read", mutated)
 
 
+def client_forgets_a_checked_etag(patch: Patcher) -> None:
+    patch.setattr("kvclient.ops.transact.parse_etag", lambda etag: None)
+
+
 def session_ignores_its_client(patch: Patcher) -> None:
     patch.setattr(SessionVersions, "version", lambda seen, name: seen.version_by_hash(name_hash(name)))
 
