@@ -294,24 +294,26 @@ class Hints:
         """Deliver hints to node `target` in batches, until none is ready or the node becomes unavailable."""
         queue = self.queues.by_node[target]
         while self._may_deliver(target):
-            rpc.epoch = self._view.epoch  # each batch is built from the current placements
-            wait_s = self._budget.transfer_wait_s()
-            if wait_s <= 0.0:
-                began_s = self._clock.monotonic_s()
-                records, size_bytes = self._gather(target, queue)
-                if not records:
-                    self._pending_s.pop(target, None)  # the rest wait for this node, not for the target
+            # A batch waits only once. Streaming may use the whole rate limit, and the target would stay behind (R184).
+            if wait_s := self._budget.transfer_wait_s():
+                yield from sleep(wait_s)
+                if not self._may_deliver(target):
                     break
-                fields = [field for record in records for field in record]
-                mark = self._marks.get(target, m.NO_MARK)
-                if rpc.send((target,), began_s + _REPLY_S, m.Hints, fields, mark):
-                    self._budget.charge_transfer(size_bytes, len(records))
-                self._budget.rest_after(began_s)
-                _, reply = yield NEXT_REPLY
-                if isinstance(reply, m.HintsReply) and rpc.epoch == self._view.epoch:
-                    self._marks[target] = max(m.NO_MARK, reply.mark)
-                wait_s = self._on_reply(target, [key for key, *_ in records], reply)
-            if wait_s > 0.0:
+            rpc.epoch = self._view.epoch  # each batch is built from the current placements
+            began_s = self._clock.monotonic_s()
+            records, size_bytes = self._gather(target, queue)
+            if not records:
+                self._pending_s.pop(target, None)  # the rest wait for this node, not for the target
+                break
+            fields = [field for record in records for field in record]
+            mark = self._marks.get(target, m.NO_MARK)
+            if rpc.send((target,), began_s + _REPLY_S, m.Hints, fields, mark):
+                self._budget.charge_transfer(size_bytes, len(records))
+            self._budget.rest_after(began_s)
+            _, reply = yield NEXT_REPLY
+            if isinstance(reply, m.HintsReply) and rpc.epoch == self._view.epoch:
+                self._marks[target] = max(m.NO_MARK, reply.mark)
+            if wait_s := self._on_reply(target, [key for key, *_ in records], reply):
                 yield from sleep(wait_s)
         self._delivering.discard(target)
 
