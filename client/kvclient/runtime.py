@@ -14,6 +14,7 @@ import weakref
 from collections.abc import Callable
 from functools import cache
 from importlib.util import module_from_spec
+from types import BuiltinFunctionType
 
 monotonic_s: Callable[[], float] = module_from_spec(time.__spec__).monotonic
 """The monotonic clock that a sync client's event loop and its calling threads share.
@@ -47,6 +48,11 @@ def unix_s() -> float:
 def slept_s() -> float:
     """Return the seconds that the machine has spent in suspend since it booted."""
     return now_s() - monotonic_s()
+
+
+def is_time_patched() -> bool:
+    """Return whether a library such as freezegun has replaced `time.monotonic`."""
+    return type(time.monotonic) is not BuiltinFunctionType
 
 
 def warn_if_frozen(loop_time: Callable[[], float]) -> None:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from math import inf
-from types import BuiltinFunctionType
 
 from kvclient import runtime
 
@@ -26,7 +24,7 @@ class NodeClock:
 
     def real_s(self, loop_s: float) -> float:
         """Convert a loop time to real monotonic time. They differ while a library such as freezegun patches `time`."""
-        if self._can_freeze and type(time.monotonic) is not BuiltinFunctionType:
+        if self._can_freeze and runtime.is_time_patched():
             runtime.warn_if_frozen(self._loop.time)
             return loop_s - self._loop.time() + runtime.monotonic_s()
         return loop_s
