@@ -267,9 +267,9 @@ class StoreConfig:
     """Paxos accept quorum of strong operations, by default a majority. At most `replicas`, which q1 + q2 must exceed.
     """
     r: int = integer(1, 1, 7)
-    """R, the replicas that an eventual read, listing or version check consults. At most `replicas`."""
+    """R, the replicas that an eventual read waits for. So do listings and version checks. At most `replicas`."""
     w: int = integer(1, 1, 7)
-    """W, the replicas that an eventual write waits for, with or without a version check. At most `replicas`."""
+    """W, the replicas that an eventual write waits for. A version check does not lower it. At most `replicas`."""
     consistency: str = choice("eventual", "quorum", "strong")
     """Default consistency level of requests."""
     concurrency: str = choice("last-write", "first-write")

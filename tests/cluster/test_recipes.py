@@ -63,7 +63,7 @@ def test_a_recipe_prints_the_expected_output_on_two_runs(shared_cluster: Any, na
 
 def test_every_recipe_is_run_here() -> None:
     """The remaining examples are run in `tests/dapr`."""
-    dapr = {"actor_with_dapr", "workflow_with_dapr", "state_with_dapr_sdk"}
+    dapr = {"actor_with_dapr", "workflow_with_dapr", "state_with_dapr_sdk", "stateful_service"}
     others = {path.stem for path in EXAMPLES.glob("*.py")} - {*OUTPUTS, *LONG_RUNNING}
     assert others == {"state_with_requests", "state_with_httpx", *dapr}
 
