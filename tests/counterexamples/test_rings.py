@@ -137,6 +137,17 @@ def a_stale_coordinator_reads_nothing() -> None:
         claim(shows(finished(world, world.get("k", c)), b"new"), "a stale value was read")
 
 
+def a_cached_promise_ends_with_its_ring() -> None:
+    """R40: only the old replicas gave the promise, so the first round in a joint ring must prepare."""
+    world, a, b, c, d = four()
+    world.exchange(c, d, a, b, c, d)
+    settle(world)
+    catch(world, m.PrepareBatch, source=a, optional=True)
+    call = world.put("k", b"new", a)
+    world.run()
+    claim(call.reply is None, "a round used a promise of the previous ring")
+
+
 def _scan(world: World, at: int, store: str = "default") -> Call:
     partition = int.from_bytes(world.row_key("k")[:2], "big")
     return world.request(at, m.Scan, store, "", [partition], "", 10, m.SCAN_VALUES | m.SCAN_COMPLETE)
@@ -365,6 +376,7 @@ CASES = [
     Case("R39", a_change_that_blocks_a_quorum_aborts_itself, mutants.connected_nodes_count_as_serving),
     Case("R40", a_stale_coordinator_reads_nothing, mutants.replicas_accept_any_epoch),
     Case("R40", a_replica_rejects_accepts_from_an_earlier_epoch, mutants.replicas_accept_any_epoch),
+    Case("R40", a_cached_promise_ends_with_its_ring, mutants.promise_cache_survives_ring_change),
     Case("R40", a_ring_is_durable_before_it_is_used, mutants.ring_is_used_before_sync),
     Case("R40", a_stored_accept_is_not_reported_as_rejected, mutants.stored_write_is_rejected_after_ring_change),
     Case("R40", one_replica_in_another_epoch_blocks_no_request, mutants.quorum_requires_all_replicas),

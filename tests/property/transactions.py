@@ -2,7 +2,7 @@
 
 Each key is one record that rounds change in sequence, at increasing ballots. Everything else is adversarial: messages
 are delayed, duplicated or lost; several coordinators work on one transaction; status checks and other writes
-interleave; and deduplication tables expire. The TLA+ specification `Intents.tla` covers the same schedules.
+interleave; and deduplication tables expire.
 
 Every write adds 1 to its own two-bit digit of an integer, so a key's value shows which writes were applied and how
 often.

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import importlib.util
-import sys
-from pathlib import Path
+from functools import cache
 from random import Random
-from types import ModuleType
 
 import pytest
 from unit.checkers.histories import (
@@ -29,8 +26,6 @@ from scripts.harness.checkers.guarantees import KeyCheck
 from scripts.harness.checkers.keyed import KeyHistory, by_key
 from scripts.harness.checkers.operation import Operation, Value
 from scripts.harness.checkers.rules import Setup
-
-MODEL = Path(__file__).parents[3] / "docs/development/specs/model" / "regmodel.py"
 
 
 @pytest.mark.parametrize(
@@ -120,58 +115,44 @@ def test_finding_contains_only_the_relevant_operations() -> None:
     assert [operation.value or operation.saw for operation in found.evidence] == ["w", "u", "w"]
 
 
-# -- cross-check with the model's specification
+# -- cross-check with brute force
 
 
-def model() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("regmodel", MODEL)
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    sys.modules["regmodel"] = module
-    spec.loader.exec_module(module)
-    return module
-
-
-def _numbers(values: set[Value]) -> dict[Value, int]:
-    return {value: number for number, value in enumerate(sorted(values, key=lambda value: str(value or "")))}
-
-
-def explained_by_the_model(regmodel: ModuleType, operations: list[Operation]) -> bool:
-    """Return the verdict of `lincheck` in regmodel.py, with the deadline rule for eventual writes enabled."""
-    numbers = _numbers({value for one in operations for value in (one.value, one.saw)})
+def has_valid_order(operations: list[Operation]) -> bool:
+    """Try every order. An eventual write is optional and may be late, but never follows a later strong write."""
     etags = by_key(operations)[0].etags
-    requested: list[dict[str, object]] = []
-    known: list[tuple[bool, int, object]] = []
-    for operation in operations:
-        before = sum(
-            1 << n
-            for n, other in enumerate(operations)
-            if other.return_ns is not None and other.return_ns < operation.call_ns
+
+    def precedes(first: Operation, second: Operation) -> bool:
+        return first.return_ns is not None and first.return_ns < second.call_ns
+
+    @cache
+    def can_finish(done: frozenset[int], value: Value) -> bool:
+        remaining = {n: one for n, one in enumerate(operations) if n not in done}
+        required = [one for one in remaining.values() if one.is_strong and one.is_ok]
+        strong_writes = [operations[n] for n in done if operations[n].is_strong and not operations[n].is_read]
+        return not required or any(
+            can_finish(done | {n}, value if one.is_read else one.value)
+            for n, one in remaining.items()
+            if not any(precedes(other, one) for other in required)
+            and not any(precedes(one, write) for write in strong_writes)
+            and (not one.is_read or one.saw == value)
+            and (one.f != "cas" or etags[one.etag] == value)
+            and (one.f != "create" or value is None)
         )
-        if operation.is_read:
-            requested.append({"kind": "r", "b": [1]})
-            known.append((True, before, numbers[operation.saw]))
-            continue
-        kind = "ew" if not operation.is_strong else "w" if operation.f == "write" else "cas"
-        needs = numbers[etags[operation.etag]] if operation.f == "cas" else 0
-        requested.append({"kind": kind, "new": numbers[operation.value], "exp": needs, "b": [1]})
-        known.append((operation.is_ok, before, "ok"))
-    return bool(regmodel.Model(requested, ew_deadline=True)._lin_raw(tuple(known)))
+
+    return can_finish(frozenset(), None)
 
 
-def test_reference_model_agrees() -> None:
-    """Failed conditions and deletes are excluded: in the model the former supersede writes, and the latter do not
-    exist.
-    """
-    regmodel, verdicts = model(), []
+def test_verdict_agrees_with_brute_force() -> None:
+    """Failed conditions and deletes are left out, because `has_valid_order` does not model them."""
+    verdicts = []
     for seed in range(600):
         rng = Random(seed)
         operations = damaged(good_history(seed, 11, clients=3, unknown=0.2, weak=rng.choice([0.2, 0.4])), seed)
         operations = [one for one in operations if one.result and one.f != "delete"]
         if {one.etag for one in operations if one.f == "cas"} <= set(by_key(operations)[0].etags):
             [made] = by_key(history(*operations))
-            verdicts.append(explained_by_the_model(regmodel, operations))
+            verdicts.append(has_valid_order(operations))
             assert is_correct(made) is verdicts[-1], seed
     assert verdicts.count(True) > 50
     assert verdicts.count(False) > 50
