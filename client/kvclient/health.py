@@ -1,6 +1,6 @@
 """Determines from the nodes' status reports whether every partition has a quorum, and which nodes are degraded.
 
-A partition has a quorum if some node could coordinate its requests (section 2 of the protocol). That node must be
+A partition has a quorum if some node could coordinate its requests. That node must be
 serving and reachable from this client. It must also be connected to enough of the partition's replicas, and must not
 suspect them of having failed. If the node is a replica, it counts itself. The replicas must suffice both for strong
 calls and for the store's default W and R (R183).

@@ -1,4 +1,4 @@
-"""Validation of call options, and their translation into request parameters (section 2 of the protocol).
+"""Validation of call options, and their translation into request parameters (R215).
 
 An option is taken from the call, then from the store's defaults, then from the client's, and finally from the cluster's
 settings for the store. `quorum_sizes` decides how many replicas a call needs, and the plans build on it (R215).

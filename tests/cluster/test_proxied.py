@@ -42,7 +42,7 @@ async def strong(cluster: Any) -> AsyncIterator[kvclient.Kv]:
 
 
 async def test_the_majority_serves_during_a_partition_and_the_minority_catches_up(proxied: Any) -> None:
-    """Protocol section 3: the side with two of three replicas serves, and the other never returns stale data."""
+    """The side with two of three replicas serves, and the other never returns stale data."""
     async with strong(proxied) as kv:
         await kv.put("k", "before")
         message = await asyncio.to_thread(proxied.kvnode, "partition", "n1,n2/n3")

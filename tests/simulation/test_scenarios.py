@@ -171,7 +171,7 @@ def test_unchosen_proposal_must_not_be_returned() -> None:
 
 
 def test_eventual_write_is_lost_only_if_every_disk_that_had_it_is_lost() -> None:
-    """Protocol section 3: the write is durable on W disks, and may be lost with all of them before it
+    """R114: the write is durable on W disks, and may be lost with all of them before it
     has propagated.
     """
     oracle = Oracle(2)

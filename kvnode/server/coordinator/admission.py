@@ -1,7 +1,7 @@
 """Admission control: validate each client request, then dispatch it or forward it to a replica.
 
 This module enforces the request limits and the store's policy, and selects the strong, eventual, transactional or
-slow-request path (protocol section 2). An overloaded node rejects a request immediately, before anything is sent.
+slow-request path. An overloaded node rejects a request immediately, before anything is sent.
 `scheduling` lists the places where a request can wait, in order.
 
 A request for a key that this node does not replicate is forwarded to the first reachable replica, for one hop only. If

@@ -550,7 +550,7 @@ class Oracle:
         """Return whether an eventual write was never folded and was only ever on the failed replicas in the bitmask
         `out`.
 
-        The protocol guarantees nothing about such a write (docs/development/protocol.md, section 3).
+        The protocol guarantees nothing about such a write (docs/development/protocol.md#guarantees).
         """
         known = self._keys[key]
         holders = known.holders.get(version, 0)

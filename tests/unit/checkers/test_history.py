@@ -145,5 +145,5 @@ def test_describe_summarizes_an_operation(index: int, text: str) -> None:
     ],
 )
 def test_condition_makes_an_operation_strong(operation: Operation, is_strong: bool) -> None:
-    """Protocol section 2: a first-write operation takes the strong path regardless of the requested consistency."""
+    """A first-write operation takes the strong path regardless of the requested consistency."""
     assert operation.is_strong is is_strong

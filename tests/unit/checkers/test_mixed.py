@@ -1,4 +1,4 @@
-"""Tests of histories that mix eventual writes with strong operations (docs/development/protocol.md, section 3)."""
+"""Tests of histories that mix eventual writes with strong operations (docs/development/protocol.md#guarantees)."""
 
 from __future__ import annotations
 

@@ -250,7 +250,7 @@ async def test_batch_calls_end_at_the_total_timeout(cluster: Any, kv: kvclient.K
 
 
 async def test_an_eventual_write_carries_the_version_of_an_observed_tombstone(cluster: Any, kv: kvclient.Kv) -> None:
-    """An eventual write must be ordered after a delete that its client has observed (protocol section 3)."""
+    """An eventual write must be ordered after a delete that its client has observed (R50)."""
     other, deleted = await cluster.connect(), []
     for options in ({}, {"etag": "other"}):
         await other.put("k", 0, consistency="strong")

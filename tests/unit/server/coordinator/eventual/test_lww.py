@@ -315,7 +315,7 @@ def test_a_write_waiting_for_an_undecided_proposal_fails_at_its_deadline() -> No
 
 @pytest.mark.parametrize("strong", [True, False])
 def test_a_write_is_not_superseded_by_a_delete_that_its_client_has_seen(strong: bool) -> None:
-    """R7, section 3: an absent key has a version too.
+    """R7: an absent key has a version too.
 
     A client that has read it must not lose to it on a lagging replica.
     """
