@@ -38,7 +38,7 @@ from kvclient.wire.client_messages import (
     Conflict,
     ConflictAt,
 )
-from kvclient.wire.values import BODY_HEADER_BYTES, name_hash, parse_etag
+from kvclient.wire.values import BODY_HEADER_BYTES, name_hash
 
 Step = tuple[int, int, str, bytes, int]
 _pack: Final = msgpack.Encoder(enc_hook=to_builtin).encode
@@ -131,7 +131,7 @@ async def run(
             applied = Applied(0, versions[part.name], kept_expiry_ms)
             item = results.item_applied(seen, part.key, last_write, applied, issued_at_ms)
             made[part.label] = part.present(item) if last_write.content else None
-        elif checked := parse_etag(part.steps[0][2]):  # the ETag may come from another client (R50)
+        elif checked := versions[part.name]:  # R50
             seen.record(name_hash(part.name), checked, True, "")
     return made
 

@@ -769,7 +769,8 @@ class Committed(Message, tag=27):
     versions: list[Version]
     """The new version of each key, in the order of the request.
 
-    An entry is empty if its key was only checked, or if the version is no longer known.
+    A key that was only checked has its current version, which nodes before 0.7 may omit. An entry is empty if the key
+    has no version, or if that is no longer known.
 
     For a key that the transaction only reads (an unconditional KEEP), the entry is instead the key's whole encoded
     value at the commit (R58).

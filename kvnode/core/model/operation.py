@@ -235,8 +235,8 @@ class Result(ValueObject):
 
     The fields depend on `kind`:
     - VALUE, CONFLICT: `body` is the key's encoded value, which has no content if the key is absent.
-    - APPLIED: `payload` is the new version, or empty if nothing changed. For an integer add, it also carries the sum.
-      For a CRDT operation, or a read in a transaction, it is the whole encoded value.
+    - APPLIED: `payload` is the new version, or the current one if nothing changed. For an integer add, it also carries
+      the sum. For a CRDT operation, or a read in a transaction, it is the whole encoded value.
     - NOT_APPLIED: `code` is the error code, and `is_final` means that no other attempt took effect either.
     - FENCED: the transaction's tries up to number `run` are aborted, and can never commit.
     """

@@ -222,7 +222,7 @@ def _repeat(key: WorkingState, known: Completed) -> Result:
         # mark: retry-finds-conflict
         return Result(CONFLICT, body=key.body)
     is_known = known.result in (dedup.APPLIED, dedup.ADDED)
-    return Result(APPLIED, known.version if is_known else key.version)
+    return Result(APPLIED, known.version if is_known else key.reported_version)
 
 
 def _reject_late(key: WorkingState, operation: Operation) -> Result:
@@ -286,7 +286,7 @@ def _execute(key: WorkingState, operation: Operation) -> Result:
     if outcome != dedup.UNCHANGED and _keeps_expiry(operation):
         return _with_expiry(key, version)
     # If nothing changed, return the current version, so that the session cannot read an older value (R49).
-    return Result(APPLIED, key.version if outcome == dedup.UNCHANGED else version)
+    return Result(APPLIED, key.reported_version if outcome == dedup.UNCHANGED else version)
 
 
 def _keeps_expiry(operation: Operation) -> bool:

@@ -68,6 +68,11 @@ class WorkingState:
         operations must therefore wait for the next round, even if this round releases the lock.
         """
 
+    @property
+    def reported_version(self) -> Version:
+        """The version for a result, in which a settled tombstone counts as no key (R38)."""
+        return NO_VERSION if self.version == self.settled_version else self.version
+
     def take(self, body: bytes) -> None:
         """Make the encoded value `body` the key's current value. `content` becomes empty if it is a tombstone."""
         self.body = body

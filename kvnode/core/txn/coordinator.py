@@ -63,7 +63,7 @@ class TxnStateMachine:
         self._attempt = attempt
         self.run = first_run(attempt)
         self.versions: list[Version] = [NO_VERSION] * keys
-        """The new version of each key in the transaction, in order; empty if it is unknown or the key is unchanged."""
+        """The version that the transaction wrote or checked at each key, in order; empty if none is known."""
         self.failure: tuple[int, Result] | None = None
         """A tuple of the failed key's position and its result, or None if the transaction has not failed."""
         self.refused_up_to = 0

@@ -93,7 +93,7 @@ class Prewrite(ValueObject):
         if known is not None:
             # mark: prewrite-after-resolution
             key.must_accept = True
-            return Result(APPLIED, _written_version(known))
+            return Result(APPLIED, _recorded_version(key, known))
         if intent is not None and intent.name == operation.name:
             return self._renew(key, operation, intent)
         if key.is_locked:
@@ -135,9 +135,12 @@ class Prewrite(ValueObject):
 def _ready(key: WorkingState, operation: Operation, new_body: bytes) -> Result:
     """Return the APPLIED result for a key that a transaction has just locked in its prewrite phase.
 
-    If the transaction only reads the key, the result holds the key's value. Otherwise it holds the key's new version.
+    If the transaction only reads the key, the result holds the key's value. Otherwise it holds the version that the key
+    will have after the commit.
     """
-    return _locked_read(key) if _only_reads(operation) else Result(APPLIED, body_version(new_body))
+    if _only_reads(operation):
+        return _locked_read(key)
+    return Result(APPLIED, body_version(new_body) or key.reported_version)
 
 
 def _only_reads(operation: Operation) -> bool:
@@ -152,11 +155,16 @@ def _locked_read(key: WorkingState) -> Result:
     An absent key is reported as a tombstone rather than as empty bytes. The client would take empty bytes to mean that
     the value is no longer known.
     """
-    return Result(APPLIED, key.body or body_pack(ABSENT_VERSION, 0, 0, TOMBSTONE))
+    return Result(APPLIED, key.body if key.reported_version else body_pack(ABSENT_VERSION, 0, 0, TOMBSTONE))
 
 
-def _written_version(known: dedup.Completed | None) -> Version:
-    """Return the version that a transaction wrote to this key, or NO_VERSION if there is none on record."""
+def _recorded_version(key: WorkingState, known: dedup.Completed | None) -> Version:
+    """Return the version that a transaction wrote to this key, or NO_VERSION if its outcome is not on record.
+
+    If the transaction only checked the key, return the current version, which includes the checked one (R50).
+    """
+    if known is not None and known.result == dedup.UNCHANGED:
+        return key.reported_version
     return known.version if known is not None and known.result == dedup.APPLIED else NO_VERSION
 
 
@@ -260,7 +268,7 @@ class CheckTxnStatus(ValueObject):
         key.must_accept = True
         if has_committed(table, name):
             # mark: status-check-finds-commit
-            return Result(APPLIED, _written_version(known))
+            return Result(APPLIED, _recorded_version(key, known))
         if known is None and self._is_forgotten(key, operation):
             # mark: status-check-finds-no-outcome
             return Result(FENCED, run=RUN_MAX)
@@ -314,13 +322,13 @@ class ResolveIntent(ValueObject):
     def do(self, key: WorkingState, operation: Operation) -> Result:
         """Release the transaction's lock on the key, if it is there, and apply its write if the transaction committed.
 
-        Return APPLIED, with the version that the transaction wrote if that is known.
+        Return APPLIED, with the version that the transaction wrote or checked, if that is known.
         """
         table, intent = key.dedup_table, key.dedup_table.intent
         key.must_accept = True
         if intent is None or intent.name != operation.name:
             # mark: intent-already-resolved
-            return Result(APPLIED, _written_version(table.find(operation.series, operation.sequence)))
+            return Result(APPLIED, _recorded_version(key, table.find(operation.series, operation.sequence)))
         if self.is_applied:
             outcome = dedup.APPLIED if intent.body else dedup.UNCHANGED
             version = body_version(intent.body) if intent.body else dedup.NO_VERSION_PADDED
@@ -332,7 +340,7 @@ class ResolveIntent(ValueObject):
             # mark: abort-spares-later-intent
             return Result(APPLIED)
         table.intent = None
-        return Result(APPLIED, body_version(intent.body) if self.is_applied else NO_VERSION)
+        return Result(APPLIED, key.reported_version if self.is_applied else NO_VERSION)
 
 
 class DropCommitRecords(ValueObject):

@@ -72,8 +72,8 @@ def session_read_skips_recovery(patch: Patcher) -> None:
     patch.setattr(quorum_reads.QuorumReads, "try_local_read", mutated)
 
 
-def client_forgets_a_checked_etag(patch: Patcher) -> None:
-    patch.setattr("kvclient.ops.transact.parse_etag", lambda etag: None)
+def check_reports_no_version(patch: Patcher) -> None:
+    patch.setattr("kvnode.core.paxos.key_state.WorkingState.reported_version", b"")
 
 
 def session_ignores_its_client(patch: Patcher) -> None:

@@ -7,12 +7,32 @@ import random
 import pytest
 from unit.core.builders import MS, ballot, create, put, record
 
+from kvclient.wire.values import NO_VERSION, TOMBSTONE, body_pack
 from kvnode.core.model.dedup import ENTRIES_MAX, KEEP_AFTER_DEADLINE_MS, DedupTable, ends_ms
-from kvnode.core.model.operation import APPLIED, CONFLICT, FENCED, UNKNOWN, Edit, Operation, Result, TxnStep
+from kvnode.core.model.operation import (
+    APPLIED,
+    CHECK_ABSENT,
+    CHECK_NONE,
+    CONFLICT,
+    FENCED,
+    UNKNOWN,
+    Edit,
+    Operation,
+    Result,
+    TxnStep,
+)
 from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Record
 from kvnode.core.paxos import change
 from kvnode.core.txn.coordinator import Next, TxnStateMachine
-from kvnode.core.txn.participant import RUN_MAX, CheckTxnStatus, CommitPrimary, DropCommitRecords, first_run
+from kvnode.core.txn.participant import (
+    RUN_MAX,
+    CheckTxnStatus,
+    CommitPrimary,
+    DropCommitRecords,
+    Prewrite,
+    ResolveIntent,
+    first_run,
+)
 
 DEADLINE_MS = MS + 5000
 LATE_MS = DEADLINE_MS + KEEP_AFTER_DEADLINE_MS
@@ -104,3 +124,35 @@ def test_a_retry_reports_a_conflict_only_if_every_run_is_known_to_be_fenced(stat
     assert transaction.on_status_result(status) is Next.UNKNOWN
     assert transaction.failure is not None
     assert transaction.failure[1].kind is UNKNOWN
+
+
+DELETED = Record(body_pack(record(1).version, 0, MS, TOMBSTONE), b"")
+PREWRITE, COMMIT = Prewrite(1, MS, b"d" * 8, b"k"), CommitPrimary(1, MS, [b"k"])
+
+
+@pytest.mark.parametrize(
+    "parts",
+    [
+        (None, None),
+        (COMMIT, COMMIT, CheckTxnStatus(1, DEADLINE_MS)),
+        (PREWRITE, PREWRITE, ResolveIntent(True, 0), ResolveIntent(True, 0), PREWRITE),
+    ],
+    ids=["single key", "primary", "secondary"],
+)
+def test_every_step_and_its_retry_report_the_version_of_a_checked_key(parts) -> None:
+    """R50: the client's next eventual write must exceed the tombstone."""
+    latest = DELETED
+    for number, part in enumerate(parts, 2):
+        changed = run(latest, part, Edit(CHECK_ABSENT, NO_VERSION, b"", 0, only_checks=True), number=number)
+        assert changed.results == [Result(APPLIED, DELETED.version)]
+        latest = changed.record
+
+
+@pytest.mark.parametrize("part", [None, COMMIT, PREWRITE])
+@pytest.mark.parametrize("check", [CHECK_ABSENT, CHECK_NONE])
+def test_a_check_or_locked_read_does_not_report_a_settled_tombstone(part, check) -> None:
+    """R38."""
+    steps = (Edit(check, NO_VERSION, b"", 0, only_checks=True),)
+    operations = [Operation(steps, b"s" * 8, 1, 1, 0, MS, DEADLINE_MS, None, part)]
+    settled = change.apply(ballot(2), DELETED, NO_ENTRY, operations, MS, is_settled=True)
+    assert settled.results == change.apply(ballot(2), NO_RECORD, NO_ENTRY, operations, MS).results
