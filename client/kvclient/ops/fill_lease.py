@@ -28,6 +28,7 @@ from kvclient.wire.values import NO_VERSION, Version, body_version, format_etag
 VALID_S: Final = 50.0
 """The time for which a read is trusted. It must be below the smallest allowed `gc_grace`."""
 RENEWAL_S: Final = 10.0
+"""The interval at which the read is repeated during a computation."""
 _STRONG: Final = ReadPlan(1, 0)
 
 

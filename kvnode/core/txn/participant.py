@@ -11,8 +11,8 @@ other keys are *secondaries*. Each secondary stores its new value as an intent u
     CheckTxnStatus     primary    report whether the transaction committed; if not, fence it up to a given run
 
 A *run* is one try by a coordinator. Its number consists of the client's attempt and the coordinator's restart count.
-Any message may be late or duplicated, and several coordinators may work on one transaction at once. The TLA+
-specification `Intents.tla` checks the protocol and shows what breaks if a condition below is omitted.
+Any message may be late or duplicated, and several coordinators may work on one transaction at once.
+Counterexamples K1 to K14 in docs/development/correctness.md show what breaks if a condition below is omitted.
 
 `kvnode.core.txn.coordinator` sequences the steps.
 """

@@ -50,6 +50,7 @@ from kvnode.server.runtime import Runtime
 _FORWARD_GRACE_S: Final = 0.25
 _FENCE_POLL_S: Final = 0.05
 _FENCE_WAIT_S: Final = 2.0
+"""How long a request for a fenced store is held before it is rejected (R121)."""
 Callback = Callable[[Result], None]
 
 _fields: Final = astuple
