@@ -107,6 +107,8 @@ class FaultyEngine(RocksEngine):
         """Replace the injected faults."""
         self.faults = faults
         self.space.appears_full = faults.is_full
+        if faults.is_full:
+            self.space.check()  # otherwise an idle node would accept one more write
 
 
 class FaultyLog:

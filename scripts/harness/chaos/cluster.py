@@ -22,7 +22,7 @@ from kvnode.local import daemon, fault_cluster, plan, statefile
 from kvnode.local.statefile import LocalError
 from kvnode.util import logs
 from scripts.harness.chaos.convergence import REPAIR_INTERVAL_S
-from scripts.harness.chaos.disks import SmallDisk
+from scripts.harness.chaos.disks import RESERVE_BYTES, SmallDisk
 
 REPLICAS_MAX = 5
 """Maximum replication factor, regardless of the number of nodes."""
@@ -182,7 +182,7 @@ def plan_cluster(directory: Path, nodes: int, *, is_evicting: bool = False) -> C
         stores[CACHE] = replace(stores["default"], name=CACHE, bytes_max=CACHE_BYTES, when_full="evict")
     limits = replace(
         config.limits,
-        disk_reserve_bytes=16 << 20,
+        disk_reserve_bytes=RESERVE_BYTES,
         write_buffer_bytes=1 << 20,
         register_bytes_max=16 << 20,  # a few large values reach the limit on loaded rows (R192)
         repair_interval_s=REPAIR_INTERVAL_S,

@@ -5,6 +5,7 @@ Apart from filling the disk, these must be applied only while the node is stoppe
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import random
@@ -24,7 +25,12 @@ from kvnode.server.storage.log_format import (
     record_at,
 )
 
-SMALL_DISK_BYTES = 512 << 20
+SMALL_DISK_BYTES = 768 << 20
+RESERVE_BYTES = 256 << 20
+"""The nodes' `disk_reserve_bytes`. It exceeds the computed reserve, which would change with every compaction."""
+FULL_FREE_BYTES = RESERVE_BYTES * 3 // 4
+"""The free space of a full disk. Puts need the whole reserve, and deletes half of it (R68)."""
+_REFILL_S = 0.02
 _ENTER = ("unshare", "--user", "--map-root-user", "--mount")
 _INSIDE = "KVNODE_CHAOS_NAMESPACE"
 _FILL_ATTEMPTS = 20
@@ -84,6 +90,12 @@ class SmallDisk:
                     raise
             else:
                 return
+
+    async def keep_full(self) -> None:
+        """Hold the free space at `FULL_FREE_BYTES` until cancelled. A full node compacts, which frees space."""
+        while True:
+            self.fill(FULL_FREE_BYTES)
+            await asyncio.sleep(_REFILL_S)
 
     def free(self) -> None:
         """Release the space allocated by `fill`."""

@@ -14,8 +14,9 @@ import pytest
 from kvclient.wire.values import Ballot
 from kvnode.config import Limits
 from kvnode.core.model.record import EMPTY_KEY_STATE
+from kvnode.server.process.fault_injection import Faults, FaultyEngine
 from kvnode.server.storage.rocksdb import RocksEngine
-from scripts.harness.chaos import disks
+from scripts.harness.chaos import cluster, disks
 
 ROWS = 20
 IMAGE = EMPTY_KEY_STATE._replace(promised=Ballot(bytes(27) + b"\1"))
@@ -77,3 +78,23 @@ def test_a_disk_is_filled_although_its_node_takes_space_at_the_same_time(tmp_pat
     monkeypatch.setattr(os, "posix_fallocate", allocate, raising=False)
     disks.SmallDisk(tmp_path).fill(0)
     assert allocated == [5 * 4096]
+
+
+async def test_a_filled_disk_rejects_puts_but_not_deletes(tmp_path, monkeypatch) -> None:
+    """R68: the probes rely on this, however little the node stores."""
+    usage = SimpleNamespace(f_blocks=disks.SMALL_DISK_BYTES, f_bavail=disks.FULL_FREE_BYTES, f_frsize=1)
+    monkeypatch.setattr(os, "statvfs", lambda path: usage)
+    engine = RocksEngine.open(
+        tmp_path, cluster.plan_cluster(tmp_path, 3).limits, pytest.fail, asyncio.get_running_loop()
+    )
+    accepted = engine.writable, engine.has_reserve
+    await engine.close()
+    assert accepted == (False, True)
+
+
+async def test_an_injected_full_disk_rejects_the_first_write(tmp_path) -> None:
+    engine = FaultyEngine.open(tmp_path, Limits(), pytest.fail, asyncio.get_running_loop())
+    engine.apply(Faults(is_full=True))
+    is_writable = engine.writable
+    await engine.close()
+    assert not is_writable

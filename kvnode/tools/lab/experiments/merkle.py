@@ -75,12 +75,8 @@ async def repair(lab: Lab) -> None:
         await asyncio.gather(*(n1.put(key, "old", w=2) for key in keys[at : at + 250]))
     missed = lab.random.sample(keys, MISSED)
 
-    async def has_noticed() -> bool:
-        await n1.put(missed[0], "old")  # a node checks its free space only when it writes
-        return await reports(is_full=True)
-
     lab.cluster.set_disk("n2", is_full=True)
-    await lab.until(has_noticed, "the disk is full")
+    await lab.until(lambda: reports(is_full=True), "the disk is full")
     await asyncio.gather(*(n1.put(key, "new") for key in missed))
     # Connections preserve order, so once n2 replies to this read, it has already rejected the writes.
     await n1.get("another", r=2)

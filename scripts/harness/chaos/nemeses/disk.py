@@ -6,6 +6,9 @@ received a write.
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from kvnode.server.storage.errors import REPLACE_NODE_ADVICE
@@ -14,23 +17,28 @@ from scripts.harness.chaos.cluster import LocalError
 from scripts.harness.chaos.nemeses.base import MAJORITY_SERVES, NOTHING_LOST, FaultContext, nemesis
 
 
-def _fill(ctx: FaultContext, name: str) -> None:
-    """Reduce a node's free space to below its reserve. Without a dedicated tmpfs, the full disk is simulated."""
-    disk = ctx.cluster.small_disk
-    if disk is not None and name == ctx.cluster.tmpfs_node:
-        ctx.log(f"the disk of {name} is filled beyond its reserve")
-        disk.fill(disks.SMALL_DISK_BYTES // 8)  # below the reserve, but enough for a flush that is due
-    else:
-        ctx.log(f"the disk of {name} is full (simulated)")
-        ctx.cluster.set_disk(name, is_full=True)
-
-
-def _free(ctx: FaultContext, names: list[str]) -> None:
-    if ctx.cluster.small_disk is not None:
-        ctx.cluster.small_disk.free()
+@contextmanager
+def _full(ctx: FaultContext, names: list[str]) -> Iterator[None]:
+    """Keep the nodes' free space below their reserve. Without a dedicated tmpfs, the full disk is simulated."""
+    disk, filling = ctx.cluster.small_disk, None
     for name in names:
-        ctx.cluster.set_disk(name)
-    ctx.log(f"{', '.join(names)} {'have' if len(names) > 1 else 'has'} free space again")
+        if disk is not None and name == ctx.cluster.tmpfs_node:
+            ctx.log(f"the disk of {name} is filled beyond its reserve")
+            disk.fill(disks.FULL_FREE_BYTES)
+            filling = asyncio.create_task(disk.keep_full())
+        else:
+            ctx.log(f"the disk of {name} is full (simulated)")
+            ctx.cluster.set_disk(name, is_full=True)
+    try:
+        yield
+    finally:
+        if disk is not None and filling is not None:
+            disk.free()
+            if not filling.cancel():
+                filling.result()  # raises the error that ended it
+        for name in names:
+            ctx.cluster.set_disk(name)
+        ctx.log(f"{', '.join(names)} {'have' if len(names) > 1 else 'has'} free space again")
 
 
 @nemesis(MAJORITY_SERVES + " A full node rejects writes but serves reads, and resumes once space is freed.", "disk")
@@ -38,13 +46,10 @@ async def disk_full(ctx: FaultContext) -> None:
     """Reduce one node's free disk space to below its reserve."""
     victim = ctx.cluster.tmpfs_node or ctx.victim()
     keys = await probes.prepare(ctx.cluster, [victim] if ctx.is_alone else [])
-    _fill(ctx, victim)
-    try:
+    with _full(ctx, [victim]):
         await ctx.wait(0.3)
         await probes.read(ctx.cluster, keys, ctx.record_probe)
         await ctx.wait(0.3)
-    finally:
-        _free(ctx, [victim])
     await probes.write(ctx.cluster, keys, ctx.record_probe)
 
 
@@ -53,15 +58,11 @@ async def disks_full(ctx: FaultContext) -> None:
     """Reduce every node's free disk space to below its reserve."""
     names = ctx.cluster.names
     keys = await probes.prepare(ctx.cluster, names if ctx.is_alone else [])
-    for name in names:
-        _fill(ctx, name)
-    try:
+    with _full(ctx, names):
         await ctx.wait(0.3)
         await probes.read(ctx.cluster, keys, ctx.record_probe)
         await probes.expect_rejected(ctx.cluster, keys, ctx.record_probe)
         await ctx.wait(0.1)
-    finally:
-        _free(ctx, names)
     await probes.write(ctx.cluster, keys, ctx.record_probe)
 
 
