@@ -6,6 +6,7 @@ import textwrap
 from collections.abc import Mapping
 from typing import Any
 
+from kvclient.net.files import OVERRIDABLE
 from kvnode.config.cluster import Config, format_store
 from kvnode.config.descriptions import INTRODUCTION, Setting, describe
 from kvnode.config.schema import format_table, format_value, to_table
@@ -14,6 +15,7 @@ from kvnode.config.tables import DEFAULT_STORE, TABLES, ClusterTable, NodeConfig
 _NODE_KEYS = ("id", "host", "port", "zone")
 _RARE_NODE_KEYS = ("listen", "weight")
 _STORE_KEYS = ("replicas", "w", "r", "consistency", "concurrency")
+_OVERRIDABLE_KEYS = ("data_dir", "w", "r", "durability")
 _WIDTH = 120
 _METRICS_PORT = 9401
 _USERS = """\
@@ -43,11 +45,7 @@ def cluster_file(config: Config, title: str, *, is_full: bool) -> str:
         stated["[stores.NAME]"]["durability"] = StoreConfig.durability
     following = {
         "[[nodes]]": [format_table("[[nodes]]", node) for node in others],
-        "[stores.NAME]": [
-            format_store(name, {} if store.type == StoreConfig.type else {"type": store.type})
-            for name, store in config.stores.items()
-            if name != DEFAULT_STORE
-        ],
+        "[stores.NAME]": [_store_table(name, store) for name, store in config.stores.items() if name != DEFAULT_STORE],
         "[security]": [] if config.is_local else [_USERS],
     }
     if is_full:
@@ -60,10 +58,8 @@ def cluster_file(config: Config, title: str, *, is_full: bool) -> str:
             shown = f"# The other stores inherit these settings, and can override them.\n[stores.{DEFAULT_STORE}]"
         if is_full:
             parts.append(_full_table(shown, describe(table), values, {**default, "port": _METRICS_PORT}))
-        elif table is StoreConfig:
-            parts.append(_short_table(shown, describe(table), values))
         elif values:
-            parts.append(format_table(shown, values))
+            parts.append(_short_table(shown, describe(table) if table is StoreConfig else {}, values))
         parts += following.get(heading, [])
     return "\n\n".join(parts) + "\n"
 
@@ -73,13 +69,24 @@ def _node_keys(node: NodeConfig) -> dict[str, Any]:
     return {key: getattr(node, key) for key in (*_NODE_KEYS, *rare)}
 
 
+def _store_table(name: str, store: StoreConfig) -> str:
+    if store.type != StoreConfig.type:
+        return format_store(name, {"type": store.type})
+    heading = format_store(name, {})
+    return heading if name == "statestore" else f"{heading}  # {OVERRIDABLE}"  # every release wrote that table
+
+
 def _short_table(heading: str, settings: Mapping[str, Setting], values: Mapping[str, Any]) -> str:
-    """Format `values`, each with its alternatives or the first sentence of its description."""
+    """Format `values`. Those in `settings` get their alternatives, or the first sentence of their description."""
     lines = [heading]
     for key, value in values.items():
-        choices = " ".join(f'or "{choice}"' for choice in settings[key].spec.choices if choice != value)
-        hint = choices or settings[key].description.partition(".")[0]
-        lines.append(_comment(f"{key} = {format_value(value)} ".ljust(28), hint))
+        line, hints = f"{key} = {format_value(value)}", []
+        if key in settings:
+            hints = [f'or "{choice}"' for choice in settings[key].spec.choices if choice != value]
+            hints = hints or [settings[key].description.partition(".")[0]]
+        if key in _OVERRIDABLE_KEYS:
+            hints.append(OVERRIDABLE)
+        lines.append(f"{line:27} # {' '.join(hints)}" if hints else line)
     return "\n".join(lines)
 
 

@@ -12,6 +12,7 @@ import json
 import os
 import re
 import tomllib
+from contextlib import suppress
 from itertools import accumulate
 from typing import Any
 
@@ -25,6 +26,11 @@ TOML_WORD_CHARS_MAX = 1000
 """Maximum length of a number or an unquoted key in a TOML file.
 
 The limit is needed because Python cannot print an integer of more than 4,300 digits.
+"""
+OVERRIDABLE = "(unless set again)"
+"""Ends the comment of a setting, or of an empty table, that the file may state a second time.
+
+`kvnode init` marks the lines that only some releases wrote, because some scripts replace them and others add them.
 """
 
 _MARKS = (  # UTF-32 comes first, because its little-endian mark starts with that of UTF-16
@@ -84,7 +90,7 @@ def read_text(path: str | os.PathLike[str]) -> str:
 
 
 def parse_toml(text: str) -> dict[str, Any]:
-    """Parse TOML. Raises ConfigError.
+    """Parse TOML, in which `OVERRIDABLE` lines may have a duplicate. Raises ConfigError.
 
     Deep nesting is rejected before `tomllib` runs. Nested brackets could overflow its stack, and a long dotted key
     would take quadratic time and memory.
@@ -96,7 +102,37 @@ def parse_toml(text: str) -> dict[str, Any]:
         raise ConfigError(f"not valid TOML: nested deeper than the limit of {TOML_NESTING_MAX} levels")
     if re.search(rf"\b\w{{{TOML_WORD_CHARS_MAX + 1}}}", bare):
         raise ConfigError(f"not valid TOML: a key or number exceeds the limit of {TOML_WORD_CHARS_MAX:,} characters")
+    text = text.removeprefix("\ufeff")
+    with suppress(ValueError):
+        return tomllib.loads(text)
     try:
-        return tomllib.loads(text.removeprefix("\ufeff"))
+        return tomllib.loads(_without_overridden(text))
     except ValueError as error:
         raise ConfigError(f"not valid TOML: {error}") from error
+
+
+def _without_overridden(text: str) -> str:
+    """Blank each `OVERRIDABLE` line whose setting or table is also stated by an unmarked line."""
+    lines, table, heading_at = text.split("\n"), "", -1
+    marked: dict[tuple[str, str], int] = {}
+    stated = set()
+    for number, line in enumerate(lines):
+        try:
+            parsed = tomllib.loads(line)
+        except ValueError:
+            continue
+        if not parsed:
+            continue
+        if line.lstrip().startswith("["):
+            table, key, heading_at = repr(parsed), "", number
+        else:
+            key = next(iter(parsed))
+            if marked.get((table, "")) == heading_at:  # a marked table that has settings must keep its heading
+                del marked[table, ""]
+        if line.endswith(OVERRIDABLE):
+            marked[table, key] = number
+        else:
+            stated.add((table, key))
+    for name in stated.intersection(marked):
+        lines[marked[name]] = ""
+    return "\n".join(lines)

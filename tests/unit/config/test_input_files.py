@@ -97,3 +97,10 @@ def test_an_error_that_quotes_a_huge_argument_stays_short(capsys: pytest.Capture
 def test_a_deeply_nested_argument_is_refused_instead_of_stored_as_text() -> None:
     with pytest.raises(InvalidRequest, match="nested deeper"):
         jsonl.parse_value("[" * 50_000 + "]" * 50_000)
+
+
+def test_a_marked_line_yields_only_to_the_same_setting() -> None:
+    marked = f"w = 2  # {files.OVERRIDABLE}"
+    assert files.parse_toml(f"[a]\n{marked}\nw = 3\n[b]\n{marked}") == {"a": {"w": 3}, "b": {"w": 2}}
+    with pytest.raises(ConfigError, match="twice"):  # without its heading, the setting would move to [a]
+        files.parse_toml(f"[a]\n[b]  # {files.OVERRIDABLE}\nw = 2\n[b]")

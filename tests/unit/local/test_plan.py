@@ -308,3 +308,15 @@ def test_an_invalid_store_is_refused_also_for_a_stored_cluster() -> None:
     served(plan.make())
     with pytest.raises(ConfigError, match="a store name must be"):
         plan.make(stores=[""])
+
+
+@pytest.mark.parametrize("table", ["[stores.orders]\n", '[stores."orders"]  # ours\n', '[stores."a.b#c"]\nw = 1\n'])
+def test_a_script_may_run_init_and_append_its_store_again(table: str) -> None:
+    def provision() -> configuration.Config:
+        plan.DEFAULT_CONFIG.unlink(missing_ok=True)
+        run_init()
+        plan.DEFAULT_CONFIG.write_text(plan.DEFAULT_CONFIG.read_text() + table)
+        return plan.make()
+
+    served(first := provision())
+    assert provision() == first

@@ -104,3 +104,20 @@ def test_a_script_finds_every_setting_that_a_released_file_stated(tmp_path: Path
     written(tmp_path / "new.toml")
     stated = re.compile(r"(?m)^\w+ = \S+").findall
     assert set(stated(released_file(version, "cluster.toml"))) <= set(stated((tmp_path / "new.toml").read_text()))
+
+
+@pytest.mark.parametrize(
+    ("heading", "line"),
+    [
+        ("[cluster]", 'data_dir = "/mnt"'),
+        *(("[stores.default]", each) for each in ('durability = "os"', "w = 2", "r=2")),
+    ],
+)
+def test_a_script_may_replace_or_insert_a_setting_that_some_release_omitted(tmp_path, heading, line):
+    before = written(path := tmp_path / "new.toml")
+    text = path.read_text()
+    replaced = re.sub(rf"(?m)^{line.partition('=')[0].strip()} = .*", line, text)
+    path.write_text(text.replace(heading, f"{heading}\n{line}"))
+    assert configuration.load(path) == configuration.parse(replaced, tmp_path) != before
+    with pytest.raises(ConfigError, match="not valid TOML"):
+        configuration.parse(path.read_text().replace(heading, f"{heading}\n{line}"), tmp_path)
