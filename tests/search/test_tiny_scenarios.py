@@ -81,6 +81,16 @@ def test_a_hold_keeps_a_write_from_a_replica_until_it_is_released(runner, point)
     assert (outcome.failure, outcome.results) == ("", {0: "ok", 1: "10000", 3: "100"})
 
 
+@pytest.mark.patches
+@pytest.mark.parametrize("call", ["scan a level=quorum", "count a level=strong", "delete_prefix a"])
+def test_a_listing_may_miss_a_write_only_if_it_warns(runner, monkeypatch, call) -> None:
+    """R215: the client reaches only the replica that lacks the write."""
+    script = parse(f"start absent w=2 r=2\nput a value=100 by=only-n1 hold=n1>n2\n{call} by=only-n2 ms=1500")
+    assert not runner.run(script).failure
+    monkeypatch.setattr("kvclient.ops.scan.warn_incomplete", lambda *arguments: None)
+    assert runner.run(script).check == "quorum"
+
+
 @pytest.mark.slow
 def test_a_seed_repeats_its_scenarios_and_their_scripts_replay(runner) -> None:
     outcomes = list(runner.search(1, 15))
@@ -105,7 +115,7 @@ def test_the_search_finds_a_mutant_and_shrinks_its_script() -> None:
 @pytest.mark.parametrize(
     ("change", "replicas"), [("join n5", 3), ("leave n1", 3), ("resize value=4", 4), ("resize value=2", 2)]
 )
-def test_a_ring_change_finishes_before_the_final_read(change, replicas) -> 3:
+def test_a_ring_change_finishes_before_the_final_read(change, replicas) -> None:
     start, (step,) = parse(f"start value nodes=4 spares=1\n{change} by=reader-n2")
     cluster = Cluster(start)
     with closing(cluster.world), Patcher() as patch:

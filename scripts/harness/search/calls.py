@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
 import kvclient
@@ -13,6 +14,15 @@ from scripts.harness.checkers.operation import KEEP_TTL, Function, Value
 from scripts.harness.search.script import Start, Step
 
 _LONG_TTL_S: Final = 3600
+_LISTING: Final[ContextVar[Call]] = ContextVar("listing")
+"""The running task's listing, if that may continue with fewer replicas."""
+
+
+def note_warning(record: object) -> bool:
+    """A logging filter that attributes a warning to the listing that logs it."""
+    if (call := _LISTING.get(None)) is not None:
+        call.has_warned = True
+    return False
 
 
 class Call:
@@ -23,6 +33,8 @@ class Call:
         self.store = client.store("default", consistency=step.level, w=step.w, r=step.r, exactly_once=step.exactly_once)
         self.indexes: list[int] = []
         """The call's operations in the history."""
+        self.has_warned = False
+        """Whether a listing has told its caller that it may miss writes (R215)."""
         self._open: dict[str, list[int]] = {key: [] for key in step.keys}
         """For each key, the operations without a result. A result belongs to the last of them."""
 
@@ -65,13 +77,15 @@ class Call:
             copies = None  # of the writes that need consensus, only conditions promise the store's W to readers
         self.begin(f, key, value, etag=etag, mode="strong" if level == "session" else level, copies=copies)
 
-    def begin_listing(self, f: Function, key: str, *, uses_r: bool = True) -> bool | None:
-        """Record the start of a listing. Return its argument `complete`, without which it may read fewer replicas."""
-        level, r = self.step.level, self.step.r or self._start.r if uses_r else 1
-        half = (self._start.n + 1) // 2  # enough to meet every majority (R71)
-        copies = {None: r, "eventual": r, "session": 1, "quorum": None, "strong": half}[level]
-        self.begin(f, key, client="", session="", mode="eventual" if copies else "quorum", copies=copies)
-        return level == "strong" or copies != 1 or None
+    def begin_listing(self, f: Function, *, complete: bool) -> bool | None:
+        """Record the start of a listing, and return its argument `complete`."""
+        level, r = self.step.level or "eventual", self.step.r or self._start.r
+        least = (self._start.n + 1) // 2 if complete or level == "strong" else 1  # meets every majority (R71)
+        copies = None if level == "quorum" else max(least, r if level == "eventual" else 1)
+        self.begin(f, self.key, client="", session="", mode="eventual" if copies else "quorum", copies=copies)
+        if not complete:
+            _LISTING.set(self)
+        return complete or None
 
     def end(self, key: str, result: Item | KvError | None = None) -> None:
         """Record the item that an operation read or wrote, or its error."""
@@ -124,12 +138,13 @@ async def _snapshot(call: Call) -> None:
 
 
 async def _scan(call: Call) -> None:
-    items = [item async for item in call.store.scan(call.key, complete=call.begin_listing("read", call.key))]
-    call.end(call.key, *items)
+    complete = call.begin_listing("read", complete=call.step.complete)
+    call.end(call.key, *[item async for item in call.store.scan(call.key, complete=complete)])
 
 
 async def _count(call: Call) -> None:
-    call.end_with(call.key, await call.store.count(call.key, complete=call.begin_listing("exists", call.key)))
+    complete = call.begin_listing("exists", complete=call.step.complete)
+    call.end_with(call.key, await call.store.count(call.key, complete=complete))
 
 
 async def _put(call: Call) -> None:
@@ -163,7 +178,7 @@ async def _delete_many(call: Call) -> None:
 
 
 async def _delete_prefix(call: Call) -> None:
-    call.begin_listing("exists", call.key, uses_r=False)
+    call.begin_listing("exists", complete=call.step.level not in (None, "eventual"))
     call.begin_write("delete", call.key)
     if await call.store.delete_prefix(call.key):
         call.end(call.key)
@@ -272,8 +287,8 @@ CALLS: Final = {
     "exists": Kind(_exists, 1, ("level", "r")),
     "get_many": Kind(_get_many, 2, ("level", "r"), keys=2),
     "snapshot": Kind(_snapshot, 1, keys=2),
-    "scan": Kind(_scan, 1, ("level", "r")),
-    "count": Kind(_count, 1, ("level", "r")),
+    "scan": Kind(_scan, 1, ("level", "r", "complete")),
+    "count": Kind(_count, 1, ("level", "r", "complete")),
     "put": Kind(_put, 28, ("value", "level", "w", "expect", "ttl", "exactly_once")),
     "put_many": Kind(_put_many, 2, ("value", "level", "w", "exactly_once"), keys=2),
     "delete": Kind(_delete, 7, ("level", "w", "expect", "exactly_once")),

@@ -45,6 +45,8 @@ _LEVELS: Final = (None, None, None, "quorum", "quorum", "quorum", "quorum", "str
 _FAULTS: Final = ("kill", "restart", "power_off", "power_cycle", "power_cycle", "isolate", "fill_disk", "set_clock")
 _PROBES: Final = {name: min(kind.weight, 8) for name, kind in CALLS.items() if "r" not in kind.fields}
 """The calls other than plain reads that an outdated replica coordinates, with flatter weights."""
+_LISTINGS: Final = ("scan", "count", "delete_prefix")
+"""The calls in which the client itself contacts the replicas, so that it must reach several nodes."""
 _WAITS_MS: Final = {5: 20, 30: 20, 100: 30, 300: 15, 1300: 12, 6000: 1}
 _CALLS_MS: Final = {20: 3, 150: 12, 400: 3, 1500: 1}
 """The durations of steps, with their weights. Virtual time is most of the cost of a scenario."""
@@ -67,7 +69,9 @@ class Draw:
         self._cluster, self._start, self._faults = scenario.cluster, scenario.cluster.start, scenario.holds.active
         self._nodes = self._cluster.names[: self._start.nodes]
         self._may_change_ring = len(self._cluster.names) > self._start.n
-        self._levels = (*_LEVELS, *[rng.choice(_LEVELS)] * len(_LEVELS))
+        has_own_sizes = max(self._start.w, self._start.r) > 1  # only the default level depends on them
+        self._levels = (*_LEVELS, *([None] * 30 if has_own_sizes else [rng.choice(_LEVELS)] * len(_LEVELS)))
+        self._condition_chance = rng.choice((0.1, 0.1, 0.6))
         self._calls = {name: kind.weight for name, kind in CALLS.items()}
         self._calls[self._weighted(self._calls)] += 20
         self._event_chance, self._hold_chance = rng.choice(((0.05, 0.1), (0.05, 0.7), (0.15, 0.5), (0.35, 0.3)))
@@ -95,7 +99,7 @@ class Draw:
         elif self._chance(self._event_chance):
             step = replace(self._event(), ms=self._weighted(_WAITS_MS))
         else:
-            step = self._with_lag(self._call(self._weighted(self._calls), self._client()))
+            step = self._with_lag(self._call(self._weighted(self._calls), self._client(), self._condition_chance))
         return replace(step, jitter=rng.randrange(100))
 
     def _event(self) -> Step:
@@ -126,7 +130,7 @@ class Draw:
         linked = [node for node in self._nodes if self._peers(node) or self._chance(0.2)]
         return f"{self._rng.choice(('zone', 'only'))}-{self._rng.choice(linked or self._nodes)}"
 
-    def _call(self, name: str, by: str, condition_chance: float = 0.2) -> Step:
+    def _call(self, name: str, by: str, condition_chance: float = 0) -> Step:
         rng, kind, number = self._rng, CALLS[name], len(self._scenario.steps) + 1
         keys = rng.sample(KEYS, 2) if kind.keys == 2 else ["b" if self._chance(0.03) else "a"]
         row, level = self._cluster.rows(keys[0]).get(self._node_of(by)), rng.choice(self._levels)
@@ -141,7 +145,10 @@ class Draw:
             "parts": tuple(rng.choice(("put", "put", "check", "check", "swap", "delete")) for _ in keys),
             "ttl": rng.choice((1, 1, "keep")) if self._chance(0.1) else None,
             "exactly_once": self._chance(0.8),
+            "complete": self._chance(0.4),
         }
+        if name in _LISTINGS and by != PLAIN_CLIENT and self._chance(0.8):
+            by = f"zone-{self._node_of(by)}"
         fields = {"value" if field == "amount" else field: drawn[field] for field in kind.fields}
         return Step(name, ",".join(keys), by=by, ms=self._weighted(_CALLS_MS), **fields)
 
@@ -152,6 +159,7 @@ class Draw:
         peers.sort(key=lambda peer: self._rng.random() - 0.4 * any(fault.endswith(peer) for fault in self._faults))
         needs_one = "w" in CALLS[step.name].fields and step.level is None and step.expect is None
         needed = (step.w or self._start.w) - 1 if needs_one else len(self._cluster.owners()) // 2
+        needed -= self._chance(0.08)  # the call must then wait
         links = tuple(f"{node}>{peer}" for peer in peers[: max(0, len(peers) - needed)])
         return self._rng.choices((step, replace(step, hold=links), replace(step, delay=links)), (3, 3, 1))[0]
 
@@ -169,10 +177,7 @@ class Draw:
         """Return the function that decides which points of `step` are held."""
         chance = self._rng.choice((0.05, 0.1, 0.2)) if step.name == "wait" or self._chance(self._hold_chance) else 0
         is_slow = self._is_background_due() or self._chance(self._hold_chance / 2)  # a quick call would miss that work
-        requests, late_request = (
-            count(1),
-            self._rng.choice((2, 2, 2, 3, 4)) if is_slow else 0,
-        )
+        requests, late_request = count(1), self._rng.choice((2, 2, 2, 3, 4)) if is_slow else 0
         held: list[tuple[str, str]] = []
 
         def is_held(place: str, kind: str) -> bool:
@@ -188,29 +193,33 @@ class Draw:
         return is_held
 
     def probe(self, *, is_last: bool) -> Step | None:
-        """Return a call that would expose the outdated rows of a majority, or sometimes those of one replica."""
+        """Return a call that would expose outdated rows: of a majority, of R replicas, or sometimes of one."""
         rng, rows, is_outdated = self._rng, self._cluster.rows("a"), cache(self._is_outdated)
-        majorities = list(combinations(rows, len(self._cluster.owners()) // 2 + 1))
-        for group in rng.sample(majorities, len(majorities)):
+        groups: list[tuple[tuple[str, ...], int | None]]
+        groups = [(group, None) for group in combinations(rows, len(self._cluster.owners()) // 2 + 1)]
+        if self._start.w + self._start.r > self._start.n:
+            groups += [(group, len(group)) for group in combinations(rows, self._start.r)]
+        for group, r in rng.sample(groups, len(groups)):
             is_undecided = any(rows[node].accepted_ballot or has_write_intent(rows[node]) for node in group)
-            if (is_undecided and self._chance(0.75)) or not is_outdated(max(exposed_body(rows[n]) for n in group)):
+            if (is_undecided and self._chance(0.75)) or not is_outdated(max(exposed_body(rows[n]) for n in group), r):
                 continue
             if nodes := [node for node in self._nodes if node in group and {node, *self._peers(node)} >= {*group}]:
-                node, name = rng.choice(nodes), rng.choice(("get", "get", "get", "get_many", "scan", "count"))
+                node = rng.choice(nodes)
                 delay = tuple(f"{node}>{other}" for other in rows if other not in group)
-                level = self._weighted({"quorum": 3, "strong": 1})
-                return Step(name, "a", by=f"reader-{node}", level=level, delay=delay, ms=1500)
+                level = None if r else self._weighted({"quorum": 3, "strong": 1})
+                return replace(self._read(node), on="a", level=level, r=None, delay=delay, ms=1500)
         if is_last or self._chance(0.4):
             for node in rng.sample(self._nodes, len(self._nodes)):
                 if node in rows and self._peers(node) and is_outdated(exposed_body(rows[node]), is_final=True):
                     if self._chance(0.5):
-                        return self._call(self._weighted(_PROBES), f"only-{node}", condition_chance=0.7)
-                    read, writer = (
-                        self._call(rng.choice(("get", "get_many")), f"reader-{node}"),
-                        self._scenario.steps[-1].by,
-                    )
+                        call = self._call(self._weighted(_PROBES), f"only-{node}", condition_chance=0.7)
+                        return self._with_lag(call)
+                    read, writer = self._read(node), self._scenario.steps[-1].by
                     return replace(read, by=writer, level="session", r=None) if writer and self._chance(0.3) else read
         return None
+
+    def _read(self, node: str) -> Step:
+        return self._call(self._rng.choice(("get", "get", "get", "get_many", "scan", "count")), f"reader-{node}")
 
     def seems_lost(self) -> bool:
         """Return whether the replicas are about to agree on an outdated value."""
@@ -219,10 +228,10 @@ class Draw:
             return False
         return self._is_outdated(max(max(exposed_body(row), row.accepted.body) for row in rows), is_final=True)
 
-    def _is_outdated(self, body: bytes, *, is_final: bool = False) -> bool:
-        """Return whether a quorum read, or a final one, must not return `body` now."""
+    def _is_outdated(self, body: bytes, r: int | None = None, *, is_final: bool = False) -> bool:
+        """Return whether a read of a majority or of `r` replicas, or a final one, must not return `body` now."""
         scenario = self._scenario
-        read = scenario.read_of("a", value_of(body), mode="quorum", is_final=is_final)
+        read = scenario.read_of("a", value_of(body), mode="quorum", copies=r, is_final=is_final)
         (history,) = by_key([*(each for each in scenario.history() if each.key == "a"), read])
         return Ordering(Events(history, scenario.setup), RULES).search(STEPS_MAX) is Verdict.CONTRADICTED
 

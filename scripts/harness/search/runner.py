@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from scripts.harness.search.calls import note_warning
 from scripts.harness.search.cluster import Cluster
 from scripts.harness.search.draw import STARTS, Draw, draw_start
 from scripts.harness.search.holds import Holds
@@ -101,7 +102,7 @@ class Runner:
             if number % _SCENARIOS_PER_SHAPE == 0:
                 shape = draw_start(rng)
             script = archive.choose(rng) if rng.random() < min(0.65, number / 100) else None
-            start = shape if rng.random() < 0.3 else rng.choice(STARTS)
+            start = shape if rng.random() < 0.4 else rng.choice(STARTS)
             outcome = self.run(script or Script(start), rng.getrandbits(48))
             if not outcome.failure:
                 archive.add(outcome.script, outcome.situations)
@@ -138,13 +139,16 @@ def _simpler(script: Script, at: int) -> Iterator[Script]:
 def _simpler_steps(step: Step) -> Iterator[Step]:
     for point in step.hold:
         yield replace(step, hold=tuple(other for other in step.hold if other != point))
-    for name in ("jitter", "delay", "ms", "exactly_once", "ttl", "expect", "w", "r"):
+    for name in ("jitter", "delay", "ms", "exactly_once", "complete", "ttl", "expect", "w", "r"):
         if getattr(step, name) != STEP_DEFAULTS[name]:
             yield replace(step, **{name: STEP_DEFAULTS[name]})
 
 
 def _run(cluster: Cluster, script: Script, seed: int | None, *, is_traced: bool) -> Outcome:
     logging.getLogger("kvclient").setLevel(logging.CRITICAL)
+    listings = logging.getLogger("kvclient.ops.scan")
+    listings.setLevel(logging.WARNING)
+    listings.addFilter(note_warning)
     scenario, failure = Scenario(cluster, Holds(cluster.world, Patcher())), ""
     situations: list[Situation] = []
     if is_traced:

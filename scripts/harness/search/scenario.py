@@ -23,7 +23,7 @@ from scripts.harness.checkers.rules import ExtraRule, Setup
 from scripts.harness.search.calls import CALLS, Call
 from scripts.harness.search.cluster import Cluster, value_of
 from scripts.harness.search.holds import Chooser, Holds
-from scripts.harness.search.script import KEYS, Step
+from scripts.harness.search.script import KEYS, Start, Step
 from scripts.harness.simulator.membership import REPLY_TIMEOUT_S
 from scripts.harness.simulator.violation import fail_check
 
@@ -36,6 +36,12 @@ _AFTER_CALL_S: Final = 0.002
 _START: Final = ExtraRule("start", "Every call follows the start state.", lambda a, b: a.client == "start")
 
 
+def _overlaps(start: Start, a: Operation, b: Operation) -> bool:
+    """Return whether the condition `b` consults a copy of `a`. A history does not have the store's R (R215)."""
+    is_earlier_write = a.may_change and a.return_s < b.call_s
+    return is_earlier_write and b.is_checked and b.mode != "strong" and start.r > max(1, start.n - (a.copies or 0))
+
+
 class Scenario:
     """One scenario in progress. It uses up its cluster."""
 
@@ -43,7 +49,8 @@ class Scenario:
         self.cluster, self.holds, self._world = cluster, holds, cluster.world
         self._played: list[tuple[Step, list[str]]] = []
         start = cluster.start
-        self.setup = Setup(start.n, start.q1, start.q2, clock_error_s=_CLOCK_ERROR_S, extra_rules=(_START,))
+        rules = _START, ExtraRule("condition", "A condition follows a write if W + R > N.", partial(_overlaps, start))
+        self.setup = Setup(start.n, start.q1, start.q2, clock_error_s=_CLOCK_ERROR_S, extra_rules=rules)
         self.on_step: Callable[[Step], None] | None = None
         self._recorder = Recorder(self.now_ns)
         self._sessions = {name: client.session() for name, client in cluster.clients.items()}
@@ -79,6 +86,8 @@ class Scenario:
         """Return the operations. A transaction counts as committed on all keys once a call has seen its value."""
         operations = self._recorder.operations
         for call in self._calls.values():
+            if call.has_warned:
+                operations[call.indexes[0]] = replace(operations[call.indexes[0]], mode="eventual", copies=0)
             if call.step.parts and (
                 seen := [each.return_ns or 0 for each in operations if each.saw == call.step.value]
             ):

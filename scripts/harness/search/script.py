@@ -58,6 +58,8 @@ class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """What a transaction does with each key."""
     ttl: int | Literal["keep"] | None = None
     exactly_once: bool = True
+    complete: bool = False
+    """Whether a scan or count passes `complete=True`, instead of the default."""
     hold: tuple[str, ...] = ()
     """The points at which a link or disk stops until a later step releases it; see `holds`."""
     delay: tuple[str, ...] = ()

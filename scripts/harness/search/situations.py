@@ -40,12 +40,16 @@ def observe(scenario: Scenario, elapsed_s: float) -> Iterator[Situation]:
     cost = steps + len(scenario.holds.active) / 2 + len(cluster.names) + int(elapsed_s)
     rings = [host.node.view.membership for host in cluster.owners()]
     is_joint, epochs = any(ring.is_joint for ring in rings), sorted({ring.number for ring in rings})
+    above_majority = [size > cluster.start.n // 2 + 1 for size in (cluster.start.w, cluster.start.r)]
     rows = sorted(cluster.rows("a").values(), key=lambda row: (row.committed_ballot, row.settled, row.overlay))
     for old, new in combinations(rows, 2):
         kinds = (_kind(old), _kind(new), old.committed_ballot == new.committed_ballot)
         pending = [(row.overlay[:1], bool(row.accepted_ballot), has_write_intent(row)) for row in (old, new)]
         order = (old.overlay == new.overlay, exposed_body(old) > exposed_body(new))
-        coarse = ("joint", len(epochs)) if is_joint else (kinds, old.overlay > new.overlay)
+        inversions = (old.overlay > new.overlay, old.committed.version > new.committed.version)
+        coarse: object = ("joint", len(epochs)) if is_joint else (kinds, inversions)
+        if any(above_majority):  # such a store promises more about the same rows
+            coarse = (above_majority, exposed_body(old) == exposed_body(new))
         yield Situation(str(coarse), str((kinds, pending, order, scenario.is_calling, epochs)), steps, cost)
 
 
