@@ -58,12 +58,49 @@ def a_transaction_needs_w_replicas_of_each_key() -> None:
     assert finished(world, world.transact(steps)).kind is m.Committed
 
 
+def a_write_that_awaits_a_hung_disk_stops_no_other_call_on_its_key() -> None:
+    world, a, _, c = trio()
+    etag = put(world, b"old", a).etag
+    world.hold_disk(c)
+    swap = world.put("k", b"first", a, etag=etag, w=3, timeout_ms=20_000)
+    world.run()
+    assert world.register(a, "k").durable.accepted.body.endswith(b"first")
+    for start in (
+        lambda: world.get("k", a),
+        lambda: world.transact({"other": b"v", "k": b"second"}, a),
+        lambda: world.transact({"k": b"third", "other": b"v"}, a),
+        lambda: world.put("k", b"last", a),
+    ):
+        world.run(0.1)
+        call = start()
+        world.run(1.2)
+        claim(call.kind not in (None, m.Failed), "a call that needs a majority waits for the third replica")
+    assert swap.kind is None
+    world.release_disk(c)
+    assert finished(world, swap).kind is m.Applied
+    assert world.read("k") == b"last"
+
+
+def a_read_that_awaits_a_silent_replica_stops_no_write_of_its_key() -> None:
+    world, a, _, c = trio(old=b"old")
+    with world.silenced(c):
+        read = world.get("k", a, r=3)
+        world.run()
+        call = world.put("k", b"new", a)
+        world.run(1.2)
+        claim((read.kind, call.kind) == (None, m.Applied), "a put waits for the third replica")
+    assert finished(world, read).value == b"new"
+
+
+BLOCKS = mutants.raised_quorum_blocks_its_key
 test_holds, test_breaks_without_the_rule = both_ways(
     [
         Case("R27", a_condition_sees_an_eventual_write_on_any_of_w_replicas, mutants.condition_consults_only_a_quorum),
         Case("R27", a_retry_is_acknowledged_only_with_w_copies, mutants.strong_write_ignores_w),
         Case("R27", a_retried_transaction_is_acknowledged_only_with_w_copies, mutants.strong_write_ignores_w),
         Case("R27", a_transaction_needs_w_replicas_of_each_key, mutants.strong_write_ignores_w),
+        Case("R27", a_write_that_awaits_a_hung_disk_stops_no_other_call_on_its_key, BLOCKS),
+        Case("R27", a_read_that_awaits_a_silent_replica_stops_no_write_of_its_key, BLOCKS),
     ]
 )
 

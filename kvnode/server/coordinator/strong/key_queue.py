@@ -30,7 +30,7 @@ from typing import Final
 from kvclient.wire import codes
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.core.model.intents import Intent, TxnId
-from kvnode.core.model.operation import FENCED, NOT_APPLIED, UNKNOWN, Operation, Result
+from kvnode.core.model.operation import ANCHOR, FENCED, NOT_APPLIED, UNKNOWN, Operation, Result
 from kvnode.core.paxos.proposer import ReplicaState, Round
 from kvnode.core.txn.participant import CheckTxnStatus, CommitPrimary, Prewrite, ResolveIntent
 from kvnode.server import messages as m
@@ -68,6 +68,7 @@ class Setback(Enum):
 
     TIMEOUT = "a round timed out without being preempted, so its retries get more time (R18)"
     FULL_DISK = "full disks rejected a round of reads and deletes, so its retries use the disks' reserve (R68)"
+    SLOW_REPLICA = "a batch waited too long for more than a quorum, so operations that need fewer go first (R27)"
 
 
 class QueueOwner:
@@ -287,6 +288,24 @@ class KeyQueue(KeyRpc):
                     self.add_part(operation, len(self.prewrites) + 1)
         self.waiting[:0] = plain
 
+    @property
+    def delays_smaller_quorum(self) -> bool:
+        """Whether the running batch needs more replicas than a queued operation, which could run in its place."""
+        needed = self.batch[0].min_replies if self.batch else 0
+        if not needed or any(each.identity == ANCHOR or isinstance(each.part, Prewrite) for each in self.batch):
+            return False  # an anchoring round is not retried, and a prewrite locks the key anyway
+        return any(each.min_replies < needed for each in [*self.waiting, *self.prewrites.values(), *self.endings])
+
+    def postpone_batch(self) -> None:
+        """End the running round or read, and queue its operations behind those that need fewer replicas."""
+        if self.round is not None:
+            self.seen = max(self.seen, self.round.seen)
+        self.end_batch()
+        self.note(Setback.SLOW_REPLICA)
+        self.requeue(self.batch)
+        self.batch = []
+        self.waiting.sort(key=lambda each: each.min_replies)
+
     # -- batching
 
     def take_all(self) -> None:
@@ -310,6 +329,8 @@ class KeyQueue(KeyRpc):
         if not self.waiting:
             return True
         first, prewrite = self.waiting[0], self._oldest_prewrite()
+        if Setback.SLOW_REPLICA in self.setbacks:
+            return prewrite.min_replies < first.min_replies
         return not may_share_round(first, prewrite) and prewrite.created_at_ms < first.created_at_ms
 
     def _oldest_prewrite(self) -> Operation:

@@ -876,11 +876,28 @@ class Strong(QueueOwner):
                 is_abandoned_read = queue.until_s == inf and not any(op.on_result for op in queue.batch)
                 overdue_s = now_s - queue.until_s
                 is_overdue = overdue_s > 0 and not self._peers.is_delayed_by_links(queue.pending, overdue_s)
-                if is_overdue or (queue.batch and is_abandoned_read):
+                if self._must_postpone(queue, now_s):
+                    self._postpone(queue, now_ms)
+                elif is_overdue or (queue.batch and is_abandoned_read):
                     queue.until_s = inf
                     self.on_reply(queue, -1, EXPIRED)
             except Exception as error:
                 self._rpcs.errors.take(error, queue)
+
+    def _must_postpone(self, queue: KeyQueue, now_s: float) -> bool:
+        """Return whether the running batch has delayed operations that need fewer replicas for too long (R27)."""
+        if queue.state is not State.VOTING and queue.state is not State.READING:
+            return False
+        since_s = queue.since_s if queue.reading is None else queue.reading.started_s
+        return now_s > since_s + max(self._round_timeout_s, _SLACK * self.round_s) and queue.delays_smaller_quorum
+
+    def _postpone(self, queue: KeyQueue, now_ms: int) -> None:
+        for operation in queue.batch:
+            if operation.deadline_ms < now_ms:  # the other rounds would keep resetting its count of `_LATE_ROUNDS`
+                _expire(operation)
+        self._reads.forget(queue)
+        queue.postpone_batch()
+        self._work(queue)
 
     def fail_all(self) -> None:
         """Fail all queued and running operations. Called when draining the node has taken too long."""

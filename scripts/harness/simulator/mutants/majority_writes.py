@@ -14,6 +14,7 @@ from kvnode.server.cluster.replica_counts import ReplicaCounts
 from kvnode.server.coordinator import get_many
 from kvnode.server.coordinator.eventual import lww, quorum_reads
 from kvnode.server.coordinator.eventual.read_fanout import ReadFanout
+from kvnode.server.coordinator.strong.rounds import Strong
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -68,6 +69,10 @@ def listing_ignores_r(patch: Patcher) -> None:
 
 def strong_write_ignores_w(patch: Patcher) -> None:
     patch.setattr(Voters, "min_replies", lambda voters, w: 0)
+
+
+def raised_quorum_blocks_its_key(patch: Patcher) -> None:
+    patch.setattr(Strong, "_must_postpone", lambda strong, queue, now_s: False)
 
 
 def condition_consults_only_a_quorum(patch: Patcher) -> None:
