@@ -38,6 +38,7 @@ COMMANDS = {
     "live-page": ("live_page", "Measure the CPU time of the gateway's live page."),
     "degraded": ("degraded", "Impair one node of kvnode, and the leader of etcd."),
     "degraded-soak": ("degraded_soak", "Count the degraded reports of healthy nodes at full load."),
+    "ablation": ("ablation", "Measure each mechanism that hides a slow node, on and off."),
     "healing": ("repair", "Measure the speed and cost of replica repair."),
     "membership": ("membership", "Measure how membership changes affect clients."),
     "space": ("space", "Measure how soon disk space comes back."),

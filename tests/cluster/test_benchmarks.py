@@ -42,6 +42,7 @@ RUNS = {
     ),
     "listings": ("50 --seconds 0.5 --concurrency 2", "listings.ROUNDS = 1"),
     "degraded-soak": ("0.5", "degraded_soak._IDLE_S = 0.1"),
+    "ablation": ("--seconds 0.5 --seeds 1", "ablation.WARM_UP_S = 0.05"),
     "prefix-watch": (f"{LOAD} --repeat 1", "prefix_watch._SAMPLES = prefix_watch.WATCHES = 3"),
     "healing": ("--scale 0.001 --measures return difference", "repair.WARM_S = 0.1"),
     "compare": (f"{LOAD} --rounds 1 --only kvnode", ""),
@@ -82,6 +83,8 @@ def test_every_command_has_a_brief_run():
 def test_a_brief_run_prints_its_table(command):
     if command == "parts" and not (is_compiled() and shutil.which("perf")):
         pytest.skip("needs perf and a compiled build")
+    if command == "ablation" and is_compiled():
+        pytest.skip("needs the pure Python build")
     if command in ("django", "backends"):
         pytest.importorskip("redis", reason="needs .ci/requirements.lock")
     if command == "django" and not shutil.which("redis-server"):
