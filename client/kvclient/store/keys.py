@@ -155,7 +155,7 @@ class KeyCalls(StoreBase[V]):
             w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
             ttl: Seconds until the key expires, "never" or "keep". None uses the store's default, not the old value's
                 expiry. "keep" keeps the expiry of an existing key, and gives a new key the default. With "keep", the
-                write is strong, so it can supersede another client's eventual or quorum write.
+                write is strong, so it can supersede another client's eventual write or concurrent quorum write.
             timeout: Seconds until the call gives up. None uses the store's default.
             exactly_once: If True (the default), an eventual write is retried after a failure, and takes effect once.
                 False saves a round trip, but a node failure then raises `OutcomeUnknown`.

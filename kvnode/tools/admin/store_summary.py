@@ -49,7 +49,7 @@ def _warnings(fields: Fields) -> Iterator[str]:
         calls = ", ".join(name for name, call in CALLS.items() if call.quorum is Quorum.STRONG)
         yield (
             "a W or R above a majority does not apply to strong and session calls, restores, or these calls on plain"
-            f' values: {calls}, ttl="keep"'
+            f' values: {calls}, ttl="keep" (but get_or_compute first reads R replicas)'
         )
     least = settings.replicas - settings.majority + 1
     if min(settings.q1, settings.q2) < least and fields.get("mix") != "strong-only":

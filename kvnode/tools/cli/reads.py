@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 @click.argument("keys", nargs=-1, required=True, metavar="KEY")
 @store_options
 @consistency_option
-@click.option("-r", type=int, metavar="N", help="Number of replies that an eventual read waits for.")
+@click.option("-r", type=int, metavar="N", help="Number of replicas that must answer the read.")
 @click.option("--at", metavar="NODE", help="Read only this replica's local copy.")
 @click.option(
     "--explain", "explained", is_flag=True, help="Print to stderr how the read was served, and by which replicas."
