@@ -11,9 +11,9 @@ from scripts.harness.checkers.history import Recorder
 from scripts.harness.checkers.operation import Function, Mode, Operation, Value
 from scripts.harness.checkers.outages import Failure
 
-Level = Literal["default", "once", "any", "two", "all", "quorum", "quorum once", "session", "strong"]
+Level = Literal["default", "once", "any", "two", "all", "quorum", "session", "strong"]
 """The level of a call. "once" means without retries; "any", "two" and "all" give W or R."""
-_MODES: Final[dict[Level, Mode]] = {"quorum": "quorum", "quorum once": "quorum", "strong": "strong"}
+_MODES: Final[dict[Level, Mode]] = {"quorum": "quorum", "strong": "strong"}
 
 
 class CallLog(Recorder):
@@ -29,7 +29,6 @@ class CallLog(Recorder):
             "two": {"r": 2, "w": 2},
             "all": {"r": replicas, "w": replicas},
             "quorum": {"consistency": "quorum"},
-            "quorum once": {"consistency": "quorum", "exactly_once": False},
             "session": {"consistency": "session"},
             "strong": {"consistency": "strong"},
         }

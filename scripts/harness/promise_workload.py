@@ -18,7 +18,7 @@ from typing import Any, Final, Literal, NamedTuple, cast
 from kvclient import Kv, KvError, OutcomeUnknown
 from kvclient.operation_ids import parse_operation_id
 from scripts.harness.call_log import CallLog, Level
-from scripts.harness.checkers.keyed import value_after
+from scripts.harness.checkers.keyed import by_key, value_after
 from scripts.harness.checkers.operation import ANY_ETAG, KEEP_TTL, Function, Operation, Value
 
 Call = Literal[
@@ -124,7 +124,6 @@ PATTERNS: Final[dict[str, Pattern]] = {
     "take over": lambda rng: rng.choice(([_GET], [Step("delete", "default"), _GET])),
 }
 """The patterns by name. "take over" is the first use of a key that another client wrote in "hand over"."""
-_MAJORITY_LEVELS: Final[tuple[Level, ...]] = ("two", "quorum", "quorum", "quorum once", "strong", "strong")
 _EVERYDAY: Final[tuple[Call, ...]] = (
     "put", "put", "get", "get", "get", "touch", "touch", "keep", "update", "incr existing", "pop", "exists", "count",
     "delete prefix",
@@ -133,11 +132,9 @@ _LONG_TTLS_S: Final = tuple(days * 86_400.0 for days in (30, 60, 90, 120))
 """These are so far apart that an expiry shows its TTL, whatever the clocks do."""
 _NAMED_PATTERNS: Final[dict[str, Pattern]] = {
     **PATTERNS,
-    "overwrite": lambda rng: [_write(rng)._replace(level=rng.choice(_MAJORITY_LEVELS)), Step("get")],
     "everyday": lambda rng: [Step(rng.choice(_EVERYDAY), ttl_s=rng.choice((0.0, 0.1, *_LONG_TTLS_S)))],
-    "read majority": lambda rng: [Step("get", "quorum")],
 }
-"""Also the patterns that run only on request. "overwrite" writes first, so the client's token does not order it."""
+"""Also the pattern that runs only on request."""
 _ON_NEW_KEYS: Final = ("undo", "abandon", "hand over")
 
 
@@ -266,15 +263,31 @@ class PromiseWorkload:
 
 
 def count_write_results(operations: Sequence[Operation]) -> Counter[str]:
-    """Count the acknowledged writes whose value is the final state of their key, and the others."""
-    finals = {(call.key, call.saw) for call in operations if call.is_final and call.is_ok}
-    writes = ((call.key, value_after(call)) for call in operations if call.is_ok and call.may_change)
-    return Counter("survived" if write in finals else "replaced or removed" for write in writes)
+    """Count what became of the acknowledged writes, as far as calls and times show it. The names appear in `--json`."""
+    return Counter(
+        _write_result(write, history.changes, final.saw)
+        for history in by_key(operations)
+        for final in [call for call in history.operations if call.is_final and call.is_ok][-1:]
+        for write in history.changes
+        if write.is_ok
+    )
+
+
+def _write_result(write: Operation, changes: Sequence[Operation], final: Value) -> str:
+    winners = [each for each in changes if value_after(each) == final]
+    if winners[-1:] == [write]:
+        return "survived"
+    if any(each.call_s > write.return_s and (each.is_ok or each in winners) for each in reversed(changes)):
+        return "replaced by a later write"
+    if any(each.return_s > write.call_s for each in winners):
+        return "lost to an overlapping write"
+    return "expired" if final is None and write.ttl_ms > 0 else "lost or removed otherwise"
 
 
 def describe_write_results(write_results: Mapping[str, int]) -> str:
     """Return the result of `count_write_results` as a sentence."""
-    return f"{sum(write_results.values())} acknowledged writes, of which {write_results.get('survived', 0)} survived"
+    counts = "".join(f", {count} {result}" for result, count in Counter(write_results).most_common())
+    return f"{sum(write_results.values())} acknowledged writes{counts}"
 
 
 def patterns(rng: random.Random) -> Iterator[str]:

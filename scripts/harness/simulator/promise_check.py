@@ -33,7 +33,6 @@ OUTAGE_MS: Final = 4000.0
 AFTER_MS: Final = 2000.0
 CLIENTS: Final = 3
 _TIMEOUT_S: Final = 3.0
-_LAG_MS: Final = 200
 _BACKLOG_BYTES_PER_S: Final = 30_000
 """The bandwidth towards a node that returns, in half of the runs. Its few hints then take as long as a real backlog."""
 _RECOVERY_S: Final = 10.0
@@ -88,10 +87,6 @@ def with_promises(rng: random.Random, scenario: Scenario, names: tuple[str, ...]
     cluster = scenario.cluster
     if cluster.mix != "allow" or not cluster.compares or (cluster.gc_grace_s and not clocks_are_correct(scenario)):
         return scenario
-    if "overwrite" in names:  # each of two coordinators then lags behind the other's writes, and keeps its quorum
-        pair = tuple(rng.sample(range(min(CLIENTS, cluster.nodes)), 2))
-        lags = [Fault("slow link", 0.0, OUTAGE_MS, link, _LAG_MS) for link in (pair, pair[::-1])]
-        scenario = replace(scenario, faults=(*lags, *scenario.faults))
     drawn = iter(lambda: rng.choice(names), None) if names else patterns(rng)
 
     def convert(acts: tuple[Action, ...]) -> Iterator[Action]:

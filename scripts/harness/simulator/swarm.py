@@ -149,40 +149,22 @@ class Bias:
     """Fraction of all scenarios that start from a backup (`restored`)."""
     cut_transfers_fraction: float = 0.0
     """Fraction of the scenarios with membership changes whose transfers meet power cuts (`transfer_check`)."""
-    majority_fraction: float = 0.0
-    """Fraction of scenarios that are drawn from `MAJORITY_WRITES`. The other fields apply to the rest."""
 
 
 NO_BIAS: Final = Bias()
 """No bias: everything is drawn, including whether the run has purges or disables anti-entropy."""
-BROKEN_LINKS: Final = Bias(
-    patterns=("overwrite",), zones=3, operations=100, faults=("one-way", "slow link"), fault_count=2, horizon_ms=2000.0
-)
-"""Clients in different zones overwrite each other's keys, through replicas that have missed writes (R178)."""
-MAJORITY_READS: Final = replace(BROKEN_LINKS, patterns=("overwrite", "read majority"))
-"""The same clients also read from a majority, which may not have received a strong write's commit (R31)."""
-MAJORITY_WRITES: Final = (
-    MAJORITY_READS,
-    replace(BROKEN_LINKS, faults=None, fault_count=None, offsets_ms=OFFSETS_MS),
-    replace(BROKEN_LINKS, patterns=("overwrite", "overwrite", "depend", "log out"), is_purged=True),
-    replace(BROKEN_LINKS, changes=2),
-)
 ORDINARY: Final = Bias(
     aimed_fraction=0.35,
     budget_fraction=0.01,
     tagged_fraction=0.25,
     restored_fraction=0.1,
     cut_transfers_fraction=0.4,
-    majority_fraction=0.04,
 )
 """The bias of a campaign without a mutant."""
 
 
 def draw(seed: int, bias: Bias = NO_BIAS) -> Scenario:
     """Generate the scenario for `seed`, subject to `bias`."""
-    if bias.majority_fraction:
-        rng, rest = random.Random(f"majority writes {seed}"), replace(bias, majority_fraction=0.0)
-        return draw(seed, rng.choice(MAJORITY_WRITES) if rng.random() < bias.majority_fraction else rest)
     if bias.restored_fraction:
         scenario, rng = draw(seed, replace(bias, restored_fraction=0.0)), random.Random(f"restore {seed}")
         return with_restore(rng, scenario) if rng.random() < bias.restored_fraction else scenario

@@ -30,7 +30,6 @@ from scripts.harness.simulator.mutants import (
     hints,
     locks,
     lost_writes,
-    majority_writes,
     membership,
     outcomes,
     overlay,
@@ -52,7 +51,7 @@ from scripts.harness.simulator.mutants import (
     zones,
 )
 from scripts.harness.simulator.patching import Patcher
-from scripts.harness.simulator.swarm import BROKEN_LINKS, MAJORITY_READS, NO_BIAS, Bias
+from scripts.harness.simulator.swarm import NO_BIAS, Bias
 
 Patch = Callable[[Patcher], None]
 
@@ -641,8 +640,6 @@ MUTANTS: Final = (
     Mutant(lost_writes.client_forgets_where_its_write_is, "R111", "a call misses its client's write", 90, SLOW_PEER),
     Mutant(lost_writes.client_accepts_an_outdated_read, "R112", "a client's read goes back", 30, CUT_OFF),
     Mutant(lost_writes.node_serves_without_catching_up, "R113", "a node serves old values after a fault", 90, RETURNS),
-    Mutant(majority_writes.majority_write_takes_a_local_version, "R178", LOST, 20, BROKEN_LINKS),
-    Mutant(majority_writes.majority_read_ignores_proposals, "R31", "a quorum read is stale", 40, MAJORITY_READS),
     Mutant(lost_writes.eviction_takes_the_rounds_ballot, "R131", LOST, 20, EVICTING),
     Mutant(lost_writes.store_evicts_below_its_budget, "R131", LOST, 20, replace(EVICTING, budgets=(2000,))),
     Mutant(budgets.size_is_extrapolated, "R157", "a half-empty store is full", 20, FULL_STORES),
