@@ -20,7 +20,8 @@ from scripts.harness.simulator.mutants import computed_values as mutants
 
 pytestmark = pytest.mark.slow
 CONFIG = replace(local(3), partitions=4)
-simulate = Simulator(replace(CONFIG, stores={**CONFIG.stores, "cache": StoreConfig("cache", gc_grace_s=60)}))
+CACHE = StoreConfig("cache", gc_grace_s=60, hash_tags=True)
+simulate = Simulator(replace(CONFIG, stores={**CONFIG.stores, "cache": CACHE}))
 
 
 async def purge_until(step, nodes, patch):
@@ -54,7 +55,8 @@ async def fill(store, key):
 
 
 async def check_in_transaction(store, key):
-    await store.transact({"other": kvclient.Check(), key: kvclient.Check()})
+    """The hash tag makes the primary of `key` the coordinator, and not a replica that must stay behind."""
+    await store.transact({"{" + key + "}other": kvclient.Check(), key: kvclient.Check()})
 
 
 async def check_and_fill(store, key):
