@@ -376,7 +376,7 @@ class Store(StoreHandle[V]):
             limit: Maximum number of items. None means no limit.
             complete: True reads a quorum, or R replicas if more, and so includes every write that a quorum acknowledged
                 before the scan started. False reads one replica. With the default, None, too few replicas are not an
-                error: the scan logs a warning and continues on one.
+                error: the scan logs a warning and continues on a quorum, or else on one replica.
             internal: Include "lock-tokens", the store's fencing token counter. Set this when you copy a store, so that
                 tokens keep increasing in the copy.
             timeout: Seconds allowed for each page. None uses the store's default.

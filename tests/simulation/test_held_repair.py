@@ -112,3 +112,21 @@ async def test_looking_at_a_key_repairs_nothing_and_predicts_the_next_read(world
             except kvclient.QuorumUnreachable:
                 result = "fails: it reaches 2 of 3 replicas"
             assert prediction.endswith(result)
+
+
+@pytest.mark.parametrize("level", ["eventual", "strong"])
+@inside(held)
+async def test_a_listing_without_r_replicas_still_reads_a_majority(world, level, caplog):
+    """R215."""
+    await world.serving(0, 1, 2)
+    faults = SimulatedFaults(world, lambda text: None)
+    async with kvclient.connect(world.addresses) as kv:
+        faults.kill("n3")
+        await kv.put_many({f"{call}/{key}": 1 for call in ("scan", "count") for key in KEYS}, w=2, raise_errors=True)
+    faults.restart("n3")
+    await asyncio.sleep(5)
+    faults.kill("n1")
+    async with kvclient.connect(world.addresses, consistency=level, r=3) as kv:
+        assert await kv.count(complete=False) < 2 * len(KEYS)
+        assert (len([item async for item in kv.scan("scan/")]), await kv.count("count/")) == (len(KEYS), len(KEYS))
+    assert caplog.text.count("is not complete") == 2

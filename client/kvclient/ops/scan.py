@@ -12,6 +12,7 @@ import logging
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing
+from functools import partial
 from typing import Final, TypeVar
 
 from kvclient.errors import DeadlineExceeded, InvalidRequest, KvError, NotConnected, QuorumUnreachable
@@ -19,7 +20,7 @@ from kvclient.item import Item
 from kvclient.net.pool import ConnectionPool
 from kvclient.ops.batch import each
 from kvclient.ops.own_writes import OwnWrites, Row
-from kvclient.ops.scan_reader import Read, ScanReader, key_only
+from kvclient.ops.scan_reader import Read, ScanReader, key_only, read_quorum
 from kvclient.options import ONE_REPLICA, ReadPlan, check_prefix
 from kvclient.tracing import note_level
 from kvclient.wire.client_messages import (
@@ -36,7 +37,7 @@ from kvclient.wire.client_messages import (
 CHUNK = 256
 """Number of items that the sync client passes between threads at once."""
 QUORUM_WAIT_S: Final = 1.0
-"""Seconds for which a scan waits for connections to a quorum, before it falls back to reading single replicas.
+"""Seconds for which a scan waits for connections to a quorum, before it falls back to reading fewer replicas.
 
 The wait is needed because a live replica may not be connected yet, for example just after `connect` or after its
 restart.
@@ -60,14 +61,14 @@ def scan(
     timeout_s: float,
     own: OwnWrites,
     plan: ReadPlan,
-    read: Read,
+    make_read: Callable[[ReadPlan], Read],
     may_fall_back: bool = False,
     with_tokens: bool = False,
 ) -> AsyncIterator[Item]:
     """Return an iterator over a store's items.
 
-    If `plan` asks for several replicas, the callback `read` fetches the keys on which they disagree. With
-    `may_fall_back`, the scan continues on single replicas if too few are reachable (R140).
+    If `plan` asks for several replicas, `make_read(plan)` returns the function that fetches the keys on which they
+    disagree. With `may_fall_back`, the scan continues on fewer replicas if too few are reachable (R140).
 
     InvalidRequest is raised at once; other errors are raised during iteration.
     """
@@ -81,20 +82,21 @@ def scan(
     start, stop = (before, after) if reverse else (after, before)
     options = SCAN_VALUES | (SCAN_REVERSE if reverse else 0) | (0 if values else SCAN_HEADERS)
 
-    def reader(kind: int) -> ScanReader:
-        made = ScanReader(pool, store, prefix, options | kind, limit, timeout_s, with_tokens, start, stop)
-        made.fetches_ahead, made.shares_limit = limit is None, limit is not None
-        return made
+    def items(plan: ReadPlan, start: str, limit: int | None) -> AsyncIterator[Item]:
+        marks = SCAN_MARKS if plan == ONE_REPLICA else 0
+        reader = ScanReader(pool, store, prefix, options | marks, limit, timeout_s, with_tokens, start, stop)
+        reader.fetches_ahead, reader.shares_limit = limit is None, limit is not None
+        if plan == ONE_REPLICA:
+            return _up_to_limit(reader, partial(reader.next_eventual_items, own))
+        reader.consult(plan)
+        reader.fits_any_quorum = own.fits_any_quorum
+        if may_fall_back:
+            reader.wait_s = QUORUM_WAIT_S
+        return _up_to_limit(reader, partial(reader.next_items, make_read(plan), own))
 
-    if plan == ONE_REPLICA:
-        return _eventual_items(reader(SCAN_MARKS), own)
-    complete = reader(0)
-    complete.consult(plan)
-    complete.fits_any_quorum = own.fits_any_quorum
-    if not may_fall_back:
-        return _complete_items(complete, read, own)
-    complete.wait_s = QUORUM_WAIT_S
-    return _complete_if_possible(complete, reader(SCAN_MARKS), read, own)
+    if may_fall_back and plan != ONE_REPLICA:
+        return _with_fallback(pool, store, items, plan, start, limit)
+    return items(plan, start, limit)
 
 
 async def read_keys_only(
@@ -108,14 +110,6 @@ async def read_keys_only(
     return await each(keys, one)
 
 
-def _complete_items(reader: ScanReader, read: Read, own: OwnWrites) -> AsyncIterator[Item]:
-    return _up_to_limit(reader, lambda: reader.next_items(read, own))
-
-
-def _eventual_items(reader: ScanReader, own: OwnWrites) -> AsyncIterator[Item]:
-    return _up_to_limit(reader, lambda: reader.next_eventual_items(own))
-
-
 async def _up_to_limit(reader: ScanReader, next_batch: Callable[[], Awaitable[list[Item]]]) -> AsyncIterator[Item]:
     reader.pool.check_loop()
     while reader.limit != 0 and not reader.is_finished:
@@ -126,21 +120,36 @@ async def _up_to_limit(reader: ScanReader, next_batch: Callable[[], Awaitable[li
             yield item
 
 
-async def _complete_if_possible(
-    complete: ScanReader, eventual: ScanReader, read: Read, own: OwnWrites
+async def _with_fallback(
+    pool: ConnectionPool,
+    store: str,
+    items: Callable[[ReadPlan, str, int | None], AsyncIterator[Item]],
+    wanted: ReadPlan,
+    start: str,
+    limit: int | None,
 ) -> AsyncIterator[Item]:
-    try:
-        async for item in _complete_items(complete, read, own):
-            yield item
-            eventual.after = item.key
-            if eventual.limit is not None:
-                eventual.limit -= 1
-    except QUORUM_ERRORS as error:
-        warn_incomplete("scan", complete.store, error)
-    else:
-        return
-    async for item in _eventual_items(eventual, own):
-        yield item
+    plan = wanted
+    while True:
+        try:
+            async for item in items(plan, start, limit):
+                yield item
+                start = item.key
+                if limit is not None:
+                    limit -= 1
+        except QUORUM_ERRORS as error:
+            if plan == ONE_REPLICA:
+                raise
+            if plan == wanted:
+                warn_incomplete("scan", store, error)
+            plan = fallback_plan(pool, store, plan)
+        else:
+            return
+
+
+def fallback_plan(pool: ConnectionPool, store: str, plan: ReadPlan) -> ReadPlan:
+    """Return what a listing reads if too few replicas are reachable for `plan`: a read quorum, or else one (R215)."""
+    quorum = read_quorum(pool, store)
+    return ReadPlan(plan.strong, quorum) if plan.r > quorum else ONE_REPLICA
 
 
 def warn_incomplete(call: str, store: str, error: KvError) -> None:

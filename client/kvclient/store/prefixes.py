@@ -73,7 +73,7 @@ class PrefixCalls(BatchCalls[V]):
             limit: Maximum number of items. None means no limit.
             complete: True reads a quorum, or R replicas if more, and so includes every write that a quorum acknowledged
                 before the scan started. False reads one replica. With the default, None, too few replicas are not an
-                error: the scan logs a warning and continues on one.
+                error: the scan logs a warning and continues on a quorum, or else on one replica.
             internal: Include "lock-tokens", the store's fencing token counter. Set this when you copy a store, so that
                 tokens keep increasing in the copy.
             timeout: Seconds allowed for each page. None uses the store's default.
@@ -100,7 +100,7 @@ class PrefixCalls(BatchCalls[V]):
             timeout_s=timeout_s,
             own=self._own_writes(timeout_s, complete),
             plan=plan,
-            read=self._reader(plan, timeout_s, values=values),
+            make_read=partial(self._reader, timeout_s=timeout_s, values=values),
             may_fall_back=complete is None,
             with_tokens=bool(internal) or self.type != "value",  # a CRDT store has no locks, so the key is the user's
         )
@@ -128,7 +128,8 @@ class PrefixCalls(BatchCalls[V]):
         check_prefix("a prefix", prefix)
         timeout_s = self._defaults.timeout(timeout)
         context, plan, own = self._context, self._listing(complete), self._own_writes(timeout_s, complete)
-        if plan != ONE_REPLICA:
+        wanted = plan
+        while plan != ONE_REPLICA:
             check, is_required = self._check(plan, timeout_s), complete is not None
             try:
                 return await key_ops.count_complete(
@@ -137,7 +138,9 @@ class PrefixCalls(BatchCalls[V]):
             except scans.QUORUM_ERRORS as error:
                 if is_required:
                     raise
-                scans.warn_incomplete("count", self._name, error)
+                if plan == wanted:
+                    scans.warn_incomplete("count", self._name, error)
+                plan = scans.fallback_plan(self._pool, self._name, plan)
         return await key_ops.count(context, own, self._name, prefix, timeout_s)
 
     async def delete_prefix(
