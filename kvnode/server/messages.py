@@ -686,10 +686,10 @@ class RecordsReply(Message, tag=86):
 
 
 class CheckCommits(Message, tag=87):
-    """Commit notifications for several keys. The reply, `CheckCommitsReply`, lists the records that the receiver lacks.
+    """Asks whether the receiver has the batch of rows that begins at `start` and has `digest` (R143). Reply: `Digest`.
 
-    During a membership change, the message has a second use: it asks whether the receiver has a batch of rows (R143).
-    It then carries the batch's `start` key and `digest`, and the reply is a `Digest`.
+    The anti-entropy of release 0.6 sends it without a digest, to offer records. `commits` then holds their keys and
+    ballots, and the reply is a `CheckCommitsReply`.
     """
 
     number: int
@@ -700,7 +700,7 @@ class CheckCommits(Message, tag=87):
 
 
 class CheckCommitsReply(Message, tag=88):
-    """The reply to `CheckCommits`: how many commits the replica applied, and the indexes of the records it lacks."""
+    """Tells a node of release 0.6 which records of its `CheckCommits` to send. `lacking` holds their indexes."""
 
     number: int
     changed: int

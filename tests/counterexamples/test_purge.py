@@ -263,9 +263,10 @@ def a_repair_that_waits_does_not_outlive_a_purge() -> None:
     world.put("other", b"v", a)
     write(world, b"old", a)
     settle(world)
-    replies, node = catch(world, m.CheckCommitsReply, target=b), world.hosts[b].node
+    replies, node = catch(world, m.RecordsReply, target=b), world.hosts[b].node
     responder, rpc = node.background.responder, node.rpcs.begin()
-    records = responder.read_records([world.row_key("other"), world.row_key("k")])
+    first_batch = [world.row_key("other")] * m.RECORDS_MAX
+    records = list(responder.read_records([*first_batch, world.row_key("k")]))
     rpc.run(responder.send(Delivery(rpc, c), records, world.hosts[b].clock.monotonic_s()))
     world.write("k", None, a)
     world.run(GRACE_S + 10.0)

@@ -155,6 +155,7 @@ class AntiEntropyStatus(TypedDict, total=False):
     differing: int
     sent: int
     marked: int
+    """Always 0. Nodes up to release 0.6 count the repairs for which they sent only a commit notification."""
     repaired: int
     sent_bytes: int
     sent_messages: int

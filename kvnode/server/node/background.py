@@ -92,7 +92,7 @@ class BackgroundTasks:
         """Return the handlers of all background tasks, by message type."""
         return {
             **self.responder.handlers(),
-            **self.streaming.handlers(),  # it passes on the messages that it shares with the responder
+            **self.streaming.handlers(),
             **self.store_changes.handlers(),
             m.BelowFloor: self.resolver.on_below_floor,
             m.Records: self._on_records,

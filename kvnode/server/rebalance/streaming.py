@@ -410,7 +410,7 @@ class Streaming:
         """Compare the digest of a batch of rows that another node offers with this node's own rows (R143).
 
         Reply with the same digest if they match, and otherwise with a hash of each local key in the batch. A message
-        without a digest is an ordinary list of commits, and is passed to anti-entropy.
+        without a digest belongs to the anti-entropy of release 0.6.
         """
         if not message.digest:
             self._responder.on_check_commits(link, message)

@@ -17,12 +17,12 @@ from kvclient.wire import codes
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.rpc import RpcTable
-from kvnode.server.cluster.validation import check_ballot, check_records
+from kvnode.server.cluster.validation import check_records
 from kvnode.server.repair.anti_entropy import codec
 from kvnode.server.replica.register_cache import Registers
 
-Batch = m.Hints | m.Records | m.CheckCommits
-Reply = m.HintsReply | m.RecordsReply | m.CheckCommitsReply
+Batch = m.Hints | m.Records
+Reply = m.HintsReply | m.RecordsReply
 Handler = Callable[[Any, Any], None]
 IsFilling = Callable[[bytes], bool]
 
@@ -34,7 +34,7 @@ def sliced(
 
     `is_filling` tells whether a row key is in a partition of which this node is still receiving its first copy.
     """
-    kinds = (m.Hints, m.Records, m.CheckCommits)
+    kinds = (m.Hints, m.Records)
     return {kind: partial(_handle, handlers[kind], rpcs, registers, is_filling) for kind in kinds}
 
 
@@ -52,18 +52,12 @@ def _handle(
 
 
 def _keys(batch: Batch) -> list[bytes]:
-    return batch.commits[::2] if isinstance(batch, m.CheckCommits) else batch.fields[:: m.RECORD_FIELDS]
+    return batch.fields[:: m.RECORD_FIELDS]
 
 
 def _validate(batch: Batch, registers: Registers) -> None:
     """Raise MessageError for a malformed batch now, while that still closes the sender's link."""
-    if not isinstance(batch, m.CheckCommits):
-        check_records(batch.fields)
-    elif len(batch.commits) % 2:
-        raise m.MessageError(f"expected pairs of key and ballot, got {len(batch.commits)} fields")
-    else:
-        for key, ballot in zip(batch.commits[::2], batch.commits[1::2], strict=True):
-            check_ballot(key, ballot)
+    check_records(batch.fields)
     if not all(map(registers.is_row_key, _keys(batch))):
         raise m.MessageError("invalid row key in a batch of repairs")
 
@@ -79,7 +73,6 @@ class _Slices:
         self._mark = registers.removals.mark
         self._start = self._end = self._changed = 0
         self._outcomes = b""
-        self._lacking: list[int] = []
 
     @property
     def is_open(self) -> bool:
@@ -88,15 +81,12 @@ class _Slices:
     def apply_next(self) -> None:
         batch, start = self._batch, self._end
         self._start, self._end = start, start + self._registers.preload(self._keys[start:])
-        if isinstance(batch, m.CheckCommits):
-            self._handler(self, replace(batch, commits=batch.commits[2 * start : 2 * self._end]))
+        fields = batch.fields[m.RECORD_FIELDS * start : m.RECORD_FIELDS * self._end]
+        if isinstance(batch, m.Records):
+            settled = [at - start for at in self._settled if start <= at < self._end]
+            self._handler(self, replace(batch, fields=fields, settled=codec.pack_numbers(settled)))
         else:
-            fields = batch.fields[m.RECORD_FIELDS * start : m.RECORD_FIELDS * self._end]
-            if isinstance(batch, m.Records):
-                settled = [at - start for at in self._settled if start <= at < self._end]
-                self._handler(self, replace(batch, fields=fields, settled=codec.pack_numbers(settled)))
-            else:
-                self._handler(self, replace(batch, fields=fields))
+            self._handler(self, replace(batch, fields=fields))
 
     def send(self, message: m.Message) -> bool:
         if not isinstance(message, Reply):
@@ -116,10 +106,7 @@ class _Slices:
             self._outcomes += reply.outcomes
             return replace(reply, outcomes=self._outcomes)
         self._changed += reply.changed
-        if isinstance(reply, m.RecordsReply):
-            return replace(reply, changed=self._changed)
-        self._lacking += [self._start + at for at in codec.unpack_numbers(reply.lacking)]
-        return replace(reply, changed=self._changed, lacking=codec.pack_numbers(self._lacking))
+        return replace(reply, changed=self._changed)
 
     def _resume(self) -> None:
         registers = self._registers

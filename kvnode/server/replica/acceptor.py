@@ -73,7 +73,7 @@ Learn = Callable[[bytes, float, Callable[[], None]], None]
 
 It takes the row key, a monotonic deadline and a callback, which it calls when it finishes or at the deadline.
 """
-Reply = m.Promise | m.Accepted | m.Written | m.HintsReply | m.CheckCommitsReply | m.RecordsReply
+Reply = m.Promise | m.Accepted | m.Written | m.HintsReply | m.RecordsReply
 """The types of the replies that a replica may have to hold back until a write has reached the disk."""
 
 _DONE: Final = Verdict.DONE

@@ -4,11 +4,6 @@ Records are sent in batches. Each is acknowledged before the next is sent, so a 
 flight. The receiver delays the acknowledgement while its rate limit for repair is exhausted or its disk is behind, so
 it is never overrun.
 
-Before each batch, the sender sends commit notifications, which hold only the keys and their committed ballots. The
-receiver replies with a list of the records that it lacks, and only those are sent. After a crash it usually lacks few,
-because it has durably accepted most records and has only forgotten that they were chosen (R12). If it lacks most of a
-batch, the next few batches skip the notifications.
-
 Invariants:
 - Only committed records and eventual writes are sent (R13), and only once they are visible (R6).
 - Tombstones that are marked as final (*settled*) are sent only to the new replicas of a membership change (R38, R42).
@@ -31,13 +26,13 @@ from kvclient.wire.values import Ballot
 from kvnode.config import Limits
 from kvnode.core.merkle import children, item_hash, key_position, shorten
 from kvnode.core.model.crdt import is_crdt
-from kvnode.core.model.record import NO_RECORD, KeyState, Record
-from kvnode.core.paxos.register import Verdict, visible_body
+from kvnode.core.model.record import KeyState, Record
+from kvnode.core.paxos.register import visible_body
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.repair_budget import RepairBudget
 from kvnode.server.cluster.rpc import NEXT_REPLY, Fields, NoReply, Rpc, RpcTable, Steps, Waiting, sleep
-from kvnode.server.cluster.validation import check_ballot, check_records
+from kvnode.server.cluster.validation import check_records
 from kvnode.server.cluster.view import BadName
 from kvnode.server.repair.anti_entropy import codec
 from kvnode.server.repair.anti_entropy.trees import Trees
@@ -66,16 +61,12 @@ _REREAD_AFTER_S = 0.5
 
 This must be far shorter than any `gc_grace`.
 """
-_COMMITS_PER_OPERATION = 4
-"""Number of commit notifications that count as one operation in the repair budget. They change only memory."""
-_SKIPPED_BATCHES_MAX = 15
-"""Maximum number of consecutive batches whose records are sent without first asking which ones the peer lacks."""
 
 
 class Delivery:
     """The state and counters of one transfer of records to node `index`."""
 
-    __slots__ = ("changed", "index", "mark", "rpc", "sent", "skip_commits", "skip_commits_next")
+    __slots__ = ("changed", "index", "mark", "rpc", "sent")
 
     def __init__(self, rpc: Rpc, index: int) -> None:
         self.rpc = rpc
@@ -86,15 +77,7 @@ class Delivery:
         It is sent with the records, so that the receiver can detect keys that it has purged since then (R145).
         """
         self.sent = 0
-        """Number of records delivered in this transfer, including those for which a commit notification was enough."""
         self.changed = 0
-        self.skip_commits = 0
-        """Number of upcoming batches whose records are sent without first asking which ones the peer lacks."""
-        self.skip_commits_next = 1
-        """The next value of `skip_commits`: how many batches to send without first asking which records the peer lacks.
-
-        It is used when the peer turns out to lack most of a batch, and roughly doubles each time that this happens.
-        """
 
 
 class Responder:
@@ -128,9 +111,7 @@ class Responder:
         Only one peer repairs the node at a time, because two would send the same records.
         """
         self.sent = 0
-        """Number of records delivered to peers, including those for which a commit notification was enough."""
-        self.commits_sent = 0
-        """Number of records for which a commit notification to the peer was enough. `sent` includes them."""
+        """Number of records delivered to peers."""
         self.repaired = 0
         """Number of received records that changed this node's state."""
         self.sent_bytes = self.sent_messages = 0
@@ -138,12 +119,7 @@ class Responder:
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handlers of this component, by message type."""
-        return {
-            m.TreeRoots: self.on_roots,
-            m.TreeNodes: self.on_nodes,
-            m.TreeKeys: self.on_list,
-            m.CheckCommits: self.on_check_commits,
-        }
+        return {m.TreeRoots: self.on_roots, m.TreeNodes: self.on_nodes, m.TreeKeys: self.on_list}
 
     @property
     def mark(self) -> int:
@@ -243,7 +219,7 @@ class Responder:
                     batch.append(make_repair_record(key, key_state))
                 if should_fetch:
                     lacked.append(position)
-            if self._is_full(delivery, len(batch), sum(map(_size_bytes, batch))):
+            if self._is_full(len(batch), sum(map(_size_bytes, batch))):
                 full, batch = batch, []
                 if not (yield from self.send(delivery, full, read_s)):
                     break
@@ -296,8 +272,8 @@ class Responder:
         `read_s` is the monotonic time at which the first record was read. Records that have waited too long are read
         again, in case their keys were purged.
         """
-        for batch in self._in_batches(delivery, records):
-            if not (yield from self._send_batch(delivery, batch, read_s)):
+        for batch in self._in_batches(records):
+            if not (yield from self._send_records(delivery, batch, read_s, are_settled=False)):
                 return False
         return True
 
@@ -306,13 +282,13 @@ class Responder:
 
         Returns False if the peer does not reply.
         """
-        for batch in self._in_batches(delivery, records):
+        for batch in self._in_batches(records):
             if not (yield from self._send_records(delivery, batch, inf, are_settled=are_settled)):
                 return False
         return True
 
-    def _in_batches(self, delivery: Delivery, records: Iterable[list[bytes]]) -> Iterator[list[list[bytes]]]:
-        records_max, bytes_max = self._batch_limits(delivery)
+    def _in_batches(self, records: Iterable[list[bytes]]) -> Iterator[list[list[bytes]]]:
+        records_max, bytes_max = self._batch_limits()
         batch: list[list[bytes]] = []
         batch_bytes = 0
         for record in records:
@@ -324,30 +300,20 @@ class Responder:
         if batch:
             yield batch
 
-    def _batch_limits(self, delivery: Delivery) -> tuple[int, int]:
+    def _batch_limits(self) -> tuple[int, int]:
         """Return the limits of one batch, as a tuple of the maximum number of records and the maximum size in bytes."""
         if self._budget.is_configured:
             return _PACED_RECORDS_MAX, _BATCH_BYTES
         return m.RECORDS_MAX, min(_LARGE_BATCH_BYTES, self._in_flight_bytes_max)
 
-    def _is_full(self, delivery: Delivery, records: int, size_bytes: int) -> bool:
-        records_max, bytes_max = self._batch_limits(delivery)
+    def _is_full(self, records: int, size_bytes: int) -> bool:
+        records_max, bytes_max = self._batch_limits()
         return records >= records_max or size_bytes >= bytes_max
 
     def read_records(self, keys: list[bytes]) -> Iterator[list[bytes]]:
         """Yield the current record of each key, reading it lazily."""
         for key in keys:
             yield make_repair_record(key, self._registers.durable(key))
-
-    def _send_batch(self, delivery: Delivery, batch: list[list[bytes]], read_s: float) -> Waiting[bool]:
-        if delivery.skip_commits:
-            delivery.skip_commits -= 1
-        else:
-            rest = yield from self._send_commits(delivery, batch)
-            if rest is None:
-                return False
-            batch = rest
-        return not batch or (yield from self._send_records(delivery, batch, read_s, are_settled=False))
 
     def _send_records(
         self, delivery: Delivery, batch: list[list[bytes]], read_s: float, *, are_settled: bool
@@ -366,7 +332,9 @@ class Responder:
         self._in_flight_bytes[delivery.index] -= size_bytes
         if not isinstance(reply, m.RecordsReply):
             return False
-        self._on_sent(delivery, len(batch), reply.changed)
+        self.sent += len(batch)
+        delivery.sent += len(batch)
+        delivery.changed += reply.changed
         return True
 
     def _reread(self, batch: list[list[bytes]]) -> list[list[bytes]]:
@@ -382,40 +350,10 @@ class Responder:
                 break
         return records
 
-    def _send_commits(self, delivery: Delivery, batch: list[list[bytes]]) -> Waiting[list[list[bytes]] | None]:
-        """Tell the peer which ballots of `batch` were chosen, and return the records that it still needs.
-
-        Records with an eventual write are always returned. Returns None if the peer does not reply.
-        """
-        notified = [record for record in batch if record[1] and not record[4]]
-        if not notified:
-            return batch
-        commits = [part for record in notified for part in record[:2]]
-        yield from self.pace(_size_bytes(commits), _operations(len(notified)))
-        reply = yield from self.request(delivery, m.CheckCommits, commits)
-        if not isinstance(reply, m.CheckCommitsReply):
-            return None
-        lacking = codec.unpack_numbers(reply.lacking, len(notified))
-        if len(set(lacking)) < len(lacking):
-            raise m.MessageError(f"reply to {len(notified)} commits has duplicates among its {len(lacking)} indexes")
-        if 2 * len(lacking) > len(notified):
-            delivery.skip_commits = delivery.skip_commits_next
-            delivery.skip_commits_next = min(2 * delivery.skip_commits_next + 1, _SKIPPED_BATCHES_MAX)
-        else:
-            delivery.skip_commits_next = 1
-        self.commits_sent += reply.changed
-        self._on_sent(delivery, reply.changed, reply.changed)
-        return [record for record in batch if not record[1] or record[4]] + [notified[number] for number in lacking]
-
     def pace(self, size_bytes: int, operations: int) -> Steps:
         """Wait until the repair budget allows a request of this cost."""
         while not self._budget.take_transfer(size_bytes, operations):
             yield from sleep(self._budget.transfer_wait_s())
-
-    def _on_sent(self, delivery: Delivery, count: int, changed: int) -> None:
-        self.sent += count
-        delivery.sent += count
-        delivery.changed += changed
 
     def on_records(self, link: Link, message: m.Records) -> bool:
         """Apply received records (R12, R29) and acknowledge them. Returns False if the message is rejected."""
@@ -461,31 +399,9 @@ class Responder:
         return bool(self._view.of_key(key).voters.joining_only & self._view.local_bit)
 
     def on_check_commits(self, link: Link, message: m.CheckCommits) -> None:
-        """Commit the listed ballots that this node has accepted (R12), and report which records it lacks.
-
-        The reply is paced by the repair budget.
-        """
-        fields = message.commits
-        if len(fields) % 2:
-            raise m.MessageError(f"expected pairs of key and ballot, got {len(fields)} fields")
-        if not self._acceptor.takes(link, message.number, message.epoch):
-            return
-        lacking: list[int] = []
-        changed, began_s = 0, self._clock.monotonic_s()
-        for at in range(0, len(fields), 2):
-            key, ballot = fields[at], fields[at + 1]
-            check_ballot(key, ballot)
-            if not self._is_owned(key):
-                continue
-            verdict = self._registers.commit(key, Ballot(ballot), NO_RECORD)[1]
-            if verdict is Verdict.DONE:
-                changed += 1
-            elif verdict is not Verdict.REPEAT:
-                lacking.append(at // 2)
-        reply = m.CheckCommitsReply(message.number, changed, codec.pack_numbers(lacking))
-        self.repaired += changed
-        self._budget.rest_after(began_s)
-        self.reply(link, reply, _size_bytes(fields), _operations(len(fields) // 2))
+        """Ask a node of release 0.6 to send all the records that it offers."""
+        numbers = list(range(len(message.commits) // 2))
+        self._send_reply(link, m.CheckCommitsReply(message.number, 0, codec.pack_numbers(numbers)))
 
     def _is_owned(self, key: bytes) -> bool:
         """Return whether this node is a replica of `key`. Raises MessageError if the key is malformed."""
@@ -522,10 +438,6 @@ class Responder:
     def _count(self, message: m.Message) -> None:
         self.sent_messages += 1
         self.sent_bytes += len(pack(message))
-
-
-def _operations(commits: int) -> int:
-    return 1 + commits // _COMMITS_PER_OPERATION
 
 
 def _size_bytes(record: list[bytes]) -> int:

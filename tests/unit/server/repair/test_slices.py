@@ -26,21 +26,22 @@ def world():
     return made
 
 
-def check_commits(world, *more):
-    """Send commit notifications, of which the node lacks every second."""
-    call, commits, node = Call(7), [], world.hosts[0].node
+def send_records(world, *more):
+    """Send a record for each key, of which every second is new to the node."""
+    call, fields, node = Call(7), [], world.hosts[0].node
     for at, key in enumerate(map(world.row_key, KEYS)):
-        ballot = node.engine.load(key).committed_ballot
-        commits += [key, b"\x7f" + ballot[1:] if at % 2 else ballot]
-    node.on_batch(call, [m.CheckCommits(7, EPOCH, [*commits, *more])])
-    assert node.registers.peek(commits[-2]) is None
+        state = node.engine.load(key)
+        ballot = state.promised if at % 2 else state.committed_ballot
+        fields += [key, ballot, state.committed.body, b"", b""]
+    node.on_batch(call, [m.Records(7, EPOCH, [*fields, *more])])
+    assert node.registers.peek(world.row_key(KEYS[-1])) is None
     return call
 
 
-def test_the_reply_has_the_positions_in_the_whole_batch(world):
-    call = check_commits(world)
+def test_the_reply_counts_the_changes_of_the_whole_batch(world):
+    call = send_records(world)
     world.run(1.0)
-    assert codec.unpack_numbers(call.reply.lacking) == [1, 3, 5]
+    assert call.reply.changed == 3
 
 
 def test_each_slice_marks_its_own_settled_records(world):
@@ -57,7 +58,7 @@ def test_each_slice_marks_its_own_settled_records(world):
 
 
 def test_the_rest_is_rejected_if_one_of_its_keys_was_purged_meanwhile(world):
-    call = check_commits(world)
+    call = send_records(world)
     world.hosts[0].node.registers.removals.note(world.row_key(KEYS[-1]))
     world.run(1.0)
     assert call.reply.code == codes.BUSY
@@ -65,7 +66,7 @@ def test_the_rest_is_rejected_if_one_of_its_keys_was_purged_meanwhile(world):
 
 def test_a_malformed_last_slice_is_rejected_at_once(world):
     with pytest.raises(m.MessageError):
-        check_commits(world, world.row_key("k"), b"short")
+        send_records(world, world.row_key("k"), b"short", b"", b"", b"")
 
 
 def test_a_stalled_disk_does_not_stop_reads(world):

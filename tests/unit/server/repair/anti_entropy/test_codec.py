@@ -102,8 +102,6 @@ _GARBAGE: list[tuple[Any, ...]] = [
     m.TreeKeys(1, 1, 3, 0, -1, 3, 0, "", b"", b""),
     m.TreeKeys(1, 1, 3, 0, 6, 3, 0, "", b"\0", b""),
     m.TreeKeys(1, 1, 3, 0, 6, 3, 0, "", b"", b"123"),
-    m.CheckCommits(1, 1, [_KEY]),
-    m.CheckCommits(1, 1, [_KEY, b"short"]),
     m.Records(1, 1, [_KEY]),
     m.Records(1, 1, [_KEY, b"short", b"b" * 60, b"", b""]),
     m.Records(1, 1, [_KEY, b"b" * 28, b"short", b"", b""]),

@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 from reaping import purge_world_at_step, start_anti_entropy, trees_are_right
 from schedule import catch, isolated, propose_and_die, read_local, watch
-from world import World, name_of
+from world import EPOCH, Call, World, name_of
 
 from kvclient.wire.values import Ballot
 from kvnode.config import Limits
@@ -24,7 +24,7 @@ from kvnode.core.model.record import EMPTY_KEY_STATE, Record
 from kvnode.core.model.version import ballot_greatest_at
 from kvnode.server import messages as m
 from kvnode.server.coordinator.hints import handoff
-from kvnode.server.repair.anti_entropy import initiator, trees
+from kvnode.server.repair.anti_entropy import codec, initiator, trees
 from kvnode.server.storage.errors import DamagedRow
 
 LIMITS = Limits(repair_interval_s=5.0, tree_rebuild_s=1e6, tree_leaves_max=1 << 12, hint_bytes_max=0)
@@ -436,10 +436,10 @@ def test_session_waits_for_pending_hints() -> None:
     assert differing(world, 10) == []  # the wait for undeliverable hints is bounded
 
 
-def killed(world: World, keys: int, value_bytes: int) -> list[int]:
-    """Commit keys, then crash and restart a node. Returns the anti-entropy bytes that each other node has sent."""
+def killed(world: World, keys: int) -> None:
+    """Commit keys, then crash and restart a node."""
     for number in range(keys):
-        world.put(f"k{number}", bytes(value_bytes), number % 3)
+        world.put(f"k{number}", b"v", number % 3)
         world.run()
     world.run(12.0)
     assert differing(world, keys) == []
@@ -448,51 +448,29 @@ def killed(world: World, keys: int, value_bytes: int) -> list[int]:
     world.hosts[2].node.background.anti_entropy.start()
     world.hosts[2].node.background.walker = Mock()  # the row walker could find the proposals before a session does
     assert len(differing(world, keys)) == keys, "a commit was on disk"
-    return [host.node.background.responder.sent_bytes for host in world.hosts[:2]]
 
 
-def test_killed_node_gets_only_commit_notifications_for_accepted_records() -> None:
+def test_killed_node_commits_the_records_that_it_had_accepted() -> None:
     """R12: the node has every record on disk, and has lost only the knowledge that they were chosen."""
     world = repairing_world()
-    before = killed(world, 200, 1000)
-    records = catch(world, m.Records, optional=True)
+    killed(world, 200)
     world.run(20.0)
-    assert not records.messages
-    records.stop()
     assert differing(world, 200) == []
-    sent = [host.node.background.responder.sent_bytes for host in world.hosts[:2]]
-    assert sum(sent) - sum(before) < 60_000, "records of 200,000 bytes"
-    marked = sum(host.node.background.responder.commits_sent for host in world.hosts)
-    assert marked == world.hosts[2].node.background.responder.repaired == 200
+    assert world.hosts[2].node.background.responder.repaired == 200
     assert trees_are_right(world)
     world.invariants()
 
 
-def test_missing_records_are_sent_and_later_batches_skip_notifications() -> None:
-    world = repairing_world()
-    marks = watch(world, m.CheckCommits)
-    behind(world, 2, 600, strong=True, outage=unnoticed_loss)
-    world.run(20.0)
-    assert differing(world, 600) == []
-    assert 0 < len(marks) <= 6, "most batches should skip useless commit notifications"
-    assert sum(host.node.background.responder.commits_sent for host in world.hosts) == 0
-    assert trees_are_right(world)
-
-
-def test_commit_notifications_are_charged_to_the_repair_budget() -> None:
-    world = repairing_world(replace(LIMITS, repair_operations_per_s=10))
-    killed(world, 200, 10)
-    marks = watch(world, m.CheckCommits)
-    world.run(4.0)
-    assert 0 < len(marks) <= 3
-    world.run(60.0)
-    assert differing(world, 200) == []
+def test_node_of_release_0_6_is_asked_for_every_record_that_it_offers() -> None:
+    world, call = repairing_world(), Call(7)
+    commits = [field for key in "abc" for field in (world.row_key(key), ballot_greatest_at(1))]
+    world.hosts[0].node.on_batch(call, [m.CheckCommits(7, EPOCH, commits)])
+    assert call.reply == m.CheckCommitsReply(7, 0, codec.pack_numbers([0, 1, 2]))
 
 
 def test_overlay_entry_is_sent_together_with_its_record() -> None:
-    """A commit notification alone would omit the entry, so such a key is sent in full."""
     world = repairing_world()
-    killed(world, 10, 10)
+    killed(world, 10)
     with isolated(world, 2):
         for number in range(10):
             world.write(f"k{number}", b"later", 0)
@@ -500,27 +478,6 @@ def test_overlay_entry_is_sent_together_with_its_record() -> None:
     world.run(20.0)
     assert differing(world, 10) == []
     assert all(read_local(world, 2, f"k{number}") == b"later" for number in range(10))
-
-
-@pytest.mark.parametrize("numbers", [b"\xff\xff", bytes(20_000)])
-def test_malformed_reply_to_commit_notifications_ends_the_session(numbers: bytes) -> None:
-    """This includes a reply that repeats a record's number, which would put many copies of it in one message."""
-    world = repairing_world()
-    killed(world, 200, 10)
-
-    def distort(source: int, target: int, message: Any) -> bool:
-        assert type(message) is not m.Records or len(message.fields) <= 5 * 64
-        if type(message) is m.CheckCommits:
-            world.post(target, source, m.CheckCommitsReply(message.number, 1, numbers))
-            return False
-        return True
-
-    world.on_post = distort
-    with pytest.raises(m.MessageError):
-        world.run(5.0)
-    world.on_post = lambda source, target, message: True
-    world.run(30.0)
-    assert differing(world, 200) == []
 
 
 @pytest.mark.parametrize("at", [0, 1, 2])
