@@ -70,6 +70,17 @@ def test_keys_that_are_due_together_share_every_message() -> None:
     assert sum(len(step.items) for step in steps) >= 3 * len(steps)
 
 
+def test_a_write_does_not_wait_for_a_purge_that_lacks_a_replica() -> None:
+    world, a, _, c = purge_world()
+    prepares = catch(world, m.PrepareBatch, source=a, target=c)
+    while not prepares.messages:
+        world.run(0.1)
+    call = world.put("k", b"new", a)
+    world.run(0.01)
+    assert call.reply is not None
+    assert world.read("k", a) == b"new"
+
+
 @pytest.mark.parametrize("step", [-1, 3])
 def test_a_batch_with_an_unknown_step_is_rejected(step: int) -> None:
     world, a, b, _ = purge_world()

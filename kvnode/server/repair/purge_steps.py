@@ -14,7 +14,8 @@ all state between attempts, so a restart of any node costs only messages.
 
 The Paxos round of step 1 changes no value (an *identity round*), and a *settled* tombstone is final. This module runs
 that round itself only in the usual case, in which every replica holds the same committed tombstone and nothing else.
-That avoids the overhead of `Strong`, the general Paxos coordinator, which handles all other cases.
+`Strong`, the general Paxos coordinator, handles all other cases. It needs more CPU time, and makes the key's writes
+wait for a silent replica (see docs/development/design/deletes.md).
 """
 
 from __future__ import annotations
