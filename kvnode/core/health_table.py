@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvnode.core.health import DISTANCE_S
+from kvnode.core.health import DISTANCE_S, Delays
 
 MISSED_READS_S: Final = 0.5
 """Seconds for which reads try a node last, after that node has failed to answer several reads in time."""
@@ -39,7 +39,7 @@ _HEALTHY: Final[Rank] = (False, False, False, 0.0, 0)
 class HealthRow:
     """What the health detectors have found about one node. Changes take effect with the next `HealthTable.rank`."""
 
-    __slots__ = ("degraded", "distance", "is_busy", "is_slow", "misses_reads_until_s")
+    __slots__ = ("degraded", "distance", "is_busy", "is_slow", "latency", "misses_reads_until_s")
 
     def __init__(self) -> None:
         self.degraded = ""
@@ -50,6 +50,8 @@ class HealthRow:
         """Whether the node reports far more load than the rest."""
         self.misses_reads_until_s = 0.0
         self.distance = 0
+        self.latency = Delays()
+        """The latest round-trip times, without the lag of the local event loop."""
 
 
 class HealthTable:
@@ -72,6 +74,10 @@ class HealthTable:
     def farthest_s(self) -> float:
         """The round-trip time to the farthest node, without any delay that load adds."""
         return DISTANCE_S * max([row.distance for row in self.rows])
+
+    def latency_s(self, nodes: int) -> float:
+        """Return the longest current round-trip time to the bitmask `nodes`, including any queue on the link."""
+        return max([row.latency.sustained_s if nodes >> index & 1 else 0.0 for index, row in enumerate(self.rows)])
 
     def on_epoch(self, nodes: int) -> None:
         """Extend the table to `nodes` rows for a new ring, and clear the cached replica orders."""

@@ -98,6 +98,13 @@ async def distant_nodes_run_more_than_the_initial_limit(world, kv):
     assert world.loop.time() - began_s < 12 * 4 * 0.04, "each takes at least four round trips, so they must overlap"
 
 
+async def the_limit_recovers_soon_after_the_links_turn_slow(world, kv):
+    set_links(world, 0.15)
+    await load(world, lambda prefix: kv.transact(puts(world, prefix, 4)), 20, 10)
+    _, outcomes = await load(world, lambda prefix: kv.transact(puts(world, f"then-{prefix}", 4)), 20, 1)
+    assert set(outcomes.values()) == {"done"}
+
+
 async def a_small_transaction_passes_large_ones(world, kv):
     set_links(world, 0.02)
     large = [asyncio.create_task(kv.transact(puts(world, number, LIMIT_INITIAL))) for number in range(3)]
@@ -151,6 +158,7 @@ CASES = [
     (a_burst_of_transactions_keeps_half_of_the_rate, mutants.windows_admit_everything),
     (a_burst_of_large_values_keeps_half_of_the_rate, mutants.windows_admit_everything),
     (distant_nodes_run_more_than_the_initial_limit, mutants.limit_is_fixed),
+    (the_limit_recovers_soon_after_the_links_turn_slow, mutants.target_ignores_latency),
     (a_small_transaction_passes_large_ones, mutants.transactions_share_one_window),
     (slow_links_add_no_round_to_a_transaction, mutants.late_step_is_sent_again),
     (slow_links_add_no_round_to_a_transaction, mutants.timeouts_ignore_round_trips),

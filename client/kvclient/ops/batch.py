@@ -198,9 +198,8 @@ class _Pipeline(Generic[Key, Result]):
         if call.is_answer(reply):
             self._end(key, call, size, reply, None)
         elif isinstance(reply, Failed) and reply.code == Overloaded.code and self._in_flight > 1:
-            error = Overloaded(
-                reply.text
-            )  # its own retries would compete with the batch's new calls until it times out
+            # Its own retries would compete with the batch's new calls until it times out.
+            error = Overloaded(reply.text)
             call.abandon(error)
             self._release(size)
             self._fail(key, error)

@@ -100,6 +100,7 @@ class HealthMonitor:
         probing.reported_s = max(0, reply.delay_us) / 1e6
         row = self._peers.health_table.rows[link.index]
         row.degraded, row.distance = reply.degraded[:_CAUSE_CHARACTERS_MAX], probing.baseline.distance
+        row.latency.add(max(0.0, probing.rtt_s - 2 * self._loop_s))
 
     def tick(self, now_s: float, is_serving: bool) -> None:
         """Sample the local delays, and update node health when a sampling period ends. Call it after `Peers.tick`."""

@@ -61,6 +61,7 @@ class Window:
         self._limits = limits
         self._text = f"too many {what} are waiting on this node; retry later, and send fewer or smaller ones at once"
         self._limit = LIMIT_INITIAL
+        self._latency_s = 0.0
         self._weight = 0
         self._places: dict[Place, None] = {}
         self._waiting: TenantQueues[tuple[float, Callable[[], None]]] = TenantQueues()
@@ -86,12 +87,24 @@ class Window:
 
     def enter(self, write: AnyWrite, weight: int) -> Place:
         """Return a place for `write`. If the caller does not `leave` it, it is freed as a stalled one."""
-        travel_s = (_TARGET_TRIPS + weight // _WEIGHT_PER_TRIP) * self._rpcs.peers.health_table.farthest_s
-        target_s = min(self._limits.round_timeout_s, _half_timeout_s(write)) * self._part + travel_s
-        place = Place(weight, self._rpcs.batcher.now_s(), target_s)
+        place = Place(weight, self._rpcs.batcher.now_s(), self._target_s(write, weight))
         self._places[place] = None
         self._weight += weight
         return place
+
+    def _target_s(self, write: AnyWrite, weight: int) -> float:
+        trips, half_s = _TARGET_TRIPS + weight // _WEIGHT_PER_TRIP, _half_timeout_s(write)
+        work_s = min(self._limits.round_timeout_s, half_s)
+        distant_s = self._part * work_s + trips * self._rpcs.peers.health_table.farthest_s
+        # The distance follows slower links only after minutes. The latency may be due to load, so it counts
+        # only where it alone explains a longer duration, and only up to the timeout.
+        return max(distant_s, self._part * min(trips * self._latency_s, 2 * half_s))
+
+    def _follow_latency(self) -> None:
+        """Accept a higher latency only while few requests run, or their own queues would keep raising the target."""
+        latency_s = self._rpcs.peers.health_table.latency_s(self._rpcs.peers.responsive)
+        if latency_s < self._latency_s or self._limit <= LIMIT_INITIAL:
+            self._latency_s = latency_s
 
     def leave(self, place: Place) -> None:
         """Free a place, and adapt the limit to the time for which it was held."""
@@ -122,6 +135,8 @@ class Window:
 
     def tick(self, now_s: float) -> None:
         """Free the places of stalled requests, and reject the requests whose wait has ended."""
+        if self._places:
+            self._follow_latency()
         for place in list(self._places):
             if place.has_progressed:
                 place.has_progressed, place.progressed_s = False, now_s

@@ -23,6 +23,10 @@ def limit_is_fixed(patch: Patcher) -> None:
     patch.setattr(Window, "leave", Window._free)
 
 
+def target_ignores_latency(patch: Patcher) -> None:
+    patch.setattr(Window, "_follow_latency", lambda window: None)
+
+
 def transactions_share_one_window(patch: Patcher) -> None:
     patch.setattr(Windows, "of_transaction", lambda windows, weight: windows._large)
 
