@@ -25,3 +25,13 @@ async def test_each_error_names_the_failed_node(world, fault, options):
         assert {text for text in await errors() if "n1" not in text} == set()
         await asyncio.sleep(30)
         assert {text for text in await errors() if "cannot reach n1)" not in text} == set()
+
+
+@inside(serving)
+async def test_a_timeout_at_a_frozen_node_does_not_blame_the_nodes_that_reported_it(world):
+    frozen = world.owners(b"default\0k")[-1].name
+    async with kvclient.connect(world.addresses) as kv:
+        await asyncio.sleep(0.2)
+        SimulatedFaults(world, lambda text: None).pause(frozen)
+        with pytest.raises(kvclient.DeadlineExceeded, match=f"cannot reach {frozen}"):
+            await kv.put("k", bytes(1 << 20), w=3)

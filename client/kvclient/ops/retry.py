@@ -152,6 +152,8 @@ class Failover:
 
     def _timeout(self, link: NodeConnection) -> KvError:
         """Return the error for a timeout at `link`, whose node may be healthy and waiting for another replica."""
+        if isinstance(self._last, QuorumUnreachable):  # that report may name `link` before this client suspects it
+            return DeadlineExceeded(f"the request timed out at {link.name}, after an attempt failed with: {self._last}")
         suspects = self.suspects()
         others = [name for name in suspects or self._replica_names() if name != link.name]
         if link.name in suspects or not others:
