@@ -11,6 +11,7 @@ import logging
 import os
 import re
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from types import TracebackType
@@ -35,16 +36,18 @@ _HEAD = re.compile(r"\S+Z [A-Z]+ +\S+ ")
 class _Text(logging.Formatter):
     """Formats a record as `2026-12-17T17:11:01.123Z WARNING n1 node n2 is down: ...`, plus any traceback, indented."""
 
-    def __init__(self, name: str, *, is_kept: bool) -> None:
+    def __init__(self, name: str, *, is_kept: bool, wrap: Callable[[str], str] = str) -> None:
         super().__init__()
-        self.name, self.is_kept = name, is_kept
+        self.name, self.is_kept, self._wrap = name, is_kept, wrap
 
     def format(self, record: logging.LogRecord) -> str:
         if hasattr(record, "audit"):
             return json.dumps({"time": _time(record), "node": self.name, **record.audit})
         line = f"{_time(record)} {record.levelname:<7} {self.name} {sanitize_line(record.getMessage())}"
         trace = _trace(self, record)
-        return line + "".join(f"\n  {part}" for part in sanitize(trace).splitlines())
+        return (line if self.is_kept else self._wrap(line)) + "".join(
+            f"\n  {part}" for part in sanitize(trace).splitlines()
+        )
 
 
 class _Json(_Text):
@@ -72,17 +75,20 @@ def _trace(formatter: logging.Formatter, record: logging.LogRecord) -> str:
     return formatter.formatException(record.exc_info) if record.exc_info and record.exc_info[0] else ""
 
 
-def configure(name: str, level: str, *, as_json: bool, is_kept: bool, is_server: bool = False) -> None:
+def configure(
+    name: str, level: str, *, as_json: bool, is_kept: bool, is_server: bool = False, wrap: Callable[[str], str] = str
+) -> None:
     """Configure logging for this process, labelling each line with `name`, such as the node's name.
 
     `is_kept` is true if stderr is saved as a log for later reading. In that case, a fatal error must also be written as
     a log record. With `is_server`, the process drops lines instead of waiting for the reader of stderr (`LogWriter`).
+    `wrap` fits a line of text to the terminal, unless the log is kept.
     """
     handler: logging.Handler = logging.StreamHandler(sys.stderr)
     if is_server and sys.stderr is sys.__stderr__ and sys.stderr is not None:  # a substitute may have no descriptor
         handler = LogWriter(sys.stderr)
         sys.excepthook, sys.unraisablehook = _log_uncaught, _log_unraisable  # Python's own hooks write to stderr
-    handler.setFormatter((_Json if as_json else _Text)(name, is_kept=is_kept))
+    handler.setFormatter((_Json if as_json else _Text)(name, is_kept=is_kept, wrap=wrap))
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(level.upper())

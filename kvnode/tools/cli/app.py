@@ -169,8 +169,9 @@ def cli() -> None:
 
     \b
     Exit codes: 0 success; 1 not found, or a local cluster or node failed;
-    2 usage or configuration error; 3 ETag mismatch, or a rejected `add` or `incr`;
-    4 rejected, nothing was applied; 5 outcome unknown or partial, the write may have been applied.
+    2 usage or configuration error; 3 ETag mismatch, or a rejected `add` or
+    `incr`; 4 rejected, nothing was applied; 5 outcome unknown or partial, the
+    write may have been applied.
     """
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable
 from copy import copy
 from functools import partial
@@ -10,7 +11,7 @@ from typing import Any
 
 import click
 
-from kvnode.tools.admin.output import notice
+from kvnode.tools.admin.output import notice, wrapped
 from kvnode.util import logs
 
 _PROCESSES = {"node": "node", "up": "supervisor", "gateway": "gateway", "component": "component"}
@@ -92,7 +93,8 @@ class Command(click.Command):
         is_kept = process is not None and process != "supervisor"
         is_server = process is not None and not ctx.params.get("detach")
         level = level or ("info" if process else "warning")
-        logs.configure(name or "kvnode", level, as_json=as_json, is_kept=is_kept, is_server=is_server)
+        wrap = partial(wrapped, stream=sys.stderr)
+        logs.configure(name or "kvnode", level, as_json=as_json, is_kept=is_kept, is_server=is_server, wrap=wrap)
         try:
             return super().invoke(ctx)
         finally:

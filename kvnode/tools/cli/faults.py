@@ -60,7 +60,7 @@ def partition(sides: tuple[str, ...], one_way: bool, config: Path | None, data_d
     """Partition the network between the nodes of a local cluster started with `kvnode up --proxied`.
 
     \b
-    n1,n2/n3      two sides; same as n3, because the unlisted nodes form one more side
+    n1,n2/n3      two sides; same as n3, because the unlisted nodes form a side
     n4 n5         each argument is a side, so this isolates each of the two
     n1,n2/n2,n3   a bridge: n2 reaches both n1 and n3
 
@@ -73,7 +73,7 @@ def partition(sides: tuple[str, ...], one_way: bool, config: Path | None, data_d
     names = [node.id for node in statefile.running(directory).nodes]
     cuts = links_to_cut(parse_sides("/".join(sides), names), one_way=one_way)
     reply = statefile.send_request(directory, REQUEST_TIMEOUT_S, do="cut", links=sorted(cuts))
-    output.echo(f"cut: {describe(map(tuple, reply['cuts'])) or 'nothing'}; undo this with `kvnode heal`")
+    output.line(f"cut: {describe(map(tuple, reply['cuts'])) or 'nothing'}; undo this with `kvnode heal`")
 
 
 @command(short_help="Remove all injected network faults.")

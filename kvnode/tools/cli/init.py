@@ -116,7 +116,11 @@ def init(
     config = configuration.parse(text, file.parent)
     # The file holds no secrets, and the nodes may run as a different user.
     destination.write_new(file, text.encode(), "init", mode=0o644)
-    report = _next_steps(file, config) if existing is None else _comparison(file, config, existing)
+    report = (
+        output.paragraphs(_next_steps(file, config).split("\n"))
+        if existing is None
+        else _comparison(file, config, existing)
+    )
     output.echo(report, err=destination.is_stdout(file))
 
 

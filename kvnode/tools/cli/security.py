@@ -50,9 +50,9 @@ def certs(
         check_user_name(name)
     if new_ca or end_old_ca:
         (certificates.create_ca if new_ca else certificates.remove_old_cas)(loaded)
-        output.echo(f"copy {loaded.ca} to every host and client, then run `kvnode reload`")
+        output.line(f"copy {loaded.ca} to every host and client, then run `kvnode reload`")
         if new_ca:
-            output.echo("once all of them have it, run `kvnode certs` to reissue the certificates")
+            output.line("once all of them have it, run `kvnode certs` to reissue the certificates")
         return
     if unknown := [name for name in users if name not in loaded.users]:
         output.notice(f"the cluster file has no [users.{unknown[0]}] table; nodes reject this user until you add one")
@@ -64,7 +64,7 @@ def certs(
     else:
         output.echo("no certificate was issued" if supplied else "all certificates are still valid; none was issued")
     if rows and not loaded.is_local:
-        output.echo(
+        output.line(
             f"copy these files and {loaded.ca.name} from {loaded.ca.parent} to the same path on each host;"
             " do not copy ca.key"
         )

@@ -29,9 +29,11 @@ def transact(file: IO[bytes], cluster: ClusterOptions, as_json: bool) -> None:
 
     \b
     {"key": "ada", "value": 90, "etag": "..."}   write if the ETag matches
-    {"key": "new", "value": 1, "create": true}   write if the key is absent; may have "ttl": SECONDS
+    {"key": "new", "value": 1, "create": true}   write if the key is absent;
+                                                 may have "ttl": SECONDS
     {"key": "old", "delete": true}               delete; may have "etag"
-    {"key": "cy", "check": true, "etag": "..."}  require this ETag; without "etag", require absence
+    {"key": "cy", "check": true, "etag": "..."}  require this ETag;
+                                                 without "etag", require absence
 
     Use "base64" instead of "value" for bytes. A line with a "store" field goes to that store; other lines go to
     --store. Lines for the same key are applied in order. The limit is 4,096 lines and 48 MiB.

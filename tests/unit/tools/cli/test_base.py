@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import io
+import logging
+import os
+import sys
+
 import click
 import pytest
+from click.testing import CliRunner
 
 from kvnode import __version__
 from kvnode.tools.cli import app, base
 from kvnode.tools.cli.app import _exit_code, cli
+from kvnode.tools.cli.base import command
 
 
 @pytest.mark.parametrize("value", ["-5", "-0.25", "-----BEGIN KEY-----"])
@@ -85,3 +92,23 @@ def test_other_commands_keep_the_last_value_and_warn(capsys):
     arguments = ["--prefix", "a", "--prefix", "b", "--address", "a:1", "--address", "b:1"]
     assert cli.get_command(click.Context(cli), "delete").make_context("delete", arguments).params["prefix"] == "b"
     assert capsys.readouterr().err == "kvnode: warning: --prefix takes one value, but got 2; only the last is used\n"
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "is_wrapped"), [("up", [], True), ("up", ["--log-json"], False), ("gateway", [], False)]
+)
+def test_a_logged_warning_of_a_command_fits_the_terminal(name, options, is_wrapped, monkeypatch) -> None:
+    screen = io.StringIO()
+    screen.isatty, screen.fileno = lambda: True, lambda: 2
+    monkeypatch.setattr(sys, "stderr", screen)
+    monkeypatch.setattr(os, "get_terminal_size", lambda *_: os.terminal_size((80, 24)))
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    monkeypatch.setattr(logging.root, "handlers", [])
+    monkeypatch.setattr(logging.root, "level", logging.root.level)
+    command(name)(lambda: logging.getLogger("kvnode").warning("word " * 30)).main(options, standalone_mode=False)
+    assert (max(map(len, screen.getvalue().splitlines())) <= 80) is is_wrapped
+
+
+def test_every_help_text_fits_80_columns() -> None:
+    texts = [CliRunner().invoke(cli, ["help", name], terminal_width=78).output for name in ["", *cli.commands]]
+    assert [line for text in texts for line in text.splitlines() if len(line) > 80] == []
