@@ -64,7 +64,7 @@ A key that is read often still enters the cache soon, and a key that is read onc
 _UNWRITTEN_MAX: Final = 16_384
 """Maximum number of commits that are only in memory. A shutdown has to write one row for each."""
 _UNWRITTEN_LARGE_MAX: Final = 512
-"""The same limit for a commit of at least `SHARED_BYTES_MIN`.
+"""How many of those commits may have values of at least `SHARED_BYTES_MIN`.
 
 Until its commit is written, a row holds both the old and the new value. An early commit replaces that row while it is
 only in the write-ahead log, so RocksDB stores one value instead of three.
@@ -149,6 +149,8 @@ class Registers:
         A key stays listed even after its commit has reached the disk with another write. Removing it would be wasted
         work, because the key's next commit usually follows at once.
         """
+        self._dirty_large: dict[bytes, CachedRegister] = {}
+        """The part of `_dirty` that counts towards `_UNWRITTEN_LARGE_MAX`."""
         self._restart_promise = restart_promise
         self.promise_base: dict[bytes, Ballot] = {}
         self.listeners: list[OnChange] = []
@@ -357,8 +359,10 @@ class Registers:
                 self._dirty[key] = register
             if not was_held or (self.deltas.held and key in self.deltas.held):  # the old value still takes space
                 self._write(register)
-            elif len(self._dirty) > self._unwritten_max(register.latest.committed):
-                self._write_oldest(_WRITTEN_TOGETHER, _BYTES_TOGETHER)
+            elif len(self._dirty) > _UNWRITTEN_MAX:
+                self._write_oldest(self._dirty, _WRITTEN_TOGETHER, _BYTES_TOGETHER)
+            elif len(register.latest.committed.body) >= SHARED_BYTES_MIN:
+                self._list_large(register)
             if not before.committed_ballot and register.pins:
                 # mark: commit-before-first-row
                 self.scans.rowless.setdefault(key[:2], set()).add(key)
@@ -366,9 +370,10 @@ class Registers:
             register.needs_recovery = max(register.needs_recovery, ballot)
         return register, verdict
 
-    def _unwritten_max(self, record: Record) -> int:
-        is_early = len(record.body) >= SHARED_BYTES_MIN and self._groups.has_space
-        return _UNWRITTEN_LARGE_MAX if is_early else _UNWRITTEN_MAX
+    def _list_large(self, register: CachedRegister) -> None:
+        self._dirty_large[register.key] = register
+        if len(self._dirty_large) > _UNWRITTEN_LARGE_MAX and self._groups.has_space:
+            self._write_oldest(self._dirty_large, _WRITTEN_TOGETHER, _BYTES_TOGETHER)
 
     def commit_settled(self, key: bytes, ballot: Ballot, record: Record, now_ms: int) -> None:
         """Store a *settled* tombstone, which is one that is ready to be purged (R42).
@@ -546,14 +551,14 @@ class Registers:
         if self._engine.has_reserve:
             disk = self._engine.footprint()
             spare_bytes = max(0, disk.usable_bytes - disk.reserve_bytes)
-            self._write_oldest(len(self._dirty), spare_bytes + disk.backlog_bytes_max)
+            self._write_oldest(self._dirty, len(self._dirty), spare_bytes + disk.backlog_bytes_max)
         self.deltas.is_closed = True
         for key in list(self.deltas.held):
             self._merge_delta(key)
         self.deltas.remove_superseded()
 
-    def _write_oldest(self, count: int, left_bytes: int) -> None:
-        for register in list(islice(self._dirty.values(), count)):
+    def _write_oldest(self, listed: dict[bytes, CachedRegister], count: int, left_bytes: int) -> None:
+        for register in list(islice(listed.values(), count)):
             if register.is_dirty:
                 if left_bytes <= 0:
                     return
@@ -565,6 +570,8 @@ class Registers:
         if register.is_listed:
             register.is_listed = False
             del self._dirty[register.key]
+            if self._dirty_large:
+                self._dirty_large.pop(register.key, None)
 
     def _write(self, register: CachedRegister) -> None:
         key_state = register.latest
@@ -588,7 +595,7 @@ class Registers:
                 register.is_used = False
                 if register.is_dirty and self._engine.has_reserve:
                     self._write(register)
-                    self._write_oldest(_WRITTEN_TOGETHER, _BYTES_TOGETHER)
+                    self._write_oldest(self._dirty, _WRITTEN_TOGETHER, _BYTES_TOGETHER)
             else:
                 self._forget(key, register)
 

@@ -225,6 +225,17 @@ def test_commits_of_large_values_are_written_early_unless_the_disk_is_full(has_s
     assert engine.load(row_key(599)) is None
 
 
+def test_commits_of_large_values_leave_those_of_small_ones_unwritten() -> None:
+    registers, engine, callbacks = committed_in_memory(1000)
+    large = Record(RECORD.body + bytes(1000), b"")
+    for number in range(1000, 1600):
+        registers.get(row_key(number)).accept(BALLOTS[1], large, NO_VERSION, BALLOTS[2])
+        registers.commit(row_key(number), BALLOTS[1], NO_RECORD)
+    run(callbacks)
+    assert engine.load(row_key(0)) is None
+    assert engine.load(row_key(1000)) is not None
+
+
 def test_a_commit_included_in_the_next_row_of_its_key_is_not_written_again() -> None:
     registers, _, callbacks = committed_in_memory(3)
     registers.on_put(registers.get(row_key(1)))
