@@ -250,6 +250,20 @@ def test_a_short_listing_asks_two_nodes_which_neither_seek_nor_confirm(sent, mon
 
 
 @pytest.mark.patches
+def test_a_scan_at_the_quorum_level_asks_two_nodes_until_the_client_writes_to_a_minority(sent):
+    @scenario(replace(CONFIG, partitions=32))
+    async def list_twice(world, kv):
+        store = kv.store("default", consistency="quorum")
+        for level, nodes in (("quorum", 2), ("eventual", 3)):
+            await kv.put(level, 1, consistency=level)
+            sent.clear()
+            assert await keys(store, level) == [level]
+            assert sum(isinstance(message, m.Scan) for _, message, _ in sent) == nodes
+
+    list_twice()
+
+
+@pytest.mark.patches
 @pytest.mark.reaches("scan-reaches-shared-limit")
 @pytest.mark.parametrize(("complete", "copies"), [(False, 1), (True, 2)])
 def test_the_nodes_together_send_one_key_more_than_the_limit(sent, complete, copies):

@@ -412,6 +412,8 @@ class EventualWrite(Call[Item]):
         if version < token:  # a strong read has shown the node that the token is not from this cluster (R7)
             self.context.seen.forget(self.name, token)
         self._seen.record(self.hashed, version, False, "" if link is None else link.name)
+        if self._w < self.context.seen.lowest_w:
+            self.context.seen.lowest_w = self._w
         explanation = {"superseded": True} if applied.detail else None
         return new_item(self._key, version, self._content, (stamp_ms + ttl_ms if ttl_ms else 0, stamp_ms), explanation)
 

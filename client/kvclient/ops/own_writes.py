@@ -52,9 +52,8 @@ class OwnWrites:
         """Whether every key with a write in progress is read again, even if the caller has not used it (R215)."""
         self.is_ordered = context.router.table.settings(store).type == "value"
         """Whether the store's versions can be compared. It is False for a CRDT store."""
-        is_strong = bool(plan.strong) and plan is not SESSION_READ
-        self.fits_any_quorum = is_strong and self.is_ordered and not context.seen.has_eventual_writes
-        """Whether a complete scan may leave out a key's first replica, which gets an eventual write first (R200)."""
+        self.fits_any_quorum = False
+        """Whether a scan of a quorum may leave out a key's first replica, which gets an eventual write first (R200)."""
 
     def version(self, key: str) -> Version:
         """Return the highest version of `key` that the caller has seen, or NO_VERSION."""

@@ -89,7 +89,7 @@ def scan(
         if plan == ONE_REPLICA:
             return _up_to_limit(reader, partial(reader.next_eventual_items, own))
         reader.consult(plan)
-        reader.fits_any_quorum = own.fits_any_quorum
+        reader.fits_any_quorum = own.fits_any_quorum and bool(reader.options & SCAN_COMPLETE)
         if may_fall_back:
             reader.wait_s = QUORUM_WAIT_S
         return _up_to_limit(reader, partial(reader.next_items, make_read(plan), own))

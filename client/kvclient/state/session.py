@@ -35,6 +35,8 @@ Only a hash of each key is stored, so a full table takes about 4 MiB however lon
 TOKEN_KEYS_MAX: Final = 32
 _UNKNOWN_HOLDER: Final = "?"
 """Stored in place of a node's name if different nodes have acknowledged this client's eventual writes of a key."""
+_NO_WRITES: Final = 1 << 16
+"""A number above every W."""
 _HASH_BYTES: Final = 8
 _COMPLETE, _PARTIAL = b"\0", b"\1"
 
@@ -74,8 +76,8 @@ class SessionVersions:
         """
         self._client = client
         self._keys_max = keys_max
-        self.has_eventual_writes = False
-        """Whether a holder was ever recorded, so that some write may be on only one replica."""
+        self.lowest_w = _NO_WRITES
+        """In the client's table, the lowest W with which any of its eventual writes was acknowledged."""
         self._lock: RLock | None = None if client is None or client._lock is None else RLock()
         known, self._is_partial = _parse(token) if token else ({}, False)
         self._keys = OrderedDict({key: _Key(version, "") for key, version in known.items()})
@@ -111,8 +113,6 @@ class SessionVersions:
                 self._record(key, version, is_strong, holder)
 
     def _record(self, key: int, version: Version, is_strong: bool, holder: str) -> None:
-        if holder:
-            self.has_eventual_writes = True
         keys = self._keys
         known = keys.get(key)
         if known is None:

@@ -209,6 +209,8 @@ class PrefixCalls(BatchCalls[V]):
         plan, settings = self._defaults.plans.read, self._defaults.settings
         own = OwnWrites(self._context, self._seen, self._name, plan, timeout_s)
         own.settles_all = complete is None and not plan.strong and settings.w == settings.replicas > 1
+        if own.is_ordered and self._defaults.plans.level() in ("quorum", "strong"):
+            own.fits_any_quorum = self._context.seen.lowest_w >= settings.majority
         return own
 
     def _reader(self, plan: ReadPlan, timeout_s: float, *, values: bool = True) -> Read:
