@@ -490,7 +490,7 @@ def start(*arguments: str) -> Any:
 @pytest.mark.slow
 def test_up_prints_its_nodes_and_drains_them_on_sigterm(tmp_path: Path) -> None:
     up = start("up", "--no-gateway", "--config", str(small_config(tmp_path)))
-    assert up.stdout.readline().split() == ["node", "state", "address", "pid", "log"]
+    assert up.stdout.readline().split() == ["node", "state", "address", "pid"]
     assert up.stdout.readline().split()[:2] == ["n1", "serving"]
     up.send_signal(signal.SIGTERM)
     out, error = up.communicate(timeout=60)
