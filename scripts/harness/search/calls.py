@@ -71,9 +71,10 @@ class Call:
 
     def begin_write(self, f: Function, key: str, value: Value = None, etag: str | None = None) -> None:
         """Record the start of a put or delete at the step's level."""
-        step, level = self.step, self.step.level or "eventual"
+        step = self.step
+        level = "strong" if step.ttl == "keep" else step.level or "eventual"  # R215
         copies = step.w or self._start.w if level == "eventual" else None
-        if step.ttl == "keep" or ((etag or f == "create") and (step.w or copies == 1)):
+        if (etag or f == "create") and (step.w or copies == 1):
             copies = None  # of the writes that need consensus, only conditions promise the store's W to readers
         self.begin(f, key, value, etag=etag, mode="strong" if level == "session" else level, copies=copies)
 
