@@ -18,7 +18,8 @@ def refused(directory: Path, *options: str) -> tuple[int, str]:
     """Run a gateway that fails to start. Return its exit code and its error message, which is the last
     line of its log.
     """
-    done = kvnode("gateway", "--config", str(directory / "cluster.toml"), *options)
+    config = [] if "--config" in options else ["--config", str(directory / "cluster.toml")]
+    done = kvnode("gateway", *config, *options)
     assert not done.stdout
     *before, message = done.stderr.splitlines()
     assert message.startswith("kvnode: ") or " CRITICAL gateway " in message
@@ -58,11 +59,11 @@ def test_an_invalid_option_is_a_usage_error(directory: Path, options: list[str],
     assert expected in message
 
 
-@pytest.mark.parametrize("option", ["--http-port", "--grpc-port"])
+@pytest.mark.parametrize(("option", "other"), [("--http-port", "--grpc-port"), ("--grpc-port", "--http-port")])
 @pytest.mark.slow
-def test_a_port_in_use_exits_with_the_failure_code(directory: Path, option: str) -> None:
+def test_a_port_in_use_exits_with_the_failure_code(directory: Path, option: str, other: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        code, message = refused(directory, "--http-port", "0", "--grpc-port", "0", option, str(port))
+        code, message = refused(directory, other, "0", option, str(port))
     assert code == FAILED
     assert f"cannot listen on 127.0.0.1:{port}: address already in use; " in message
