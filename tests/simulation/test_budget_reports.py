@@ -186,12 +186,14 @@ async def test_evictions_are_noticed_although_a_write_to_another_partition_adds_
     assert gauge.size_bytes() == 0
 
 
-@inside(lambda: serving(replace(six(), limits=Limits(repair_operations_per_s=0.01))))
+@inside(lambda: serving(replace(six(), limits=Limits(repair_operations_per_s=1))))
 async def test_expired_values_go_first_although_the_purge_has_not_removed_them(world):
     async with kvclient.connect(world.addresses) as kv:
         store = kv.store("cache")
         await fill(store, range(6))
         await fill(store, range(6, 20), ttl=1)
+        for host in world.hosts:
+            host.node.budget.charge(0, 100)  # the purge now waits for the rate limit
         await asyncio.sleep(1)
         assert await used(kv, "cache") > 0.6 * BUDGET
         await fill(store, range(20, 34))

@@ -57,11 +57,10 @@ def non_replica(world: SimWorld) -> SimHost:
     return next(host for host in world.hosts if host not in world.owners(NAME))
 
 
-def lose_writes_from(host: SimHost) -> None:
+def lose_writes_from(world: SimWorld, host: SimHost) -> None:
     """Keep the eventual writes that `host` coordinates from reaching the other replicas. Rounds are not affected."""
-    peers = host.node.peers
-    send = peers.send
-    peers.send = lambda owners, message: send((host.index,) if type(message) is m.Entry else owners, message)
+    for handlers in (other.node._table for other in world.hosts if other is not host):
+        handlers[m.Entry] = lambda link, entry, take=handlers[m.Entry]: link.index == host.index or take(link, entry)
 
 
 # -- R112: the client checks its reads
@@ -158,7 +157,7 @@ def keep_apart(world: SimWorld, one: SimHost, other: SimHost) -> None:
 @inside(serving)
 async def test_a_session_read_sees_the_own_default_write(world: SimWorld) -> None:
     other, _, holder = world.owners(NAME)
-    lose_writes_from(holder)
+    lose_writes_from(world, holder)
     keep_apart(world, holder, other)
     async with kvclient.connect(world.addresses) as kv:
         for value in range(6):  # a strong read alternates between the other replicas
@@ -172,7 +171,7 @@ async def test_a_session_read_sees_the_own_default_write(world: SimWorld) -> Non
 @inside(serving)
 async def test_a_late_acknowledgement_of_an_older_write_does_not_hide_the_newer_one(world: SimWorld) -> None:
     late, holder, _ = world.owners(NAME)
-    lose_writes_from(holder)
+    lose_writes_from(world, holder)
     keep_apart(world, holder, late)
     async with kvclient.connect(world.addresses) as kv:
         older = kv._defaults.put("k", 10, None, False, *[None] * 8)
@@ -189,14 +188,14 @@ async def test_a_late_acknowledgement_of_an_older_write_does_not_hide_the_newer_
 async def test_a_node_that_forwarded_the_own_write_is_not_taken_to_have_it(world: SimWorld) -> None:
     holder, other, _ = world.owners(NAME)
     outsider = non_replica(world)
-    lose_writes_from(holder)
+    lose_writes_from(world, holder)
     keep_apart(world, holder, other)
     async with kvclient.connect(world.addresses) as kv:
         route(kv, outsider)
         await kv.put("k", 10)
-        outsider.node.peers.health_table.order = lambda owners, read_turn=-1: (
-            owners[1:] + owners[:1]
-        )  # it now forwards to `other`
+        world.network.wire(outsider.name, holder.name).is_refused = True
+        world.network.reset(outsider.name, holder.name)  # it now forwards to `other`
+        await until(lambda: not outsider.node.peers.up >> holder.index & 1)
         assert (await kv.incr("k")).value == 11
 
 
@@ -228,7 +227,7 @@ async def test_a_strong_read_sees_the_own_write_that_its_holder_passed_on_before
 
 async def dependent_calls_see_the_own_write(world: SimWorld) -> None:
     holder, other, _ = world.owners(NAME)
-    lose_writes_from(holder)
+    lose_writes_from(world, holder)
     keep_apart(world, holder, other)
     async with kvclient.connect(world.addresses) as kv:
 

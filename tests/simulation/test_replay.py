@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -17,7 +16,6 @@ from scripts.harness.simulator.scenario import Scenario
 from scripts.harness.simulator.shrink import shrink
 from scripts.harness.simulator.swarm import Bias, draw
 
-ROOT = Path(__file__).resolve().parents[2]
 SEEDS = (25, 24, 6)
 MUTANT = "accept_quorum_is_one"
 
@@ -27,7 +25,7 @@ def digests_in_subprocess(hash_seed: str) -> list[str]:
     program = (
         f"from scripts.harness.simulator.campaign import run_seed; print(*[run_seed(seed).digest for seed in {SEEDS}])"
     )
-    paths = os.pathsep.join([str(ROOT), str(ROOT / "client"), str(ROOT / "tests"), *sys.path])
+    paths = os.pathsep.join(sys.path)
     environment = {**os.environ, "PYTHONPATH": paths, "PYTHONHASHSEED": hash_seed}
     done = subprocess.run([sys.executable, "-c", program], env=environment, check=True, capture_output=True, text=True)
     return done.stdout.split()

@@ -98,7 +98,7 @@ def test_missing_dependencies_are_listed_with_install_commands(monkeypatch: pyte
             "kernel: sockets, waiting",
         ),
         (["PyDict_GetItem (python)", "CPyDef_coordinator___hints___Hints___add (x.so)"], "kvnode: coordinator"),
-        (["CPyPy_net___connection___Link___flush (x.so)", "uv_run (uvloop/loop.so)"], "kvnode: net"),
+        (["CPyPy_net___listener___Listener___tick (x.so)", "uv_run (uvloop/loop.so)"], "kvnode: net"),
         (["_PyEval_EvalFrameDefault (python)"], cpu_profile.OTHERS),
     ],
 )
