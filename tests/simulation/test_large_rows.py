@@ -128,7 +128,9 @@ def test_a_replica_that_lags_behind_the_quorum():
     async def scenario(kv):
         kept = [key for key in KEYS if world.owners(b"default\0" + key.encode())[0].index == 2]
         world.pause(2)
-        await kv.delete_many([key for key in KEYS if key not in kept])
+        for key in KEYS:
+            if key not in kept:
+                await kv.delete(key)  # one at a time, because the limit applies between frames
         world.resume(2)
         await kv.delete_many(kept)
         await cluster.until_gone()

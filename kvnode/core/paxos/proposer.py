@@ -327,6 +327,12 @@ class Round:
         step = self.on_refused(replica)
         return Next.RETRY if self.defers_local else step  # the local replica's Nack cannot end the wait for the others
 
+    @property
+    def is_split(self) -> bool:
+        """True if the round has been preempted, and its current phase has both an acknowledgement and a rejection."""
+        rejected = self.refused if self.sent else self.tally.no
+        return self.seen > self.ballot and self.tally.yes != 0 and rejected != 0
+
     def on_refused(self, replica: int) -> Next:
         """Handle a replica's rejection of this round. Return RETRY once a quorum is impossible, and WAIT until then.
 

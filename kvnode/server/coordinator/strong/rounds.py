@@ -86,6 +86,8 @@ _LAST_REFUSAL_S: Final = 0.1
 
 If every replica rejects it, the outcome is "not applied" instead of unknown (R21).
 """
+_SPLIT_VOTE_S: Final = 0.1
+"""The shortest timeout of a round with a split vote. It doubles with each retry, so that slow replicas can answer."""
 _SMOOTHING: Final = 0.05
 _SLACK: Final = 4.0
 """The factor by which timeouts and backoffs exceed the expected duration of a round."""
@@ -874,7 +876,7 @@ class Strong(QueueOwner):
                     if operation.deadline_ms < now_ms and not needs_outcome:
                         _expire(operation)
                 is_abandoned_read = queue.until_s == inf and not any(op.on_result for op in queue.batch)
-                overdue_s = now_s - queue.until_s
+                overdue_s = now_s - min(queue.until_s, self._split_vote_until_s(queue))
                 is_overdue = overdue_s > 0 and not self._peers.is_delayed_by_links(queue.pending, overdue_s)
                 if self._must_postpone(queue, now_s):
                     self._postpone(queue, now_ms)
@@ -883,6 +885,16 @@ class Strong(QueueOwner):
                     self.on_reply(queue, -1, EXPIRED)
             except Exception as error:
                 self._rpcs.errors.take(error, queue)
+
+    def _split_vote_until_s(self, queue: KeyQueue) -> float:
+        """Return the earlier timeout of a round with a split vote, and infinity for any other (R18).
+
+        The deciding replica may be unresponsive, while those that have answered would accept a higher ballot.
+        """
+        round_ = queue.round
+        if queue.state is not State.VOTING or round_ is None or not round_.is_split:
+            return inf
+        return queue.since_s + max(_SPLIT_VOTE_S, _SLACK * self.round_s) * 2.0 ** min(queue.attempts, 16)
 
     def _must_postpone(self, queue: KeyQueue, now_s: float) -> bool:
         """Return whether the running batch has delayed operations that need fewer replicas for too long (R27)."""
