@@ -56,7 +56,6 @@ FAULTS = ("disks-full", "absence", "rotate-certs", "rotate-ca", "join+kill-one",
 OTHERS = (
     "chaos.py --list --perseus --seconds 600 --report chaos.html --faults absence --heal-within 60 --keep DIR",
     "check_history.py JSON --html PAGE --json --key KEY --steps 1000",
-    "check_specs.py tla2tools.jar Retries-*",
     "damage.py",
     "generate_docs.py --check",
     "instructions.py strong-put --in-flight 64 --only client --functions 30 --keep DIR",
@@ -135,7 +134,8 @@ def test_a_script_that_was_documented_without_options_exists(name):
     assert (SCRIPTS / name).is_file()
 
 
-def test_count_calls_names_a_replacement_that_exists(monkeypatch):
+@pytest.mark.parametrize("line", ["count_calls.py --list", "check_specs.py tla2tools.jar Retries-*"])
+def test_a_retired_script_names_a_replacement_that_exists(line, monkeypatch):
     with pytest.raises(SystemExit) as stopped:
-        run_script(["count_calls.py", "--list"], monkeypatch)
-    assert (SCRIPTS / re.search(r"scripts/(\S+)", stopped.value.code)[1]).is_file()
+        run_script(line.split(), monkeypatch)
+    assert (SCRIPTS / re.search(r"scripts/([\w.]+)", stopped.value.code)[1]).is_file()

@@ -22,6 +22,7 @@ ANSWERS = {
     "security.md": ['"users"', '"open"', "kvnode certs"],
     "how-to/back-up.md": ["--store", "--overwrite"],
     "how-to/change-membership.md": ["Replace a dead machine"],
+    "how-to/deploy-in-zones.md": ["systemd", "Compose"],
     "how-to/deploy-on-kubernetes.md": ["create-secrets.sh", "restart-pods.sh"],
     "how-to/install.md": ["pip install", "systemd", "Compose", "Kubernetes"],
     "how-to/limit-store-size.md": ["when_full"],
