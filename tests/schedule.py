@@ -62,6 +62,7 @@ def both_ways(cases: list[Case]) -> tuple[Callable[..., None], Callable[..., Non
         scenario()
 
     @pytest.mark.patches
+    @pytest.mark.sampled(1)
     @pytest.mark.parametrize("case", cases, ids=lambda case: case.name)
     def breaks(case: Case, monkeypatch: pytest.MonkeyPatch) -> None:
         case.mutant(monkeypatch)

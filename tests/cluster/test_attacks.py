@@ -91,6 +91,7 @@ def dial(attacked: RealCluster) -> Iterator[Dial]:
             assert (stats["state"], stats["incarnation"], stats["defects"]) == ("serving", 1, 0)
 
 
+@pytest.mark.slow
 def test_client_cannot_impersonate_a_node_by_replaying_its_welcome(dial: Dial) -> None:
     """S1"""
     result = dial(1).greeting.fields
@@ -153,6 +154,7 @@ def test_other_client_is_served_during_a_frame_of_scans(dial: Dial) -> None:
     assert any(page.rows[0][0] == "a" for page in pages)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["unread replies", "unfinished frames"])
 def test_memory_buffered_for_all_clients_is_bounded(attacked: RealCluster, dial: Dial, what: str) -> None:
     """S11 (b): the clients try to make the node buffer at least four times the limit.
@@ -197,6 +199,7 @@ def test_a_broken_tls_record_from_a_connection_that_is_already_reset_does_not_st
     assert attacked.node("n1").pid == before
 
 
+@pytest.mark.slow
 def test_requests_with_extreme_values_do_not_crash_a_node(dial: Dial) -> None:
     """`test_fuzz.py` fuzzes more thoroughly; this test adds sockets, the fair queue and RocksDB."""
     fuzzer, client = Fuzzer(0), dial()

@@ -152,6 +152,7 @@ def test_lock_runs_a_command_under_the_lock_and_returns_its_exit_code(shared_clu
     assert command(*lock, "--", "true").returncode == 0
 
 
+@pytest.mark.slow
 def test_a_failed_condition_exits_with_code_3_and_changes_nothing(shared_cluster: Any) -> None:
     shared_cluster.kvnode("put", "there", "1", "--consistency", "strong")
     message = error_line(shared_cluster.kvnode("put", "there", "2", "--create"), 3)
@@ -161,6 +162,7 @@ def test_a_failed_condition_exits_with_code_3_and_changes_nothing(shared_cluster
     assert shared_cluster.kvnode("get", "there").stdout == "1\n"
 
 
+@pytest.mark.slow
 def test_a_missing_key_exits_with_code_1(shared_cluster: Any) -> None:
     message = error_line(shared_cluster.kvnode("get", "absent"), 1)
     assert message == "kvnode: key \"absent\" not found in store 'default'"
@@ -207,6 +209,7 @@ def test_invalid_arguments_are_rejected_with_a_one_line_error(
     assert message in error_line(shared_cluster.kvnode(*arguments), 1 if arguments[0] == "kill" else 2)
 
 
+@pytest.mark.slow
 def test_a_value_above_the_size_limit_is_rejected(shared_cluster: Any) -> None:
     limit = shared_cluster.config.limits.value_bytes_max
     assert str(limit) in error_line(shared_cluster.kvnode("put", "large", "-", stdin=bytes(limit + 1)), 2)
@@ -236,6 +239,7 @@ def scan(cluster: Any, *through: str, stdout: Any = subprocess.PIPE) -> subproce
     return subprocess.run(command, stdout=stdout, stderr=subprocess.PIPE, text=True, check=False)
 
 
+@pytest.mark.slow
 def test_a_broken_pipe_is_not_an_error(shared_cluster: Any) -> None:
     reader, writer = os.pipe()
     os.close(reader)
@@ -244,17 +248,20 @@ def test_a_broken_pipe_is_not_an_error(shared_cluster: Any) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full here")
 def test_an_output_write_failure_is_a_one_line_error(shared_cluster: Any) -> None:
     with open("/dev/full", "wb") as full:
         assert error_line(scan(shared_cluster, stdout=full), 1) == "kvnode: No space left on device"
 
 
+@pytest.mark.slow
 def test_a_closed_stdout_is_not_an_error(shared_cluster: Any) -> None:
     done = scan(shared_cluster, "sh", "-c", 'exec "$@" >&-', "sh")
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.slow
 def test_explain_shows_every_replica(shared_cluster: Any) -> None:
     shared_cluster.kvnode("put", "explained", "1", "--consistency", "strong")
     done = shared_cluster.kvnode("explain", "explained")
@@ -316,6 +323,7 @@ def test_a_cluster_is_found_by_address_by_file_and_in_the_current_directory(
     assert "no cluster found" in error_line(command("get", "found", cwd=tmp_path / "empty"), 1)
 
 
+@pytest.mark.slow
 def test_a_refused_connection_exits_with_code_4(command: Run) -> None:
     port = plan.free_ports(1)[0]
     assert f"connection refused by 127.0.0.1:{port}; start a local cluster" in error_line(
@@ -323,6 +331,7 @@ def test_a_refused_connection_exits_with_code_4(command: Run) -> None:
     )
 
 
+@pytest.mark.slow
 def test_the_timeout_applies_to_an_unresponsive_port(command: Run) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
@@ -338,6 +347,7 @@ def test_an_unresolvable_host_is_reported_as_such(command: Run) -> None:
     assert "cannot connect to" not in done.stdout
 
 
+@pytest.mark.slow
 def test_status_by_address_discovers_the_cluster_and_prints_an_address_once(shared_cluster: Any, command: Run) -> None:
     done = command("status", "--address", shared_cluster.addresses[0], "--json")
     stats = json.loads(done.stdout)
@@ -383,6 +393,7 @@ def http_server() -> Iterator[str]:
         listener.shutdown(socket.SHUT_RDWR)
 
 
+@pytest.mark.slow
 def test_a_server_that_is_not_kvnode_is_reported_as_such(http_server: str, command: Run) -> None:
     assert http_server in error_line(command("put", "k", "v", "--address", http_server), 4)
     done = command("status", "--address", http_server, "--json")
@@ -391,6 +402,7 @@ def test_a_server_that_is_not_kvnode_is_reported_as_such(http_server: str, comma
     assert "not a kvnode" in stats["error"]
 
 
+@pytest.mark.slow
 def test_a_cluster_with_a_different_name_is_rejected(shared_cluster: Any, command: Run, tmp_path: Path) -> None:
     other = tmp_path / "cluster.toml"
     text = (shared_cluster.directory / "cluster.toml").read_text()
@@ -498,6 +510,7 @@ def test_up_prints_its_nodes_and_drains_them_on_sigterm(tmp_path: Path) -> None:
     assert out.endswith("stopped\n")
 
 
+@pytest.mark.slow
 def test_up_detaches_and_down_stops_it(tmp_path: Path, command: Run) -> None:
     config = str(small_config(tmp_path))
     assert command("up", "--no-gateway", "--config", config, "--detach").returncode == 0
@@ -520,6 +533,7 @@ def test_up_reports_a_port_in_use(tmp_path: Path, command: Run, detach: tuple[st
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.slow
 def test_node_and_up_exit_with_the_same_code_for_a_port_in_use(tmp_path: Path, command: Run) -> None:
     config = small_config(tmp_path)
     port = int(config.read_text().partition("port = ")[2].split()[0])
@@ -580,6 +594,7 @@ def test_a_partly_started_cluster_prints_how_to_stop_it(tmp_path: Path, command:
         command("down", "--config", config)
 
 
+@pytest.mark.slow
 def test_an_unwritable_data_directory_is_reported(tmp_path: Path, command: Run) -> None:
     (tmp_path / "file").write_text("not a directory")
     config = str(small_config(tmp_path))
@@ -610,6 +625,7 @@ def test_an_invalid_configuration_is_rejected_with_a_suggestion(tmp_path: Path, 
     assert 'did you mean "replicas"?' in fatal_message(command("node", "n1", "--config", str(config)), 2)
 
 
+@pytest.mark.slow
 def test_a_node_that_is_not_in_the_cluster_file_is_rejected(tmp_path: Path, command: Run) -> None:
     assert "n1" in fatal_message(command("node", "n7", "--config", str(small_config(tmp_path))), 2)
 

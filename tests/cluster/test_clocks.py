@@ -84,6 +84,7 @@ async def put_both(kv: kvclient.Kv, value: str) -> None:
                     await asyncio.sleep(0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clocks", [7_200_000], indirect=True)
 async def test_writes_succeed_after_clocks_are_corrected_and_after_restarts(clocks: Clocks) -> None:
     """R4: values written while the clocks were ahead can also be overwritten."""

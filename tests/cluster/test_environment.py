@@ -30,6 +30,7 @@ def prepare(clone, before=":", **variables):
     return subprocess.run(["bash", "-c", line], cwd=clone, env=environment, capture_output=True, text=True)
 
 
+@pytest.mark.slow
 def test_the_users_active_environment_is_untouched(clone):
     venv.create(clone / ".venv", symlinks=True)
     (clone / ".venv/bin/kvnode").touch()
@@ -37,6 +38,7 @@ def test_the_users_active_environment_is_untouched(clone):
     assert (clone / ".venv/bin/kvnode").exists()
 
 
+@pytest.mark.slow
 def test_its_own_environment_is_rebuilt_while_it_is_active(clone):
     prepare(clone)
     assert prepare(clone).stderr == ""
@@ -54,16 +56,19 @@ def test_another_directory_with_its_name_is_refused(clone):
     assert (clone / ".venv-dev/bin/python").exists()
 
 
+@pytest.mark.slow
 def test_an_interrupted_installation_is_repeated(clone):
     assert prepare(clone, IN_PIP="os.kill(os.getppid(), 9)").returncode == -9
     assert prepare(clone, IN_PIP="print('pip')").stdout == "pip\npip\n42\n"
 
 
+@pytest.mark.slow
 def test_a_copied_clone_does_not_use_the_originals_installation(clone):
     prepare(clone)
     assert "Making" in prepare(shutil.copytree(clone, clone.with_name("copy"), symlinks=True)).stderr
 
 
+@pytest.mark.slow
 def test_a_python_without_a_storage_engine_is_passed_over_or_explained(clone):
     stubs = clone.parent / "stubs"
     with (stubs / "sitecustomize.py").open("a") as file:

@@ -181,13 +181,9 @@ def test_every_block_is_run_or_marked(page: Path) -> None:
     assert list(find_problems(page.read_text())) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "page",
-    [
-        pytest.param(page, marks=() if page == README else pytest.mark.slow, id=page_id(page))
-        for page in PAGES
-        if any(block.is_run for block in parse_blocks(page.read_text()))
-    ],
+    "page", [page for page in PAGES if any(block.is_run for block in parse_blocks(page.read_text()))], ids=page_id
 )
 def test_a_page_runs_as_written(terminal: Terminal, page: Path) -> None:
     for block in parse_blocks(page.read_text()):

@@ -36,6 +36,7 @@ def test_experiment_claims_hold(name: str, tmp_path: Path) -> None:
     assert "\x1b" not in done.stdout
 
 
+@pytest.mark.slow
 def test_every_experiment_is_listed_and_documented() -> None:
     listed, page = lab().stdout, (Path(__file__).parents[2] / "docs/tutorial/lab.md").read_text("utf-8")
     assert [name for name in experiments.find() if name not in listed or f"`{name}`" not in page] == []

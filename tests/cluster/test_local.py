@@ -179,6 +179,7 @@ async def test_a_gateway_that_fails_to_start_does_not_affect_the_nodes(config: C
     assert running.code == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["http_port", "grpc_port"])
 async def test_a_gateway_port_in_use_is_reported_and_nothing_is_started(config: Config, key: str) -> None:
     port = getattr(config.gateway, key)

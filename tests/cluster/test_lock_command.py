@@ -93,6 +93,7 @@ def test_no_process_of_the_job_outlives_the_lock(shared_cluster: Any, start: Sta
     assert holder.wait(30) == {"terminated": 143, "stopped": 1, "key deleted": 1, "job exits": 7}.get(event, -9)
 
 
+@pytest.mark.slow
 def test_a_signal_reaches_the_command_once_whether_sent_to_the_wrapper_or_its_group(start: Start) -> None:
     holder = start("signals", sys.executable, "-c", COUNTING)
     assert holder.stdout is not None
@@ -106,6 +107,7 @@ def test_a_signal_reaches_the_command_once_whether_sent_to_the_wrapper_or_its_gr
     assert (holder.stdout.read(), holder.wait(30)) == ("", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_the_command_inherits_what_it_would_without_the_wrapper(shared_cluster: Any, tmp_path: Path) -> None:
     job = tmp_path / "job"  # a script without a "#!" line
@@ -135,11 +137,13 @@ def test_the_watchdog_counts_a_suspend_as_the_lease_does(monkeypatch: pytest.Mon
     assert lock_watchdog.now_s() == runtime.now_s() >= 1000
 
 
+@pytest.mark.slow
 def test_a_missing_command_exits_as_in_a_shell(shared_cluster: Any) -> None:
     done = subprocess.run([*lock_line(shared_cluster, "missing"), "./missing"], capture_output=True, check=False)
     assert (done.returncode, done.stderr) == (127, b"kvnode: cannot run ./missing: No such file or directory\n")
 
 
+@pytest.mark.slow
 def test_waiting_for_the_lock_of_an_enclosing_command_is_refused(shared_cluster: Any) -> None:
     line = lock_line(shared_cluster, "nested")
     done = subprocess.run([*line, *line, "true"], capture_output=True, text=True, timeout=60, check=False)

@@ -90,6 +90,7 @@ def samples(shared_cluster: RealCluster) -> list[Sample]:
     return until(lambda: scraped_if_healthy(shared_cluster))
 
 
+@pytest.mark.slow
 def test_metrics_count_each_request_once(tmp_path: Path) -> None:
     """The cluster has one node, because a request that is hedged on another node counts on both (R104)."""
     with run_cluster(tmp_path / "cluster", nodes=1) as cluster:
@@ -101,6 +102,7 @@ def test_metrics_count_each_request_once(tmp_path: Path) -> None:
     assert total(found, "store_requests_total", store="default") == 21
 
 
+@pytest.mark.slow
 def test_metrics_count_rounds_and_agree_with_status(shared_cluster: RealCluster, samples: list[Sample]) -> None:
     # Only the coordinator counts each of the 20 puts, but a put that the client sends again may count twice.
     assert 20 <= total(samples, "requests_total", kind="strong put", outcome="ok") < 40
@@ -110,6 +112,7 @@ def test_metrics_count_rounds_and_agree_with_status(shared_cluster: RealCluster,
     assert sum(sum(node["ops"].values()) for node in nodes) == total(samples, "requests_total")
 
 
+@pytest.mark.slow
 def test_usage_lists_the_stores_and_the_largest_keys_of_one(shared_cluster: RealCluster, samples: list[Sample]) -> None:
     with kvclient.sync.connect(shared_cluster.addresses) as kv:
         for key, size in (("page:a", 3000), ("page:b", 1000), ("user:a", 10)):

@@ -48,6 +48,7 @@ def python_with(site: Path, code: str) -> subprocess.CompletedProcess[str]:
     return run(sys.executable, "-I", "-S", "-c", f"{paths}; {code}")
 
 
+@pytest.mark.slow
 def test_the_wheels_have_no_file_in_common(wheels: dict[str, ZipFile]) -> None:
     assert not set(wheels["kvnode"].namelist()) & set(wheels["kvclient"].namelist())
 
@@ -57,6 +58,7 @@ def test_each_wheel_has_the_licence(wheels: dict[str, ZipFile], name: str) -> No
     assert wheels[name].read(f"{name}-{__version__}.dist-info/licenses/LICENSE") == (ROOT / "LICENSE").read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["kvnode", "kvclient"])
 def test_each_wheel_alone_gives_programs_a_client(wheels: dict[str, ZipFile], name: str, tmp_path: Path) -> None:
     wheels[name].extractall(tmp_path)

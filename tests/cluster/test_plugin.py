@@ -88,6 +88,7 @@ def test_workers_with_the_same_random_seed_get_different_ports() -> None:
     assert plan.free_ports(3) != first
 
 
+@pytest.mark.slow
 def test_the_plugin_explains_what_to_install_if_kvnode_is_missing(shop: Path) -> None:
     absent = 'raise ModuleNotFoundError("No module named kvnode", name="kvnode")'
     (shop / "kvnode.py").write_text(absent)

@@ -41,6 +41,7 @@ async def strong(cluster: Any) -> AsyncIterator[kvclient.Kv]:
         yield kv
 
 
+@pytest.mark.slow
 async def test_the_majority_serves_during_a_partition_and_the_minority_catches_up(proxied: Any) -> None:
     """The side with two of three replicas serves, and the other never returns stale data."""
     async with strong(proxied) as kv:

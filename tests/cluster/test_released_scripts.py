@@ -90,12 +90,14 @@ def test_a_benchmark_script_calls_its_command(line, monkeypatch):
     assert (program, bench.parse(arguments).command) == (SCRIPTS / "bench.py", BENCHMARKS[line])
 
 
+@pytest.mark.sampled(19)
 @pytest.mark.parametrize("line", [*BENCH_COMMANDS, *(f"--{line}" for line in BENCH_COMMANDS), *WORKLOADS])
 def test_bench_accepts_a_released_command_line(line, split, capsys):
     expected = "workloads" if line in WORKLOADS else line.split()[0].removeprefix("--")
     assert (bench.parse(split(line)).command, capsys.readouterr().err) == (expected, "")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("line", OTHERS)
 def test_a_script_accepts_its_released_options(line, split, monkeypatch):
     parse_args = argparse.ArgumentParser.parse_args

@@ -63,6 +63,7 @@ def test_repair_updates_a_node_that_was_down(cluster: Any) -> None:
     assert len({node["anti_entropy"]["roots"]["3"] for node in status["nodes"]}) == 1
 
 
+@pytest.mark.slow
 def test_repair_reports_the_nodes_it_could_not_compare(cluster: Any) -> None:
     cluster.control("kill", "n2")
     done = cluster.kvnode("repair")

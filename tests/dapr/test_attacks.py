@@ -37,6 +37,7 @@ pytestmark = pytest.mark.usefixtures("no_logged_errors")
 # -- paths
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize(
     ("path", "expected"),
     [
@@ -264,6 +265,7 @@ WRONG_BULK_GETS = [
 ]  # fmt: skip
 
 
+@pytest.mark.sampled(20)
 @pytest.mark.parametrize(("path", "body", "expected"), [*WRONG_SAVES, *WRONG_TRANSACTIONS, *WRONG_BULK_GETS])
 def test_an_invalid_body_is_rejected(
     gateway: Gateway, key: str, path: str, body: bytes, expected: tuple[int, str]

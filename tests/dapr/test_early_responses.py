@@ -30,6 +30,7 @@ def send_body_after_response(client, start):
     return response
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("changes", "header", "status", "text"),
     [

@@ -39,7 +39,7 @@ def gateway(new_gateway: Any) -> Iterator[Gateway]:
         yield gateway
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", list(GenerationMode), ids=lambda mode: mode.value)
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_every_response_conforms_to_the_openapi_document(gateway: Gateway, name: str, mode: GenerationMode) -> None:

@@ -158,6 +158,7 @@ def test_a_quoted_etag_equals_the_bare_etag(http: Any, key: str) -> None:
         assert http.delete(f"/v1.0/state/statestore/{key}", headers={"if-match": header}).status_code == status
 
 
+@pytest.mark.slow
 def test_an_expired_key_is_absent_for_a_create(http: Any, key: str) -> None:
     item = {"key": key, "value": 1, "options": {"concurrency": "first-write"}}
     etag = http.save({**item, "metadata": {"ttlInSeconds": "3"}}).headers["etag"]

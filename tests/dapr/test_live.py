@@ -66,6 +66,7 @@ def read_state(http: httpx.Client) -> Any:
         return json.loads(state.removeprefix("data:"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "path"),
     [
@@ -155,6 +156,7 @@ def test_the_page_has_the_permissions_of_the_gateways_user(tmp_path: Path, is_ad
         assert http.post("/live/faults/heal").status_code == (204 if is_admin else 403)
 
 
+@pytest.mark.slow
 async def test_faults_need_proxies_and_a_local_gateway(real_cluster: RealCluster, playground: RealCluster) -> None:
     public = replace(playground.config, gateway=replace(playground.config.gateway, host="192.0.2.1"))
     for config in (real_cluster.config, public):

@@ -76,6 +76,7 @@ def kv(real_cluster: RealCluster) -> Iterator[kvclient.sync.Kv]:
 # -- locks
 
 
+@pytest.mark.slow
 def test_http_grpc_and_python_share_a_lock_and_its_tokens(
     gateway: Gateway, http: Http, kv: kvclient.sync.Kv, key: str
 ) -> None:
@@ -194,6 +195,7 @@ def test_subscriptions_are_bounded_and_fail_at_shutdown(new_gateway: Any, monkey
 # -- permissions and failures
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [[], ["a"]])
 async def test_an_announced_subscription_continues_after_its_watch_has_failed(
     real_cluster: RealCluster, key: str, keys: list[str], monkeypatch: pytest.MonkeyPatch

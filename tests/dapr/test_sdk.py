@@ -82,6 +82,7 @@ def get_outcome(error: DaprGrpcError) -> str:
 # -- the synchronous client
 
 
+@pytest.mark.slow
 def test_the_sync_client_saves_gets_and_deletes(client: DaprClient, key: str) -> None:
     assert client.get_state("statestore", key).data == b""
     client.save_state("statestore", key, "text", options=STRONG)
@@ -147,6 +148,7 @@ def test_a_transaction_is_atomic(client: DaprClient, key: str) -> None:
     assert [client.get_state("strong", name).data for name in (key, key + "b")] == [b"3", b"4"]
 
 
+@pytest.mark.slow
 def test_expiry_and_json_are_shared_with_http(client: DaprClient, process: Gateway, key: str) -> None:
     text = '{"b": 1.0, "a": 12345678901234567890}'
     client.save_state("strong", key, text, state_metadata={"contentType": "application/json", "ttlInSeconds": "100"})

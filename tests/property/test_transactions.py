@@ -23,6 +23,7 @@ def test_transactions_are_atomic_and_their_outcomes_are_reported_correctly(first
     run(range(first, first + 400))
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_transactions_are_atomic_when_dedup_tables_are_always_full(monkeypatch: pytest.MonkeyPatch) -> None:
     """R24: an operation whose outcome was evicted is not run again."""

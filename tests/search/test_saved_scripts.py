@@ -32,8 +32,8 @@ def test_a_saved_script_passes_and_reaches_its_holds(runner, name) -> None:
     assert [set(step.hold) for step in outcome.script.steps] == [set(step.hold) for step in script.steps]
 
 
+@pytest.mark.slow
 @pytest.mark.patches
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("name", "mutant"), MUTANTS)
 def test_a_saved_script_catches_its_mutant(name, mutant) -> None:
     with closing(Runner(mutant)) as runner:

@@ -37,6 +37,7 @@ def test_the_table_has_every_public_call_on_values() -> None:
     assert public - NOT_ON_VALUES.keys() == CALLS.keys()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", CALLS)
 def test_each_row_of_the_table_makes_and_records_its_call(runner, monkeypatch, name) -> None:
     step = Step(name, "a,b" if CALLS[name].keys == 2 else "a", 100, "zone-n1", "quorum", parts=("swap", "check"))
@@ -48,6 +49,7 @@ def test_each_row_of_the_table_makes_and_records_its_call(runner, monkeypatch, n
     assert "not callable" in runner.run(script).failure
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("start", "before", "after"),
     [
@@ -81,6 +83,7 @@ def test_a_hold_keeps_a_write_from_a_replica_until_it_is_released(runner, point)
     assert (outcome.failure, outcome.results) == ("", {0: "ok", 1: "10000", 3: "100"})
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.patches
 @pytest.mark.parametrize("call", ["scan a level=quorum", "count a level=strong", "delete_prefix a"])
 def test_a_listing_may_miss_a_write_only_if_it_warns(runner, monkeypatch, call) -> None:
@@ -112,6 +115,7 @@ def test_the_search_finds_a_mutant_and_shrinks_its_script() -> None:
             assert runner.run(Script(start, steps[:at] + steps[at + 1 :])).check != found.check
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("change", "replicas"), [("join n5", 3), ("leave n1", 3), ("resize value=4", 4), ("resize value=2", 2)]
 )

@@ -334,6 +334,7 @@ CASES = [
 cases = pytest.mark.parametrize(("scenario", "make", "mutant"), CASES, ids=[case[0].__name__ for case in CASES])
 
 
+@pytest.mark.sampled(1)
 @cases
 def test_the_scenario_passes(scenario, make, mutant) -> None:
     run(world := make(), scenario(world))

@@ -118,6 +118,7 @@ async def test_the_checks_send_nothing_on_a_healthy_cluster(world: SimWorld) -> 
         assert count_requests(kv) - before == 6
 
 
+@pytest.mark.slow
 @inside(lambda: serving(replace(CONFIG, stores={"default": StoreConfig(gc_grace_s=60)})))
 async def test_the_client_forgets_a_version_that_was_purged(world: SimWorld) -> None:
     async with kvclient.connect(world.addresses) as kv:
@@ -327,6 +328,7 @@ async def test_without_hints_a_node_catches_up_by_anti_entropy(world: SimWorld) 
         assert away.node.registers.known(away.node.view.of(NAME).prefix + NAME).overlay
 
 
+@pytest.mark.slow
 @inside(lambda: serving(replace(local(9), partitions=32, limits=Limits(hints_max=1))))
 async def test_a_returning_node_catches_up_within_one_retry_interval_for_each_peer(world: SimWorld) -> None:
     """R32: the node serves one session at a time, and the peers that it rejects must not back off."""

@@ -29,6 +29,7 @@ async def start_all(world) -> None:
     await world.serving()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_connected", [True, False])
 @pytest.mark.parametrize("silently", [False, True])
 @inside(serving)

@@ -75,7 +75,7 @@ def call_behind_firewall(failure_mode, names, nodes=3, idle_s=2):
     Simulator(local(nodes))(scenario, seeds=1, timeout=600)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "idle_s"), [(3, 2), (1, 8), (5, 2)])
 @pytest.mark.parametrize("failure_mode", ["drop", "reset"])
 def test_the_next_call_succeeds_within_the_default_timeout(failure_mode, nodes, idle_s):

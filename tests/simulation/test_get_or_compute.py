@@ -61,6 +61,7 @@ async def start(call):
     return task
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("store", "key"), [("default", "page"), ("cache", "page"), ("default", "é" * 512)])
 def test_callers_of_several_clients_compute_once_although_a_node_dies(store, key):
     async def scenario(sim):
@@ -201,6 +202,7 @@ def test_waiters_neither_count_a_timeout_as_a_failure_nor_cache_their_miss():
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("consistency", "are_nodes_old"), [("strong", False), ("quorum", False), ("strong", True)])
 def test_a_delete_stops_an_earlier_computation_from_being_stored(consistency, are_nodes_old, monkeypatch):
     """R205, for a key that is new, expired or deleted, and with a primary that dies after the delete."""
@@ -223,13 +225,10 @@ def test_a_delete_stops_an_earlier_computation_from_being_stored(consistency, ar
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("consistency", "before"),
-    [
-        ("strong", "new"),
-        ("quorum", "new"),
-        *(pytest.param("quorum", each, marks=pytest.mark.slow) for each in ("expired", "strong", "quorum", "killed")),
-    ],
+    [("strong", "new"), *(("quorum", each) for each in ("new", "expired", "strong", "quorum", "killed"))],
 )
 def test_no_result_survives_a_racing_delete(consistency, before):
     """R205, at 40 offsets. Before the race, the key is new, expired or deleted at some level, or a node is killed."""
@@ -329,6 +328,7 @@ def test_a_result_after_a_purge_neither_reuses_an_etag_nor_admits_a_purged_write
     assert is_stale(EMPTY_KEY_STATE._replace(committed=second), purged, 70_000, 60_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", ["eventual", "strong"])
 def test_waiters_return_a_value_that_is_written_during_the_computation(level):
     """R206."""

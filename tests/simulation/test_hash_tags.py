@@ -93,6 +93,7 @@ def test_a_tag_is_the_text_between_the_first_brace_and_the_next(key, tag):
     assert tag_name(f"s{{t}}\0{key}".encode()) == (tag and f"s{{t}}\0{tag}").encode()
 
 
+@pytest.mark.slow
 def test_a_purge_that_is_due_for_a_former_row_key_is_forgotten():
     """R130, R163: a replica that stood in for the primary still tracks a key when the emptied store gets hash tags."""
     base, key = replace(local(3), partitions=16), ADA[0]

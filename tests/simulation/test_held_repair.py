@@ -45,6 +45,7 @@ async def stale_keys(world):
         return [key for key in KEYS if (await kv.get(key)).value == "old"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "partition"])
 @inside(held)
 async def test_only_a_read_or_a_manual_repair_updates_a_stale_replica(world, fault):
@@ -78,6 +79,7 @@ async def test_the_hints_are_delivered_after_a_start_without_the_switch(world):
     assert not await stale_keys(world)
 
 
+@pytest.mark.slow
 @inside(held)
 async def test_a_node_that_holds_hints_can_leave(world):
     await let_n3_miss_writes(world)
@@ -92,6 +94,7 @@ async def test_a_node_that_holds_hints_can_leave(world):
     assert world.hosts[0].has_left
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cut_off", [False, True])
 @pytest.mark.parametrize("options", [{}, {"r": 2}, {"r": 3}, {"consistency": "quorum"}])
 @inside(held)

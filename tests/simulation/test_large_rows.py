@@ -205,6 +205,7 @@ def test_a_scan_does_not_hold_a_row_of_every_partition(reverse):
     assert [key for key, _ in reader.rows] == sorted([*KEYS, "k1a", "k7a"], reverse=reverse)
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize("reverse", [False, True])
 def test_a_merge_does_not_load_a_row_of_every_partition_for_each_page(monkeypatch, reverse):

@@ -135,6 +135,7 @@ test_rule_holds, test_mutant_breaks_it = both_ways(
 )
 
 
+@pytest.mark.slow
 @scenario(PLAIN)
 async def test_any_range_is_listed_alike_under_faults_and_a_transfer(world, kv):
     rng, store = random.Random(1), kv.store("default", consistency="strong")

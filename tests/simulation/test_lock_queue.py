@@ -200,6 +200,7 @@ def test_a_scan_lists_keys_that_only_resemble_those_of_a_queue(world: SimWorld) 
     run(world, main)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("damage", ["deleted", "overwritten", "full"])
 def test_waiters_are_served_one_at_a_time_without_a_usable_queue(
     world: SimWorld, monkeypatch: Any, damage: str
@@ -231,6 +232,7 @@ def test_waiters_are_served_one_at_a_time_without_a_usable_queue(
     run(world, main, 4)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("fail", "recover"), [(SimWorld.pause, SimWorld.resume), (SimWorld.crash, SimWorld.start)])
 def test_waiters_and_the_watch_command_outlast_an_outage_of_all_nodes(world: SimWorld, fail: Any, recover: Any) -> None:
     served: list[str] = []

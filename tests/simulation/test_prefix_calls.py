@@ -70,6 +70,7 @@ async def delete_after_a_transaction(kv, sim):
     await assert_nothing_returns(kv, sim)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("scenario", [scans_after_transactions, counts_after_transactions, delete_after_a_transaction])
 @pytest.mark.parametrize(("level", "nodes"), [("eventual", 3), ("eventual", 5), ("session", 3), ("strong", 3)])
 def test_prefix_calls_see_the_clients_own_transaction(scenario, level, nodes):
@@ -119,6 +120,7 @@ async def delete_after_writes_to_a_cut_off_node(kv, sim, level="strong", by_anot
     await assert_nothing_returns(kv, sim)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("by_another_client", [False, True])
 @pytest.mark.parametrize(("level", "nodes"), [("eventual", 3), ("quorum", 3), ("strong", 3), ("strong", 5)])
 def test_delete_prefix_deletes_writes_that_only_one_replica_has(level, nodes, by_another_client):
@@ -281,6 +283,7 @@ def test_delete_prefix_does_not_depend_on_marks(monkeypatch, scenario):
     run(scenario)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.patches
 @pytest.mark.parametrize(
     ("mutate", "scenario"),

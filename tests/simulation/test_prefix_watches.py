@@ -168,6 +168,7 @@ def test_an_outage_raises_and_the_same_iterator_then_delivers_what_it_missed() -
     simulate(scenario)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("killed", [("n1", "n2"), ("n1", "n2", "n3")])
 @pytest.mark.parametrize("is_lazy", [False, True])
 def test_watches_that_wait_for_the_cluster_outlive_an_outage(killed, is_lazy, caplog) -> None:

@@ -17,6 +17,7 @@ CONFIG = replace(local(3), partitions=4)
 simulate = Simulator(replace(CONFIG, stores={**CONFIG.stores, "carts": StoreConfig("carts", type="siblings")}))
 
 
+@pytest.mark.slow
 def test_each_put_adds_one_sibling_although_its_reply_is_lost():
     async def scenario(sim):
         rng = Random(sim.seed)

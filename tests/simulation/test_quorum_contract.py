@@ -126,7 +126,7 @@ def test_every_public_call_is_declared_and_tried():
             assert (CALLS[name].quorum is Quorum.STRONG) == ("atomic" in need or need == "majority")
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("source", ["store", "client", "handle", "call"])
 @pytest.mark.parametrize(
     ("setting", "alive"),
@@ -182,6 +182,7 @@ def test_each_call_needs_the_replicas_of_the_contract(setting, alive, source, ca
     assert not wrong, wrong
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize("mutant", [mutants.version_check_drops_w_and_r, mutants.listing_ignores_r])
 def test_a_call_that_ignores_r_is_noticed(mutant, monkeypatch, caplog):

@@ -140,6 +140,7 @@ async def check_unready_while_joint(made, name):
     await made.write()
 
 
+@pytest.mark.slow
 @CLUSTERS
 def test_a_restarted_node_is_not_ready_until_every_running_node_can_connect_to_it(nodes):
     simulate(drain_with_stale_names, nodes)
@@ -150,6 +151,7 @@ def test_a_node_that_is_gone_for_good_blocks_no_other(nodes):
     simulate(restart_beside_a_dead_node, nodes)
 
 
+@pytest.mark.slow
 @CLUSTERS
 def test_a_node_is_not_ready_during_its_rebuild(nodes):
     simulate(rebuild, nodes, SLOW_STREAMS)
@@ -255,6 +257,7 @@ def test_a_full_disk_makes_a_node_unready_unless_most_are_full():
     simulate(scenario)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("loses_a_peer", [False, True])
 @pytest.mark.parametrize("value_bytes", [1, 30_000])
 def test_a_restarted_node_is_not_ready_until_it_has_caught_up(value_bytes, loses_a_peer):
@@ -263,6 +266,7 @@ def test_a_restarted_node_is_not_ready_until_it_has_caught_up(value_bytes, loses
     )
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.patches
 @pytest.mark.parametrize(
     ("mutant", "scenario"),

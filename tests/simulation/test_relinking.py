@@ -23,7 +23,7 @@ def start(seed):
     return world
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 @inside(start)
 async def test_contended_transactions_neither_fail_nor_stall_while_links_are_replaced(world, seed) -> None:

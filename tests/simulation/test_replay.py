@@ -31,6 +31,7 @@ def digests_in_subprocess(hash_seed: str) -> list[str]:
     return done.stdout.split()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[:1])
 def test_the_same_seed_gives_the_same_run(seed: int) -> None:
     first, second = run(draw(seed)), run(draw(seed))
@@ -46,6 +47,7 @@ def test_the_same_seed_gives_the_same_run_in_every_interpreter() -> None:
     assert len(set(here)) == len(SEEDS)
 
 
+@pytest.mark.sampled(42)
 @pytest.mark.parametrize("seed", range(100))
 def test_scenario_round_trips_through_json(seed: int) -> None:
     scenario = draw(seed)
@@ -77,6 +79,7 @@ def test_event_listener_does_not_change_the_run() -> None:
     assert events
 
 
+@pytest.mark.slow
 def test_an_error_in_the_simulator_fails_only_its_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     main = Trial._main
     monkeypatch.setattr(Trial, "_main", lambda trial: main(trial) if trial.scenario.seed else 1 / 0)

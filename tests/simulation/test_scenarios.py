@@ -21,6 +21,7 @@ SEEDS = range(400)
 FIVE = Cluster(nodes=5, replicas=5, q1=3, q2=3)
 
 
+@pytest.mark.slow
 def test_seeds_cover_every_fault_call_and_cluster_shape() -> None:
     scenarios = [draw(seed) for seed in SEEDS]
     faults = Counter(fault.kind for scenario in scenarios for fault in scenario.faults)
@@ -44,6 +45,7 @@ def test_seeds_cover_every_fault_call_and_cluster_shape() -> None:
     assert {(s.cluster.nodes, s.cluster.replicas, s.cluster.q1, s.cluster.q2) for s in scenarios} == set(SHAPES)
 
 
+@pytest.mark.slow
 def test_no_more_nodes_are_damaged_than_the_quorums_tolerate() -> None:
     for seed in SEEDS:
         scenario = draw(seed)

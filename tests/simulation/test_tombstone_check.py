@@ -173,6 +173,7 @@ def test_floor_must_cover_earlier_promises() -> None:
         replicas.oracle.on_start(0, later, {})
 
 
+@pytest.mark.slow
 def test_purge_scenarios_never_combine_eventual_writes_with_clock_faults() -> None:
     """R37 relies on clocks to determine the age of a late write."""
     purged = [scenario for scenario in (draw(seed, NO_BIAS) for seed in range(600)) if scenario.cluster.gc_grace_s]

@@ -28,6 +28,7 @@ def in_zone_a(work, nodes_per_zone=1):
     return deployment.run(deployment.client("a-client", partial(work, deployment.world)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rtt_s", "nodes_per_zone"), [(0.03, 2), (0.15, 1)])
 def test_each_call_crosses_zones_only_for_its_quorums(rtt_s, nodes_per_zone):
     counts = round_trips(Deployment(rtt_s, nodes_per_zone), 5, has_zone=True)

@@ -49,6 +49,7 @@ def find_dead_links(page: Path) -> list[str]:
     return list(filter(is_dead, local_links(page)))
 
 
+@pytest.mark.sampled(16)
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_every_link_points_to_an_existing_file_and_heading(page: Path) -> None:
     assert find_dead_links(page) == []

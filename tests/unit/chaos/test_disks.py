@@ -38,6 +38,7 @@ async def written(rows: Path) -> None:
     await engine.close()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", range(8))
 async def test_torn_tail_loses_no_earlier_write(tmp_path: Path, seed: int) -> None:
     """R46: recovery truncates a record that was never acknowledged."""

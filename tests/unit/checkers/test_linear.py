@@ -124,6 +124,7 @@ def translated(lin: Any, history: KeyHistory, operation: Operation, at: dict[tup
     return lin.Operation(operation.index, operation.process, f, argument, call, 0.0, output, status, ret)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", range(0, 400, 50))
 def test_independent_checker_agrees(start: int) -> None:
     verdicts = []

@@ -143,6 +143,7 @@ def has_valid_order(operations: list[Operation]) -> bool:
     return can_finish(frozenset(), None)
 
 
+@pytest.mark.slow
 def test_verdict_agrees_with_brute_force() -> None:
     """Failed conditions and deletes are left out, because `has_valid_order` does not model them."""
     verdicts = []

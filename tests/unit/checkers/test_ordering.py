@@ -66,6 +66,7 @@ def some_history(rng: Random) -> KeyHistory:
     return key_history(*operations)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(5))
 def test_search_agrees_with_brute_force(seed: int) -> None:
     rng, verdicts = Random(seed), []
@@ -78,6 +79,7 @@ def test_search_agrees_with_brute_force(seed: int) -> None:
     assert verdicts.count(Verdict.CONTRADICTED) > 80
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("seed", range(20))
 def test_correct_history_takes_few_steps(seed: int) -> None:
     operations = good_history(seed, 300, clients=2 + seed % 8, unknown=0.05, weak=0.3 * (seed % 2))

@@ -256,6 +256,7 @@ def corrupt(rng: Random, transactions: list[Transaction], final: Final) -> tuple
     return [*transactions[:at], one, *transactions[at + 1 :]], {**final, key: ids}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(10))
 def test_verdict_agrees_with_brute_force(seed: int) -> None:
     rng, verdicts = Random(seed), Counter[str]()

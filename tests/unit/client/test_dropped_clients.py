@@ -35,6 +35,7 @@ USES = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("use", USES)
 async def test_whatever_came_from_a_client_keeps_it_open(cluster, use):
     kv = await kvclient.connect(cluster.nodes[0].address)

@@ -197,7 +197,7 @@ async def test_every_call_of_a_traced_store_has_a_span(cluster: Any) -> None:
     await with_client(cluster, "traced", program)
 
 
-@pytest.mark.sampled(12)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("handle", HANDLES)
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
 async def test_every_member_of_a_store_shows_its_items_alike(cluster: Any, kind: Kind, handle: str) -> None:

@@ -238,6 +238,7 @@ async def test_batch_calls_return_a_result_or_an_error_per_key(cluster: Any, kv:
     assert await kv.get_many([]) == {}
 
 
+@pytest.mark.slow
 async def test_batch_calls_end_at_the_total_timeout(cluster: Any, kv: kvclient.Kv) -> None:
     """With 60 s per key and 0.5 s in total, requests in flight time out and the rest are never sent."""
     cluster.everywhere(lambda message: "hold")

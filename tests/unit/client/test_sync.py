@@ -191,6 +191,7 @@ def test_calling_the_client_from_an_update_function_is_rejected_at_once(served: 
         assert kv.get("rate").value == 2
 
 
+@pytest.mark.slow
 def test_a_blocking_update_function_does_not_hang_other_callers(served: Any) -> None:
     blocked, release = threading.Event(), threading.Event()
 

@@ -68,6 +68,7 @@ def run(program, served):
     return subprocess.run(command, capture_output=True, text=True, timeout=60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "case", [pytest.param(case, marks=[pytest.mark.extras] if case == "gevent" else []) for case in CASES]
 )

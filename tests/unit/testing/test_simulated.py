@@ -30,6 +30,7 @@ OUTAGES: dict[str, Inject] = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", OUTAGES)
 def test_an_outage_stops_strong_writes_until_it_is_healed(name: str) -> None:
     async def scenario(sim: Simulation) -> None:
@@ -48,6 +49,7 @@ def test_an_outage_stops_strong_writes_until_it_is_healed(name: str) -> None:
     simulated(scenario, seeds=1)
 
 
+@pytest.mark.slow
 def test_the_seed_determines_the_faults_and_the_programs_randomness() -> None:
     runs, before = [], random.getstate()
 

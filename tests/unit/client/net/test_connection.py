@@ -212,6 +212,7 @@ async def test_a_call_waits_for_a_node_to_come_back(cluster: Any, kv: kvclient.K
     assert await calls[1] is None
 
 
+@pytest.mark.slow
 async def test_a_node_gets_no_requests_until_it_is_serving(cluster: Any) -> None:
     node = cluster.primary("k")
     node.welcome_changes = {"serving": False}
@@ -390,6 +391,7 @@ async def test_nothing_is_left_running_after_close(cluster: Any) -> None:
     gc.collect()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [codes.IDLE, codes.DRAINED])
 async def test_an_idle_or_drained_goodbye_causes_no_error(cluster: Any, kv: kvclient.Kv, code: str) -> None:
     """R21: a request that crossed the GOODBYE was not executed, so even a non-retryable one is resent."""

@@ -59,6 +59,7 @@ def test_a_tick_right_after_a_node_died_does_not_write_to_the_closed_transport(m
     uvloop.run(main())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("where", ["monitor", "reconnect", "other task"])
 async def test_a_bug_in_a_background_task_is_reported_and_the_client_still_reconnects(
     cluster: Any, kv: Any, where: str, monkeypatch: pytest.MonkeyPatch

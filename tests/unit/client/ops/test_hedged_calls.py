@@ -206,6 +206,7 @@ async def test_a_node_that_hedges_keep_overtaking_is_avoided(cluster: Any, hedge
     assert hedger._pool.router.pick(b"default\0k").name != primary.name
 
 
+@pytest.mark.slow
 async def test_requests_leave_a_degraded_node_without_any_budget_and_return_when_it_recovers(
     cluster: Any, kv: kvclient.Kv
 ) -> None:

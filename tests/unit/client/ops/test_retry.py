@@ -167,6 +167,7 @@ async def test_a_no_quorum_error_says_not_applied_only_for_a_definitely_rejected
 REFUSALS = [("quorum-unreachable", 0), ("invalid-request", 0), ("invalid-request", 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("code", "settled"), REFUSALS)
 async def test_a_rejection_after_an_unknown_attempt_is_not_reported_as_not_applied(
     cluster: Any, kv: kvclient.Kv, code: str, settled: int
@@ -397,6 +398,7 @@ async def test_rejections_of_a_fresh_id_stay_definite_across_calls(cluster: Any,
     assert cluster.changes == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("end", ["unknown", "cancelled", "applied", "conflict"])
 async def test_an_id_sent_without_a_definite_rejection_is_no_longer_fresh(
     cluster: Any, kv: kvclient.Kv, end: str

@@ -162,6 +162,7 @@ async def test_a_complete_scan_fails_without_a_quorum(cluster: Any, kv: kvclient
         _ = [item async for item in kv.scan(complete=True, timeout=0.1)]
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(lost=st.integers(0, 2), after_pages=st.integers(0, 4), page=st.integers(1, 20), complete=st.booleans())
 async def test_losing_a_node_during_a_scan_neither_skips_nor_repeats_a_key(

@@ -130,6 +130,7 @@ async def test_cancelling_a_call_does_not_affect_the_others(cluster: Any, kv: kv
     assert ((await sent[1]).value, (await waiting[1]).value) == (2, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_applied", [False, True])
 async def test_each_call_resolves_its_own_unknown_outcome(cluster: Any, kv: kvclient.Kv, is_applied: bool) -> None:
     """R23, R70: the shared write of three calls, or its reply, is lost. Each call retries, one from another client."""
@@ -159,6 +160,7 @@ async def test_each_call_resolves_its_own_unknown_outcome(cluster: Any, kv: kvcl
         assert (await kv.update("n", plus_one, operation_id=unknown[0].operation_id)).value is None
 
 
+@pytest.mark.slow
 async def test_a_short_timeout_ends_only_its_own_call(cluster: Any, kv: kvclient.Kv) -> None:
     await kv.update("n", lambda _: 0)
     node = cluster.primary("n")
@@ -272,6 +274,7 @@ async def test_update_of_a_missing_key_passes_a_copy_of_the_default(cluster: Any
     assert seen == [None]
 
 
+@pytest.mark.slow
 async def test_an_update_that_always_conflicts_ends_as_not_applied(cluster: Any, kv: kvclient.Kv) -> None:
     await kv.put("k", 1)
     current = cluster.body(b"default\0k")

@@ -142,6 +142,7 @@ def test_random_bytes_yield_only_messages_or_a_frame_error(data: bytes) -> None:
         assert all(isinstance(message, m.Message) for batch in batches for message in batch)
 
 
+@pytest.mark.slow
 @given(MESSAGES, st.data())
 @settings(deadline=None)
 def test_a_damaged_frame_never_raises_anything_but_a_frame_error(

@@ -420,6 +420,7 @@ async def test_a_bulk_get_returns_items_in_request_order(client: Client, cluster
     assert [item.HasField("etag") for item in found] == [True, False, False, True, True]
 
 
+@pytest.mark.slow
 async def test_an_oversized_bulk_get_replaces_the_excess_items_with_errors(client: Client) -> None:
     """A sidecar accepts 4 MiB per message, so a larger response would fail entirely."""
     values = {f"k{number}": bytes([number]) * 1_000_000 for number in range(6)}
@@ -493,6 +494,7 @@ async def test_an_etag_mismatch_is_a_violation_of_the_etag_field(client: Client)
     assert (await get(client, "k")).data == b"1"
 
 
+@pytest.mark.slow
 async def test_without_a_quorum_a_call_is_503_and_not_applied(client: Client, cluster: Any) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "quorum-unreachable"))
     for call, request, tag in (

@@ -296,6 +296,7 @@ async def test_an_unknown_enum_number_or_option_value_is_rejected(client: Client
     assert not cluster.requests()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("call", "request_", "reason"),
     [
@@ -330,6 +331,7 @@ async def test_a_write_whose_reply_is_lost_is_unknown(client: Client, cluster: A
         assert refused.metadata["outcome"] == "unknown"
 
 
+@pytest.mark.slow
 async def test_an_overload_error_has_a_retry_pushback(client: Client, cluster: Any) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "overloaded"))
     refused = await client.refused("SaveState", save_request(item("k")))

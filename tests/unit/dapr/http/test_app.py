@@ -103,6 +103,7 @@ def transaction(**fields: Any) -> dict[str, Any]:
     return {"operations": [{"operation": "upsert", "request": {"key": "k", "value": 1, **fields}}]}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("path", "body", "headers"),
     [

@@ -265,6 +265,7 @@ def post(body: bytes) -> bytes:
 BROKEN = b"POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n1\r\na\r\nzz\r\n"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("rest", [b"xx", b"\x16\x03\x01\x00", b"GET /\xff HTTP/1.1\r\n\r\n", BROKEN])
 @pytest.mark.parametrize("whole", [1, 2])
 async def test_a_malformed_request_is_rejected_after_the_earlier_responses(rest: bytes, whole: int) -> None:
@@ -284,6 +285,7 @@ async def test_a_malformed_request_is_rejected_after_the_earlier_responses(rest:
         assert server.app.calls == whole
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("protocol", [b"h2c", b"websocket", b"a, b"])
 @pytest.mark.parametrize("size", [1, 7, 1000])
 async def test_an_upgrade_request_is_served_as_plain_http(protocol: bytes, size: int) -> None:

@@ -164,7 +164,7 @@ def test_no_client_request_harms_a_node_or_a_link_between_nodes(seed: int) -> No
         assert world.read(key) == b"afterwards"
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_message_from_a_node_stops_another_node(seed: int) -> None:
     world = HostileNodes(seed)

@@ -153,6 +153,7 @@ def test_invalid_merkle_tree_requests_do_no_harm(message: m.Message) -> None:
     put(world, b"v", 0)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("at", [0, 1, 2, 3])
 @pytest.mark.parametrize("reply", [(-5, b"\0\0"), (1 << 62, b"\0\0"), (12, b"\xff\xff"), (12, b"\0")])
 def test_a_malformed_reply_ends_only_one_anti_entropy_session(reply: tuple[int, bytes], at: int) -> None:

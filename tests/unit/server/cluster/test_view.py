@@ -12,6 +12,7 @@ from kvnode.config import StoreConfig, local
 from kvnode.server.cluster.view import BadName, View, table_for_clients
 
 
+@pytest.mark.slow
 def test_the_routing_table_lists_the_replicas_and_stays_small_in_a_large_cluster() -> None:
     """Each client gets the table from each node. With all nodes in every preference list it would be 800 KB here."""
     config = replace(local(160), partitions=4096)

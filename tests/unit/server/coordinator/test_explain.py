@@ -48,6 +48,7 @@ def filled() -> World:
     return world
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("limit", [1, 2, 3, 1000])
 @pytest.mark.parametrize("prefix", ["", "a", "a/", "é", "\U0001f600", "z", "nothing"])
 def test_pages_merge_the_partitions_in_key_order(prefix: str, limit: int) -> None:

@@ -42,6 +42,7 @@ def queue(*, is_strong: bool = False) -> World:
     return world
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize("is_strong", [False, True])
 def test_the_first_scan_after_deletes_reads_about_one_row_for_each_partition(
@@ -77,6 +78,7 @@ def test_a_reverse_scan_records_and_skips_gaps(monkeypatch: pytest.MonkeyPatch) 
     assert len(read) < 100
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.reaches("scan-without-index")
 @pytest.mark.parametrize("options", [0, m.SCAN_REVERSE])
@@ -94,6 +96,7 @@ def test_the_name_index_skips_the_gaps_that_all_partitions_share(options: int, m
     assert (scanned(world, options=options), read) == ([live], [])
 
 
+@pytest.mark.slow
 def test_a_scan_extends_each_gap_to_the_next_key() -> None:
     """R198: the name index can skip only as far as the shortest gap, which would end at its last tombstone."""
     world = queue()

@@ -590,6 +590,7 @@ async def test_close_sends_goodbye_on_every_link_and_stops_dialling() -> None:
         assert one._dials_s() == []
 
 
+@pytest.mark.sampled(1)
 async def test_a_lookup_that_fails_after_its_attempt_has_timed_out_does_not_reach_the_loop() -> None:
     raised: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: raised.append(context))

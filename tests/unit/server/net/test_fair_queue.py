@@ -66,6 +66,7 @@ async def test_waiting_clients_share_each_iteration(server: ListenerFixture) -> 
     assert all(half.count(link) >= REQUESTS_PER_ITERATION for link in server.handler.links)
 
 
+@pytest.mark.sampled(1)
 async def test_client_that_does_not_read_is_not_served_until_it_does(server: ListenerFixture) -> None:
     """Its work is queued as small requests instead of large replies, and none is lost."""
     served: list[tuple[SocketLink, int]] = []
@@ -103,6 +104,7 @@ async def send_partial_frame(client: RawPeer, size: int) -> None:
     await client.write(size.to_bytes(HEADER_BYTES, "big") + bytes(size - 1))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("kind", ["unfinished frames", "unread replies"])
 async def test_largest_consumers_are_disconnected_when_buffers_exceed_the_limit(kind: str) -> None:
     async with open_listener(clients_bytes_max=8 * MIB) as server:
@@ -193,6 +195,7 @@ async def test_a_partly_sent_reply_counts_in_full_until_it_is_sent() -> None:
         assert link.held_bytes == 0
 
 
+@pytest.mark.sampled(1)
 async def test_clients_that_have_read_their_replies_are_not_disconnected() -> None:
     async with open_listener(clients_bytes_max=12 * MIB) as server:
         reply_to_requests(server, 8 * MIB)

@@ -104,6 +104,7 @@ async def test_admission_after_the_link_ended_is_ignored(server: ListenerFixture
     assert not link.is_admitted
 
 
+@pytest.mark.sampled(31)
 @pytest.mark.parametrize(
     ("hello", "text"),
     [
@@ -387,6 +388,7 @@ async def test_incomplete_frame_is_closed_after_the_frame_timeout(server: Listen
     assert await goodbye(client) == ("protocol", "a frame was not completed within 30 s")
 
 
+@pytest.mark.slow
 async def test_idle_client_stays_connected(server: ListenerFixture) -> None:
     await server.client()
     server.timers.advance(100_000)

@@ -61,6 +61,7 @@ def test_eventual_delete_is_folded_and_purged() -> None:
     assert absent_everywhere(world)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_strong", [True, False])
 def test_expired_value_becomes_a_tombstone_and_is_purged(is_strong: bool) -> None:
     """R63"""
@@ -91,7 +92,7 @@ def test_live_key_is_not_purged() -> None:
     }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", STEPS)
 @pytest.mark.parametrize("reached", [0, 1, 2])
 @pytest.mark.parametrize("victim", [0, 1])
@@ -113,7 +114,7 @@ def test_purge_is_safe_and_completes_after_a_crash_in_any_step(kind: int, reache
     put(world, b"again", b, create=True)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", STEPS)
 @pytest.mark.parametrize("reached", [0, 1, 2])
 @pytest.mark.parametrize("is_strong", [True, False])
@@ -161,6 +162,7 @@ def test_primary_detects_a_missed_round_with_the_same_version(is_settled: bool) 
     assert absent_everywhere(world), "the tombstone was never purged"
 
 
+@pytest.mark.slow
 @pytest.mark.reaches("purge-step-after-removal")
 def test_competing_primaries_purge_safely() -> None:
     """Two nodes with different configurations can both start a purge."""
@@ -353,6 +355,7 @@ def test_full_purge_queue_does_not_block_the_resolver() -> None:
     assert not world.register(a, "k").latest.accepted_ballot
 
 
+@pytest.mark.slow
 def test_row_walker_finds_keys_that_overflow_the_purge_queue() -> None:
     store = StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)
     world = World(3, store=store, limits=Limits(purge_keys_max=4, scan_pause_s=20.0))
@@ -469,6 +472,7 @@ def test_round_above_a_floor_is_charged_to_the_repair_budget() -> None:
     assert world.register(a, "k").latest.committed_ballot == ballot
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value_bytes", [1000, 2_000_000])
 def test_record_below_a_floor_is_repaired_regardless_of_size(value_bytes: int) -> None:
     """R12, R36: a replica misses a record and is killed, and a purge raises its floor before the hint arrives.

@@ -41,6 +41,7 @@ def count_written(world: World, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return sizes
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("is_full", [False, True])
 @pytest.mark.parametrize("removal", ["strong", "eventual", "expiry"])
 @pytest.mark.parametrize("is_strong", [False, True])
@@ -201,6 +202,7 @@ def test_full_disks_take_a_strong_delete_while_a_replica_is_down() -> None:
     assert finished(world, world.delete("k", b)).kind is m.Applied
 
 
+@pytest.mark.slow
 def test_more_keys_than_the_purge_can_track_expire_without_a_walk_over_all_rows() -> None:
     world = World(3, limits=Limits(purge_keys_max=64))
     for host in world.hosts:

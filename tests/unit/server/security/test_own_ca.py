@@ -127,6 +127,7 @@ def run_all(config: Config) -> None:
             command(config)
 
 
+@pytest.mark.sampled(13)
 @pytest.mark.parametrize("ca_key", [None, key_file(CA_KEY)], ids=["without ca.key", "with ca.key"])
 @pytest.mark.parametrize("cause", MISTAKES)
 def test_a_mistake_is_named_and_no_file_changes(config: Config, cause: str, ca_key: bytes | None) -> None:

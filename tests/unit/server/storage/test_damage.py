@@ -30,13 +30,14 @@ def sample(tmp_path_factory: pytest.TempPathFactory) -> Sample:
     return asyncio.run(damage.make_sample(tmp_path_factory.mktemp("sample"), 200))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", STATES)
 def test_the_cases_cover_every_file(sample: Sample, state: str) -> None:
     covered = {file for pattern in (*NEEDED, *NOT_NEEDED) for file in sample.files(state, pattern)}
     assert covered == set(sample.files(state))
 
 
-@pytest.mark.sampled(11)
+@pytest.mark.slow
 @pytest.mark.parametrize(("pattern", "fault", "state"), CASES)
 async def test_a_damaged_file_gives_no_wrong_row(sample: Sample, pattern: str, fault: str, state: str) -> None:
     file = sample.files(state, pattern)[0]

@@ -62,6 +62,7 @@ def test_an_intact_database_is_read_completely(tmp_path: Path, flushed: bool) ->
     assert read(crashed(tmp_path, flushed=flushed)) == (ROWS, Damage())
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("at", [0, 4, 6, 5000, 32768 + 5, 150_000, -1])
 def test_a_flipped_byte_in_the_log_costs_one_row(tmp_path: Path, at: int) -> None:
     directory = crashed(tmp_path, flushed=False)

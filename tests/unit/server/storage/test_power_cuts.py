@@ -15,6 +15,7 @@ from scripts.harness.power_cuts.run import Run, Violation
 ROOT = Path(__file__).parents[4]
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_no_power_cut_loses_an_acknowledged_row_or_prevents_recovery() -> None:
     """R45, R46, R93, R118."""
@@ -27,6 +28,7 @@ def test_no_power_cut_loses_an_acknowledged_row_or_prevents_recovery() -> None:
     assert run.counts["damaged copies"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.patches
 @pytest.mark.parametrize("name", MUTANTS)
 def test_each_mutant_of_the_log_is_caught(name: str) -> None:

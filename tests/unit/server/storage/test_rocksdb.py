@@ -111,6 +111,7 @@ def numbers(engine: RocksEngine) -> list[int]:
     return [int(key[-6:]) for key, _ in engine.scan(b"", AFTER_ALL)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("durability", ["fsync", "os"])
 async def test_a_killed_process_loses_nothing_that_it_acknowledged(
     durability: str, tmp_path: Path, reopened: Any
@@ -136,6 +137,7 @@ async def test_a_torn_tail_costs_exactly_its_group(copy: Path, tear: str, reopen
     assert numbers(reopened(copy, has_rows=True)) == list(range(792))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("at", [0, 20, HEADER_BYTES - 1, 1000])
 @pytest.mark.parametrize("record", [1, 50, 99])
 async def test_damage_to_a_synced_record_is_refused_even_if_loss_is_accepted(
@@ -231,6 +233,7 @@ async def test_a_large_row_is_stored_in_a_blob_file_and_verified_there(tmp_path:
         engine.load(key(1))
 
 
+@pytest.mark.slow
 def test_damage_that_a_compaction_finds_is_reported_by_the_next_write(tmp_path: Path) -> None:
     """R46, R47: the error names the file and the remedy."""
     database = Database(tmp_path, LIMITS)

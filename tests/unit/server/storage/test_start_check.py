@@ -115,6 +115,7 @@ async def test_a_half_written_manifest_entry_is_dropped(killed: Path, entries: i
     assert await rows_after_start(killed) == ROWS
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("is_recorded", [True, False], ids=["recorded", "release 0.3"])
 @pytest.mark.parametrize("fault", ["length", "truncation"])
 @pytest.mark.parametrize("entry", [0, -1])

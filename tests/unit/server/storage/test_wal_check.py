@@ -118,6 +118,7 @@ def test_a_torn_batch_does_not_count_when_the_next_log_begins(left: int, fresh: 
     check_logs(copy)
 
 
+@pytest.mark.slow
 @FEW
 @given(
     batches=st.lists(
@@ -147,6 +148,7 @@ def test_a_log_truncated_anywhere_passes_and_the_earlier_rows_are_recovered(
     assert recovered(torn) <= recovered(whole) == written.rows
 
 
+@pytest.mark.slow
 @FEW
 @given(sizes=st.lists(st.integers(0, 70_000), min_size=2, max_size=20), data=st.data())
 def test_a_truncated_log_is_refused_if_a_newer_log_follows(

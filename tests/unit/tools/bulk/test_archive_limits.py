@@ -57,6 +57,7 @@ def test_a_line_past_the_limit_is_rejected(monkeypatch: pytest.MonkeyPatch) -> N
         archive.check(io.BytesIO(backup_of("a" * MIB)), "file")
 
 
+@pytest.mark.slow
 def test_the_most_compressible_backup_is_accepted() -> None:
     assert archive.check(io.BytesIO(backup_of(bytes(24 * MIB))), "file").keys == 1
 

@@ -315,6 +315,7 @@ def test_an_oversized_value_is_refused_before_it_is_parsed(start: str, filler: s
         tracemalloc.stop()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("field", "unit"), [("value", '"é",'), ("json", '"",'), ("json", '"é",\n'), ("json", r'"\\u00",'), ("base64", "é")]
 )
@@ -349,6 +350,7 @@ class Endless(io.BytesIO):
         return super().read(size) or self.filler * (streams.CHUNK_BYTES // len(self.filler))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("start", "filler"),
     [

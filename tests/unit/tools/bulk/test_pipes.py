@@ -109,6 +109,7 @@ def test_one_end_of_file_character_ends_the_input_of_a_terminal():
         assert (pipes.can_pause(file), reader.read(100), reader.read(100)) == (True, b"first\n", b"")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("command", ["export", "backup"])
 async def test_the_event_loop_runs_while_the_output_is_full(kv, command):
     await kv.put("k", 1, w=3)

@@ -233,6 +233,7 @@ def test_a_power_cut_leaves_a_whole_backup_or_a_build_that_is_repeated(config, m
     check_power_cuts(config, monkeypatch, backup("other") if is_rebuild else None)
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize("mutant", [mutants.directory_is_finished_before_its_rows, mutants.copies_are_not_synced])
 def test_a_directory_that_is_finished_too_early_is_noticed(config, monkeypatch, mutant):

@@ -52,6 +52,7 @@ def test_the_full_file_lists_every_setting_with_the_value_in_effect(tmp_path: Pa
         assert found[heading.strip("[]")].keys() == table_fields(table).keys()
 
 
+@pytest.mark.slow
 def test_replicas_are_placed_on_different_hosts(tmp_path: Path) -> None:
     config = written(tmp_path / "new.toml", "--hosts", "db1, db2,db3,fd00::4", "--nodes", "16")
     assert (config.partitions, [node.id for node in config.nodes[15:17]]) == (4096, ["db1-16", "db2-1"])

@@ -266,6 +266,7 @@ def test_a_late_retry_of_an_operation_that_never_ran_is_finally_not_applied() ->
     assert world.read("k", a) == b"old"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout_ms", [5000, 3_600_000])
 @pytest.mark.reaches("retry-outcome-evicted")
 def test_many_clients_with_one_write_each_cannot_block_a_key(timeout_ms: int) -> None:

@@ -68,6 +68,7 @@ def differing(world: World, keys: int) -> list[str]:
     return [key for key in names if len({durable_state(world, index, key) for index in range(len(world.hosts))}) > 1]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("strong", [False, True])
 @pytest.mark.parametrize("away", [0, 1, 2])
 def test_node_that_was_partitioned_catches_up_without_reads(away: int, strong: bool) -> None:
@@ -302,6 +303,7 @@ def test_settled_tombstone_is_neither_sent_nor_fetched() -> None:
     assert node.background.responder.sent == 0
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_strong", [True, False])
 def test_write_over_a_settled_tombstone_is_fetched(is_strong: bool) -> None:
     """R32, R38: the key is purged elsewhere and rewritten while a node that still has the tombstone is partitioned.
@@ -558,6 +560,7 @@ def test_long_key_lists_are_divided_by_key(monkeypatch: pytest.MonkeyPatch) -> N
     assert any(message.after and message.last for _, _, message in lists)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("away", [0, 2])
 @pytest.mark.parametrize("has_hints", [False, True])
 def test_a_returning_node_takes_records_below_its_floors_without_rounds(away: int, has_hints: bool) -> None:
