@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-import pytest
+from schedule import Case, both_ways, claim
 from simulation.small import inside, serving
 
 import kvclient
 from kvclient.wire.values import NO_BALLOT
+from scripts.harness.simulator.mutants.degraded import split_vote_awaits_the_round_timeout
 
 NAME = b"default\0k"
 
@@ -18,16 +19,32 @@ def promise_a_higher_ballot(node):
     node.registers.get(node.view.of(NAME).prefix + NAME).promised = ballot
 
 
-@pytest.mark.parametrize("phase", ["prepare", "accept"])
-@inside(serving)
-async def test_a_split_vote_is_retried_early(world, phase):
+async def put_with_a_split_vote(world, *, has_cached_promise):
     coordinator, rejecting, paused = world.owners(NAME)
     async with kvclient.connect(world.addresses, consistency="strong") as kv:
-        await kv.put("k" if phase == "accept" else "other", 1)  # a cached promise skips the prepare
+        await kv.put("k" if has_cached_promise else "other", 1)  # a cached promise skips the prepare
         await asyncio.sleep(2)
         world.pause(paused.index)
         promise_a_higher_ballot(rejecting.node)
         start_s = world.loop.time()
         await kv.put("k", 2)
-        assert world.loop.time() - start_s < 0.3
+        claim(world.loop.time() - start_s < 0.3, "the round waits for the paused replica")
         assert coordinator.node.strong.stats()["retried"] == 1
+
+
+@inside(serving)
+async def a_split_prepare_is_retried_early(world):
+    await put_with_a_split_vote(world, has_cached_promise=False)
+
+
+@inside(serving)
+async def a_split_accept_is_retried_early(world):
+    await put_with_a_split_vote(world, has_cached_promise=True)
+
+
+test_holds, test_breaks_without_the_rule = both_ways(
+    [
+        Case("R18", a_split_prepare_is_retried_early, split_vote_awaits_the_round_timeout),
+        Case("R18", a_split_accept_is_retried_early, split_vote_awaits_the_round_timeout),
+    ]
+)

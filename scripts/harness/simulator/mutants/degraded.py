@@ -1,4 +1,4 @@
-"""Mutants that let one sick node, or one large value, stall requests (R101-R103)."""
+"""Mutants that let one sick node, or one large value, stall requests (R18, R101-R103)."""
 
 from __future__ import annotations
 
@@ -54,3 +54,7 @@ def retry_has_the_same_timeout(patch: Patcher) -> None:
 def round_is_retried_during_transfer(patch: Patcher) -> None:
     """Time out a round although its large value is still on its way."""
     patch.setattr(Peers, "is_delayed_by_links", lambda self, awaited, overdue_s: False)
+
+
+def split_vote_awaits_the_round_timeout(patch: Patcher) -> None:
+    patch.setattr(Strong, "_split_vote_until_s", lambda strong, queue: math.inf)
