@@ -90,18 +90,8 @@ def read_text(path: str | os.PathLike[str]) -> str:
 
 
 def parse_toml(text: str) -> dict[str, Any]:
-    """Parse TOML, in which `OVERRIDABLE` lines may have a duplicate. Raises ConfigError.
-
-    Deep nesting is rejected before `tomllib` runs. Nested brackets could overflow its stack, and a long dotted key
-    would take quadratic time and memory.
-    """
-    bare = re.sub(_STRING_OR_COMMENT, "", text)
-    depths = accumulate(1 if bracket in "[{" else -1 for bracket in re.sub(r"[^\[\]{}]+", "", bare))
-    has_deep_key = re.search(rf"(?:\.[ \t\w-]*+){{{TOML_NESTING_MAX}}}", bare)
-    if has_deep_key or any(depth > TOML_NESTING_MAX for depth in depths):
-        raise ConfigError(f"not valid TOML: nested deeper than the limit of {TOML_NESTING_MAX} levels")
-    if re.search(rf"\b\w{{{TOML_WORD_CHARS_MAX + 1}}}", bare):
-        raise ConfigError(f"not valid TOML: a key or number exceeds the limit of {TOML_WORD_CHARS_MAX:,} characters")
+    """Parse TOML, in which `OVERRIDABLE` lines may have a duplicate. Raises ConfigError."""
+    _check_limits(text)
     text = text.removeprefix("\ufeff")
     with suppress(ValueError):
         return tomllib.loads(text)
@@ -111,12 +101,29 @@ def parse_toml(text: str) -> dict[str, Any]:
         raise ConfigError(f"not valid TOML: {error}") from error
 
 
+def _check_limits(text: str) -> None:
+    """Raise ConfigError for text that must not reach `tomllib`.
+
+    Nested brackets could overflow its stack, and a long dotted key would take quadratic time and memory.
+    """
+    bare = re.sub(_STRING_OR_COMMENT, "", text)
+    depths = accumulate(1 if bracket in "[{" else -1 for bracket in re.sub(r"[^\[\]{}]+", "", bare))
+    has_deep_key = re.search(rf"(?:\.[ \t\w-]*+){{{TOML_NESTING_MAX}}}", bare)
+    if has_deep_key or any(depth > TOML_NESTING_MAX for depth in depths):
+        raise ConfigError(f"not valid TOML: nested deeper than the limit of {TOML_NESTING_MAX} levels")
+    if re.search(rf"\b\w{{{TOML_WORD_CHARS_MAX + 1}}}", bare):
+        raise ConfigError(f"not valid TOML: a key or number exceeds the limit of {TOML_WORD_CHARS_MAX:,} characters")
+
+
 def _without_overridden(text: str) -> str:
     """Blank each `OVERRIDABLE` line whose setting or table is also stated by an unmarked line."""
     lines, table, heading_at = text.split("\n"), "", -1
     marked: dict[tuple[str, str], int] = {}
     stated = set()
-    for number, line in enumerate(lines):
+    # A line inside a multi-line string may look like a setting.
+    outside_strings = re.sub(_STRING_OR_COMMENT, _empty_if_multiline, text)
+    for number, line in enumerate(outside_strings.split("\n")):
+        _check_limits(line)
         try:
             parsed = tomllib.loads(line)
         except ValueError:
@@ -136,3 +143,8 @@ def _without_overridden(text: str) -> str:
     for name in stated.intersection(marked):
         lines[marked[name]] = ""
     return "\n".join(lines)
+
+
+def _empty_if_multiline(match: re.Match[str]) -> str:
+    breaks = match[0].count("\n")
+    return '""' + "\n" * breaks if breaks else match[0]
