@@ -1,4 +1,4 @@
-"""Measure the overhead that grows with cluster size, for docs/development/benchmarks.md.
+"""Measure the overhead that grows with cluster size.
 
 The first table covers the rings of large clusters: how evenly keys are distributed, how long a node takes to compute
 the ring at start-up, and the size and client CPU cost of the routing table that each node sends to each client. The

@@ -147,21 +147,10 @@ def test_the_protocol_index_lists_each_rule_once_with_its_page() -> None:
 
 
 def test_the_readme_figures_match_the_performance_page() -> None:
-    headlines = re.findall(r"^\| (\w+)[^|]* \| ((?:[\d,.]+ \| ){5})", (ROOT / "README.md").read_text(), re.MULTILINE)
+    headlines = re.findall(r"^\| [^|]+(?:\| [\d,.]+ ){6}.*", (ROOT / "README.md").read_text(), re.MULTILINE)
+    medians = re.sub(r" \(.*?\)", "", (ROOT / "docs/explanation/performance.md").read_text())
     assert headlines
-    page = (ROOT / "docs/explanation/performance.md").read_text()
-    for store, figures in headlines:
-        puts, *rates, latency = map(re.escape, figures.replace("|", "").split())
-        for cells in ((store, puts, r"[\d,]+", *rates), (store, latency)):  # the third: new keys
-            assert re.search(r"[^|]*".join(rf"\| {cell}\b" for cell in cells), page), store
-
-
-def test_the_readme_figures_match_the_benchmark_of_many_keys() -> None:
-    row = r"^\| (?:kvnode|etcd) .* \| ([\d,]+) \| ([\d,]+) \| synced"
-    ours, theirs = re.findall(row, (ROOT / "README.md").read_text(), re.MULTILINE)
-    page = (ROOT / "docs/development/benchmarks.md").read_text()
-    for title, our, their in zip(("list ten keys", "a transaction of 3 keys with one tag"), ours, theirs, strict=True):
-        assert re.search(rf"\| {title} \| 16 \| {our} [^|]*\| {their} ", page), title
+    assert set(headlines) <= set(medians.splitlines())
 
 
 def test_the_index_of_the_scripts_names_each_of_them() -> None:
