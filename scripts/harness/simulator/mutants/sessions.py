@@ -55,7 +55,7 @@ def _serve_session_reads_from(patch: Patcher, select: Any) -> None:
         body = select(component._registers.get(key).durable)
         if not body or body_version(body) < seen:
             return original(component, request, key, seen)
-        component._reply(request, body, component._local_only, ())
+        component._reply(request, body)
         return ""
 
     patch.setattr(quorum_reads.QuorumReads, "try_local_read", mutated)
