@@ -153,7 +153,14 @@ async def a_hot_key_rejects_a_retry_as_not_applied(world, kv):
     assert 0 <= (await kv.get("hot", consistency="strong")).value - counts["done"] <= counts["unknown"]
 
 
+async def excess_writes_of_a_hot_key_wait_in_order(world, kv):
+    items = await asyncio.gather(*(kv.incr("hot") for _ in range(2000)))
+    assert [item.value for item in items] == list(range(1, 2001))
+    assert not kv._context.hot_keys.running
+
+
 CASES = [
+    (excess_writes_of_a_hot_key_wait_in_order, mutants.no_key_is_hot),
     (a_hot_key_rejects_a_retry_as_not_applied, mutants.shed_attempt_counts),
     (a_burst_of_transactions_keeps_half_of_the_rate, mutants.windows_admit_everything),
     (a_burst_of_large_values_keeps_half_of_the_rate, mutants.windows_admit_everything),

@@ -226,7 +226,7 @@ class StrongWrite(Call[T]):
         if self.change.version > 1:
             self.context.router.check_version(self.change.version)
         link = self.link
-        if link is None:
+        if link is None or self.context.is_hot(self.name):
             return None
         if reads_value(self.change.action, self.change.check) and self.context.may_lack_own_write(link, self.name):
             return None  # `write.run` reads the key strongly first

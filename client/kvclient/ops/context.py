@@ -12,6 +12,7 @@ from kvclient.net.store_names import StoreNames
 from kvclient.operation_ids import IssuedIds
 from kvclient.options import Options
 from kvclient.state.batch_warnings import BatchWarnings
+from kvclient.state.hot_keys import IN_FLIGHT_MAX, HotKeys
 from kvclient.state.large_values import LargeValues
 from kvclient.state.locks import Locks
 from kvclient.state.read_cache import ReadCache
@@ -35,6 +36,8 @@ class ClientContext:
         self.options = options
         """The client's default options, for stores that do not override them."""
         self.series = Series()
+        self.hot_keys = HotKeys(pool.loop)
+        self._hot_names = self.hot_keys.running
         self.issued = IssuedIds()
         self.seen = SessionVersions(keys_max=CLIENT_KEYS_MAX)
         self.cache = ReadCache(pool.loop)
@@ -65,6 +68,10 @@ class ClientContext:
         """
         holder = self.seen.holder(name)
         return bool(holder) and (holder != link.name or link not in self.router.replicas(name))
+
+    def is_hot(self, name: bytes) -> bool:
+        """Return whether a further strong write of the key `name` needs a place in `hot_keys`."""
+        return name in self._hot_names or self.series.count_incomplete(name) >= IN_FLIGHT_MAX
 
     def retire(self, series: Series) -> None:
         """Start a new series of operation ids, because an operation of `series` ended with an unknown outcome."""

@@ -74,11 +74,25 @@ async def _retry(call: Call[Any], reply: Reply) -> Reply:
         operation = parse_operation_id(cast("str | OperationId", call.operation_id))
         call.issued_at_ms, is_text = operation.issued_at_ms, isinstance(call.operation_id, str)
         return cast(Reply, await _mutate_named(context, call.change, deadline_s, operation, *expected, is_text=is_text))
+    if call.message is not None or not context.is_hot(call.name):
+        return await _retry_strong(call, reply, expected)
+    await context.hot_keys.enter(call.name, deadline_s)
+    try:
+        return await _retry_strong(call, reply, expected)
+    finally:
+        context.hot_keys.leave(call.name)
+
+
+async def _retry_strong(call: StrongWrite[Any], reply: Reply, expected: tuple[type[Any], ...]) -> Reply:
+    """Send a strong write whose operation id the client generates, until it has a final reply."""
+    context, link, deadline_s = call.context, call.link, call.deadline_s
     while True:
         if call.message is None:
             await retry.fold_own_write(context, call.name, call.change.action, call.change.check, deadline_s)
             link = await retry.Failover(context, call.name, deadline_s).next()
             reply = await call.send_first(link, context.loop.time())
+            if call.is_answer(reply):
+                return reply
         message = call.message
         assert message is not None
         text = str(OperationId(message.series, message.sequence, message.issued_at_ms, message.deadline_ms))

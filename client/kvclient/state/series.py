@@ -59,6 +59,11 @@ class Series:
         with self._lock or nullcontext():
             return next(iter(held), 0)
 
+    def count_incomplete(self, name: bytes) -> int:
+        """Return the number of writes to the key `name` without a definite outcome."""
+        held = self._open.get(name)
+        return 0 if held is None else 1 if isinstance(held, int) else len(held)
+
     def end(self, sequence: int, *names: bytes) -> None:
         """Record that the write with the number `sequence` has a definite outcome on each of its keys, `names`."""
         if self._lock is None:

@@ -5,6 +5,7 @@ The history checkers ignore waiting times, so the schedules of tests/simulation/
 
 from __future__ import annotations
 
+from kvclient.ops.context import ClientContext
 from kvclient.ops.retry import WriteRetryLoop
 from kvnode.server.cluster.peers import Peers
 from kvnode.server.cluster.rpc import EXPIRED, NoReply, Waiting
@@ -57,3 +58,7 @@ def recovery_overtakes_live_coordinator(patch: Patcher) -> None:
 
 def recovery_is_unlimited(patch: Patcher) -> None:
     patch.setattr(TxnRecovery, "_is_busy", lambda recovery: False)
+
+
+def no_key_is_hot(patch: Patcher) -> None:
+    patch.setattr(ClientContext, "is_hot", lambda context, name: False)
