@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack
 from dataclasses import replace
 from itertools import count, cycle, islice, permutations
 from math import inf
+from unittest.mock import patch
 
 import pytest
 from simulation.small import CONFIG, inside, run, serving
@@ -146,6 +147,7 @@ async def a_hot_key_rejects_a_retry_as_not_applied(world, kv):
     """R23: the key's table is full, and evicts outcomes that are younger than the rejected calls."""
     set_links(world, 0.05)
     async with AsyncExitStack() as stack:
+        stack.enter_context(patch("kvclient.ops.write.IN_FLIGHT_MIN", inf))  # as if each caller had its own client
         clients = cycle([await stack.enter_async_context(kvclient.connect(world.addresses)) for _ in range(8)])
         _, outcomes = await load(world, lambda _: next(clients).incr("hot"), 1500, 2)
     counts = Counter(outcomes.values())
@@ -153,14 +155,17 @@ async def a_hot_key_rejects_a_retry_as_not_applied(world, kv):
     assert 0 <= (await kv.get("hot", consistency="strong")).value - counts["done"] <= counts["unknown"]
 
 
-async def excess_writes_of_a_hot_key_wait_in_order(world, kv):
-    items = await asyncio.gather(*(kv.incr("hot") for _ in range(2000)))
-    assert [item.value for item in items] == list(range(1, 2001))
-    assert not kv._context.hot_keys.running
+async def excess_writes_of_a_hot_key_wait(world, kv):
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(kvclient.connect(world.addresses)) for _ in range(8)]
+        began_s = world.loop.time()
+        items = await asyncio.gather(*(client.incr("hot") for client in clients * 500))
+    assert sorted(item.value for item in items) == list(range(1, 4001))
+    assert world.loop.time() - began_s < 0.4
 
 
 CASES = [
-    (excess_writes_of_a_hot_key_wait_in_order, mutants.no_key_is_hot),
+    (excess_writes_of_a_hot_key_wait, mutants.no_key_is_hot),
     (a_hot_key_rejects_a_retry_as_not_applied, mutants.shed_attempt_counts),
     (a_burst_of_transactions_keeps_half_of_the_rate, mutants.windows_admit_everything),
     (a_burst_of_large_values_keeps_half_of_the_rate, mutants.windows_admit_everything),
@@ -186,6 +191,7 @@ def play(scenario):
 
 
 SLOW = (
+    excess_writes_of_a_hot_key_wait,
     a_hot_key_rejects_a_retry_as_not_applied,
     a_burst_of_large_values_keeps_half_of_the_rate,
     recovery_takes_abandoned_transactions_in_turn,

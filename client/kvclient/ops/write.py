@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
-from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown
+from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown, Overloaded
 from kvclient.net.replies import UNSENT, Reply
 from kvclient.operation_ids import OperationId, parse_operation_id
 from kvclient.ops import connection_checks, retry
@@ -19,11 +19,13 @@ from kvclient.ops.context import ClientContext
 from kvclient.ops.mutation import Mutation as Mutation  # noqa: PLC0414
 from kvclient.ops.mutation import parts_packed
 from kvclient.options import ReadPlan
+from kvclient.state.hot_keys import IN_FLIGHT_MAX, IN_FLIGHT_MIN
 from kvclient.wire.client_messages import (
     Applied,
     Committed,
     Conflict,
     ConflictAt,
+    Failed,
     ItemReply,
     Merge,
     Message,
@@ -74,32 +76,59 @@ async def _retry(call: Call[Any], reply: Reply) -> Reply:
         operation = parse_operation_id(cast("str | OperationId", call.operation_id))
         call.issued_at_ms, is_text = operation.issued_at_ms, isinstance(call.operation_id, str)
         return cast(Reply, await _mutate_named(context, call.change, deadline_s, operation, *expected, is_text=is_text))
-    if call.message is not None or not context.is_hot(call.name):
-        return await _retry_strong(call, reply, expected)
-    await context.hot_keys.enter(call.name, deadline_s)
-    try:
-        return await _retry_strong(call, reply, expected)
-    finally:
-        context.hot_keys.leave(call.name)
+    if _is_excess(call, reply) or (call.message is None and context.is_hot(call.name)):
+        return await _write_hot_key(call, reply, expected)
+    return await _retry_strong(call, reply, expected)
+
+
+def _is_excess(call: StrongWrite[Any], reply: Reply) -> bool:
+    """Return whether `reply` rejects a write's only attempt for overload, beside many others of the same key."""
+    if not (isinstance(reply, Failed) and reply.code == Overloaded.code and reply.outcome == "not applied"):
+        return False
+    may_change_id = call.named is None and not call.change.parts
+    return may_change_id and call.context.series.count_incomplete(call.name) > IN_FLIGHT_MIN
+
+
+async def _write_hot_key(call: StrongWrite[Any], reply: Reply, expected: tuple[type[Any], ...]) -> Reply:
+    """Run an unsent or excess write within its key's window, for which it waits at most half of its timeout."""
+    context, name, until_s = call.context, call.name, (call.began_s + call.deadline_s) / 2
+    while True:
+        limit = IN_FLIGHT_MAX
+        if call.message is not None:
+            call.abandon(retry.make_error(call.link, reply))
+            call.message, limit = None, max(IN_FLIGHT_MIN, context.series.count_incomplete(name))
+        await context.hot_keys.enter(name, until_s, limit)
+        try:
+            reply = await _send_first(call)
+            if call.is_answer(reply):
+                return reply
+            if not _is_excess(call, reply) or context.loop.time() >= until_s:
+                return await _retry_strong(call, reply, expected)
+        finally:
+            context.hot_keys.leave(name)
+
+
+async def _send_first(call: StrongWrite[Any]) -> Reply:
+    """Choose a node, and send a write under a new operation id."""
+    context = call.context
+    await retry.fold_own_write(context, call.name, call.change.action, call.change.check, call.deadline_s)
+    call.link = link = await retry.Failover(context, call.name, call.deadline_s).next()
+    return await call.send_first(link, context.loop.time())
 
 
 async def _retry_strong(call: StrongWrite[Any], reply: Reply, expected: tuple[type[Any], ...]) -> Reply:
     """Send a strong write whose operation id the client generates, until it has a final reply."""
-    context, link, deadline_s = call.context, call.link, call.deadline_s
+    context, deadline_s = call.context, call.deadline_s
     while True:
         if call.message is None:
-            await retry.fold_own_write(context, call.name, call.change.action, call.change.check, deadline_s)
-            link = await retry.Failover(context, call.name, deadline_s).next()
-            reply = await call.send_first(link, context.loop.time())
-            if call.is_answer(reply):
-                return reply
+            reply = await _send_first(call)
         message = call.message
         assert message is not None
         text = str(OperationId(message.series, message.sequence, message.issued_at_ms, message.deadline_ms))
         again = retry.WriteRetryLoop(
             context, message, deadline_s, may_repeat=True, operation_id=text, series=call.series
         )
-        reply = cast(Reply, await again.run(link, reply, *expected))
+        reply = cast(Reply, await again.run(call.link, reply, *expected))
         if call.is_answer(reply):
             return reply
         call.restart()

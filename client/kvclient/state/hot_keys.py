@@ -1,8 +1,8 @@
 """Limits the strong writes that one client has in flight for one key (R209).
 
-A key's queue and its deduplication table have room for about a thousand writes. A rejected write keeps the outcomes of
-all later ones in that table while it backs off, so that still more are rejected. Excess writes therefore wait here, in
-order, before they get an operation id. A key has no state here until it has reached the limit.
+A key's queue and its deduplication table have room for about a thousand writes of all clients. A rejected write that
+backs off keeps the outcomes of all later ones in that table, so that still more are rejected. Excess writes therefore
+wait here, without an operation id. Each rejection narrows the key's window, and each success widens it a little.
 """
 
 from __future__ import annotations
@@ -13,55 +13,63 @@ from typing import Final
 
 from kvclient.errors import Overloaded
 
+IN_FLIGHT_MIN: Final = 8
 IN_FLIGHT_MAX: Final = 256
 """The writes that fill one Paxos round. As many again may have begun before the key became hot."""
 WAITING_MAX: Final = 65_536
+_GROWTH: Final = 1 / 64
+
+
+class _Window:
+    def __init__(self) -> None:
+        self.limit = float(IN_FLIGHT_MAX)
+        self.count = 0
+        self.waiting: deque[asyncio.Future[bool]] = deque()
 
 
 class HotKeys:
-    """A semaphore for each key that has too many strong writes. Only the event loop changes it."""
+    """A window for each key that has too many strong writes. Only the event loop changes it."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self.running: dict[bytes, int] = {}
-        """The number of writes between `enter` and `leave`, for each hot key."""
-        self._waiting: dict[bytes, deque[asyncio.Future[bool]]] = {}
+        self.running: dict[bytes, _Window] = {}
+        """The windows of the keys that have a write between `enter` and `leave`."""
 
-    async def enter(self, name: bytes, deadline_s: float) -> None:
-        """Wait for a place among the writes of a key. Raises Overloaded after half of the remaining time."""
-        running = self.running.get(name, 0)
-        if running < IN_FLIGHT_MAX:
-            self.running[name] = running + 1
+    async def enter(self, name: bytes, until_s: float, limit: int = IN_FLIGHT_MAX) -> None:
+        """Narrow a key's window to at most `limit`, and wait for a place in it. Raises Overloaded at `until_s`."""
+        if (window := self.running.get(name)) is None:
+            window = self.running[name] = _Window()
+        if limit < window.limit:
+            window.limit = limit
+        if window.count + 1 <= window.limit:
+            window.count += 1
             return
-        if name not in self._waiting:
-            self._waiting[name] = deque()
-        if len(self._waiting[name]) >= WAITING_MAX or not await self._wait(name, deadline_s):
-            raise Overloaded("too many of this client's writes wait for the same key: make fewer at once")
-
-    async def _wait(self, name: bytes, deadline_s: float) -> bool:
-        turn: asyncio.Future[bool] = self._loop.create_future()
-        self._waiting[name].append(turn)
-        timer = self._loop.call_later((deadline_s - self._loop.time()) / 2, _refuse, turn)
-        try:
-            return await turn
-        except asyncio.CancelledError:
-            if not turn.cancelled() and turn.result():
-                self.leave(name)
-            raise
-        finally:
-            timer.cancel()
+        if len(window.waiting) < WAITING_MAX:
+            turn: asyncio.Future[bool] = self._loop.create_future()
+            window.waiting.append(turn)
+            timer = self._loop.call_at(until_s, _refuse, turn)
+            try:
+                if await turn:
+                    return
+            except asyncio.CancelledError:
+                if not turn.cancelled() and turn.result():
+                    self.leave(name)
+                raise
+            finally:
+                timer.cancel()
+        raise Overloaded("the nodes cannot take this many writes of one key now: make fewer at once")
 
     def leave(self, name: bytes) -> None:
-        """Pass the place of a write that has ended to the one that has waited longest."""
-        waiting = self._waiting.get(name)
-        while waiting:
-            if not (turn := waiting.popleft()).done():
+        """Free a place, and admit the writes that have waited longest."""
+        window = self.running[name]
+        window.count -= 1
+        window.limit = min(window.limit + _GROWTH, IN_FLIGHT_MAX)
+        while window.waiting and window.count + 1 <= window.limit:
+            if not (turn := window.waiting.popleft()).done():
                 turn.set_result(True)
-                return
-        self.running[name] -= 1
-        if not self.running[name]:
+                window.count += 1
+        if not window.count:
             del self.running[name]
-            self._waiting.pop(name, None)
 
 
 def _refuse(turn: asyncio.Future[bool]) -> None:

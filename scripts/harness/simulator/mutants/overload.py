@@ -5,6 +5,7 @@ The history checkers ignore waiting times, so the schedules of tests/simulation/
 
 from __future__ import annotations
 
+from kvclient.ops import write
 from kvclient.ops.context import ClientContext
 from kvclient.ops.retry import WriteRetryLoop
 from kvnode.server.cluster.peers import Peers
@@ -62,3 +63,4 @@ def recovery_is_unlimited(patch: Patcher) -> None:
 
 def no_key_is_hot(patch: Patcher) -> None:
     patch.setattr(ClientContext, "is_hot", lambda context, name: False)
+    patch.setattr(write, "_is_excess", lambda call, reply: False)
