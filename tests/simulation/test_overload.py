@@ -17,6 +17,7 @@ import pytest
 from simulation.small import CONFIG, inside, run, serving
 
 import kvclient
+from kvclient.state.hot_keys import IN_FLIGHT_MAX
 from kvclient.transaction import OPERATIONS_MAX
 from kvnode.config import StoreConfig, store_tables
 from kvnode.server import messages as m
@@ -290,3 +291,29 @@ async def test_apply_succeeds_over_slow_links(world, latency_s, setting):
         reply = await kv._pool.links["n1"].send_request(request, world.loop.time() + probe.DECISION_TIMEOUT_S)
         assert "refused" not in reply.stats
         assert all("s" in host.node.view.store_tables for host in world.hosts)
+
+
+@inside(serving)
+async def test_an_update_that_times_out_in_a_hot_keys_window_is_not_applied(world):
+    """R21: the update shares its write with one that has more time."""
+    async with kvclient.connect(world.addresses) as kv:
+        await kv.put("hot", 0, consistency="strong")
+        hot_keys, name = kv._context.hot_keys, b"default\0hot"
+        for _ in range(IN_FLIGHT_MAX):
+            await hot_keys.enter(name, inf)
+        patient = asyncio.ensure_future(kv.update("hot", lambda value: value + 1, timeout=10))
+        with pytest.raises(kvclient.DeadlineExceeded):
+            await kv.update("hot", lambda value: value + 100, timeout=1)
+        hot_keys.leave(name)
+        assert (await patient).value == 1
+
+
+@inside(serving)
+async def test_writes_that_wait_in_a_hot_keys_window_report_a_full_disk(world):
+    async with kvclient.connect(world.addresses) as kv:
+        for host in world.hosts:
+            host.disk.is_full = True
+        await asyncio.gather(kv.incr("other"), asyncio.sleep(2), return_exceptions=True)
+        for error in await asyncio.gather(*(kv.incr("hot") for _ in range(100)), return_exceptions=True):
+            assert isinstance(error, kvclient.Overloaded)
+            assert "disk is full" in str(error)

@@ -7,7 +7,8 @@
   waiting for the deadline. If all nodes report that there is no quorum, the client trusts them.
 - **Overloaded** is retried on the same node, which is the best one for the key, up to `OVERLOADS_MAX` times with
   exponential backoff. This absorbs bursts. It is raised at once if the node recently rejected most requests, because
-  retries would add to the load, or if the connection's `SendQueue` is full.
+  retries would add to the load, or if the connection's `SendQueue` is full. The excess writes of a hot key do not back
+  off: `ops.write` makes them wait in `HotKeys`, and resends them under new operation ids.
 - **An operation that may have been applied** is retried with the same id until its outcome is definite or the deadline
   passes, regardless of rejections. It then raises OutcomeUnknown, never a definite failure. Retrying stops early if a
   node reports that the outcome can no longer be determined.

@@ -199,6 +199,9 @@ class _Key:
                 self._context, change, max(call.left_s() for call in made), named=partial(_name, made)
             )
         except KvError as error:
+            if any(map(_has_expired_unsent, made)):
+                self._again(calls)
+                return
             for call in made:
                 call.fail(error)
             self._again([call for call in calls if call.raised is not None])
@@ -258,7 +261,18 @@ class _Key:
             self._wins, self._wins_max = 0, min(2 * self._wins_max, WINS_MAX)
 
 
+def _has_expired_unsent(call: Update) -> bool:
+    """Return whether `call` was reported as not applied while its batch waited to be sent."""
+    return call.operation_id is None and call.outcome.done() and not call.outcome.cancelled()
+
+
 def _name(calls: list[Update], operation_id: OperationId) -> None:
-    """Give each call of a batch the operation id of their shared write, with the call's position as its `part`."""
+    """Give each call of a batch the operation id of their shared write, with the call's position as its `part`.
+
+    Raises DeadlineExceeded, which prevents the write, if it contains the change of an expired call (R21).
+    """
+    for call in calls:
+        if _has_expired_unsent(call):
+            raise call.late()
     for part, call in enumerate(calls, 1):
         call.operation_id = operation_id._replace(part=part)

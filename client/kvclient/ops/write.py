@@ -93,11 +93,12 @@ async def _write_hot_key(call: StrongWrite[Any], reply: Reply, expected: tuple[t
     """Run an unsent or excess write within its key's window, for which it waits at most half of its timeout."""
     context, name, until_s = call.context, call.name, (call.began_s + call.deadline_s) / 2
     while True:
-        limit = IN_FLIGHT_MAX
+        limit, rejection = IN_FLIGHT_MAX, ""
         if call.message is not None:
+            rejection = cast(Failed, reply).text
             call.abandon(retry.make_error(call.link, reply))
             call.message, limit = None, max(IN_FLIGHT_MIN, context.series.count_incomplete(name))
-        await context.hot_keys.enter(name, until_s, limit)
+        await context.hot_keys.enter(name, until_s, limit, rejection)
         try:
             reply = await _send_first(call)
             if call.is_answer(reply):

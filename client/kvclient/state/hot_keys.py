@@ -2,7 +2,7 @@
 
 A key's queue and its deduplication table have room for about a thousand writes of all clients. A rejected write that
 backs off keeps the outcomes of all later ones in that table, so that still more are rejected. Excess writes therefore
-wait here, without an operation id. Each rejection narrows the key's window, and each success widens it a little.
+wait here, without an operation id. Each rejection narrows the key's window, and each freed place widens it a little.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ class _Window:
     def __init__(self) -> None:
         self.limit = float(IN_FLIGHT_MAX)
         self.count = 0
+        self.reason = "the nodes cannot take this many writes of one key now: make fewer at once"
         self.waiting: deque[asyncio.Future[bool]] = deque()
 
 
@@ -35,10 +36,14 @@ class HotKeys:
         self.running: dict[bytes, _Window] = {}
         """The windows of the keys that have a write between `enter` and `leave`."""
 
-    async def enter(self, name: bytes, until_s: float, limit: int = IN_FLIGHT_MAX) -> None:
-        """Narrow a key's window to at most `limit`, and wait for a place in it. Raises Overloaded at `until_s`."""
+    async def enter(self, name: bytes, until_s: float, limit: int = IN_FLIGHT_MAX, rejection: str = "") -> None:
+        """Narrow a key's window to at most `limit`, and wait for a place in it.
+
+        Raises Overloaded at `until_s`, with the text of the key's latest `rejection`, which may name a full disk.
+        """
         if (window := self.running.get(name)) is None:
             window = self.running[name] = _Window()
+        window.reason = rejection or window.reason
         if limit < window.limit:
             window.limit = limit
         if window.count + 1 <= window.limit:
@@ -57,7 +62,7 @@ class HotKeys:
                 raise
             finally:
                 timer.cancel()
-        raise Overloaded("the nodes cannot take this many writes of one key now: make fewer at once")
+        raise Overloaded(window.reason)
 
     def leave(self, name: bytes) -> None:
         """Free a place, and admit the writes that have waited longest."""
