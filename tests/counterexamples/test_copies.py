@@ -237,7 +237,6 @@ async def a_lost_node_of_the_previous_release_changes_no_address(world):
     await lost_node_returns(world, ("node_ids", "bound"))
 
 
-@pytest.mark.slow
 @inside(lambda: SimWorld(1, CONFIG, spares=5))
 async def test_new_nodes_that_have_bound_each_other_are_still_candidates(world):
     for host in world.hosts:

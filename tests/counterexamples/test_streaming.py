@@ -382,7 +382,6 @@ def a_new_primary_ends_a_purge() -> None:
     an_interrupted_purge_ends_in_the_new_ring(is_primary_new=True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_primary_new", [False, True])
 def test_the_purge_of_a_tombstone_that_was_streamed_as_settled_ends(is_primary_new: bool) -> None:
     an_interrupted_purge_ends_in_the_new_ring(is_primary_new=is_primary_new, is_settled=True)
@@ -415,7 +414,6 @@ def the_last_copy_of_a_tombstone_is_purged(bytes_max: int = 0) -> None:
     claim(removed_at(world, d), "the tombstone is never purged")
 
 
-@pytest.mark.slow
 def test_the_last_copy_of_a_tombstone_is_purged_in_a_store_with_a_budget() -> None:
     the_last_copy_of_a_tombstone_is_purged(bytes_max=10_000)
 

@@ -53,7 +53,6 @@ def is_whole_after_a_cut(step: int, victims: tuple[int, ...]) -> bool | None:
     return record.body.endswith(b"strong") and eventual.overlay.endswith(b"eventual")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("victims", [SENDERS, RECEIVER, SENDERS + RECEIVER], ids=["senders", "receiver", "all"])
 def test_a_new_replica_is_whole_after_a_power_cut_at_any_step(victims: tuple[int, ...]) -> None:
     for step in count(1):
