@@ -263,7 +263,7 @@ class PromiseWorkload:
 
 
 def count_write_results(operations: Sequence[Operation]) -> Counter[str]:
-    """Count what became of the acknowledged writes, as far as calls and times show it. The names appear in `--json`."""
+    """Count the outcomes of acknowledged writes, as far as calls and times show them. The names appear in `--json`."""
     return Counter(
         _write_result(write, history.changes, final.saw)
         for history in by_key(operations)

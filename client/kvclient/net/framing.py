@@ -145,7 +145,7 @@ class FramedProtocol(asyncio.Protocol):
         if out and transport is not None:
             try:
                 data = frames.encode(out, self._frame_bytes_max)
-            except _ENCODING_ERRORS:  # one call's argument must not hurt the others
+            except _ENCODING_ERRORS:  # one call's argument must not fail the others
                 data = b"".join([self._encode_alone(message) for message in out])
             transport.write(data)
 

@@ -34,9 +34,9 @@ _STAGGER_S: Final = 2.0
 
 The replicas take turns so that they do not all act at once.
 """
-_PATIENCE_S: Final = 30.0
+_GRACE_S: Final = 30.0
 """How long an intent is left to a coordinator that may be running. It doubles with each restart of the transaction."""
-_PATIENCE_PER_KEY_S: Final = 0.005
+_GRACE_PER_KEY_S: Final = 0.005
 _NO_NAMES: Final[frozenset[TxnId]] = frozenset()
 _KEYS_MAX: Final = 65_536
 _CHECKED_MAX: Final = 64
@@ -133,15 +133,15 @@ class TxnRecovery:
         for name in sorted(names.intersection(tail.commit_records)):  # sorted, so that a simulator seed replays
             record, stagger_s = tail.commit_records[name], _STAGGER_S
             if self._are_responsive(placement):  # the coordinator is probably at work
-                stagger_s = TXN_STEP_S + len(record.keys) * _PATIENCE_PER_KEY_S
+                stagger_s = TXN_STEP_S + len(record.keys) * _GRACE_PER_KEY_S
             if age_s >= _AFTER_S + stagger_s * turn and not (transactions.is_finishing(key, name) or self._is_busy()):
                 self.ended += 1
                 transactions.resolve_secondaries(key, record)
 
     def _may_be_running(self, intent: Intent, age_s: float) -> bool:
         """Return whether the intent's coordinator may still be at work, so that a status query could abort its run."""
-        patience_s = _PATIENCE_S * 2.0 ** min(restarts(intent.run), INTENT_DOUBLINGS_MAX)
-        if age_s >= patience_s or self._clock.wall_ms() > intent.deadline_ms:
+        grace_s = _GRACE_S * 2.0 ** min(restarts(intent.run), INTENT_DOUBLINGS_MAX)
+        if age_s >= grace_s or self._clock.wall_ms() > intent.deadline_ms:
             return False
         return self._view.is_row_key(intent.txn_primary) and self._are_responsive(self._view.of_key(intent.txn_primary))
 
