@@ -37,7 +37,7 @@ class ClientContext:
         """The client's default options, for stores that do not override them."""
         self.series = Series()
         self.hot_keys = HotKeys(pool.loop)
-        self._hot_names = self.hot_keys.running
+        self._hot_names = self.hot_keys.running  # saves a lookup in uncompiled code for each strong write
         self.issued = IssuedIds()
         self.seen = SessionVersions(keys_max=CLIENT_KEYS_MAX)
         self.cache = ReadCache(pool.loop)

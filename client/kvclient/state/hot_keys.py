@@ -14,6 +14,7 @@ from typing import Final
 from kvclient.errors import Overloaded
 
 IN_FLIGHT_MIN: Final = 8
+"""The narrowest window. A client with no more writes of a key than this backs off after a rejection instead."""
 IN_FLIGHT_MAX: Final = 256
 """The writes that fill one Paxos round. As many again may have begun before the key became hot."""
 WAITING_MAX: Final = 65_536

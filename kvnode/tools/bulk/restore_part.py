@@ -95,13 +95,13 @@ class PartReport(NamedTuple):
         """Return the result as one human-readable line. Unless it `predicts`, a dry run gives only its comparison."""
         counts, run, part = self.counts, self.run, self.part
         text = f"store {part.destination!r}" + (f", prefix {part.prefix!r}" if part.prefix else "")
-        facts = []
+        details = []
         if predicts:
             created = f"{output.counted(counts['created'], 'key')} {'would be ' if self.is_dry_run else ''}created"
             kept = "" if self.is_selection else f" {counts['kept']:,} kept,"
-            facts.append(f"{created},{kept} {counts['replaced']:,} replaced")
+            details.append(f"{created},{kept} {counts['replaced']:,} replaced")
         if self.is_dry_run:
-            facts.append(f"{output.counted(counts['different'], 'difference')} listed")
+            details.append(f"{output.counted(counts['different'], 'difference')} listed")
         others = (
             (counts["equal"], "key", "already equal"),
             (counts["outside"], "difference", "outside the window"),
@@ -112,8 +112,8 @@ class PartReport(NamedTuple):
             (run.before, "key", "done by an earlier run"),
             (run.bad + run.refused + run.unknown, "key", "failed"),
         )
-        facts += [f"{output.counted(count, noun)} {what}" for count, noun, what in others if count]
-        text += f": {'; '.join(facts)}"
+        details += [f"{output.counted(count, noun)} {what}" for count, noun, what in others if count]
+        text += f": {'; '.join(details)}"
         if self.is_dry_run:
             text += "; dry run: nothing was written"
         return text if run.is_complete else f"{text}; incomplete: {run.remedy}"

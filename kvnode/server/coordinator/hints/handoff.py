@@ -294,7 +294,7 @@ class Hints:
         """Deliver hints to node `target` in batches, until none is ready or the node becomes unavailable."""
         queue = self.queues.by_node[target]
         while self._may_deliver(target):
-            # A batch waits only once. Streaming may use the whole rate limit, and the target would stay behind (R184).
+            # Wait only once for each batch, or streaming could use the whole rate limit and starve the hints (R184).
             if wait_s := self._budget.transfer_wait_s():
                 yield from sleep(wait_s)
                 if not self._may_deliver(target):

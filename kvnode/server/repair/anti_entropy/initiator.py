@@ -45,9 +45,9 @@ from kvnode.server.runtime import Clock
 HINTS_S = 60.0
 """Maximum time for which a session is postponed while hints for the peer are pending."""
 _SETTLE_S = 0.5
-_LOOK_S = 0.1
-_LOOKS_MAX = 4
-"""Maximum number of times that differing Merkle tree leaves are compared again, at intervals of `_LOOK_S`."""
+_RECHECK_S = 0.1
+_RECHECKS_MAX = 4
+"""Maximum number of times that differing Merkle tree leaves are compared again, at intervals of `_RECHECK_S`."""
 _THOROUGH_EVERY = 6
 _ROUNDS_MAX = 6
 _KEYS_MAX = 16_384
@@ -355,11 +355,11 @@ class AntiEntropy:
             if leaves is None:
                 return None
             found[range_id] = leaves
-        for _ in range(_LOOKS_MAX):
+        for _ in range(_RECHECKS_MAX):
             if changing := [range_id for range_id, leaves in found.items() if leaves.changing]:
-                yield from sleep(_LOOK_S)
+                yield from sleep(_RECHECK_S)
             for range_id in changing:
-                if not (yield from self._look_again(delivery, range_id, found[range_id])):
+                if not (yield from self._recheck(delivery, range_id, found[range_id])):
                     return None
         if includes_busy:
             for leaves in found.values():
@@ -379,7 +379,7 @@ class AntiEntropy:
             level, hashes = below, lower
         return _Leaves(level, [], hashes)
 
-    def _look_again(self, delivery: Delivery, range_id: Range, leaves: _Leaves) -> Waiting[bool]:
+    def _recheck(self, delivery: Delivery, range_id: Range, leaves: _Leaves) -> Waiting[bool]:
         """Recheck the tree leaves that may differ from the peer's only because of writes in flight.
 
         A leaf that now matches is dropped. A leaf that still differs and has not changed locally moves to
@@ -504,7 +504,7 @@ class AntiEntropy:
             "comparisons": self.comparisons,
             "differing": self.differing,
             "sent": self._responder.sent,
-            "marked": 0,
+            "marked": 0,  # kept for programs that read this field
             "repaired": self._responder.repaired,
             "sent_bytes": self._responder.sent_bytes,
             "sent_messages": self._responder.sent_messages,
