@@ -19,7 +19,7 @@ from __future__ import annotations
 from kvclient.wire.values import NO_BALLOT, body_expires_ms, body_is_absent
 from kvnode.core.model.crdt import DELETES
 from kvnode.core.model.dedup import has_txn_state
-from kvnode.core.model.operation import CHECK_NONE, EVICT, Edit, Operation
+from kvnode.core.model.operation import EVICT, Edit, Operation
 from kvnode.core.model.record import NO_RECORD, Entry, KeyState, Record
 from kvnode.core.paxos.register import Register, Verdict, visible_body
 
@@ -36,15 +36,14 @@ def is_read_or_delete(operation: Operation) -> bool:
     return operation.part is None and all(_deletes(step) for step in operation.steps)
 
 
-def spare_disk(operations: list[Operation]) -> None:
-    """Flag the unconditional deletes in `operations`, so that they write no tombstone if their key is absent.
+def is_unconditional_delete(operation: Operation) -> bool:
+    """Return whether an operation has a delete that writes a tombstone even if its key is absent (R110)."""
+    return any(step.is_blind and _deletes(step) for step in operation.steps)
 
-    This is for a nearly full disk, whose remaining space those tombstones would use up (R110).
-    """
-    for operation in operations:
-        operation.spares_disk = not operation.is_read and all(
-            step.check == CHECK_NONE and step.crdt_op is None and _deletes(step) for step in operation.steps
-        )
+
+def is_stored(key_state: KeyState) -> bool:
+    """Return whether the replica has a record, a proposal or an eventual write of the key."""
+    return bool(key_state.accepted_ballot or key_state.committed_ballot or key_state.overlay)
 
 
 def admits_prepare(key_state: KeyState, now_ms: int) -> bool:
@@ -67,7 +66,7 @@ def admits_proposal(key_state: KeyState, record: Record) -> bool:
 
 def deletes_stored_key(key_state: KeyState, body: bytes) -> bool:
     """Return whether `body` is a tombstone for a key that the replica stores."""
-    return bool(key_state.accepted_ballot or key_state.committed_ballot or key_state.overlay) and body_is_absent(body)
+    return is_stored(key_state) and body_is_absent(body)
 
 
 def holds(key_state: KeyState, ballot: bytes, entry: Entry) -> bool:

@@ -124,12 +124,13 @@ def test_a_retried_touch_reports_a_version_that_the_key_has() -> None:
 
 
 @pytest.mark.reaches("round-retried-in-reserve")
-def test_full_disks_write_no_tombstone_for_an_absent_key() -> None:
-    """R110, R68: such deletes would use up the reserve, which the deletes that free space need."""
+def test_full_disks_take_the_tombstones_of_absent_and_stored_keys() -> None:
+    """R110, R68."""
     world, a, _b, _c = trio(old=b"v")
     for host in world.hosts:
         host.engine.writable = False
     applied(world, world.delete("missing"))
-    assert all(world.register(at, "missing").is_absent for at in range(3))
+    settle(world)
+    assert all(world.register(at, "missing").latest.committed.is_tombstone for at in range(3))
     applied(world, world.delete("k", a))
     assert world.register(a, "k").latest.committed.is_tombstone

@@ -210,8 +210,6 @@ def test_no_read_returns_a_value_that_was_invalidated_before_it_began():
 
         async with kvclient.connect(sim.address) as one, kvclient.connect(sim.address) as two:
             cache, other = one.store("cache"), two.store("cache")
-            # A full disk may skip the tombstone of an absent key (R110).
-            sim.faults.fill_disk = sim.faults.reset_connections
             async with sim.chaos():
                 for key in rng.choices(range(40), k=80):
                     await race(cache, other, key)

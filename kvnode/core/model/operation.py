@@ -100,7 +100,7 @@ class Operation:
         may_be_chosen: Whether such an Accept may still be chosen. If so, NOT_APPLIED must not be reported.
         is_read: Whether the operation has no steps, and therefore needs no deduplication.
         is_explained: Whether the result of a read should include an explanation.
-        spares_disk: Whether this unconditional delete writes no tombstone for an absent key, because the disk is full.
+        may_add_row: False if this delete must fail on a key without a record, because disks are full (R110).
         on_result: The callback that receives the result.
         identity: RESOLVE, ACCEPT_AGAIN, ANCHOR or EVICT if this is an internal read that forces a Paxos round of that
             kind; otherwise 0.
@@ -114,6 +114,7 @@ class Operation:
         "identity",
         "is_explained",
         "is_read",
+        "may_add_row",
         "may_be_chosen",
         "min_replies",
         "on_result",
@@ -121,7 +122,6 @@ class Operation:
         "runs_alone",
         "sequence",
         "series",
-        "spares_disk",
         "steps",
         "was_proposed",
     )
@@ -152,7 +152,7 @@ class Operation:
         self.was_proposed = False
         self.may_be_chosen = False
         self.is_explained = False
-        self.spares_disk = False
+        self.may_add_row = True
         self.identity = 0
         self.runs_alone = False
         """Whether the operation shares its round with no other."""

@@ -274,10 +274,10 @@ def _is_current(key: WorkingState, known: Version) -> bool:
 
 def _execute(key: WorkingState, operation: Operation) -> Result:
     steps = operation.steps
-    if operation.spares_disk and not key.content:
-        outcome, version = dedup.UNCHANGED, dedup.NO_VERSION_PADDED
-    else:
-        outcome, version = key.edit(steps, operation.created_at_ms)
+    if not (operation.may_add_row or key.body or operation.was_proposed):
+        # As with a full queue, this result says nothing about the client's other attempts, so it needs no record (R21).
+        return Result(NOT_APPLIED, code=codes.OVERLOADED)
+    outcome, version = key.edit(steps, operation.created_at_ms)
     _remember(key, operation, outcome, version)
     if outcome == dedup.REFUSED:
         return Result(CONFLICT, body=key.body)

@@ -62,6 +62,7 @@ from kvnode.server.coordinator.strong.commits import Commits
 from kvnode.server.coordinator.strong.reads import StrongReads
 from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.coordinator.strong.tombstone_allowance import TombstoneAllowance
 from kvnode.server.coordinator.txn.intent_resolver import IntentResolver
 from kvnode.server.coordinator.txn.two_phase_commit import Transactions
 from kvnode.server.messages import Message
@@ -242,9 +243,11 @@ class Node:
         self.commits = commits = Commits(peers, registers, hints, read_repair, runtime.timers, limits)
         reads = StrongReads(rpcs, registers, commits, read_repair, statistics, runtime, limits)
         self.contention = Contention(peers, clock)
+        allowance = TombstoneAllowance(rpcs.peers, registers, disk)
         self.strong = strong = Strong(
-            rpcs, registers, ceiling, commits, hints, reads, runtime, limits, self._on_blocked, self.contention
-        )
+            rpcs, registers, ceiling, commits, hints, reads, allowance, runtime, limits, self._on_blocked,
+            self.contention,
+        )  # fmt: skip
         self.intent_resolver = intent_resolver = IntentResolver(rpcs, registers, strong, runtime, limits)
         self.windows = Windows(rpcs, strong, limits)
         self.transactions = Transactions(rpcs, registers, strong, intent_resolver, self.windows, runtime, limits)

@@ -170,9 +170,7 @@ def _is_lost(run_log: RunLog, node: str, call_ns: int, return_ns: int) -> bool:
 
 def _after_faults(run_log: RunLog, operations: Iterable[Operation], age_s: float = 0.0) -> list[Operation]:
     """Return a history in which the writes that may have been lost with a disk are unknown."""
-    conditions = promise_check.conditions(run_log)
-    kept = (each.as_unknown() if _is_excused(run_log, each, age_s) else each for each in operations)
-    return list(map(conditions.with_full_disks, kept))
+    return [each.as_unknown() if _is_excused(run_log, each, age_s) else each for each in operations]
 
 
 def _membership_changes(run_log: RunLog) -> CheckResult:

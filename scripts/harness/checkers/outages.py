@@ -7,7 +7,7 @@ the outages. Where those do not settle the question, as under overlapping faults
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import Enum
 from math import inf
 from typing import Final, NamedTuple
@@ -82,13 +82,6 @@ class Conditions:
             ExtraRule("own calls", "A read follows its client's calls, if it reaches a copy.", self._is_in_reach),
             ExtraRule("replication", "A call follows a write that has had time to spread.", self._has_spread),
         )
-
-    def with_full_disks(self, operation: Operation) -> Operation:
-        """Record a strong delete beside a full disk as a quorum delete, because it may write no tombstone (R110)."""
-        if operation.f != "delete" or operation.mode != "strong" or operation.is_checked:
-            return operation
-        is_full = Kind.FULL_DISK in _kinds(self.during(operation.call_s, operation.return_s))
-        return replace(operation, mode="quorum", client="", node="") if is_full else operation
 
     def during(self, began_s: float, ended_s: float) -> list[Outage]:
         """Return the outages that affect any part of a period."""

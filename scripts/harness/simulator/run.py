@@ -346,7 +346,7 @@ class Trial:
         conditions, log = promises.conditions(), promises.workload.log
         setup = Setup(*map(min, zip(*self.operator.quorums, strict=True)))
         general, mixed = (
-            [conditions.with_full_disks(self._unknown_if_lost(operation)) for operation in recorder.operations]
+            [self._unknown_if_lost(operation) for operation in recorder.operations]
             for recorder in (context.recorder, log)
         )
         report = check_history(general, setup)

@@ -20,7 +20,7 @@ def during(kind, began_s=10, ended_s=20):
 
 
 def broken(calls, conditions=HEALTHY):
-    return broken_rule(map(conditions.with_full_disks, calls), Setup(extra_rules=conditions.rules))
+    return broken_rule(calls, Setup(extra_rules=conditions.rules))
 
 
 @pytest.mark.parametrize(
@@ -42,12 +42,11 @@ def test_a_strong_call_sees_its_clients_write_unless_the_only_copy_is_out_of_rea
     assert not broken([calls[0], call])
 
 
-def test_a_strong_delete_supersedes_an_eventual_write_unless_a_disk_is_full() -> None:
+def test_a_strong_delete_supersedes_an_eventual_write_even_if_a_disk_is_full() -> None:
     """R68, R110."""
     later = [at(12, "strong delete"), FINAL]
     assert broken([at(11, "eventual write", 1), *later], during(Kind.OTHER)) == "mixed"
-    assert not broken([at(11, "eventual write", 1), *later], during(Kind.FULL_DISK))
-    assert broken([at(11, "quorum write", 1), *later], during(Kind.FULL_DISK)) == "quorum"
+    assert broken([at(11, "eventual write", 1), *later], during(Kind.FULL_DISK)) == "mixed"
 
 
 @pytest.mark.parametrize("level", ["strong", "eventual"])

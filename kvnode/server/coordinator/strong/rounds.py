@@ -22,10 +22,10 @@ from math import inf
 from typing import Final
 
 from kvclient.wire import codes
-from kvclient.wire.status import DISK_FULL, RoundStatus
+from kvclient.wire.status import RoundStatus
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version
 from kvnode.config import Limits
-from kvnode.core.full_disk import is_read_or_delete, spare_disk
+from kvnode.core.full_disk import is_read_or_delete
 from kvnode.core.model.dedup import decode_txn_state, latest_intent
 from kvnode.core.model.intents import Intent
 from kvnode.core.model.operation import (
@@ -71,6 +71,7 @@ from kvnode.server.coordinator.strong.key_queue import (
 from kvnode.server.coordinator.strong.promise_cache import PromiseCache
 from kvnode.server.coordinator.strong.reads import AGAIN, WAIT, Found, Reading, StrongReads
 from kvnode.server.coordinator.strong.row_window import RowWindow
+from kvnode.server.coordinator.strong.tombstone_allowance import TombstoneAllowance
 from kvnode.server.replica.load_meter import COUNTED_BYTES_MIN, load_bytes_max
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.row_traits import held_bytes
@@ -125,6 +126,7 @@ class Strong(QueueOwner):
         commits: Commits,
         hints: Hints,
         reads: StrongReads,
+        allowance: TombstoneAllowance,
         runtime: Runtime,
         limits: Limits,
         on_blocked: Callable[[bytes, Intent, bool], None],
@@ -143,6 +145,7 @@ class Strong(QueueOwner):
         self._commits = commits
         self._hints = hints
         self._reads = reads
+        self._allowance = allowance
         self._clock, self._timers, self._rng = runtime.clock, runtime.timers, runtime.rng
         self._limits = limits
         self._queues_max: int = limits.requests_in_flight_max
@@ -559,17 +562,11 @@ class Strong(QueueOwner):
             item = (queue.key, round_.ballot, known.committed_ballot)
             uses_reserve = Setback.FULL_DISK in queue.setbacks and _may_use_reserve(queue)
             kind = _RESERVE_PREPARES if uses_reserve else PREPARES
-            if uses_reserve and self._needs_full_disks(placement):
-                spare_disk(queue.batch)
+            if uses_reserve:
+                self._allowance.charge(queue.key, queue.batch)
             self._batcher.send(queue, placement.owners, kind, item, len(queue.key) + _BALLOTS_BYTES)
         queue.until_s = self._until_s(queue)
         return False
-
-    def _needs_full_disks(self, placement: Placement) -> bool:
-        """Return whether this node's disk is full, or the replicas with space are too few for a round."""
-        rows = self._peers.health_table.rows
-        with_space = sum([1 << index for index in placement.owners if rows[index].degraded != DISK_FULL])
-        return self._registers.is_disk_full or not placement.voters.can_complete_round(with_space)
 
     def _on_step(self, queue: KeyQueue, round_: Round, step: Next) -> bool:
         """Carry out a Paxos round's next `step`: wait, propose, retry or finish.
@@ -856,6 +853,7 @@ class Strong(QueueOwner):
             if self._queues:
                 self._check_deadlines(now_s, self._clock.wall_ms())
             self._window.tick(now_s)
+            self._allowance.tick()
         finally:
             self._batcher.release()
 

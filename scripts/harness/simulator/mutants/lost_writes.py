@@ -7,12 +7,15 @@ from typing import Any
 from kvclient.ops import read_check
 from kvclient.state.session import SessionVersions
 from kvclient.wire.values import TOMBSTONE
+from kvnode.core.full_disk import is_unconditional_delete
 from kvnode.core.model import dedup
+from kvnode.core.model.operation import APPLIED, Operation, Result
 from kvnode.core.model.record import NO_ENTRY
 from kvnode.core.paxos import change
 from kvnode.core.paxos.key_state import WorkingState
 from kvnode.core.paxos.proposer import Round
 from kvnode.server.coordinator.budget.gauge import Gauge
+from kvnode.server.coordinator.strong.tombstone_allowance import TombstoneAllowance
 from kvnode.server.repair.catch_up import CatchUp
 from scripts.harness.simulator.patching import Patcher
 
@@ -46,6 +49,23 @@ def delete_of_absent_key_writes_nothing(patch: Patcher) -> None:
         return dedup.UNCHANGED, dedup.NO_VERSION_PADDED
 
     patch.setattr(WorkingState, "edit", mutated)
+
+
+def full_disks_skip_the_tombstone_of_an_absent_key(patch: Patcher) -> None:
+    execute = change._execute
+
+    def charge(allowance: TombstoneAllowance, key: bytes, operations: list[Operation]) -> None:
+        for operation in operations:
+            operation.may_add_row = not is_unconditional_delete(operation)
+
+    def mutated(key: WorkingState, operation: Operation) -> Result:
+        if operation.may_add_row or key.content:
+            return execute(key, operation)
+        change._remember(key, operation, dedup.UNCHANGED, dedup.NO_VERSION_PADDED)
+        return Result(APPLIED, key.reported_version)
+
+    patch.setattr(TombstoneAllowance, "charge", charge)
+    patch.setattr(change, "_execute", mutated)
 
 
 def round_ignores_its_own_replica(patch: Patcher) -> None:
