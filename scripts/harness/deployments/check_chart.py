@@ -48,6 +48,7 @@ STALE_DNS_S = 30
 """The time for which CoreDNS caches a name in a cluster that kubeadm has set up."""
 STALE_ENDPOINTS_S = 3
 CALL_PAUSE_S = 0.05
+COMMAND_TIMEOUT_S = 600
 KUBECTL_WITHOUT_EXEC = f"""#!/bin/sh
 # Only a kubelet can serve `exec`, so run its command with the administrator's cluster file.
 [ "$3" = exec ] || PATH=${{PATH#*:}} exec kubectl "$@"
@@ -59,7 +60,7 @@ OLD_COMMIT, OLD_VERSION = "0820a82be102ce2d389c6932ab057e811e2deb81", "0.5.0"
 
 def run(*command: str | Path, stdin: str = "", may_fail: bool = False) -> subprocess.CompletedProcess[str]:
     """Run a command. Raises ClickException with its output if it fails, unless it may."""
-    done = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False, timeout=COMMAND_TIMEOUT_S)
     if done.returncode and not may_fail:
         raise click.ClickException(f"{' '.join(map(str, command))} failed:\n{done.stdout}{done.stderr}")
     return done
@@ -235,7 +236,7 @@ class Release:
         """Lose the volume of a node, and rebuild it."""
         lost = f"{NAME}-2"
         with self._writing():
-            kubectl("delete", f"pvc/data-{lost}", f"pod/{lost}")
+            kubectl("delete", "--wait=false", f"pvc/data-{lost}", f"pod/{lost}")
             expect("the node asks to be rebuilt", lambda: f"kvnode replace {lost}" in self._kvnode("ring"))
             eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": f"{NAME}-1"}})
             path = f"/api/v1/namespaces/{NAMESPACE}/pods/{NAME}-1/eviction"
@@ -320,7 +321,10 @@ class Release:
         self.volume()  # the new pod still has the option to restore
         file.unlink()
         with self._stale_dns():
-            kubectl("delete", "pods", f"--selector=app.kubernetes.io/name={NAME}")
+            old = self._nodes()
+            # kubectl 1.34 can wait forever for the successor of a deleted pod (kubernetes/kubernetes#135562).
+            kubectl("delete", "--wait=false", "pods", f"--selector=app.kubernetes.io/name={NAME}")
+            expect("all nodes stop", lambda: all(pod.has_ended for pod in old))
             click.echo("      all nodes restart at new addresses, and the backup is gone")
             self._wait_for_nodes()
         self._check_data()
