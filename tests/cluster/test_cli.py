@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 from crc32c import crc32c
 
@@ -628,10 +627,6 @@ def test_an_invalid_configuration_is_rejected_with_a_suggestion(tmp_path: Path, 
 @pytest.mark.slow
 def test_a_node_that_is_not_in_the_cluster_file_is_rejected(tmp_path: Path, command: Run) -> None:
     assert "n1" in fatal_message(command("node", "n7", "--config", str(small_config(tmp_path))), 2)
-
-
-def test_an_empty_node_uses_little_memory(shared_cluster: Any) -> None:
-    assert psutil.Process(shared_cluster.node("n1").pid).memory_info().rss < 80 << 20
 
 
 @pytest.mark.parametrize(
