@@ -1,13 +1,14 @@
 """Selects the tests to run. The quick suite leaves out slow tests and samples long series and property tests.
 
 `--all` runs everything, and `--rest` everything that the quick suite does not run in full. `--fast` runs
-the part of the quick suite that `fast_tier` selects.
+the part of the quick suite that `fast_tier` selects. A file or test that is named runs in full.
 """
 
 from __future__ import annotations
 
 import gc
 import os
+import re
 import sys
 import tempfile
 from collections import defaultdict
@@ -21,6 +22,9 @@ from hypothesis import is_hypothesis_test, settings
 
 from kvnode import is_compiled
 from scripts.harness.simulator import marks
+
+SLOW_MARKERS = ("slow", "extras")
+SLOW_MODULE = re.compile(rf"^pytestmark = .*\bmark\.({'|'.join(SLOW_MARKERS)})\b", re.MULTILINE)
 
 settings.register_profile("ci", derandomize=True, deadline=None, database=None)
 """Examples are derived from the test, so every run gives the same result."""
@@ -50,7 +54,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def _is_quick(config: pytest.Config) -> bool:
-    return not (config.option.all or config.option.rest or any("::" in argument for argument in config.args))
+    names_a_file = any(argument.partition("::")[0].endswith(".py") for argument in config.args)
+    return config.option.fast or not (config.option.all or config.option.rest or names_a_file)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -78,6 +83,13 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> Generator[None, int,
     return (yield) + (1 if _is_quick(config) else 2)
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Save each worker of the quick suite the time to import the modules in which every test is slow."""
+    if _is_quick(config) and collection_path.match("test_*.py"):
+        return True if SLOW_MODULE.search(collection_path.read_text(encoding="utf-8")) else None
+    return None
+
+
 @pytest.hookimpl(tryfirst=True)  # pytest-xdist reads the groups in this same hook
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deselect tests, and group those that share a module's fixture, such as a cluster, on one worker.
@@ -85,9 +97,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     pytest-xdist starts with the largest groups, so the small ones keep all cores busy until the end.
     """
     cases_max = fast_tier.CASES_MAX if config.option.fast else None
-    deferred = _outside_samples(items, cases_max) | {item for item in items if item.get_closest_marker("slow")}
+    deferred = _outside_samples(items, cases_max) | set(filter(_is_slow, items))
     if config.option.rest:
-        deselected = {item for item in items if item not in deferred and not _is_repeated(item)}
+        deselected = {item for item in items if item not in deferred and not _is_property_test(item)}
     else:
         deselected = deferred if _is_quick(config) else set()
     if config.option.fast:
@@ -138,11 +150,15 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
         pytest.fail(f"the test did not reach the coverage marks {', '.join(missed)}", pytrace=False)
 
 
-def _is_repeated(item: pytest.Item) -> bool:
-    """Return whether `--rest` repeats a test of the quick suite, with more examples or with CI's extra tools."""
+def _is_slow(item: pytest.Item) -> bool:
+    return any(map(item.get_closest_marker, SLOW_MARKERS))
+
+
+def _is_property_test(item: pytest.Item) -> bool:
+    """Return whether Hypothesis runs the test, in which case `--rest` repeats it with more examples."""
     function = getattr(item, "obj", None)
     is_state_machine = hasattr(getattr(item, "cls", None), "settings")
-    return is_hypothesis_test(function) or is_state_machine or item.get_closest_marker("extras") is not None
+    return is_hypothesis_test(function) or is_state_machine
 
 
 def _uses_module_fixture(item: pytest.Item) -> bool:

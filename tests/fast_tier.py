@@ -36,7 +36,7 @@ def covers(file: Path) -> bool:
 
 
 def includes(item: pytest.Item) -> bool:
-    return covers(item.path) and not any(map(item.get_closest_marker, ("slow", "extras", "starts_process")))
+    return covers(item.path) and not item.get_closest_marker("starts_process")
 
 
 @contextmanager

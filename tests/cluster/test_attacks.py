@@ -24,6 +24,8 @@ from kvclient.wire import codes
 from kvclient.wire.frames import Decoder, encode
 from kvnode.server import messages as m
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 HELLO = {"protocol": m.PROTOCOL_VERSION, "cluster": "", "role": "client", "version": m.VERSION, "token": ""}
 
@@ -91,7 +93,6 @@ def dial(attacked: RealCluster) -> Iterator[Dial]:
             assert (stats["state"], stats["incarnation"], stats["defects"]) == ("serving", 1, 0)
 
 
-@pytest.mark.slow
 def test_client_cannot_impersonate_a_node_by_replaying_its_welcome(dial: Dial) -> None:
     """S1"""
     result = dial(1).greeting.fields
@@ -102,7 +103,6 @@ def test_client_cannot_impersonate_a_node_by_replaying_its_welcome(dial: Dial) -
 
 
 @pytest.mark.parametrize("command", [("node", "n1"), ("gateway",), ("up",)], ids=" ".join)
-@pytest.mark.slow
 def test_non_loopback_address_is_rejected_without_explicit_security(tmp_path: Path, command: tuple[str, ...]) -> None:
     """S4"""
     file = tmp_path / "cluster.toml"
@@ -121,7 +121,6 @@ def test_data_and_exports_are_accessible_only_to_their_owner(attacked: RealClust
     assert [path.stat().st_mode & 0o777 for path in (attacked.directory, export)] == [0o700, 0o600]
 
 
-@pytest.mark.slow
 def test_invalid_json_value_affects_only_reads_of_that_key(attacked: RealCluster, dial: Dial) -> None:
     """S9"""
     client = dial()
@@ -154,7 +153,6 @@ def test_other_client_is_served_during_a_frame_of_scans(dial: Dial) -> None:
     assert any(page.rows[0][0] == "a" for page in pages)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("what", ["unread replies", "unfinished frames"])
 def test_memory_buffered_for_all_clients_is_bounded(attacked: RealCluster, dial: Dial, what: str) -> None:
     """S11 (b): the clients try to make the node buffer at least four times the limit.
@@ -199,7 +197,6 @@ def test_a_broken_tls_record_from_a_connection_that_is_already_reset_does_not_st
     assert attacked.node("n1").pid == before
 
 
-@pytest.mark.slow
 def test_requests_with_extreme_values_do_not_crash_a_node(dial: Dial) -> None:
     """`test_fuzz.py` fuzzes more thoroughly; this test adds sockets, the fair queue and RocksDB."""
     fuzzer, client = Fuzzer(0), dial()

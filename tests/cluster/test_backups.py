@@ -12,6 +12,8 @@ import pytest
 import kvclient
 from kvnode.local.statefile import LocalError
 
+pytestmark = pytest.mark.slow
+
 
 def directory(cluster: Any) -> Path:
     return Path(cluster.directory) / "n1"
@@ -45,7 +47,6 @@ async def startup_error(cluster: Any, copy: Path, kv: kvclient.Kv, last: int) ->
     return str(refused.value)
 
 
-@pytest.mark.slow
 async def test_an_outdated_copy_of_a_stopped_node_is_rejected(cluster: Any, tmp_path: Path) -> None:
     await asyncio.to_thread(cluster.control, "kill", "n1")
     shutil.copytree(directory(cluster), tmp_path / "copy")
@@ -55,7 +56,6 @@ async def test_an_outdated_copy_of_a_stopped_node_is_rejected(cluster: Any, tmp_
         assert "a copy or an old backup" in await startup_error(cluster, tmp_path / "copy", kv, last)
 
 
-@pytest.mark.slow
 async def test_an_outdated_snapshot_of_a_running_node_is_rejected(cluster: Any, tmp_path: Path) -> None:
     """The incarnation alone cannot detect this, because the restart gets the expected next number."""
     async with kvclient.connect(cluster.addresses) as kv:
@@ -69,7 +69,6 @@ async def test_an_outdated_snapshot_of_a_running_node_is_rejected(cluster: Any, 
         assert "restore the newest copy, or move" in text
 
 
-@pytest.mark.slow
 async def test_an_up_to_date_snapshot_of_a_node_is_accepted(cluster: Any, tmp_path: Path) -> None:
     async with kvclient.connect(cluster.addresses) as kv:
         await write_for(kv, 0.5)

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 HERE = Path(__file__).parent
 CHAOS = HERE.parents[1] / "scripts" / "chaos.py"
 
@@ -21,8 +23,6 @@ def chaos(*arguments: str, **variables: str) -> subprocess.CompletedProcess[str]
     return subprocess.run(command, capture_output=True, text=True, check=False, env=environment, timeout=180)
 
 
-@pytest.mark.sampled(0)
-@pytest.mark.slow
 def test_replicas_that_do_not_converge_without_reads_are_a_violation() -> None:
     """R32: read repair would hide the divergence, so the final reads run after the convergence check."""
     done = chaos("--seed", "3", "--faults", "kill-one", "--heal-within", "3", KVNODE_HOLD_REPAIR="1")
@@ -32,7 +32,6 @@ def test_replicas_that_do_not_converge_without_reads_are_a_violation() -> None:
     assert re.search(violation + r"  at \d+\.\d+ s  process", done.stdout), done.stdout
 
 
-@pytest.mark.slow
 def test_chaos_lists_its_faults_and_rejects_unknown_ones() -> None:
     listed = chaos("--list")
     assert listed.returncode == 0

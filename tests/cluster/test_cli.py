@@ -22,6 +22,8 @@ from kvnode import is_compiled
 from kvnode.local import plan
 from kvnode.util import logs
 
+pytestmark = pytest.mark.slow
+
 Run = Callable[..., subprocess.CompletedProcess[str]]
 
 
@@ -47,7 +49,6 @@ def fatal_message(done: subprocess.CompletedProcess[str], code: int) -> str:
 # -- single operations
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("argument", "printed"),
     [
@@ -61,7 +62,6 @@ def fatal_message(done: subprocess.CompletedProcess[str], code: int) -> str:
     ],
 )
 @pytest.mark.parametrize("consistency", ["eventual", "strong"])
-@pytest.mark.slow
 def test_a_value_is_json_if_it_parses_and_text_otherwise(
     shared_cluster: Any, argument: str, printed: str, consistency: str
 ) -> None:
@@ -70,7 +70,6 @@ def test_a_value_is_json_if_it_parses_and_text_otherwise(
     assert (done.returncode, done.stdout, done.stderr) == (0, printed, "")
 
 
-@pytest.mark.slow
 def test_bytes_from_stdin_round_trip(shared_cluster: Any) -> None:
     data = bytes(range(256))
     assert shared_cluster.kvnode("put", "bytes", "-", stdin=data).returncode == 0
@@ -78,7 +77,6 @@ def test_bytes_from_stdin_round_trip(shared_cluster: Any) -> None:
     assert json.loads(shared_cluster.kvnode("get", "bytes", "--json").stdout)["base64"].startswith("AAECAw")
 
 
-@pytest.mark.slow
 def test_raw_prints_text_and_bytes_unchanged(shared_cluster: Any) -> None:
     for value, printed in (('"é\\n"', "é\n"), ("text", "text"), ("[1]", "[1]\n")):
         shared_cluster.kvnode("put", "raw", value, "--consistency", "strong")
@@ -88,7 +86,6 @@ def test_raw_prints_text_and_bytes_unchanged(shared_cluster: Any) -> None:
     assert done.stdout.encode("utf-8", "surrogateescape") == b"\x00\xff"
 
 
-@pytest.mark.slow
 def test_a_file_is_stored_as_bytes_unless_a_type_is_given(shared_cluster: Any, tmp_path: Path) -> None:
     file = tmp_path / "value.json"
     file.write_text('{"a": 1}')
@@ -98,7 +95,6 @@ def test_a_file_is_stored_as_bytes_unless_a_type_is_given(shared_cluster: Any, t
     assert json.loads(shared_cluster.kvnode("get", "file", "--json").stdout)["value"] == {"a": 1}
 
 
-@pytest.mark.slow
 def test_the_etag_that_put_prints_guards_the_next_write(shared_cluster: Any) -> None:
     first = shared_cluster.kvnode("put", "guarded", "1", "--consistency", "strong").stdout.strip()
     second = shared_cluster.kvnode("put", "guarded", "2", "--etag", first, "--json")
@@ -109,7 +105,6 @@ def test_the_etag_that_put_prints_guards_the_next_write(shared_cluster: Any) -> 
     assert shared_cluster.kvnode("get", "guarded").stdout == "2\n"
 
 
-@pytest.mark.slow
 def test_put_labels_the_etag_only_on_a_terminal(shared_cluster: Any) -> None:
     def current_etag() -> str:
         return str(
@@ -127,7 +122,6 @@ def test_put_labels_the_etag_only_on_a_terminal(shared_cluster: Any) -> None:
         assert json.loads(screen.readline()) == {"key": "label", "etag": current_etag()}
 
 
-@pytest.mark.slow
 def test_add_prints_the_sum_and_a_rejected_add_exits_with_code_3(shared_cluster: Any) -> None:
     """R72."""
     assert shared_cluster.kvnode("add", "stock", "3").stdout == "3\n"
@@ -138,7 +132,6 @@ def test_add_prints_the_sum_and_a_rejected_add_exits_with_code_3(shared_cluster:
     assert shared_cluster.kvnode("get", "stock", "--consistency", "strong").stdout == "1\n"
 
 
-@pytest.mark.slow
 def test_lock_runs_a_command_under_the_lock_and_returns_its_exit_code(shared_cluster: Any, command: Run) -> None:
     """R81."""
     lock = ("lock", "nightly", "--data-dir", str(shared_cluster.directory), "--wait", "0")
@@ -151,7 +144,6 @@ def test_lock_runs_a_command_under_the_lock_and_returns_its_exit_code(shared_clu
     assert command(*lock, "--", "true").returncode == 0
 
 
-@pytest.mark.slow
 def test_a_failed_condition_exits_with_code_3_and_changes_nothing(shared_cluster: Any) -> None:
     shared_cluster.kvnode("put", "there", "1", "--consistency", "strong")
     message = error_line(shared_cluster.kvnode("put", "there", "2", "--create"), 3)
@@ -161,7 +153,6 @@ def test_a_failed_condition_exits_with_code_3_and_changes_nothing(shared_cluster
     assert shared_cluster.kvnode("get", "there").stdout == "1\n"
 
 
-@pytest.mark.slow
 def test_a_missing_key_exits_with_code_1(shared_cluster: Any) -> None:
     message = error_line(shared_cluster.kvnode("get", "absent"), 1)
     assert message == "kvnode: key \"absent\" not found in store 'default'"
@@ -171,7 +162,6 @@ def test_a_missing_key_exits_with_code_1(shared_cluster: Any) -> None:
     error_line(shared_cluster.kvnode("get", "gone", "--consistency", "strong"), 1)
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -201,14 +191,12 @@ def test_a_missing_key_exits_with_code_1(shared_cluster: Any) -> None:
         (("kill", "n9"), "n1, n2, n3"),
     ],
 )
-@pytest.mark.slow
 def test_invalid_arguments_are_rejected_with_a_one_line_error(
     shared_cluster: Any, arguments: tuple[str, ...], message: str
 ) -> None:
     assert message in error_line(shared_cluster.kvnode(*arguments), 1 if arguments[0] == "kill" else 2)
 
 
-@pytest.mark.slow
 def test_a_value_above_the_size_limit_is_rejected(shared_cluster: Any) -> None:
     limit = shared_cluster.config.limits.value_bytes_max
     assert str(limit) in error_line(shared_cluster.kvnode("put", "large", "-", stdin=bytes(limit + 1)), 2)
@@ -217,7 +205,6 @@ def test_a_value_above_the_size_limit_is_rejected(shared_cluster: Any) -> None:
 # -- many keys
 
 
-@pytest.mark.slow
 def test_scan_lists_a_prefix_in_order_up_to_its_limit(shared_cluster: Any) -> None:
     for number in (3, 1, 2, 10):
         shared_cluster.kvnode("put", f"scan/{number:02}", str(number), "-w", "3")
@@ -238,7 +225,6 @@ def scan(cluster: Any, *through: str, stdout: Any = subprocess.PIPE) -> subproce
     return subprocess.run(command, stdout=stdout, stderr=subprocess.PIPE, text=True, check=False)
 
 
-@pytest.mark.slow
 def test_a_broken_pipe_is_not_an_error(shared_cluster: Any) -> None:
     reader, writer = os.pipe()
     os.close(reader)
@@ -247,20 +233,17 @@ def test_a_broken_pipe_is_not_an_error(shared_cluster: Any) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full here")
 def test_an_output_write_failure_is_a_one_line_error(shared_cluster: Any) -> None:
     with open("/dev/full", "wb") as full:
         assert error_line(scan(shared_cluster, stdout=full), 1) == "kvnode: No space left on device"
 
 
-@pytest.mark.slow
 def test_a_closed_stdout_is_not_an_error(shared_cluster: Any) -> None:
     done = scan(shared_cluster, "sh", "-c", 'exec "$@" >&-', "sh")
     assert (done.returncode, done.stderr) == (0, "")
 
 
-@pytest.mark.slow
 def test_explain_shows_every_replica(shared_cluster: Any) -> None:
     shared_cluster.kvnode("put", "explained", "1", "--consistency", "strong")
     done = shared_cluster.kvnode("explain", "explained")
@@ -270,7 +253,6 @@ def test_explain_shows_every_replica(shared_cluster: Any) -> None:
     assert {replica["node"] for replica in stats["replicas"]} == {"n1", "n2", "n3"}
 
 
-@pytest.mark.slow
 def test_piped_output_is_plain(shared_cluster: Any) -> None:
     for arguments in (("status",), ("explain", "k"), ("scan",)):
         done = shared_cluster.kvnode(*arguments)
@@ -278,7 +260,6 @@ def test_piped_output_is_plain(shared_cluster: Any) -> None:
         assert not set("╭│╰─") & set(done.stdout)
 
 
-@pytest.mark.slow
 def test_transact_applies_all_lines_or_none(shared_cluster: Any, tmp_path: Path) -> None:
     lines = ['{"key":"tx/a","value":1}', "", '{"key":"tx/b","value":{"b": 1.0}}', '{"key":"tx/c","delete":true}']
     done = shared_cluster.kvnode("transact", stdin="\n".join(lines).encode())
@@ -295,7 +276,6 @@ def test_transact_applies_all_lines_or_none(shared_cluster: Any, tmp_path: Path)
     assert (shown.returncode, shown.stdout) == (0, 'tx/b\t{"b": 1.0}\ntx/a\t1\n')
 
 
-@pytest.mark.slow
 def test_a_snapshot_with_a_missing_key_exits_with_code_1(shared_cluster: Any) -> None:
     shared_cluster.kvnode("put", "there", "1", "--consistency", "strong")
     done = shared_cluster.kvnode("get", "--snapshot", "there", "nowhere", "--json")
@@ -308,7 +288,6 @@ def test_a_snapshot_with_a_missing_key_exits_with_code_1(shared_cluster: Any) ->
 # -- selecting the cluster
 
 
-@pytest.mark.slow
 def test_a_cluster_is_found_by_address_by_file_and_in_the_current_directory(
     shared_cluster: Any, command: Run, tmp_path: Path
 ) -> None:
@@ -322,7 +301,6 @@ def test_a_cluster_is_found_by_address_by_file_and_in_the_current_directory(
     assert "no cluster found" in error_line(command("get", "found", cwd=tmp_path / "empty"), 1)
 
 
-@pytest.mark.slow
 def test_a_refused_connection_exits_with_code_4(command: Run) -> None:
     port = plan.free_ports(1)[0]
     assert f"connection refused by 127.0.0.1:{port}; start a local cluster" in error_line(
@@ -330,7 +308,6 @@ def test_a_refused_connection_exits_with_code_4(command: Run) -> None:
     )
 
 
-@pytest.mark.slow
 def test_the_timeout_applies_to_an_unresponsive_port(command: Run) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
@@ -338,7 +315,6 @@ def test_the_timeout_applies_to_an_unresponsive_port(command: Run) -> None:
     assert "within 0.25 seconds" in message
 
 
-@pytest.mark.slow
 def test_an_unresolvable_host_is_reported_as_such(command: Run) -> None:
     assert "does not resolve" in error_line(command("get", "k", "--address", "nowhere.invalid:7401"), 4)
     done = command("status", "--address", "nowhere.invalid:7401")
@@ -346,7 +322,6 @@ def test_an_unresolvable_host_is_reported_as_such(command: Run) -> None:
     assert "cannot connect to" not in done.stdout
 
 
-@pytest.mark.slow
 def test_status_by_address_discovers_the_cluster_and_prints_an_address_once(shared_cluster: Any, command: Run) -> None:
     done = command("status", "--address", shared_cluster.addresses[0], "--json")
     stats = json.loads(done.stdout)
@@ -363,7 +338,6 @@ def test_status_by_address_discovers_the_cluster_and_prints_an_address_once(shar
 @pytest.mark.parametrize(
     ("arguments", "first"), [(("status", "--watch", "--wait", "60"), "all is well"), (("watch", "k", "--json"), "null")]
 )
-@pytest.mark.slow
 def test_a_watch_exits_cleanly_on_ctrl_c(shared_cluster: Any, arguments: tuple[str, ...], first: str) -> None:
     watch = shared_cluster.start(*arguments)
     assert watch.stdout.readline().startswith(first)
@@ -392,7 +366,6 @@ def http_server() -> Iterator[str]:
         listener.shutdown(socket.SHUT_RDWR)
 
 
-@pytest.mark.slow
 def test_a_server_that_is_not_kvnode_is_reported_as_such(http_server: str, command: Run) -> None:
     assert http_server in error_line(command("put", "k", "v", "--address", http_server), 4)
     done = command("status", "--address", http_server, "--json")
@@ -401,7 +374,6 @@ def test_a_server_that_is_not_kvnode_is_reported_as_such(http_server: str, comma
     assert "not a kvnode" in stats["error"]
 
 
-@pytest.mark.slow
 def test_a_cluster_with_a_different_name_is_rejected(shared_cluster: Any, command: Run, tmp_path: Path) -> None:
     other = tmp_path / "cluster.toml"
     text = (shared_cluster.directory / "cluster.toml").read_text()
@@ -415,7 +387,6 @@ def test_a_cluster_with_a_different_name_is_rejected(shared_cluster: Any, comman
 # -- killed, paused and restarted nodes
 
 
-@pytest.mark.slow
 def test_status_distinguishes_serving_paused_and_dead_nodes(cluster: Any) -> None:
     assert cluster.kvnode("status").returncode == 0
     cluster.kvnode("kill", "n1")
@@ -436,7 +407,6 @@ def test_status_distinguishes_serving_paused_and_dead_nodes(cluster: Any) -> Non
     assert cluster.kvnode("status").returncode == 0
 
 
-@pytest.mark.slow
 def test_a_strong_write_without_a_majority_exits_with_code_4(cluster: Any) -> None:
     cluster.kvnode("kill", "n2")
     cluster.kvnode("kill", "n3")
@@ -448,7 +418,6 @@ def test_a_strong_write_without_a_majority_exits_with_code_4(cluster: Any) -> No
     assert "a complete scan" in done.stderr
 
 
-@pytest.mark.slow
 def test_an_unacknowledged_strong_write_exits_with_code_5(new_cluster: Any) -> None:
     """n1 is the key's primary and has a cached promise, so it sends the Accept while the connections are open."""
     with new_cluster("silent", heartbeat_s=20.0, link_silence_s=60.0) as cluster:
@@ -462,7 +431,6 @@ def test_an_unacknowledged_strong_write_exits_with_code_5(new_cluster: Any) -> N
         assert "may or may not" in error_line(done, 5)
 
 
-@pytest.mark.slow
 def test_killed_nodes_cannot_be_killed_again_and_restart_with_their_data(cluster: Any) -> None:
     """R65: all nodes are killed right after a write."""
     names = ("n1", "n2", "n3")
@@ -498,7 +466,6 @@ def start(*arguments: str) -> Any:
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
-@pytest.mark.slow
 def test_up_prints_its_nodes_and_drains_them_on_sigterm(tmp_path: Path) -> None:
     up = start("up", "--no-gateway", "--config", str(small_config(tmp_path)))
     assert up.stdout.readline().split() == ["node", "state", "address", "pid"]
@@ -509,7 +476,6 @@ def test_up_prints_its_nodes_and_drains_them_on_sigterm(tmp_path: Path) -> None:
     assert out.endswith("stopped\n")
 
 
-@pytest.mark.slow
 def test_up_detaches_and_down_stops_it(tmp_path: Path, command: Run) -> None:
     config = str(small_config(tmp_path))
     assert command("up", "--no-gateway", "--config", config, "--detach").returncode == 0
@@ -522,7 +488,6 @@ def test_up_detaches_and_down_stops_it(tmp_path: Path, command: Run) -> None:
 
 
 @pytest.mark.parametrize("detach", [(), ("--detach",)])
-@pytest.mark.slow
 def test_up_reports_a_port_in_use(tmp_path: Path, command: Run, detach: tuple[str, ...]) -> None:
     config = small_config(tmp_path)
     port = int(config.read_text().partition("port = ")[2].split()[0])
@@ -532,7 +497,6 @@ def test_up_reports_a_port_in_use(tmp_path: Path, command: Run, detach: tuple[st
     assert not (tmp_path / "data").exists()
 
 
-@pytest.mark.slow
 def test_node_and_up_exit_with_the_same_code_for_a_port_in_use(tmp_path: Path, command: Run) -> None:
     config = small_config(tmp_path)
     port = int(config.read_text().partition("port = ")[2].split()[0])
@@ -549,7 +513,6 @@ def power_cut(identity: Path) -> None:
     identity.write_text(json.dumps(stats))
 
 
-@pytest.mark.slow
 def test_possible_data_loss_blocks_startup_until_accepted_and_is_then_logged(tmp_path: Path, command: Run) -> None:
     """R48: `up` passes the flag on for one start only, and the node logs what may be lost."""
     path = small_config(tmp_path)
@@ -579,7 +542,6 @@ def test_possible_data_loss_blocks_startup_until_accepted_and_is_then_logged(tmp
     assert running.returncode == 0
 
 
-@pytest.mark.slow
 def test_a_partly_started_cluster_prints_how_to_stop_it(tmp_path: Path, command: Run) -> None:
     config = str(small_config(tmp_path))
     (tmp_path / "data").mkdir()
@@ -593,7 +555,6 @@ def test_a_partly_started_cluster_prints_how_to_stop_it(tmp_path: Path, command:
         command("down", "--config", config)
 
 
-@pytest.mark.slow
 def test_an_unwritable_data_directory_is_reported(tmp_path: Path, command: Run) -> None:
     (tmp_path / "file").write_text("not a directory")
     config = str(small_config(tmp_path))
@@ -602,7 +563,6 @@ def test_an_unwritable_data_directory_is_reported(tmp_path: Path, command: Run) 
     assert str(directory) in error_line(done, 1)
 
 
-@pytest.mark.slow
 def test_up_with_more_nodes_than_the_file_adds_them(tmp_path: Path, command: Run) -> None:
     config = str(small_config(tmp_path))
     try:
@@ -615,7 +575,6 @@ def test_up_with_more_nodes_than_the_file_adds_them(tmp_path: Path, command: Run
     assert "has 2 nodes, not 1: start it without --nodes, then resize it with `kvnode join NODE`" in error_line(done, 1)
 
 
-@pytest.mark.slow
 def test_an_invalid_configuration_is_rejected_with_a_suggestion(tmp_path: Path, command: Run) -> None:
     config = small_config(tmp_path)
     config.write_text(config.read_text().replace("replicas", "replcas"))
@@ -624,7 +583,6 @@ def test_an_invalid_configuration_is_rejected_with_a_suggestion(tmp_path: Path, 
     assert 'did you mean "replicas"?' in fatal_message(command("node", "n1", "--config", str(config)), 2)
 
 
-@pytest.mark.slow
 def test_a_node_that_is_not_in_the_cluster_file_is_rejected(tmp_path: Path, command: Run) -> None:
     assert "n1" in fatal_message(command("node", "n7", "--config", str(small_config(tmp_path))), 2)
 
@@ -633,7 +591,6 @@ def test_a_node_that_is_not_in_the_cluster_file_is_rejected(tmp_path: Path, comm
     ("loaded", "needless"),
     [("kvnode.tools.cli, kvnode.server.process.process", "rich"), ("kvnode.tools.cli", "crc32c")],
 )
-@pytest.mark.slow
 def test_a_process_does_not_import_modules_that_only_other_commands_need(loaded: str, needless: str) -> None:
     code = f"import sys, {loaded}; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

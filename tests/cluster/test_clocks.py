@@ -15,6 +15,8 @@ from kvclient.errors import KvError
 from kvnode.server.process.process import FAULTS_VARIABLE
 from kvnode.util import files
 
+pytestmark = pytest.mark.slow
+
 
 class Clocks:
     """A cluster whose clock offsets can be set before and after it starts."""
@@ -84,7 +86,6 @@ async def put_both(kv: kvclient.Kv, value: str) -> None:
                     await asyncio.sleep(0.1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("clocks", [7_200_000], indirect=True)
 async def test_writes_succeed_after_clocks_are_corrected_and_after_restarts(clocks: Clocks) -> None:
     """R4: values written while the clocks were ahead can also be overwritten."""
@@ -98,7 +99,6 @@ async def test_writes_succeed_after_clocks_are_corrected_and_after_restarts(cloc
         assert [item.value for key in ("strong", "eventual") if (item := await kv.get(key))] == ["restarted"] * 2
 
 
-@pytest.mark.slow
 async def test_strong_writes_continue_with_one_clock_minutes_ahead_and_after_restart(clocks: Clocks) -> None:
     """R4: at most the requests to the affected node are rejected, and only briefly."""
     async with kvclient.connect(clocks.cluster.addresses) as kv:
@@ -110,7 +110,6 @@ async def test_strong_writes_continue_with_one_clock_minutes_ahead_and_after_res
         assert (await put_for(kv, 1, more_than=10))[0] > 10
 
 
-@pytest.mark.slow
 async def test_strong_writes_continue_after_two_clocks_jump_ahead_in_sequence(clocks: Clocks) -> None:
     """Each node continues from its time before the jump, so it issues no promises or timestamps in the future."""
     async with kvclient.connect(clocks.cluster.addresses) as kv:

@@ -9,8 +9,9 @@ import pytest
 
 import kvclient.sync
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_a_forked_worker_connects_while_the_only_given_address_is_down(new_cluster: Any) -> None:
     with new_cluster("forked") as cluster, kvclient.sync.connect(cluster.addresses[0]) as kv:
         kv.put("motto", "onward", consistency="strong")

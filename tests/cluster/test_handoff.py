@@ -12,6 +12,8 @@ import pytest
 
 import kvclient
 
+pytestmark = pytest.mark.slow
+
 KEYS = 150
 TIMEOUT_S = 60.0
 
@@ -41,7 +43,6 @@ async def check_n3_alone(cluster: Any, expected: dict[str, Any]) -> None:
             assert item.value == value
 
 
-@pytest.mark.slow
 async def test_a_restarted_node_receives_the_writes_it_missed(cluster: Any) -> None:
     control = cluster.control
     await asyncio.to_thread(control, "kill", "n3")
@@ -64,7 +65,6 @@ async def test_a_restarted_node_receives_the_writes_it_missed(cluster: Any) -> N
     await check_n3_alone(cluster, {f"key{number}": f"new{number}" for number in range(KEYS)})
 
 
-@pytest.mark.slow
 async def test_writes_lost_in_a_paused_nodes_socket_are_delivered_as_hints(cluster: Any) -> None:
     """The node is paused under load, suspected and then killed, which discards the data in its socket buffers."""
     written: dict[str, int] = {}

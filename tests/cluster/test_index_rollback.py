@@ -11,6 +11,8 @@ import sys
 import pytest
 from unit.server.storage.test_name_index import built, by_name, fill, opened, scanned
 
+pytestmark = pytest.mark.slow
+
 ROLLED_BACK = """
 import asyncio, os, pathlib, sys
 from kvnode.config import Limits
@@ -30,7 +32,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["stopped", "crashed"])
 async def test_the_index_is_built_again_after_a_rollback(tmp_path, install_release, ending):
     (tmp_path / "stopped").mkdir()

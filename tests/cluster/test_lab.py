@@ -13,6 +13,8 @@ from processes import PROGRAM
 from kvnode.local import statefile
 from kvnode.tools.lab import experiments
 
+pytestmark = pytest.mark.slow
+
 LAB = (sys.executable, "-c", PROGRAM, "lab")
 
 
@@ -21,9 +23,7 @@ def lab(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*LAB, *arguments], env=environment, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", experiments.find())
-@pytest.mark.slow
 def test_experiment_claims_hold(name: str, tmp_path: Path) -> None:
     done = lab(name, "--no-input", "--report", str(tmp_path / "report.html"))
     assert done.returncode == 0, done.stdout + done.stderr
@@ -36,14 +36,12 @@ def test_experiment_claims_hold(name: str, tmp_path: Path) -> None:
     assert "\x1b" not in done.stdout
 
 
-@pytest.mark.slow
 def test_every_experiment_is_listed_and_documented() -> None:
     listed, page = lab().stdout, (Path(__file__).parents[2] / "docs/tutorial/lab.md").read_text("utf-8")
     assert [name for name in experiments.find() if name not in listed or f"`{name}`" not in page] == []
     assert {name for *_, name in experiments.PATTERNS} <= set(experiments.find())
 
 
-@pytest.mark.slow
 def test_misspelled_experiment_name_gets_a_suggestion() -> None:
     done = lab("stale_read")
     assert done.returncode == 2
@@ -51,7 +49,6 @@ def test_misspelled_experiment_name_gets_a_suggestion() -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
-@pytest.mark.slow
 def test_interrupted_interactive_run_leaves_no_processes_or_files(number: int, tmp_path: Path) -> None:
     ours, theirs = pty.openpty()
     with (

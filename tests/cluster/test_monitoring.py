@@ -26,6 +26,8 @@ from kvnode.local import statefile
 from kvnode.server.monitoring.routes import FRESH_S
 from kvnode.server.security.authentication import hash_token
 
+pytestmark = pytest.mark.slow
+
 ALERTS = ROOT / "scripts/deploy/alerts.yaml"
 RULES = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
 GUIDE = ROOT / "docs/how-to/monitor.md"
@@ -90,7 +92,6 @@ def samples(shared_cluster: RealCluster) -> list[Sample]:
     return until(lambda: scraped_if_healthy(shared_cluster))
 
 
-@pytest.mark.slow
 def test_metrics_count_each_request_once(tmp_path: Path) -> None:
     """The cluster has one node, because a request that is hedged on another node counts on both (R104)."""
     with run_cluster(tmp_path / "cluster", nodes=1) as cluster:
@@ -102,7 +103,6 @@ def test_metrics_count_each_request_once(tmp_path: Path) -> None:
     assert total(found, "store_requests_total", store="default") == 21
 
 
-@pytest.mark.slow
 def test_metrics_count_rounds_and_agree_with_status(shared_cluster: RealCluster, samples: list[Sample]) -> None:
     # Only the coordinator counts each of the 20 puts, but a put that the client sends again may count twice.
     assert 20 <= total(samples, "requests_total", kind="strong put", outcome="ok") < 40
@@ -112,7 +112,6 @@ def test_metrics_count_rounds_and_agree_with_status(shared_cluster: RealCluster,
     assert sum(sum(node["ops"].values()) for node in nodes) == total(samples, "requests_total")
 
 
-@pytest.mark.slow
 def test_usage_lists_the_stores_and_the_largest_keys_of_one(shared_cluster: RealCluster, samples: list[Sample]) -> None:
     with kvclient.sync.connect(shared_cluster.addresses) as kv:
         for key, size in (("page:a", 3000), ("page:b", 1000), ("user:a", 10)):
@@ -196,7 +195,6 @@ def test_metrics_reject_dns_rebinding(shared_cluster: RealCluster, host: str, st
     assert get(urls(shared_cluster)[0], host=host).status_code == status
 
 
-@pytest.mark.slow
 def test_node_without_quorum_is_live_but_not_ready(cluster: RealCluster) -> None:
     before = urls(cluster)
     ready, live = (before[0].replace("metrics", path) for path in ("readyz", "livez"))
@@ -222,7 +220,6 @@ def test_node_without_quorum_is_live_but_not_ready(cluster: RealCluster) -> None
     assert get(before[1]).status_code == 200
 
 
-@pytest.mark.slow
 def test_metrics_require_a_user_and_hot_keys_require_read_access(tmp_path: Path) -> None:
     users = {
         "admin": UserConfig(may=(Rule("admin"),)),

@@ -15,6 +15,8 @@ from kvnode.local import statefile
 from kvnode.local.statefile import LocalError
 from kvnode.tools.admin import probe
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def proxied(new_cluster: Callable[..., Any]) -> Iterator[Any]:
@@ -41,7 +43,6 @@ async def strong(cluster: Any) -> AsyncIterator[kvclient.Kv]:
         yield kv
 
 
-@pytest.mark.slow
 async def test_the_majority_serves_during_a_partition_and_the_minority_catches_up(proxied: Any) -> None:
     """The side with two of three replicas serves, and the other never returns stale data."""
     async with strong(proxied) as kv:
@@ -66,7 +67,6 @@ async def test_the_majority_serves_during_a_partition_and_the_minority_catches_u
         assert (await kv.get("k")).value == "during"  # type: ignore[union-attr]
 
 
-@pytest.mark.slow
 async def test_a_distant_zone_does_not_erase_an_earlier_quorum_put(proxied: Any) -> None:
     """R212. The put returns before it has reached n1, which holds a cached promise."""
     slow = {"links": [["n2", "n1"], ["n3", "n1"]], "delay_ms": 30, "jitter_ms": 0, "bytes_per_s": 0}
@@ -93,7 +93,6 @@ async def test_a_distant_zone_does_not_erase_an_earlier_quorum_put(proxied: Any)
             assert (await near.get(key, consistency="strong")).value == 100
 
 
-@pytest.mark.slow
 async def test_a_bridge_partition_keeps_serving(proxied: Any) -> None:
     """No stable leader is needed: n2 reaches a quorum with either side."""
     await asyncio.to_thread(proxied.kvnode, "partition", "n1,n2/n2,n3")
@@ -105,7 +104,6 @@ async def test_a_bridge_partition_keeps_serving(proxied: Any) -> None:
             assert (await kv.get(f"k{number}")).value == number  # type: ignore[union-attr]
 
 
-@pytest.mark.slow
 async def test_a_one_way_cut_is_detected_by_both_sides(proxied: Any) -> None:
     await asyncio.to_thread(proxied.kvnode, "partition", "--one-way", "n1")
     await wait_for_peers(proxied, "n1", n2="down", n3="down")
@@ -114,7 +112,6 @@ async def test_a_one_way_cut_is_detected_by_both_sides(proxied: Any) -> None:
         await kv.put("k", 1)
 
 
-@pytest.mark.slow
 async def test_under_connection_resets_each_update_applies_once_or_fails_as_not_applied(proxied: Any) -> None:
     """R21-R23: no update is lost or duplicated, and every failure is definite."""
     links = [[one.id, other.id] for one in proxied.config.nodes for other in proxied.config.nodes if one is not other]
@@ -130,7 +127,6 @@ async def test_under_connection_resets_each_update_applies_once_or_fails_as_not_
         assert (counted.value if counted else 0) == 50 - len(refused)
 
 
-@pytest.mark.slow
 async def test_an_isolated_node_rejects_strong_reads_but_serves_eventual_requests(proxied: Any) -> None:
     await asyncio.to_thread(proxied.kvnode, "partition", "n1/n2/n3")
     # A later report of the lost quorum could make the client switch nodes between its put and its get.
@@ -146,14 +142,12 @@ async def test_an_isolated_node_rejects_strong_reads_but_serves_eventual_request
         assert (await kv.get("k", consistency="eventual", r=1)) is not None
 
 
-@pytest.mark.slow
 async def test_a_partition_persists_across_a_node_restart(proxied: Any) -> None:
     await asyncio.to_thread(proxied.kvnode, "partition", "n3")
     await asyncio.to_thread(proxied.control, "restart", "n1")
     await wait_for_peers(proxied, "n1", n2="up", n3="down")
 
 
-@pytest.mark.slow
 def test_an_invalid_partition_is_rejected(proxied: Any) -> None:
     unknown = proxied.kvnode("partition", "n1/n9")
     assert unknown.returncode == 2
@@ -163,7 +157,6 @@ def test_an_invalid_partition_is_rejected(proxied: Any) -> None:
         statefile.send_request(proxied.directory, 10, do="slow", links=[])
 
 
-@pytest.mark.slow
 def test_without_proxies_the_network_cannot_be_cut(shared_cluster: Any) -> None:
     message = shared_cluster.kvnode("partition", "n1")
     assert message.returncode == 1

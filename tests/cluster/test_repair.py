@@ -10,6 +10,8 @@ import pytest
 
 import kvclient
 
+pytestmark = pytest.mark.slow
+
 KEYS = 40
 
 
@@ -40,7 +42,6 @@ def _repaired(cluster: Any) -> dict[str, Any]:
     return stats
 
 
-@pytest.mark.slow
 def test_repair_updates_a_node_that_was_down(cluster: Any) -> None:
     asyncio.run(_write(cluster, "old"))
     cluster.control("kill", "n3")
@@ -63,7 +64,6 @@ def test_repair_updates_a_node_that_was_down(cluster: Any) -> None:
     assert len({node["anti_entropy"]["roots"]["3"] for node in status["nodes"]}) == 1
 
 
-@pytest.mark.slow
 def test_repair_reports_the_nodes_it_could_not_compare(cluster: Any) -> None:
     cluster.control("kill", "n2")
     done = cluster.kvnode("repair")
@@ -75,7 +75,6 @@ def test_repair_reports_the_nodes_it_could_not_compare(cluster: Any) -> None:
 
 
 @pytest.mark.parametrize(("store", "message"), [("x" * 129, "1 to 128 bytes"), (b"\xff", "not valid Unicode")])
-@pytest.mark.slow
 def test_an_invalid_store_name_is_rejected(shared_cluster: Any, store: str | bytes, message: str) -> None:
     done = shared_cluster.kvnode("repair", "--store", store)
     assert (done.returncode, done.stdout) == (2, "")

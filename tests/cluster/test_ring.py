@@ -21,6 +21,8 @@ from kvnode.local.replication import Replication
 from kvnode.server import messages as m
 from kvnode.tools.admin import probe, target
 
+pytestmark = pytest.mark.slow
+
 KEYS = 40
 
 
@@ -65,7 +67,6 @@ def send_change(cluster: Any, *change: Any) -> Any:
         ("abort", "no membership change is in progress"),
     ],
 )
-@pytest.mark.slow
 def test_an_invalid_membership_change_is_rejected_and_changes_nothing(
     shared_cluster: Any, command: str, message: str
 ) -> None:
@@ -84,7 +85,6 @@ def test_an_invalid_membership_change_is_rejected_and_changes_nothing(
         ("join a/b", 'kvnode: [[nodes]] id = "a/b" is not a valid name'),
     ],
 )
-@pytest.mark.slow
 def test_an_invalid_node_name_starts_no_process(shared_cluster: Any, command: str, message: str) -> None:
     before = [node.id for node in statefile.running(shared_cluster.directory).nodes]
     done = shared_cluster.kvnode(*command.split())
@@ -92,7 +92,6 @@ def test_an_invalid_node_name_starts_no_process(shared_cluster: Any, command: st
     assert [node.id for node in statefile.running(shared_cluster.directory).nodes] == before
 
 
-@pytest.mark.slow
 def test_a_node_waiting_to_join_can_be_killed(shared_cluster: Any) -> None:
     statefile.send_request(shared_cluster.directory, 60, do="start", node="n9", like="")
     done = shared_cluster.kvnode("kill", "n9")
@@ -100,7 +99,6 @@ def test_a_node_waiting_to_join_can_be_killed(shared_cluster: Any) -> None:
     assert not any(node.id == "n9" for node in statefile.running(shared_cluster.directory).nodes)
 
 
-@pytest.mark.slow
 def test_a_node_that_lost_its_disk_is_rebuilt_from_the_others(filled: Any) -> None:
     filled.kvnode("kill", "n3")
     shutil.rmtree(filled.directory / "n3")
@@ -116,7 +114,6 @@ def test_a_node_that_lost_its_disk_is_rebuilt_from_the_others(filled: Any) -> No
     assert [filled.kvnode("get", f"key/{number}", "--at", "n3").stdout for number in (0, 1)] == ["0\n", "1\n"]
 
 
-@pytest.mark.slow
 def test_a_change_without_a_majority_is_rejected(filled: Any) -> None:
     """R39: a ring is decided by a majority."""
     for name in ("n2", "n3"):
@@ -128,7 +125,6 @@ def test_a_change_without_a_majority_is_rejected(filled: Any) -> None:
     assert filled.kvnode("replace", "n2", "n4").returncode == 0
 
 
-@pytest.mark.slow
 def test_a_cluster_grows_shrinks_and_restarts_with_its_current_members(filled: Any) -> None:
     done = filled.kvnode("join", "n4", "--dry-run")
     assert (done.returncode, names(filled)) == (0, ["n1", "n2", "n3"])
@@ -152,7 +148,6 @@ def test_a_cluster_grows_shrinks_and_restarts_with_its_current_members(filled: A
     assert filled.kvnode("status").returncode == 0
 
 
-@pytest.mark.slow
 def test_a_join_blocked_by_an_unresponsive_node_can_be_aborted_and_retried(filled: Any) -> None:
     """R43: aborting does not depend on the joining node."""
     statefile.send_request(filled.directory, 60, do="start", node="n4", like="")
@@ -178,7 +173,6 @@ def test_a_join_blocked_by_an_unresponsive_node_can_be_aborted_and_retried(fille
     assert filled.kvnode("status").returncode == 0
 
 
-@pytest.mark.slow
 async def test_a_client_follows_membership_changes_without_errors(filled: Any) -> None:
     """R39: membership changes are invisible to applications."""
     has_ended = asyncio.Event()
@@ -222,7 +216,6 @@ async def test_a_client_follows_membership_changes_without_errors(filled: Any) -
                 await asyncio.sleep(0.1)
 
 
-@pytest.mark.slow
 def test_a_node_that_changes_its_address_is_found_at_the_new_one(filled: Any) -> None:
     """R44: a node's address is not part of its identity."""
     file = filled.directory / "cluster.toml"
@@ -234,7 +227,6 @@ def test_a_node_that_changes_its_address_is_found_at_the_new_one(filled: Any) ->
     assert filled.kvnode("status").returncode == 0
 
 
-@pytest.mark.slow
 def test_apply_updates_the_ring_from_an_edited_cluster_file(filled: Any, tmp_path: Path) -> None:
     """Reduce the replica count to two and raise it again. The fixture checks that no key is lost."""
     file, config = tmp_path / "cluster.toml", filled.config
@@ -264,7 +256,6 @@ def test_apply_updates_the_ring_from_an_edited_cluster_file(filled: Any, tmp_pat
     assert (done.returncode, names(filled)) == (0, ["n1", "n2", "n3", "n4", "n5"]), done.stderr
 
 
-@pytest.mark.slow
 def test_only_apply_changes_n_w_and_r_together_and_it_does_what_the_plan_shows(tmp_path: Path) -> None:
     two = Replication(2, 2, 2).applied_to(plan.on_free_ports(configuration.local(2, tmp_path / "data")))
     file, saved = tmp_path / "cluster.toml", two.data_dir / "cluster.toml"

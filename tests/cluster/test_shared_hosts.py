@@ -15,10 +15,11 @@ import kvclient.sync
 from kvnode import config as configuration
 from kvnode.local import daemon, plan
 
+pytestmark = pytest.mark.slow
+
 KEYS = {f"k{number}": number for number in range(200)}
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems have only one loopback address")
 def test_an_old_client_reads_every_key_and_an_old_node_refuses_the_directory(tmp_path, install_release):
     config = plan.on_free_ports(configuration.local(4, tmp_path / "data"))

@@ -10,8 +10,9 @@ import pytest
 
 import kvclient
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 async def test_a_deleted_prefix_is_restored_from_a_snapshot_with_one_node_dead(cluster: Any, tmp_path: Path) -> None:
     file = str(tmp_path / "backup.gz")
     async with kvclient.connect(cluster.addresses, consistency="strong", timeout=30) as kv:

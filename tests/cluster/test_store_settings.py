@@ -18,8 +18,9 @@ from kvnode import config as configuration
 from kvnode.config import StoreConfig
 from kvnode.local import daemon, plan
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_a_file_is_planned_applied_and_served_and_locks_out_release_0_3(tmp_path, install_release):
     config = replace(plan.on_free_ports(configuration.local(2, tmp_path / "data")), partitions=8)
     added = [StoreConfig("likes", 2, type="counter"), StoreConfig("fast", 1, durability="os", ttl_s=60)]
@@ -44,7 +45,6 @@ def test_a_file_is_planned_applied_and_served_and_locks_out_release_0_3(tmp_path
     assert "has format 6" in old("node", "n1").stderr
 
 
-@pytest.mark.slow
 def test_a_restore_declares_the_stores_that_the_target_lacks_and_changes_no_other(tmp_path):
     """R90."""
     file = str(tmp_path / "backup.gz")
@@ -118,7 +118,6 @@ with kvclient.sync.connect(sys.argv[1:], consistency="strong", timeout=60) as kv
 """
 
 
-@pytest.mark.slow
 def test_a_client_of_release_0_4_works_in_a_store_with_hash_tags(tmp_path, install_release):
     """R165. Each key has one replica on two nodes, so the old client often picks the node that lacks it."""
     config = replace(plan.on_free_ports(configuration.local(2, tmp_path / "data")), partitions=8)
@@ -134,7 +133,6 @@ def test_a_client_of_release_0_4_works_in_a_store_with_hash_tags(tmp_path, insta
         assert [item.value for item in blog.scan("{bob}")] == [3]
 
 
-@pytest.mark.slow
 def test_transact_warns_if_its_store_evicts(tmp_path):
     config = replace(plan.on_free_ports(configuration.local(1, tmp_path / "data")), partitions=8)
     config = replace(
@@ -147,7 +145,6 @@ def test_transact_warns_if_its_store_evicts(tmp_path):
     assert "warning: store 'cache' evicted 1 key" in second.stderr
 
 
-@pytest.mark.slow
 def test_reload_and_up_warn_of_a_budget_that_a_store_already_exceeds(tmp_path):
     config = replace(plan.on_free_ports(configuration.local(1, tmp_path / "data")), partitions=8)
     edited = replace(config, stores={**config.stores, "cache": StoreConfig("cache", 1, bytes_max=100)})

@@ -27,6 +27,8 @@ from kvnode.server.storage.offline import read_stopped
 from scripts.harness.checkers.guarantees import first_violation
 from scripts.harness.checkers.rules import CLOCK_ERROR_S, Setup
 
+pytestmark = pytest.mark.slow
+
 BEFORE = "0.6.0"
 NAMES = ("n1", "n2", "n3")
 
@@ -39,7 +41,6 @@ def write_cluster_file(path: Path) -> None:
     path.write_text("".join(['[cluster]\nname = "c"\n', *nodes, '[stores.counters]\ntype = "counter"\n']))
 
 
-@pytest.mark.slow
 @pytest.mark.remedy("run different versions")
 def test_a_cluster_is_upgraded_and_rolled_back_under_load(
     tmp_path: Path, install_release: Callable[[str], Path]
@@ -91,7 +92,6 @@ def test_a_cluster_is_upgraded_and_rolled_back_under_load(
         assert first_violation(calls, Setup(clock_error_s=CLOCK_ERROR_S)) is None
 
 
-@pytest.mark.slow
 def test_a_node_of_either_release_is_rebuilt_by_nodes_of_the_other(
     tmp_path: Path, install_release: Callable[[str], Path]
 ) -> None:
@@ -141,7 +141,6 @@ def test_a_node_of_either_release_is_rebuilt_by_nodes_of_the_other(
         assert all(stop_and_list(name) >= values.keys() for name in NAMES)
 
 
-@pytest.mark.slow
 def test_a_local_cluster_is_controlled_and_stopped_after_its_release_was_replaced(
     tmp_path: Path, install_release: Callable[[str], Path]
 ) -> None:

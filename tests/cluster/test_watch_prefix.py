@@ -10,8 +10,9 @@ from processes import RealCluster
 
 import kvclient.sync
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_the_command_and_the_blocking_client_report_keys_a_marker_and_changes(shared_cluster: RealCluster) -> None:
     with kvclient.sync.connect(shared_cluster.addresses, consistency="strong") as kv:
         item = kv.put("watched/a", 1)

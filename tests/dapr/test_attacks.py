@@ -31,13 +31,12 @@ WRONG_TTL = (500, "ERR_STATE_SAVE")
 NO_OPERATION = (400, "ERR_NOT_SUPPORTED_STATE_OPERATION")
 NO_TRANSACTION = (500, "ERR_STATE_TRANSACTION")
 
-pytestmark = pytest.mark.usefixtures("no_logged_errors")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_logged_errors")]
 
 
 # -- paths
 
 
-@pytest.mark.sampled(7)
 @pytest.mark.parametrize(
     ("path", "expected"),
     [
@@ -265,7 +264,6 @@ WRONG_BULK_GETS = [
 ]  # fmt: skip
 
 
-@pytest.mark.sampled(20)
 @pytest.mark.parametrize(("path", "body", "expected"), [*WRONG_SAVES, *WRONG_TRANSACTIONS, *WRONG_BULK_GETS])
 def test_an_invalid_body_is_rejected(
     gateway: Gateway, key: str, path: str, body: bytes, expected: tuple[int, str]

@@ -24,7 +24,7 @@ from wire_http import (
     status_and_code,
 )  # fmt: skip
 
-pytestmark = pytest.mark.usefixtures("no_logged_errors")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_logged_errors")]
 
 
 def post(key: str, *lines: bytes, body: bytes | None = None, version: bytes = b"1.1") -> bytes:

@@ -16,6 +16,8 @@ from wire_http import STORE, connect, head
 
 from kvnode.dapr.settings import Bounds
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 
 
@@ -145,7 +147,6 @@ def test_announced_but_unsent_bytes_do_not_block_other_clients(new_gateway: Any,
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-@pytest.mark.slow
 def test_unread_responses_count_against_the_byte_limit(
     new_gateway: Any, key: str, certified: Any, has_tls: bool
 ) -> None:
@@ -165,7 +166,6 @@ def test_unread_responses_count_against_the_byte_limit(
             time.sleep(0.01)
 
 
-@pytest.mark.slow
 def test_an_unread_final_response_is_dropped_after_the_timeout(new_gateway: Any, key: str) -> None:
     """Closing a transport waits for its buffer to drain, so the gateway must abort the connection."""
     with (

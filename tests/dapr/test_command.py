@@ -10,6 +10,8 @@ from processes import kvnode
 
 from kvnode import config as configuration
 
+pytestmark = pytest.mark.slow
+
 USAGE, FAILED = 2, 1
 COMPONENT = "kind: Component\nmetadata: {name: orders}\nspec: {type: state.redis}\n"
 
@@ -36,7 +38,6 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
@@ -60,7 +61,6 @@ def test_an_invalid_option_is_a_usage_error(directory: Path, options: list[str],
 
 
 @pytest.mark.parametrize(("option", "other"), [("--http-port", "--grpc-port"), ("--grpc-port", "--http-port")])
-@pytest.mark.slow
 def test_a_port_in_use_exits_with_the_failure_code(directory: Path, option: str, other: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]

@@ -22,6 +22,8 @@ from kvnode.dapr.protos import components_pb2
 from kvnode.dapr.protos.components_pb2 import BulkSetRequest, DeleteRequest, GetRequest, SetRequest, StateOptions
 from kvnode.dapr.settings import ComponentSettings
 
+pytestmark = pytest.mark.slow
+
 SERVICE = "dapr.proto.components.v1.StateStore"
 FIRST_WRITE = StateOptions(concurrency=StateOptions.CONCURRENCY_FIRST_WRITE)
 

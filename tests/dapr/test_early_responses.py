@@ -10,6 +10,8 @@ import pytest
 
 from kvnode.dapr.settings import Bounds
 
+pytestmark = pytest.mark.slow
+
 BODY_BYTES = 1 << 20
 HEAD = b"POST /v1.0/state/statestore HTTP/1.1\r\nhost: localhost\r\ncontent-length: %d\r\n" % BODY_BYTES
 CHUNKED = b"POST /v1.0/state/statestore HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n"
@@ -30,7 +32,6 @@ def send_body_after_response(client, start):
     return response
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("changes", "header", "status", "text"),
     [

@@ -18,6 +18,8 @@ from processes import RealCluster, kvnode
 
 from kvnode.local import plan, statefile
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 PACKAGES_VARIABLE = "KVNODE_NODE_PACKAGES"
 """Names a directory whose node_modules contains @dapr/dapr. If it is unset, the tests try to install that with npm."""
@@ -46,13 +48,11 @@ def need(*programs: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["requests", "httpx", "dapr_sdk"])
-@pytest.mark.slow
 def test_the_python_examples_run(gateway: Gateway, name: str) -> None:
     output = run(gateway, sys.executable, str(EXAMPLES / f"state_with_{name}.py"))
     assert "4 writers added 5 each" in output
 
 
-@pytest.mark.slow
 def test_one_command_starts_a_cluster_for_the_stateful_service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     config = plan.on_free_ports(plan.default(3))
@@ -113,7 +113,6 @@ def node_packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-@pytest.mark.slow
 def test_the_javascript_sdk_example_runs_over_http_and_grpc(
     gateway: Gateway, node_packages: Path, tmp_path: Path
 ) -> None:
@@ -131,7 +130,6 @@ def test_every_gateway_example_has_a_test() -> None:
     assert names == run_here | {"state_with_curl.sh", "state_with_fetch.mjs", "state_with_dapr_sdk.mjs"}
 
 
-@pytest.mark.slow
 def test_the_javascript_sdk_locks_and_follows_configuration(
     gateway: Gateway, node_packages: Path, tmp_path: Path
 ) -> None:
@@ -142,7 +140,6 @@ def test_the_javascript_sdk_locks_and_follows_configuration(
         assert line in output
 
 
-@pytest.mark.slow
 def test_the_javascript_sdk_keeps_a_lock_when_its_gateway_dies_and_a_subscription_when_a_node_dies(
     cluster: RealCluster, node_packages: Path, tmp_path: Path
 ) -> None:

@@ -29,7 +29,7 @@ OPERATIONS = {
 }
 CHECKS = [status_code_conformance, content_type_conformance, response_schema_conformance]
 
-pytestmark = pytest.mark.usefixtures("no_logged_errors")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_logged_errors")]
 
 
 @pytest.fixture(scope="module")
@@ -39,7 +39,6 @@ def gateway(new_gateway: Any) -> Iterator[Gateway]:
         yield gateway
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", list(GenerationMode), ids=lambda mode: mode.value)
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_every_response_conforms_to_the_openapi_document(gateway: Gateway, name: str, mode: GenerationMode) -> None:

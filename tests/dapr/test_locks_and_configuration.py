@@ -29,6 +29,7 @@ from kvnode.dapr.state import StateStore
 from kvnode.server.security.authentication import hash_token
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.usefixtures("no_logged_errors"),
     pytest.mark.filterwarnings("ignore:The Distributed Lock API"),
 ]
@@ -76,7 +77,6 @@ def kv(real_cluster: RealCluster) -> Iterator[kvclient.sync.Kv]:
 # -- locks
 
 
-@pytest.mark.slow
 def test_http_grpc_and_python_share_a_lock_and_its_tokens(
     gateway: Gateway, http: Http, kv: kvclient.sync.Kv, key: str
 ) -> None:
@@ -97,7 +97,6 @@ def test_http_grpc_and_python_share_a_lock_and_its_tokens(
     assert unlock(http, key, store="strong") == 1
 
 
-@pytest.mark.slow
 def test_a_python_waiter_gets_a_lock_that_has_expired(http: Http, kv: kvclient.sync.Kv, key: str) -> None:
     token = int(lock(http, key, expiry=2).headers["fencing-token"])
     with kv.lock(f"lock||{key}", ttl=600, wait=WAIT_S) as lease:
@@ -195,7 +194,6 @@ def test_subscriptions_are_bounded_and_fail_at_shutdown(new_gateway: Any, monkey
 # -- permissions and failures
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("keys", [[], ["a"]])
 async def test_an_announced_subscription_continues_after_its_watch_has_failed(
     real_cluster: RealCluster, key: str, keys: list[str], monkeypatch: pytest.MonkeyPatch
@@ -231,7 +229,6 @@ async def test_an_announced_subscription_continues_after_its_watch_has_failed(
         await serving
 
 
-@pytest.mark.slow
 async def test_the_permissions_of_the_gateways_user_apply(tmp_path: Path) -> None:
     rules = (
         Rule("write", "default", "app||"),
@@ -255,7 +252,6 @@ async def test_the_permissions_of_the_gateways_user_apply(tmp_path: Path) -> Non
             assert [error.kind for error in await asyncio.gather(*calls, return_exceptions=True)] == [Kind.DENIED] * 6
 
 
-@pytest.mark.slow
 def test_locks_and_subscriptions_outlive_a_gateway_and_nodes(cluster: RealCluster) -> None:
     settings, changes = make_settings(cluster), queue.Queue[str]()
     with run_gateway_process(settings) as killed, sdk(killed) as client:

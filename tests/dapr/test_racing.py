@@ -19,6 +19,8 @@ import pytest
 from gateways import make_settings, run_gateway
 from processes import run_cluster
 
+pytestmark = pytest.mark.slow
+
 WRITERS = 6
 WINS = 25
 """Successful writes required in each phase: before the kill, while the node is down, and after its restart."""
@@ -115,7 +117,6 @@ class Race:
             time.sleep(0.02)
 
 
-@pytest.mark.slow
 def test_each_race_has_one_winner_while_a_node_is_killed_and_restarted(tmp_path: Path) -> None:
     race = Race()
     with run_cluster(tmp_path / "cluster") as cluster, ExitStack() as stack:

@@ -20,6 +20,8 @@ from kvnode.dapr.settings import Bounds
 from kvnode.dapr.tls import ServerCertificate
 from kvnode.server.security import certificates
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def tls_gateway(new_gateway: Any, certified: Config) -> Iterator[Gateway]:
@@ -75,7 +77,6 @@ def test_a_connection_beyond_the_limit_is_closed_before_its_handshake(new_gatewa
                 connect(gateway.dial())
 
 
-@pytest.mark.slow
 def test_a_stalled_handshake_is_closed(new_gateway: Any, certified: Config) -> None:
     with (
         new_gateway(tls=certified.gateway_pair, bounds=Bounds(request_timeout_s=0.1)) as tls_gateway,

@@ -14,7 +14,7 @@ from processes import RealCluster
 import kvclient.sync
 from kvnode.local.plan import free_ports
 
-pytestmark = [pytest.mark.extras, pytest.mark.slow]
+pytestmark = pytest.mark.extras
 
 
 class Json:

@@ -13,7 +13,7 @@ from processes import RealCluster
 
 import kvclient.sync
 
-pytestmark = [pytest.mark.extras, pytest.mark.slow]
+pytestmark = pytest.mark.extras
 
 
 @pytest.fixture

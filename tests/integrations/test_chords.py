@@ -18,7 +18,7 @@ from processes import RealCluster
 import kvclient.sync
 from kvclient import DeadlineExceeded, OutcomeUnknown, runtime
 
-pytestmark = [pytest.mark.extras, pytest.mark.slow]
+pytestmark = pytest.mark.extras
 
 
 class Workers:

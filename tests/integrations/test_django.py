@@ -14,7 +14,7 @@ from processes import ROOT, RealCluster
 
 import kvclient.sync
 
-pytestmark = [pytest.mark.extras, pytest.mark.slow]
+pytestmark = pytest.mark.extras
 
 PAGE = ROOT / "docs/how-to/use-django.md"
 

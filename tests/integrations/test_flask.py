@@ -12,7 +12,7 @@ from processes import RealCluster
 
 import kvclient.sync
 
-pytestmark = [pytest.mark.extras, pytest.mark.slow]
+pytestmark = pytest.mark.extras
 
 
 @pytest.mark.parametrize(("workers", "node"), [("sync", "n1"), ("gevent", "n2")])

@@ -9,7 +9,7 @@ import pytest
 from applications import require, url_of
 from processes import ROOT
 
-pytestmark = [pytest.mark.extras, pytest.mark.slow]
+pytestmark = pytest.mark.extras
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from processes import ROOT
 
 import kvclient
 
-pytestmark = [pytest.mark.extras, pytest.mark.slow]
+pytestmark = pytest.mark.extras
 DOCUMENT = bytes(range(250)) * 400
 
 

@@ -18,7 +18,7 @@ from processes import RealCluster
 import kvclient
 from kvnode.local.plan import free_ports
 
-pytestmark = [pytest.mark.extras, pytest.mark.slow]
+pytestmark = pytest.mark.extras
 
 STRATEGIES = ("fixed-window", "moving-window", "sliding-window-counter")
 

@@ -32,7 +32,7 @@ from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import django_entries, importer, redis_source
 from kvnode.tools.bulk.formats import ReadOptions
 
-pytestmark = [pytest.mark.extras, pytest.mark.slow]
+pytestmark = pytest.mark.extras
 
 PASSWORD = "hunter2/s3cret"
 LIMIT = 1 << 16

@@ -14,7 +14,7 @@ from kvnode.local.plan import free_ports
 from kvnode.tools.bulk import redis_source
 from kvnode.tools.bulk.formats import ReadOptions
 
-pytestmark = [pytest.mark.extras, pytest.mark.slow]
+pytestmark = pytest.mark.extras
 
 KEYS = {f"k{number}": 1 for number in range(2 * redis_source.PAGE_KEYS)}
 

@@ -15,7 +15,7 @@ import kvclient.sync
 from kvnode import config
 from kvnode.local import daemon, plan
 
-pytestmark = [pytest.mark.extras, pytest.mark.slow]
+pytestmark = pytest.mark.extras
 
 SHOP = ROOT / "docs/examples/django_shop"
 CUPS = 1_000_000

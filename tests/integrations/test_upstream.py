@@ -19,7 +19,7 @@ import pytest
 from applications import APPS, redis_server, require, unavailable, url_of
 from processes import ROOT, RealCluster
 
-pytestmark = [pytest.mark.extras, pytest.mark.slow]
+pytestmark = pytest.mark.extras
 
 RUNS_ALL = os.environ.get("KVNODE_UPSTREAM") == "all"
 CANVAS_SAMPLE = ("test_add_to_chord", "test_nested_chord_group_chain_group_tail", "test_error_propagates_from_chord2")

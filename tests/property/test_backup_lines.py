@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvclient import Item
 from kvclient.wire.values import NO_VERSION
 from kvnode.tools.bulk import jsonl
+
+pytestmark = pytest.mark.slow
 
 VALUES = st.recursive(
     st.none() | st.integers() | st.floats() | st.text(), lambda each: st.lists(each) | st.dictionaries(st.text(), each)

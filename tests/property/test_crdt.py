@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -59,6 +60,7 @@ def test_adding_an_operation_raises_the_version(states: list[bytes], data: st.Da
     assert bool(merge_overlay(one, b"\x03" + two)) == (both != one)
 
 
+@pytest.mark.slow
 @given(histories())
 def test_one_state_has_one_encoding(states: list[bytes]) -> None:
     for body in filter(None, states):

@@ -16,6 +16,8 @@ from kvnode.core.model.record import EMPTY_KEY_STATE, entry_make
 from kvnode.core.model.version import ballot_make, version_eventual, version_strong
 from kvnode.server import messages as m
 
+pytestmark = pytest.mark.slow
+
 KEYS = "abc"
 TIMES = st.integers(0, 4)
 """A time in the recent past, of which 1 is older than gc_grace. 0 means none."""

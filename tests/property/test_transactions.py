@@ -10,20 +10,19 @@ from property.transactions import Schedule, Violation
 from kvnode.core.model import dedup
 from scripts.harness.simulator.mutants import transactions
 
+pytestmark = pytest.mark.slow
+
 
 def run(seeds: range) -> None:
     for seed in seeds:
         Schedule(seed).run()
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize("first", range(0, 4000, 400))
-@pytest.mark.slow
 def test_transactions_are_atomic_and_their_outcomes_are_reported_correctly(first: int) -> None:
     run(range(first, first + 400))
 
 
-@pytest.mark.slow
 @pytest.mark.patches
 def test_transactions_are_atomic_when_dedup_tables_are_always_full(monkeypatch: pytest.MonkeyPatch) -> None:
     """R24: an operation whose outcome was evicted is not run again."""
@@ -50,7 +49,6 @@ def test_transactions_are_atomic_when_dedup_tables_are_always_full(monkeypatch: 
         transactions.check_only_key_is_not_locked,
     ],
 )
-@pytest.mark.slow
 def test_each_mutant_is_caught(mutant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     mutant(monkeypatch)
     with pytest.raises(Violation):

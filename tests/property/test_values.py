@@ -148,6 +148,7 @@ def test_an_etag_round_trips_and_needs_no_quoting(version: Version) -> None:
     assert etag.replace("-", "").replace("_", "").isalnum()
 
 
+@pytest.mark.slow
 @given(st.one_of(st.text(), st.binary(max_size=90).map(lambda raw: raw.decode("latin-1"))))
 def test_parsing_arbitrary_text_as_an_etag_never_raises(text: str) -> None:
     """An ETag that cannot be parsed is a mismatch, not an error."""

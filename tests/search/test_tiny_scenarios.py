@@ -115,7 +115,7 @@ def test_the_search_finds_a_mutant_and_shrinks_its_script() -> None:
             assert runner.run(Script(start, steps[:at] + steps[at + 1 :])).check != found.check
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "replicas"), [("join n5", 3), ("leave n1", 3), ("resize value=4", 4), ("resize value=2", 2)]
 )

@@ -103,6 +103,7 @@ async def test_watches_follow_the_new_cluster_although_its_epoch_is_the_same(wor
         assert all([task.cancel() for task in tasks])  # noqa: C419 (it cancels each)
 
 
+@pytest.mark.slow
 @inside(lambda: serving(replace(local(4), partitions=4)))
 async def test_a_survivor_of_the_lost_cluster_neither_keeps_a_client_nor_wins_it_back(world):
     async with kvclient.connect(world.addresses) as kv:
@@ -155,6 +156,7 @@ async def test_a_client_takes_the_table_of_an_old_node_that_does_not_serve_yet(w
         assert kv._pool.table is not table
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", [{"type": "counter"}, {"hash_tags": True}])
 @inside(serving)
 @pytest.mark.remedy("has a different cluster file")
@@ -179,6 +181,7 @@ async def test_a_node_with_other_store_types_cannot_start_a_join_until_its_file_
         assert all(host.is_serving and not host.node.view.membership.is_joint for host in world.hosts)
 
 
+@pytest.mark.slow
 @inside(lambda: SimWorld(1, CONFIG, spares=1))
 async def test_one_cluster_file_can_add_a_node_and_a_typed_store(world):
     """R89: these are the requests of `kvnode apply`, which previews the ring before it changes the store settings."""

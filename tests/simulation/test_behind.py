@@ -126,6 +126,7 @@ async def a_node_that_kept_its_quorum_learns_of_its_backlog(world: SimWorld) -> 
     assert live_keys(late) == len(KEYS)
 
 
+@pytest.mark.slow
 @inside(lambda: serving(replace(PLAIN, limits=replace(SLOW_REPAIR.limits, hints_max=1))))
 async def test_a_restarted_node_that_needs_long_for_anti_entropy_is_avoided(world: SimWorld) -> None:
     world.crash(0)
@@ -220,6 +221,7 @@ async def test_the_last_node_with_space_writes_no_needless_tombstone_into_the_ot
     assert world.hosts[0].node.usage.of("default").tombstones == 0
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("level", ["eventual", "strong"])
 @pytest.mark.parametrize("by_prefix", [False, True])
 @inside(lambda: serving(PLAIN))
@@ -302,6 +304,7 @@ async def test_a_join_says_so_if_even_the_reserve_is_used_up(world: SimWorld) ->
     assert "too full" in (await join(world))["refused"]
 
 
+@pytest.mark.slow
 @inside(with_spare)
 async def test_a_join_that_waits_for_full_disks_says_so_and_completes_once_they_have_space(world: SimWorld) -> None:
     members = world.hosts[:3]

@@ -75,6 +75,7 @@ async def test_a_report_with_a_negative_size_is_rejected(world):
         world.hosts[0].node.budgets.on_report(1, m.BudgetReport("cache", 0, [(0, -1)], 0, 0, 0, 0, []))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("when_full", ["refuse", "evict"])
 def test_a_budget_holds_if_one_tag_has_most_of_the_store_and_its_leader_dies(when_full):
     """R157, R158, R162"""
@@ -100,6 +101,7 @@ def test_a_budget_holds_if_one_tag_has_most_of_the_store_and_its_leader_dies(whe
 # -- the way out of a full store
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["strong", "eventual"])
 @cluster()
 async def test_a_delete_makes_room_for_the_next_write_at_any_node(world, consistency):
@@ -129,6 +131,7 @@ async def test_a_full_store_admits_exactly_the_transactions_that_do_not_grow_it(
             await store.transact({"new": [Put(1)], "absent": [Delete()]})
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 @cluster(when_full="refuse")
 async def test_a_transaction_frees_space_although_the_first_replica_is_behind(world):
@@ -151,6 +154,7 @@ async def test_a_transaction_frees_space_although_the_first_replica_is_behind(wo
         await store.transact({new: [Put(VALUE)], "k0": [Delete()]})
 
 
+@pytest.mark.slow
 @pytest.mark.reaches("lock-allowance-spent")
 @cluster(when_full="refuse")
 async def test_a_store_far_above_its_budget_admits_a_bounded_number_of_locks(world):
@@ -186,6 +190,7 @@ async def test_evictions_are_noticed_although_a_write_to_another_partition_adds_
     assert gauge.size_bytes() == 0
 
 
+@pytest.mark.slow
 @inside(lambda: serving(replace(six(), limits=Limits(repair_operations_per_s=1))))
 async def test_expired_values_go_first_although_the_purge_has_not_removed_them(world):
     async with kvclient.connect(world.addresses) as kv:
@@ -212,6 +217,7 @@ async def test_a_large_value_displaces_the_oldest_keys_of_all_nodes(world):
         assert 0.85 * BUDGET < await used(kv, "cache") <= BUDGET
 
 
+@pytest.mark.slow
 @pytest.mark.reaches("eviction-spares-latest-write")
 @cluster(when_full="refuse")
 async def test_a_value_is_not_evicted_for_itself_if_nothing_else_can_go(world):
@@ -259,6 +265,7 @@ async def test_status_names_a_store_while_it_refuses_writes(world):
         assert problems(world) == []
 
 
+@pytest.mark.slow
 @cluster(bytes_max=0, when_full="refuse")
 async def test_status_warns_of_a_budget_below_the_present_size_until_it_is_raised(world):
     async with kvclient.connect(world.addresses) as kv:

@@ -121,6 +121,7 @@ async def test_a_full_set_can_shrink(world):
         await tags.remove("k", "a" * 30)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("fault", ["node down", "joint ring"])
 @cluster()
 async def test_expired_values_make_room_without_their_primary(world, fault):
@@ -138,6 +139,7 @@ async def test_expired_values_make_room_without_their_primary(world, fault):
         assert world.hosts[1].node.view.membership.is_joint == (fault == "joint ring")
 
 
+@pytest.mark.slow
 @inside(lambda: serving(config(when_full="refuse", gc_grace_s=2)))
 async def test_tombstones_are_left_to_the_primary_and_stay_in_a_joint_ring(world):
     async with kvclient.connect(world.addresses) as kv:
@@ -160,6 +162,7 @@ async def test_the_refusal_of_a_write_with_an_operation_id_names_the_budget(worl
             await kv.store("sessions").put("k", VALUE * 21, operation_id=str(kv.new_operation_id()))
 
 
+@pytest.mark.slow
 @cluster(when_full="refuse")
 async def test_a_held_lock_survives_a_full_store_and_a_change_to_eviction(world):
     async with kvclient.connect(world.addresses, consistency="strong") as kv:
@@ -181,6 +184,7 @@ async def test_a_held_lock_survives_a_full_store_and_a_change_to_eviction(world)
 # -- eviction
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("consistency", "listed_bytes"),
     [("strong", 1 << 20), ("eventual", 1 << 20), pytest.param("strong", 1300, marks=pytest.mark.patches)],
@@ -207,6 +211,7 @@ def test_the_keys_that_are_read_stay_and_the_oldest_go(monkeypatch, consistency,
     run()
 
 
+@pytest.mark.slow
 @inside(lambda: serving(replace(config(), nodes=local(5).nodes, partitions=20)))
 async def test_nodes_that_hold_part_of_a_store_keep_it_near_its_budget(world):
     async with kvclient.connect(world.addresses) as kv:
@@ -215,6 +220,7 @@ async def test_nodes_that_hold_part_of_a_store_keep_it_near_its_budget(world):
         assert 0.85 * BUDGET < sum(sizes(world, "cache")) / 3 < 1.1 * BUDGET
 
 
+@pytest.mark.slow
 @cluster()
 async def test_eviction_goes_on_with_a_quorum_and_writes_stop_without_one(world):
     async with kvclient.connect(world.addresses) as kv:
@@ -236,6 +242,7 @@ async def test_eviction_goes_on_with_a_quorum_and_writes_stop_without_one(world)
         assert all(size <= BUDGET for size in sizes(world, "cache"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["wrong clock", "joint ring"])
 @cluster()
 async def test_eviction_goes_on_with_a_wrong_clock_and_in_a_joint_ring(world, fault):
@@ -270,6 +277,7 @@ async def test_a_budget_can_be_set_and_removed_online(world):
         assert len(await present(store)) == before + 10
 
 
+@pytest.mark.slow
 @inside(lambda: serving(replace(config(bytes_max=400, gc_grace_s=2), limits=Limits(repair_operations_per_s=1))))
 async def test_the_purge_of_a_cache_is_not_held_to_the_rate_of_repair(world):
     """R132. At that rate, the purge would take more than half a minute."""

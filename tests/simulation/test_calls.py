@@ -109,6 +109,7 @@ async def test_incr_checks_its_conditions_atomically(kv: Any, sim: Simulation) -
     assert (await kv.incr("k", -3, min=0, create=False)).value == 0
 
 
+@pytest.mark.slow
 @simulated
 async def test_each_value_is_popped_by_exactly_one_caller_despite_lost_replies(kv: Any, sim: Simulation) -> None:
     async with kvclient.connect(sim.address) as other:

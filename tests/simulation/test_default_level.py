@@ -364,12 +364,14 @@ CASES = [
 ]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("scenario", [scenario for scenario, _ in CASES])
 def test_the_scenario_passes(scenario) -> None:
     world = serving()
     run(world, scenario(world))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.patches
 @pytest.mark.parametrize(("scenario", "mutant"), CASES)
 def test_the_scenario_fails_with_its_mutant(scenario, mutant, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -382,6 +384,7 @@ def test_the_scenario_fails_with_its_mutant(scenario, mutant, monkeypatch: pytes
 # -- R58: a read-only call under steady writes
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_a_snapshot_finishes_beside_steady_transfers(world: SimWorld) -> None:
     keys, rng = [f"account{number}" for number in range(20)], world.stream("transfers")

@@ -110,6 +110,7 @@ async def check_writes_on_slow_disks(world: SimWorld, sync_s: float, timeout_s: 
 SLOW_DISKS = [(0.4, 5.5, degraded.backoff_ignores_slow_rounds), (1.2, 30.0, degraded.retry_has_the_same_timeout)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sync_s", "timeout_s"), [case[:2] for case in SLOW_DISKS])
 @inside(serving)
 async def test_rounds_finish_on_slow_disks(world: SimWorld, sync_s: float, timeout_s: float) -> None:

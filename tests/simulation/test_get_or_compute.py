@@ -81,6 +81,7 @@ def test_callers_of_several_clients_compute_once_although_a_node_dies(store, key
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_one_waiter_takes_over_when_the_computing_process_dies():
     async def scenario(sim):
         async def doomed():
@@ -96,6 +97,7 @@ def test_one_waiter_takes_over_when_the_computing_process_dies():
     simulate(scenario, seeds=3)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_a_failure_reaches_only_its_own_caller_and_frees_the_lock_at_once(is_cancelled):
     async def fail():
@@ -115,6 +117,7 @@ def test_a_failure_reaches_only_its_own_caller_and_frees_the_lock_at_once(is_can
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait", [0, 2])
 def test_a_waiter_gives_up_after_wait(wait):
     async def scenario(sim):
@@ -172,6 +175,7 @@ def test_none_is_a_value_and_wrong_arguments_fail_on_a_hit_too():
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_waiters_compute_concurrently_after_two_failures():
     """R206."""
 

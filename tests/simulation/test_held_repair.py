@@ -66,6 +66,7 @@ async def test_only_a_read_or_a_manual_repair_updates_a_stale_replica(world, fau
     assert not await stale_keys(world)
 
 
+@pytest.mark.slow
 @pytest.mark.remedy("background repair is held")
 @inside(held)
 async def test_the_hints_are_delivered_after_a_start_without_the_switch(world):

@@ -21,6 +21,7 @@ def routes(kv):
     return [kv._pool.router.pick(f"default\0{key}".encode()).name for key in KEYS]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("consistency", "concurrency", "size", "nodes"),
     [("strong", 8, 1, 1), ("strong", 65, 1, 2), ("strong", 8, 3000, 3), ("quorum", 8, 1, 3)],

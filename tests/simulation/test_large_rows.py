@@ -74,6 +74,7 @@ class Cluster:
                 await asyncio.sleep(0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", ["strong", "eventual"])
 def test_deletes(level):
     async def scenario(kv):
@@ -139,9 +140,9 @@ def test_a_replica_that_lags_behind_the_quorum():
     cluster.run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", ["strong", "eventual"])
 @pytest.mark.parametrize("hint_bytes_max", [MIB, 0], ids=["hints", "anti-entropy"])
-@pytest.mark.sampled(2)
 def test_a_replica_that_missed_the_deletes(hint_bytes_max, level):
     async def scenario(kv):
         await world.stop(2)

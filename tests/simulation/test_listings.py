@@ -281,6 +281,7 @@ def test_the_nodes_together_send_one_key_more_than_the_limit(sent, complete, cop
     list_thirty()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.patches
 @pytest.mark.parametrize("dead", range(3))
 @pytest.mark.parametrize("complete", [True, False])

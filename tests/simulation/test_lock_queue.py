@@ -80,6 +80,7 @@ def count_requests(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     return counts
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("key", ["lock", "é" * 512])
 def test_waiters_are_served_in_order_of_arrival_and_leave_no_keys(world: SimWorld, monkeypatch: Any, key: str) -> None:
     async def main(*clients: kvclient.Kv) -> None:
@@ -232,7 +233,7 @@ def test_waiters_are_served_one_at_a_time_without_a_usable_queue(
     run(world, main, 4)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("fail", "recover"), [(SimWorld.pause, SimWorld.resume), (SimWorld.crash, SimWorld.start)])
 def test_waiters_and_the_watch_command_outlast_an_outage_of_all_nodes(world: SimWorld, fail: Any, recover: Any) -> None:
     served: list[str] = []

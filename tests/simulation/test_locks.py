@@ -165,6 +165,7 @@ def test_closing_client_does_not_pass_the_lock_to_its_own_waiters(world: SimWorl
     run(world, main)
 
 
+@pytest.mark.slow
 def test_lock_block_exits_promptly_while_the_cluster_is_unreachable(world: SimWorld) -> None:
     """However long the TTL is, the exit does not wait for a pending renewal until the lease expires."""
 

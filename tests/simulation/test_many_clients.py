@@ -32,6 +32,7 @@ def slots(world, field="clients"):
     return [host.node.listener.slots.stats()[field] for host in world.hosts]
 
 
+@pytest.mark.slow
 @inside(limited)
 async def test_a_client_beyond_the_limit_is_told_the_setting_and_evicts_no_idle_one(world):
     async with connected(world, LIMIT) as clients:
@@ -75,6 +76,7 @@ async def test_a_watching_client_rarely_pings_but_still_detects_a_silent_node(wo
         change.cancel()
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_an_idle_client_rarely_ticks_but_detects_a_silent_node_as_soon_as_it_has_a_request(world, monkeypatch):
     async with connected(world, 1) as (kv,):
@@ -91,6 +93,7 @@ async def test_an_idle_client_rarely_ticks_but_detects_a_silent_node_as_soon_as_
         assert primary.health.is_suspect
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_idle_clients_spread_their_reconnects_unless_they_have_a_request(world):
     async with connected(world, 20) as clients:
@@ -120,6 +123,7 @@ async def test_an_idle_client_does_not_fail_fast_after_a_rolling_restart(world):
         assert (await kv.incr("n")).value == 1
 
 
+@pytest.mark.slow
 @inside(limited)
 async def test_a_suspended_client_loses_its_slots_and_reconnects_for_its_next_call(world):
     async def sleeper():

@@ -94,6 +94,7 @@ def test_totals_list_the_marks_of_the_fewest_seeds_first() -> None:
     assert (totals.seeds[second], totals.times[second]) == (1, 50)
 
 
+@pytest.mark.slow
 def test_every_declared_mark_exists() -> None:
     assert not {name: test for name, test in declared_marks().items() if name not in product_marks()}
 

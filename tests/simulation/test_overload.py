@@ -191,17 +191,8 @@ def play(scenario):
     run(world, main())
 
 
-SLOW = (
-    excess_writes_of_a_hot_key_wait,
-    a_hot_key_rejects_a_retry_as_not_applied,
-    a_burst_of_large_values_keeps_half_of_the_rate,
-    recovery_takes_abandoned_transactions_in_turn,
-)
-
-
-@pytest.mark.parametrize(
-    "scenario", [pytest.param(each, marks=pytest.mark.slow if each in SLOW else ()) for each in dict(CASES)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("scenario", list(dict(CASES)))
 def test_holds(scenario):
     play(scenario)
 
@@ -279,6 +270,7 @@ async def test_a_rejected_client_stops_hedging_and_resends_a_large_value_less_of
         assert not policy.spend()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("latency_s", [0.3, 0.6])
 @pytest.mark.parametrize("setting", [{"ttl_s": 60}, {"type": "counter"}])
 @inside(serving)

@@ -199,6 +199,7 @@ def test_a_scan_waits_briefly_for_dead_replicas_while_the_other_nodes_have_a_maj
     assert caplog.text.count(INCOMPLETE) == 2
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("options", "expected"),
     [({"limit": 50}, range(50)), ({"reverse": True, "after": "k0009", "before": "k0058"}, range(57, 9, -1))],
@@ -276,6 +277,7 @@ def delete_prefix_trusts_a_strong_read(monkeypatch):
     monkeypatch.setattr(delete_listing, "_newest", lambda _: b"")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.patches
 @pytest.mark.parametrize("scenario", [delete_after_a_transaction, delete_after_writes_to_a_cut_off_node])
 def test_delete_prefix_does_not_depend_on_marks(monkeypatch, scenario):

@@ -137,6 +137,7 @@ def test_crdts_are_merged_and_the_internal_keys_of_locks_are_hidden() -> None:
     simulate(scenario)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("fault", ["kill", "pause", "partition"])
 def test_one_failed_node_causes_no_scan(fault: str) -> None:
     async def scenario(simulation: Simulation, kv: kvclient.Kv) -> None:

@@ -126,7 +126,7 @@ def test_every_public_call_is_declared_and_tried():
             assert (CALLS[name].quorum is Quorum.STRONG) == ("atomic" in need or need == "majority")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["store", "client", "handle", "call"])
 @pytest.mark.parametrize(
     ("setting", "alive"),
@@ -212,6 +212,7 @@ def test_with_overlapping_quorums_every_read_finds_another_clients_write(n, w, r
     simulate(scenario, StoreConfig("default", replicas=n, w=w, r=r), nodes=n)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", ALL)
 @pytest.mark.parametrize("level", ["eventual", "quorum", "strong"])
 def test_delete_prefix_does_not_count_what_the_clients_transaction_has_deleted(kind, level):

@@ -146,6 +146,7 @@ def test_a_restarted_node_is_not_ready_until_every_running_node_can_connect_to_i
     simulate(drain_with_stale_names, nodes)
 
 
+@pytest.mark.slow
 @CLUSTERS
 def test_a_node_that_is_gone_for_good_blocks_no_other(nodes):
     simulate(restart_beside_a_dead_node, nodes)
@@ -169,6 +170,7 @@ def test_a_first_start_becomes_ready_although_the_nodes_start_one_by_one(nodes):
     simulate(scenario, nodes)
 
 
+@pytest.mark.slow
 @CLUSTERS
 def test_all_nodes_become_ready_after_restarting_at_new_addresses(nodes):
     async def scenario(made):
@@ -215,6 +217,7 @@ def test_a_node_that_can_connect_to_no_other_is_the_only_one_that_is_not_ready()
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_one_node_is_not_ready_while_the_members_take_over_the_data_of_a_dead_one():
     async def scenario(made):
         await made.start_all()
@@ -266,7 +269,7 @@ def test_a_restarted_node_is_not_ready_until_it_has_caught_up(value_bytes, loses
     )
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize(
     ("mutant", "scenario"),

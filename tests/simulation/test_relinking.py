@@ -12,6 +12,8 @@ import kvclient
 from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.txn_workload import ACCOUNTS, CALLS, TxnWorkload
 
+pytestmark = pytest.mark.slow
+
 LISTS = [f"list{number}" for number in range(4)]
 
 
@@ -23,7 +25,6 @@ def start(seed):
     return world
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 @inside(start)
 async def test_contended_transactions_neither_fail_nor_stall_while_links_are_replaced(world, seed) -> None:

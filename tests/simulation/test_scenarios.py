@@ -73,6 +73,7 @@ def test_fault_state_is_independent_of_fault_order(seed: int) -> None:
         assert combine_faults([fault], FIVE, 2).blocked <= state.blocked
 
 
+@pytest.mark.slow
 def test_every_drawn_ongoing_fault_has_an_effect() -> None:
     one_shot = set(ONE_SHOT_ACTIONS) - {"crash", "power loss"}
     for seed in SEEDS:

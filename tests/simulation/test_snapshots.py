@@ -70,6 +70,7 @@ def held(world: SimWorld) -> list[tuple[int, bool]]:
     return [(host.node.snapshots.count, host.engine.groups.is_paused) for host in world.hosts]
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_changes_and_expiry_after_the_instant_do_not_affect_the_backup(world: SimWorld) -> None:
     kv = await filled(world)
@@ -143,6 +144,7 @@ def delay(world: SimWorld, index: int) -> None:
 FAULTS = [SimWorld.crash, SimWorld.pause, stall_disk, fill_disk, delay]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("is_during", [False, True])
 @pytest.mark.parametrize("fault", FAULTS)
 @inside(serving)
@@ -242,6 +244,7 @@ async def be_joint(world: SimWorld, kv: kvclient.Kv) -> str:
     return "a membership change is in progress"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("obstacle", [be_old, be_full, be_joint])
 @inside(serving)
 async def test_without_a_snapshot_the_keys_are_scanned_unless_one_is_required(
@@ -336,6 +339,7 @@ async def test_another_connection_can_neither_read_nor_end_a_snapshot(world: Sim
     assert held(world)[0] == (1, True)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("has_pause", [True, pytest.param(False, marks=pytest.mark.patches)])
 def test_only_the_pause_makes_the_nodes_snapshots_one_instant(has_pause: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The request reaches one of six nodes 20 ms late, while a client writes one key after the other."""

@@ -67,6 +67,7 @@ async def test_counts_follow_puts_overwrites_and_deletes(world, consistency):
     assert world.hosts[0].node.usage.total() == Usage(18, size("cache", 15, 7) + size("undeclared", 3, 100), 5)
 
 
+@pytest.mark.slow
 def test_a_purged_tombstone_is_no_longer_counted():
     world, *_ = purge_world()
     start_anti_entropy(world)

@@ -6,6 +6,8 @@ import sys
 import pytest
 from processes import ROOT
 
+pytestmark = pytest.mark.slow
+
 MODULE = """
 from collections.abc import Iterator
 
@@ -57,7 +59,6 @@ class Link:
 """
 
 
-@pytest.mark.slow
 def test_exactly_the_reads_that_a_call_can_invalidate_are_reported(tmp_path):
     (tmp_path / "link.py").write_text(MODULE)
     command = [sys.executable, ROOT / "scripts/check_narrowing.py", "link.py"]

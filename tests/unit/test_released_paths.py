@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from old_releases import COMMITS, released_file
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 SHIPPED = ("kvnode", "client/kvclient", "scripts/deploy", "cluster.toml")
 FORWARDS = "<!-- Released versions name this path. -->"
@@ -62,7 +64,6 @@ def read(page: Path, anchor: str = "") -> str:
     return "".join(read(page.parent / file, part) for file, part in re.findall(r"\]\(([^)#]+)#?([^)]*)\)", text))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("version", COMMITS)
 def test_every_path_that_a_release_names_leads_to_its_answer(version: str) -> None:
     paths = named_paths(version)

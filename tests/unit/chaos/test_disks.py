@@ -50,6 +50,7 @@ async def test_torn_tail_loses_no_earlier_write(tmp_path: Path, seed: int) -> No
     await engine.close()
 
 
+@pytest.mark.slow
 async def test_flipping_a_bit_twice_restores_the_file(tmp_path: Path) -> None:
     rows = tmp_path / "rows"
     await written(rows)

@@ -170,6 +170,7 @@ def test_violation_is_caught_by_the_expected_checkers(name: str) -> None:
     assert set(caught_by) <= caught, str(report)
 
 
+@pytest.mark.sampled(10)
 @pytest.mark.parametrize("name", VIOLATIONS)
 def test_violation_is_found_among_valid_operations(name: str) -> None:
     """The history also contains many valid operations on another key."""
@@ -289,6 +290,7 @@ def test_borderline_valid_history_passes(operations: list[Operation]) -> None:
     assert not report.unknown
 
 
+@pytest.mark.sampled(9)
 @pytest.mark.parametrize("seed", range(30))
 def test_random_valid_histories_pass(seed: int) -> None:
     report = check_history(good_history(seed, 150, clients=2 + seed % 6, unknown=0.05, weak=0.25 * (seed % 2)))

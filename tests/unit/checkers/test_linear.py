@@ -137,6 +137,7 @@ def test_independent_checker_agrees(start: int) -> None:
     assert verdicts.count(True) > 5
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("seed", range(20))
 def test_independent_checker_agrees_on_every_prefix(seed: int) -> None:
     """Agreement on each prefix implies agreement on the first response that cannot be linearized."""

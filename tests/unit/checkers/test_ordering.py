@@ -66,7 +66,7 @@ def some_history(rng: Random) -> KeyHistory:
     return key_history(*operations)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_search_agrees_with_brute_force(seed: int) -> None:
     rng, verdicts = Random(seed), []

@@ -33,6 +33,7 @@ def same(one: Any, other: Any) -> bool:
     return bool(one == other)
 
 
+@pytest.mark.slow
 @given(VALUES)
 @example("\u2028 \x00 \U0001f600")
 @example([-0.0, 5e-324, 1.7976931348623157e308, 10**400, -(2**64)])

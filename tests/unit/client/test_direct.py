@@ -118,6 +118,7 @@ def test_an_interrupted_call_closes_its_connection_and_stays_incomplete(
     assert warm.get("other") is None
 
 
+@pytest.mark.slow
 @pytest.mark.starts_process
 def test_threads_share_a_bounded_number_of_connections_which_close_with_the_client(
     served: Any, warm: kvclient.sync.Kv

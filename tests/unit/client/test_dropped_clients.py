@@ -15,6 +15,7 @@ async def collect():
     await asyncio.sleep(0)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("lazy", [False, True])
 async def test_a_dropped_client_closes_its_connections(cluster, lazy):
     kv = await kvclient.connect(cluster.nodes[0].address, lazy=lazy, timeout=30)
@@ -35,7 +36,7 @@ USES = {
 }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("use", USES)
 async def test_whatever_came_from_a_client_keeps_it_open(cluster, use):
     kv = await kvclient.connect(cluster.nodes[0].address)

@@ -13,6 +13,7 @@ from kvclient.integrations._common import PLAIN_KEY_BYTES, connect, fit_key
 from kvclient.wire.values import KEY_BYTES_MAX
 
 
+@pytest.mark.slow
 @pytest.mark.starts_process
 def test_the_client_imports_no_framework() -> None:
     program = "import sys, kvclient.sync, kvclient.integrations._common; print(*sys.modules)"

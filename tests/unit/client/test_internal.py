@@ -11,6 +11,8 @@ import kvclient
 import kvnode
 from kvclient import internal
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.starts_process
 def test_the_client_does_not_load_the_internal_interface_and_the_interface_loads_nothing_else():

@@ -77,6 +77,7 @@ def test_the_command_has_the_option_or_leaves_it_out_on_purpose() -> None:
     assert set(OPTIONS) - flags == {"r", "exactly_once", "operation_id"}
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("option", OPTIONS)
 async def test_the_option_has_the_same_effect_on_every_path(cluster: Any, kv: kvclient.Kv, option: str) -> None:
     assert option in EXAMPLES, "add an example of the option"

@@ -14,7 +14,7 @@ from kvclient import runtime
 _SOURCES = sorted(path for path in Path(kvclient.__file__).parent.rglob("*.py") if path.stem != "runtime")
 
 
-@pytest.mark.sampled(41)
+@pytest.mark.sampled(10)
 @pytest.mark.parametrize("source", _SOURCES, ids=lambda path: path.stem)
 def test_only_the_runtime_module_uses_randomness_or_a_system_clock(source: Path) -> None:
     """Time comes from the event loop or `runtime`, and randomness from `runtime`, so a seed determines a whole run."""

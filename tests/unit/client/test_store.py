@@ -126,6 +126,7 @@ async def test_a_new_routing_table_updates_the_store_defaults(cluster: Any, kv: 
     assert cluster.requests(m.Mutate)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     "call",
     [
@@ -224,6 +225,7 @@ async def test_transact_is_atomic_and_returns_the_resulting_item(cluster: Any, k
     assert await kv.get("k") is None
 
 
+@pytest.mark.slow
 async def test_batch_calls_return_a_result_or_an_error_per_key(cluster: Any, kv: kvclient.Kv) -> None:
     values = {f"k{number}": number for number in range(500)}
     done = await kv.put_many({**values, "": 0, "bad": float("inf")}, consistency="strong")

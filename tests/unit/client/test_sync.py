@@ -21,6 +21,7 @@ import kvclient.sync
 from kvnode.server import messages as m
 
 
+@pytest.mark.slow
 def test_every_call_has_a_working_blocking_form(served: Any) -> None:
     with kvclient.sync.connect(served.nodes[0].address, timeout=30) as kv:
         users = kv.store("users", consistency="strong")
@@ -231,6 +232,7 @@ def in_a_child(work: Callable[[], object]) -> str:
     return output
 
 
+@pytest.mark.slow
 @pytest.mark.starts_process
 def test_a_forked_child_opens_its_own_connections(served: Any) -> None:
     """This must work even if another thread of the parent held a lock during the fork."""

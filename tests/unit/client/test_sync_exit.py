@@ -79,6 +79,7 @@ def test_an_open_client_works_until_the_exit_and_does_not_crash_the_process(serv
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "1\n", "")
 
 
+@pytest.mark.slow
 def test_a_client_keeps_working_after_the_program_has_run_its_exit_handlers(served):
     ended = run(f"import atexit, sys{CONNECT}atexit._run_exitfuncs(); print(kv.count()); kv.close()", served)
     assert ended.stdout == "1\n", ended.stderr
@@ -97,6 +98,7 @@ def test_the_loop_of_a_closed_client_is_forgotten(served):
     assert loop not in sync_exit._loops
 
 
+@pytest.mark.slow
 def test_closing_a_client_during_interpreter_shutdown_does_not_hang(served):
     ended = run(AT_THE_END, served)
     assert ended.stdout.splitlines() == [

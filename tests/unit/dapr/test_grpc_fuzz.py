@@ -27,6 +27,8 @@ from kvnode.dapr.protos import pool
 from kvnode.dapr.settings import Bounds, DaprStore, GatewaySettings
 from kvnode.dapr.state import States
 
+pytestmark = pytest.mark.slow
+
 MESSAGES_PER_CALL = 60
 REFUSALS = {
     grpc.StatusCode.ABORTED,
@@ -106,7 +108,6 @@ async def attack(client: Client, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.slow
 async def test_the_runtime_service_handles_random_messages(
     kv: kvclient.Kv, caplog: pytest.LogCaptureFixture, seed: int
 ) -> None:
@@ -122,7 +123,6 @@ async def test_the_runtime_service_handles_random_messages(
 
 
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.slow
 async def test_the_component_service_handles_random_messages(
     kv: kvclient.Kv, caplog: pytest.LogCaptureFixture, tmp_path: Path, seed: int
 ) -> None:

@@ -348,6 +348,7 @@ async def test_a_listing_pages_through_a_range_in_either_order(kv: kvclient.Kv, 
     assert found == sorted(["k2", "k3", "k4", "k5", "k6"], reverse=reverse)
 
 
+@pytest.mark.slow
 async def test_a_listing_skips_other_apps_keys_without_scanning_them_all(cluster: Any, kv: kvclient.Kv) -> None:
     cluster.limits["scan_page_max"] = 20
     kv = await cluster.connect()

@@ -268,6 +268,7 @@ def test_an_exposed_gateway_without_a_token_is_rejected(tmp_path: Path, monkeypa
     plan.prepare(config, with_gateway=True)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("full", [(), ("--full",)])
 @pytest.mark.parametrize(("nodes", "given"), [(1, ()), (3, (3, 2, 2)), (5, (5, 3, 3)), (9, (2, 2))])
 def test_up_init_up_keeps_the_cluster(nodes, given, full, caplog, capsys) -> None:
@@ -280,6 +281,7 @@ def test_up_init_up_keeps_the_cluster(nodes, given, full, caplog, capsys) -> Non
     assert (plan.make(), caplog.text) == (started, "")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("first", ["", "--nodes 3", "--nodes 5 --replicas 3"])
 @pytest.mark.parametrize(("second", "count"), [("--nodes 6", 6), ("--replicas 7", 7), ("--nodes 2", 2)])
 def test_init_resizes_the_cluster_of_its_folder(first: str, second: str, count: int) -> None:

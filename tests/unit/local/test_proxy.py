@@ -226,6 +226,7 @@ async def test_the_proxy_stops_reading_when_its_buffer_is_full() -> None:
         assert await far_reader.readexactly(len(sent)) == sent
 
 
+@pytest.mark.slow
 async def test_a_receiver_that_does_not_read_applies_backpressure() -> None:
     sent = bytes(64 << 20)
     async with proxy_setup() as it:

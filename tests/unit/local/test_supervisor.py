@@ -5,7 +5,11 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from kvnode.local.supervisor import child_command
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_node_runs_the_installed_package_not_one_in_the_current_directory(tmp_path: Path) -> None:

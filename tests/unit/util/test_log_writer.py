@@ -108,6 +108,7 @@ def test_a_failing_server_logs_its_reason_if_it_can_and_exits_anyway(
         reading.close()
 
 
+@pytest.mark.slow
 @pytest.mark.starts_process
 def test_the_thread_does_not_receive_a_signal_that_a_starting_node_defers() -> None:
     block = "import os, signal; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])"

@@ -262,6 +262,7 @@ async def test_a_node_that_stays_unresponsive_is_disconnected(cluster: Any, kv: 
         await write
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("garbage", [b"\xff\xff\xff\xff", b"\x00\x00\x00\x01\xc1", framed(m.Status(1))])
 async def test_garbage_closes_the_connection_and_the_client_recovers(
     cluster: Any, kv: kvclient.Kv, garbage: bytes
@@ -383,6 +384,7 @@ async def test_close_fails_requests_in_flight_and_is_idempotent(cluster: Any, kv
     await kv.close()
 
 
+@pytest.mark.slow
 async def test_nothing_is_left_running_after_close(cluster: Any) -> None:
     before = asyncio.all_tasks()
     async with kvclient.connect(cluster.nodes[0].address) as kv:

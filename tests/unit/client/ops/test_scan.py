@@ -33,6 +33,7 @@ async def test_a_scan_merges_all_partitions_in_key_order(cluster: Any, kv: kvcli
     assert [item.key async for item in kv.store("other").scan()] == []
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("limit", [0, 1, 8, 100, 101])
 async def test_limit_ends_the_scan_and_caps_the_page_size(cluster: Any, kv: kvclient.Kv, limit: int) -> None:
     keys = await fill(kv, 100)
@@ -40,6 +41,7 @@ async def test_limit_ends_the_scan_and_caps_the_page_size(cluster: Any, kv: kvcl
     assert all(request.limit <= limit for request in cluster.requests(m.Scan))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("after", "first"), [("", 0), ("k", 0), ("k0000", 1), ("k0041x", 42), ("k0099", 100), ("z", 100)]
 )
@@ -123,6 +125,7 @@ async def test_stores_lists_configured_and_non_empty_stores(cluster: Any, kv: kv
     assert [kv.store(name).is_configured for name in stores] == [True, False, False]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("behind", [0, 1, 2])
 async def test_a_complete_scan_includes_writes_that_one_replica_missed(
     cluster: Any, kv: kvclient.Kv, behind: int

@@ -50,6 +50,7 @@ MESSAGES = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(MESSAGES, st.lists(st.integers(0, 5000), max_size=8))
 @settings(deadline=None)
 def test_messages_decode_in_order_however_the_stream_is_split(messages: list[m.Message], cuts: list[int]) -> None:
@@ -131,6 +132,7 @@ def test_garbage_is_a_frame_error(name: str) -> None:
         decode(framed(GARBAGE[name]))
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=2000))
 @settings(max_examples=300, deadline=None)
 def test_random_bytes_yield_only_messages_or_a_frame_error(data: bytes) -> None:
@@ -181,6 +183,7 @@ def test_a_frame_of_many_tiny_objects_is_rejected_before_they_are_allocated(name
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 def test_a_decoded_client_frame_takes_a_bounded_multiple_of_its_size() -> None:
     partitions = m.Scan(1, "s", "", [1 << 30] * 400_000, "", 1, 0)
     for data in (encode([partitions], LIMIT), encode([m.Ping(1)] * BATCH_MESSAGES_MAX, LIMIT)):

@@ -62,6 +62,7 @@ def received(message: Any) -> Any:
     return READ(msgpack.packb([message]))[0]
 
 
+@pytest.mark.sampled(24)
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
 def test_every_message_is_encoded_as_an_array_of_its_tag_and_fields(kind: type[m.Message]) -> None:
     message = received(sample(kind))
@@ -69,6 +70,7 @@ def test_every_message_is_encoded_as_an_array_of_its_tag_and_fields(kind: type[m
     assert encode([message], LIMIT)[4:] == msgpack.packb([sample(kind)])
 
 
+@pytest.mark.sampled(33)
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
 def test_every_message_rejects_missing_extra_and_mistyped_fields(kind: type[m.Message]) -> None:
     good = sample(kind)

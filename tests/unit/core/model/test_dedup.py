@@ -141,6 +141,7 @@ def test_no_outcome_is_evicted_within_half_a_second() -> None:
     assert not table.may_have_forgotten(3, 1000, 3)
 
 
+@pytest.mark.slow
 def test_future_dated_operations_fill_at_most_half_of_the_table() -> None:
     """R24: they cannot be evicted before their issue time, and would block the key until then."""
     table, ahead_ms = DedupTable(), AHEAD_MS + 2

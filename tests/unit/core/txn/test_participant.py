@@ -84,6 +84,7 @@ def test_a_primary_with_too_many_commit_records_rejects_further_commits() -> Non
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("series", [1, 10_000])
 def test_fences_respect_the_size_limit_of_the_dedup_table(series: int) -> None:
     """R24, R55: a coordinator repeatedly crashes while running thousands of transactions with the same primary."""

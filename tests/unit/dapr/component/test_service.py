@@ -142,6 +142,7 @@ def workflow(*rows: SetRequest | DeleteRequest) -> components_pb2.TransactionalS
     return components_pb2.TransactionalStateRequest(operations=operations, metadata={"partitionKey": "app||wf||1"})
 
 
+@pytest.mark.slow
 async def test_a_workflow_step_is_one_transaction_whose_primary_is_the_metadata_key(
     cluster: Any, client: Client
 ) -> None:

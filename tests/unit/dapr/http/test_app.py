@@ -223,6 +223,7 @@ async def test_a_value_is_neither_decoded_nor_encoded(cluster: Any, http: httpx.
     assert (await http.get("/v1.0/state/s/k")).content == write.content[1:]
 
 
+@pytest.mark.slow
 async def test_the_number_of_items_per_request_is_limited(cluster: Any, http: httpx.AsyncClient) -> None:
     operation = {"operation": "upsert", "request": {"key": "k", "value": 1}}
     for path, body in (

@@ -54,6 +54,7 @@ def test_a_value_keeps_its_exact_text(text: str) -> None:
     assert bodies.parse_transaction(operation.encode()) == [Step("upsert", StateItem("k", RawJson(text)))]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(TEXT, VALUES)), st.sampled_from([None, 2]))
 @example([("k", 1.7976931348623157e308), ("k", 5e-324)], None)
 def test_items_parse_the_same_as_with_the_json_module(pairs: list[tuple[str, Any]], indent: int | None) -> None:

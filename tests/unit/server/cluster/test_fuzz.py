@@ -21,6 +21,8 @@ from kvclient.wire.integers import operand_pack
 from kvnode.core.paxos.register import ConflictingRecords
 from kvnode.server import messages as m
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(20)
 STEPS = 150
 MERGING = {"counter": (m.ADD, b"\x015"), "set": (m.ADD, b'\x01["a"]'), "siblings": (m.PUT, b"\0v")}
@@ -151,9 +153,7 @@ class HostileNodes(Fuzzed):
         return None
 
 
-@pytest.mark.sampled(5)
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.slow
 def test_no_client_request_harms_a_node_or_a_link_between_nodes(seed: int) -> None:
     world = HostileClients(seed)
     world.attack()
@@ -164,7 +164,6 @@ def test_no_client_request_harms_a_node_or_a_link_between_nodes(seed: int) -> No
         assert world.read(key) == b"afterwards"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_message_from_a_node_stops_another_node(seed: int) -> None:
     world = HostileNodes(seed)

@@ -139,6 +139,7 @@ def test_a_directory_with_a_lower_generation_than_reported_is_rejected(
         fixture.start()  # the reported generation survives a restart
 
 
+@pytest.mark.slow
 def test_the_generations_of_all_nodes_are_written_in_one_batch() -> None:
     """One sync for each report would cost as many syncs per second as there are pairs of nodes."""
     fixture = Fixture(33)

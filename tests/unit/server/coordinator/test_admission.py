@@ -36,6 +36,7 @@ def refused(call: Call, world: World, sent: list[int]) -> None:
         assert world.hosts[index].node.statistics.in_flight == 0
 
 
+@pytest.mark.sampled(9)
 @pytest.mark.parametrize(
     "name",
     [
@@ -90,6 +91,7 @@ def mutated(world: World, **fields: Any) -> Call:
     return world.request(world.owners("k")[0], m.Mutate, NAME, *mutation.values())
 
 
+@pytest.mark.sampled(9)
 @pytest.mark.parametrize(
     ("field", "value"),
     [
@@ -121,6 +123,7 @@ def test_a_mutation_issued_far_in_the_future_fails_with_clock_skew(ahead_ms: int
     assert call.refusal == (code, "not applied", 0) if code else call.kind is m.Applied
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize(
     "packed",
     [

@@ -55,6 +55,7 @@ def test_the_first_scan_after_deletes_reads_about_one_row_for_each_partition(
     assert len(read) <= 17
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_a_scan_records_the_tombstones_that_it_had_to_read(monkeypatch: pytest.MonkeyPatch) -> None:
     world = queue()
@@ -64,6 +65,7 @@ def test_a_scan_records_the_tombstones_that_it_had_to_read(monkeypatch: pytest.M
     assert (scanned(world), len(read)) == (["job/next"], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_a_reverse_scan_records_and_skips_gaps(monkeypatch: pytest.MonkeyPatch) -> None:
     world = queue()
@@ -107,6 +109,7 @@ def test_a_scan_extends_each_gap_to_the_next_key() -> None:
     assert start == b"default\0job/next"
 
 
+@pytest.mark.slow
 def test_keys_written_into_a_gap_are_found_even_if_they_were_on_their_way_to_the_disk() -> None:
     world = queue()
     world.hold_disk(0)
@@ -121,6 +124,7 @@ def test_keys_written_into_a_gap_are_found_even_if_they_were_on_their_way_to_the
     assert scanned(world) == [JOBS[7], JOBS[8], "job/0100a", "job/next"]
 
 
+@pytest.mark.slow
 def test_a_proposal_in_a_gap_is_listed_for_a_complete_scan() -> None:
     """R71"""
     world = queue(is_strong=True)
@@ -130,6 +134,7 @@ def test_a_proposal_in_a_gap_is_listed_for_a_complete_scan() -> None:
     assert scanned(world, options=m.SCAN_UNDECIDED) == [JOBS[7], "job/next"]
 
 
+@pytest.mark.slow
 def test_replicas_disagree_about_a_key_whose_delete_one_of_them_missed() -> None:
     """R71: the client then reads the key strongly, so a skipped tombstone still defeats the older value."""
     world = queue()

@@ -121,6 +121,7 @@ async def test_one_user_gets_half_of_the_slots_and_gives_up_its_own_extra_connec
         assert server.listener.slots.stats().items() >= {"user_clients": 4, "user_clients_max": 4}.items()
 
 
+@pytest.mark.sampled(1)
 async def test_a_bounded_number_of_operators_is_admitted_beyond_the_limit() -> None:
     async with open_listener(connections_max=8) as server:
         for _ in range(8):

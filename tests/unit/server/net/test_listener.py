@@ -209,6 +209,7 @@ async def test_rejections_are_logged_at_most_once_per_second(
 # -- an admitted link
 
 
+@pytest.mark.sampled(14)
 @pytest.mark.parametrize(
     ("message", "text"),
     [
@@ -431,6 +432,7 @@ async def test_timeouts_resume_when_a_dormant_client_sends_again(server: Listene
     assert "a frame was not completed" in link.reason
 
 
+@pytest.mark.sampled(1)
 async def test_silent_connections_do_not_lock_others_out() -> None:
     async with open_listener(connections_max=8) as server:
         silent = [await server.remote() for _ in range(40)]
@@ -466,6 +468,7 @@ async def test_client_that_never_reads_is_paused_and_then_closed() -> None:
         assert (link.code, link.reason) == ("overloaded", "replies were not read for 30 s")
 
 
+@pytest.mark.sampled(1)
 async def test_rejected_flood_still_receives_the_goodbye(server: ListenerFixture) -> None:
     """Closing a socket with unread bytes resets the connection, and the reset could overtake the GOODBYE."""
     remote = await server.remote()

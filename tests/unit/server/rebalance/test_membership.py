@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+import pytest
 from simulation.small import CONFIG, inside, serving
 
 import kvclient
@@ -86,6 +87,7 @@ async def test_complete_scan_resumes_after_the_replica_count_is_reduced(world: S
         assert [first.key, *[item.key async for item in items]] == keys
 
 
+@pytest.mark.slow
 @inside(lambda: _with_copies(3, partitions=64))
 async def test_backup_does_not_repeatedly_wait_for_an_isolated_node_in_a_joint_ring(world: SimWorld) -> None:
     async with kvclient.connect(world.addresses) as kv:

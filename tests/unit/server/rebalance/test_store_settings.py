@@ -96,6 +96,7 @@ async def under_load(kv):
         stopping.set()
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_nodes_clients_and_gateways_follow_within_two_seconds_without_a_failed_request(world):
     changed = file(likes={"type": "counter"}, s={"ttl_s": 60, "consistency": "strong", "mix": "strong-only"})
@@ -172,6 +173,7 @@ async def test_a_store_object_of_the_old_type_says_what_to_do(world):
         assert await states.store("likes").get("k") is None
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_a_rolling_restart_adds_a_counter_store(world):
     async with client(world) as kv, under_load(kv):

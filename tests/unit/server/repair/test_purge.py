@@ -35,6 +35,7 @@ def tombstones(world: World, index: int) -> dict[str, Any]:
     return stats
 
 
+@pytest.mark.slow
 def test_purge_removes_the_row_and_raises_the_floor_above_it() -> None:
     """R35, R36"""
     world, a, b, c = purge_world()
@@ -61,7 +62,7 @@ def test_eventual_delete_is_folded_and_purged() -> None:
     assert absent_everywhere(world)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_strong", [True, False])
 def test_expired_value_becomes_a_tombstone_and_is_purged(is_strong: bool) -> None:
     """R63"""
@@ -221,6 +222,7 @@ def test_replica_does_not_settle_before_its_own_grace_period_ends() -> None:
     assert not world.register(b, "k").latest.settled
 
 
+@pytest.mark.slow
 def test_replica_that_was_down_gets_a_full_grace_period() -> None:
     """R35: step 2 starts gc_grace after the last of the N replicas got the tombstone."""
     world, a, b, c = purge_world()
@@ -234,6 +236,7 @@ def test_replica_that_was_down_gets_a_full_grace_period() -> None:
     assert tombstones(world, a)["waits_for"] == {}
 
 
+@pytest.mark.slow
 def test_no_round_starts_while_a_replica_is_suspected() -> None:
     """The link is open but heartbeats get no reply. A round would make writers of the key wait for that replica."""
     world, a, _b, c = purge_world()
@@ -263,6 +266,7 @@ def test_rewritten_key_is_no_longer_reported_as_blocked() -> None:
     assert tombstones(world, a)["blocked"] == 0
 
 
+@pytest.mark.slow
 def test_undecided_proposal_is_decided_before_the_purge() -> None:
     world, a, _b, c = purge_world()
     propose_and_die(world, c, lambda: world.put("k", b"maybe", c, timeout_ms=100))
@@ -300,6 +304,7 @@ def test_purge_frees_space_on_a_full_disk(full: int, how: str) -> None:
     world.invariants()
 
 
+@pytest.mark.slow
 @pytest.mark.reaches("purge-step-refused")
 def test_purge_stops_below_half_of_the_disk_reserve() -> None:
     world, a, b, c = purge_world()
@@ -314,6 +319,7 @@ def test_purge_stops_below_half_of_the_disk_reserve() -> None:
     assert b != c
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_nothing_is_purged_without_repair_budget() -> None:
     world, a, _b, _c = purge_world()
@@ -366,6 +372,7 @@ def test_row_walker_finds_keys_that_overflow_the_purge_queue() -> None:
     assert all(absent_everywhere(world, f"k{number}") for number in range(40))
 
 
+@pytest.mark.slow
 def test_purge_completes_across_restarts() -> None:
     world, _a, _b, _c = purge_world()
     for _ in range(3):
@@ -375,6 +382,7 @@ def test_purge_completes_across_restarts() -> None:
     assert absent_everywhere(world)
 
 
+@pytest.mark.slow
 @pytest.mark.reaches("promise-row-removed")
 def test_row_with_only_a_promise_is_replaced_by_the_floor() -> None:
     """R6: the row is removed, and the floor preserves its promise.
@@ -396,6 +404,7 @@ def test_row_with_only_a_promise_is_replaced_by_the_floor() -> None:
     assert world.register(a, "k").promise >= ballot
 
 
+@pytest.mark.slow
 @pytest.mark.reaches("purge-resumes-after-settle")
 def test_floor_is_never_raised_far_ahead_of_the_clock() -> None:
     """A promise from a fast clock would, as a floor, block all new keys in the partition."""
@@ -425,6 +434,7 @@ def test_coordinator_rejects_a_timestamp_older_than_gc_grace() -> None:
     assert (call.code, call.outcome) == ("invalid-request", "not applied")
 
 
+@pytest.mark.slow
 def test_read_repair_is_accepted_regardless_of_age() -> None:
     """R37: a replica that lacks an old eventual write must accept it, or it would never converge."""
     world, a, b, c = purge_world(deleted=False, put_first=False)
@@ -529,7 +539,7 @@ def test_malformed_step_is_rejected(kind: int, key: bytes, ballot: bytes) -> Non
         world.run()
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", STEPS)
 def test_step_from_another_epoch_is_rejected(kind: int) -> None:
     """R40"""

@@ -30,6 +30,7 @@ def small(registers_max: int = 2, **limits: int) -> World:
     return world
 
 
+@pytest.mark.slow
 def test_a_tiny_cache_loses_nothing() -> None:
     world = small()
     rng = random.Random(1)
@@ -199,6 +200,7 @@ def run(callbacks: list[Callable[[], None]]) -> None:
         callbacks.pop(0)()
 
 
+@pytest.mark.slow
 def test_unwritten_commits_are_bounded_and_the_oldest_are_written() -> None:
     """R12: otherwise readers of other keys would have to write them, one by one, on eviction."""
     registers, engine, callbacks = committed_in_memory(20_000)

@@ -17,6 +17,8 @@ from scripts.harness import damage
 from scripts.harness.damage import FAULTS, NEEDED, NOT_NEEDED, READ_ERROR, STATES, Sample
 from scripts.harness.fuse_drive import UNAVAILABLE
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[4]
 CASES = [
     (pattern, fault, state)
@@ -30,14 +32,12 @@ def sample(tmp_path_factory: pytest.TempPathFactory) -> Sample:
     return asyncio.run(damage.make_sample(tmp_path_factory.mktemp("sample"), 200))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("state", STATES)
 def test_the_cases_cover_every_file(sample: Sample, state: str) -> None:
     covered = {file for pattern in (*NEEDED, *NOT_NEEDED) for file in sample.files(state, pattern)}
     assert covered == set(sample.files(state))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("pattern", "fault", "state"), CASES)
 async def test_a_damaged_file_gives_no_wrong_row(sample: Sample, pattern: str, fault: str, state: str) -> None:
     file = sample.files(state, pattern)[0]
@@ -50,7 +50,6 @@ async def test_a_damaged_file_gives_no_wrong_row(sample: Sample, pattern: str, f
         assert outcome == "serves"
 
 
-@pytest.mark.slow
 def test_an_unreadable_sector_gives_no_wrong_row() -> None:
     line = [sys.executable, ROOT / "scripts" / "damage.py", "--fault", READ_ERROR, "--keys", "200", "--places", "1"]
     done = subprocess.run(line, capture_output=True, text=True, check=False)

@@ -189,6 +189,7 @@ def test_the_tables_that_a_truncated_manifest_hides_are_read(tmp_path: Path) -> 
     assert read(directory) == (310, Damage(regions=1))
 
 
+@pytest.mark.slow
 def test_restarts_and_compactions_leave_no_gap_before_the_log(tmp_path: Path) -> None:
     directory, options = three_tables(tmp_path), database_options(LIMITS)
     options.set_disable_auto_compactions(True)  # the files must not change while they are copied

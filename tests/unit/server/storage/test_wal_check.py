@@ -82,6 +82,7 @@ def fresh(tmp_path: Path) -> Callable[[], Path]:
     return lambda: tmp_path / str(next(made))
 
 
+@pytest.mark.slow
 def test_a_healthy_log_passes_at_any_block_alignment(fresh: Callable[[], Path]) -> None:
     """R46: with 7 to 18 bytes left in a block, the next batch's header is split across two fragments."""
     written = Written(fresh())

@@ -102,6 +102,7 @@ async def test_stale_copy_of_a_data_directory_is_rejected(world: SimWorld) -> No
     assert "copy or an old backup" in str(world.hosts[0].death)
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_copy_of_an_unchanged_data_directory_may_be_restored(world: SimWorld) -> None:
     """The copy is accepted because it is missing no writes."""

@@ -67,6 +67,7 @@ def both_methods(request: pytest.FixtureRequest, cluster: Any) -> None:
         cluster.snapshot_links = {node.index: Call(0) for node in cluster.nodes}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.usefixtures("both_methods")
 @pytest.mark.parametrize("behind", [0, 1, 2])
 async def test_a_backup_includes_writes_that_one_replica_missed(
@@ -111,6 +112,7 @@ async def test_a_failed_backup_keeps_the_previous_file(cluster: Any, kv: kvclien
         await take_backup(kv, file.parent)
 
 
+@pytest.mark.slow
 async def test_a_truncated_or_modified_backup_is_rejected(kv: kvclient.Kv, file: Path) -> None:
     await kv.put_many({"a": 1, "b": 2}, w=3)
     await take_backup(kv, file)
@@ -126,6 +128,7 @@ async def test_a_truncated_or_modified_backup_is_rejected(kv: kvclient.Kv, file:
             archive.check(io.BytesIO(damaged), "file")
 
 
+@pytest.mark.slow
 async def test_restoring_a_line_twice_applies_it_once(kv: kvclient.Kv, new: Any, file: Path) -> None:
     await kv.store("counter").add("count", 7, w=3)
     await kv.store("set").add("set", ["a", "b"], w=3)
@@ -149,6 +152,7 @@ async def test_restoring_a_line_twice_applies_it_once(kv: kvclient.Kv, new: Any,
     assert not journal.exists()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("key", "ttl"), [("lasting", None), ("expiring", 3600), ("more", None), ("more", 3600)])
 async def test_a_concurrent_write_by_another_client_is_detected_and_not_overwritten(
     kv: kvclient.Kv, new: Any, file: Path, key: str, ttl: int | None

@@ -280,6 +280,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.sampled(14)
 @pytest.mark.parametrize("message", REFUSED)
 def test_unusable_input_is_refused_with_its_cause(message: str) -> None:
     with pytest.raises(InvalidRequest, match=message) as refused:
@@ -287,6 +288,7 @@ def test_unusable_input_is_refused_with_its_cause(message: str) -> None:
     assert len(str(refused.value)) < 400
 
 
+@pytest.mark.slow
 def test_an_entry_may_exceed_the_value_limit_only_by_its_encoding() -> None:
     limit = 5 << 20
     check_size(json.dumps({"key": "k", "base64": "A" * (limit * 4 // 3)}), limit)
@@ -295,6 +297,7 @@ def test_an_entry_may_exceed_the_value_limit_only_by_its_encoding() -> None:
         check_size(json.dumps({"key": "k", "value": "a" * 2 * limit}), limit)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("start", "filler", "count", "end"),
     [
@@ -388,6 +391,7 @@ _json = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.lists(_json, max_size=4), st.integers(1, 9))
 def test_elements_do_not_depend_on_chunk_boundaries(elements: list[Any], step: int) -> None:
@@ -395,6 +399,7 @@ def test_elements_do_not_depend_on_chunk_boundaries(elements: list[Any], step: i
     assert [stream.value() for _ in stream.elements()] == [json.dumps(each) for each in elements]
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.dictionaries(_strings, _json, max_size=5), st.sampled_from([None, 1]), st.integers(1, 200))
 def test_members_and_their_lines_do_not_depend_on_chunk_boundaries(

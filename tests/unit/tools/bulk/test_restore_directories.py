@@ -134,6 +134,7 @@ def with_quorums(stores, *sizes):
     return gzip.compress(b"".join(lines) + msgspec.json.encode(summary) + b"\n")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("nodes", "stores", "saved", "expected"),
     [
@@ -291,6 +292,7 @@ def test_a_directory_with_other_data_is_refused(config, use):
     assert rows(config, "n1")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.patches
 @pytest.mark.parametrize(
     "mutant", [mutants.rebuilt_directory_keeps_its_node_id, mutants.directory_of_another_backup_is_kept]

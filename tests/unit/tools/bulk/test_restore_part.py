@@ -186,6 +186,7 @@ async def test_a_key_keeps_its_expiry_time_and_an_expired_one_changes_nothing(
     assert (await later.get("brief")).value == 2
 
 
+@pytest.mark.slow
 async def test_counters_and_sets_are_created_once_and_never_merged(cluster: Any, kv: kvclient.Kv, file: Path) -> None:
     for name, saved, later in (("counter", 7, 1), ("set", ["a"], ["b"])):
         store = kv.store(name, consistency="strong")

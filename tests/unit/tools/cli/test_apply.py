@@ -72,7 +72,7 @@ def test_a_change_goes_on_if_a_part_of_it_was_made_during_the_confirmation(world
     assert (view.membership.ring.nodes[0].weight, "b" in view.stores) == (2.0, True)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["done", "interrupted", "aborted"])
 def test_w_and_r_overlap_while_replicas_fall(world, monkeypatch, ending):
     def sizes():

@@ -148,6 +148,7 @@ def test_the_write_fails_if_hints_are_disabled() -> None:
         assert written(world, outsider, b"v").code == "quorum-unreachable"
 
 
+@pytest.mark.slow
 @pytest.mark.reaches("hint-older-than-grace")
 def test_a_hinted_write_older_than_gc_grace_is_dropped() -> None:
     """R37: the key may have been deleted and purged since."""

@@ -223,6 +223,7 @@ def test_with_a_silent_majority_a_read_fails_at_its_deadline() -> None:
         assert (call.code, call.outcome) == ("deadline-exceeded", "not applied")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("nodes", "replicas", "q1", "q2"),
     [

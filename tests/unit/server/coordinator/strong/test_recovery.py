@@ -128,6 +128,7 @@ def test_commits_reach_the_disk_of_an_idle_node() -> None:
     assert not queries
 
 
+@pytest.mark.slow
 def test_a_scan_after_a_crash_returns_the_same_keys_and_values() -> None:
     world = many_killed()
     for index in range(3):

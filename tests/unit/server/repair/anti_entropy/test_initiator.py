@@ -108,6 +108,7 @@ def test_equal_replicas_cost_one_round_trip_per_pair() -> None:
     assert len(seen) == 2 * len(pairs), seen
 
 
+@pytest.mark.slow
 def test_few_differences_among_many_keys_cost_little_traffic() -> None:
     world = repairing_world(replace(LIMITS, tree_leaves_max=1 << 16))
     for number in range(600):
@@ -140,6 +141,7 @@ def test_undecided_proposal_is_never_copied_to_another_replica() -> None:
     assert carried.messages == []
 
 
+@pytest.mark.slow
 def test_lost_messages_only_delay_repair() -> None:
     world = repairing_world()
     rng = random.Random(5)
@@ -211,6 +213,7 @@ def test_restarted_node_builds_its_trees_from_its_rows() -> None:
     assert trees_are_right(world)
 
 
+@pytest.mark.slow
 def test_tree_built_during_concurrent_writes_is_correct() -> None:
     """Keys are created, changed and flushed before, between and after the slices of a build."""
     rng = random.Random(3)
@@ -303,7 +306,7 @@ def test_settled_tombstone_is_neither_sent_nor_fetched() -> None:
     assert node.background.responder.sent == 0
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_strong", [True, False])
 def test_write_over_a_settled_tombstone_is_fetched(is_strong: bool) -> None:
     """R32, R38: the key is purged elsewhere and rewritten while a node that still has the tombstone is partitioned.
@@ -425,6 +428,7 @@ def test_manual_repair_of_one_store_repairs_only_that_store() -> None:
     assert held == {"one": 10, "two": 0}
 
 
+@pytest.mark.slow
 def test_session_waits_for_pending_hints() -> None:
     world = repairing_world(replace(LIMITS, repair_interval_s=100_000.0, hint_bytes_max=1 << 20))
     world.run(10.0)
@@ -452,6 +456,7 @@ def killed(world: World, keys: int) -> None:
     assert len(differing(world, keys)) == keys, "a commit was on disk"
 
 
+@pytest.mark.slow
 def test_killed_node_commits_the_records_that_it_had_accepted() -> None:
     """R12: the node has every record on disk, and has lost only the knowledge that they were chosen."""
     world = repairing_world()
@@ -529,6 +534,7 @@ def write_steadily(world: World, keys: list[str], elapsed_s: float) -> None:
         world.run(0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [1, 200], ids=["one busy key", "many keys"])
 def test_writes_in_flight_cause_no_key_list(keys: int) -> None:
     world = repairing_world(replace(LIMITS, repair_interval_s=1.0, tree_leaves_max=1 << 16))
