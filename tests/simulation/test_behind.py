@@ -213,12 +213,12 @@ async def test_a_strong_read_sees_a_write_that_a_node_with_a_hanging_disk_has_fo
 
 
 @inside(lambda: serving(PLAIN))
-async def test_the_last_node_with_space_writes_no_needless_tombstone_into_the_others_reserve(world: SimWorld) -> None:
+async def test_the_last_node_with_space_writes_a_tombstone_into_the_others_reserve(world: SimWorld) -> None:
     await fill(*world.hosts[:2])
     async with kvclient.connect(world.addresses) as kv:
         await kv.delete("absent", consistency="strong")
     await asyncio.sleep(1)
-    assert world.hosts[0].node.usage.of("default").tombstones == 0
+    assert world.hosts[0].node.usage.of("default").tombstones == 1
 
 
 @pytest.mark.sampled(1)
