@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from schedule import Case, both_ways, catch, claim, finished, put, trio, watch, write
-from world import World
+from world import Call, World
 
 from kvnode.config import StoreConfig
 from kvnode.server import messages as m
@@ -92,6 +92,27 @@ def a_read_that_awaits_a_silent_replica_stops_no_write_of_its_key() -> None:
     assert finished(world, read).value == b"new"
 
 
+def swap_beside_reads(sync_s: float, read_timeout_ms: int) -> Call:
+    """Run a conditional put with W = 3 while one disk is slow, and check that the key's reads succeed meanwhile."""
+    world, a, _, c = trio()
+    etag = put(world, b"old", a).etag
+    world.slow_disk(c, sync_s / 2)  # a group commit takes two disk operations
+    swap, reads = world.put("k", b"new", a, etag=etag, w=3, timeout_ms=12_000), []
+    while swap.kind is None:
+        world.run(0.2)
+        reads.append(world.get("k", a, timeout_ms=read_timeout_ms))
+    assert all(finished(world, read).kind is m.ItemReply for read in reads)
+    return swap
+
+
+def a_write_that_awaits_a_slow_disk_is_not_postponed_forever() -> None:
+    claim(swap_beside_reads(1.2, 5000).kind is m.Applied, "the write is postponed until its deadline")
+
+
+def test_the_longer_wait_for_a_slow_disk_ends_before_another_call_times_out() -> None:
+    assert swap_beside_reads(2.5, 2000).kind is m.Failed
+
+
 BLOCKS = mutants.raised_quorum_blocks_its_key
 test_holds, test_breaks_without_the_rule = both_ways(
     [
@@ -101,6 +122,7 @@ test_holds, test_breaks_without_the_rule = both_ways(
         Case("R27", a_transaction_needs_w_replicas_of_each_key, mutants.strong_write_ignores_w),
         Case("R27", a_write_that_awaits_a_hung_disk_stops_no_other_call_on_its_key, BLOCKS),
         Case("R27", a_read_that_awaits_a_silent_replica_stops_no_write_of_its_key, BLOCKS),
+        Case("R27", a_write_that_awaits_a_slow_disk_is_not_postponed_forever, mutants.slow_replica_counts_as_hung),
     ]
 )
 

@@ -523,11 +523,18 @@ class WriteRetryLoop:
         if is_dependent and self.context.seen.holder(message.name) == link.name:
             late.renew()  # the other replicas may lack the client's own eventual write (R111)
             return link, late.reply
+        if self._needs_all_replicas():
+            late.renew()  # a second coordinator would wait for the same replica, and preempt the first (R104)
+            return link, late.reply
         lacks_timestamp = self._lacks_timestamp()
         latest, sending = self._failover.hedge(link, late, self._send)
         if lacks_timestamp and latest is not link:
             late.reply.cancel()  # the write must not also be sent with the timestamp that is overdue (R25)
         return latest, sending
+
+    def _needs_all_replicas(self) -> bool:
+        message = self.message
+        return isinstance(message, Mutate) and message.w >= self.context.router.table.copies(message.name)
 
     def _on_earlier(self, reply: Reply) -> bool:
         """Handle the reply to an earlier attempt while a later one is pending. Return whether it is final (R104).

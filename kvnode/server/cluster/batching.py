@@ -272,6 +272,14 @@ class Batcher:
                 if batch.rpcs[position].ticket == batch.tickets[position]:
                     batch.rpcs[position].reached &= ~(1 << batch.index)
 
+    def redirect(self, rpc: KeyRpc, other: KeyRpc) -> None:
+        """Deliver the outstanding replies to the sent requests of `rpc` to `other` instead."""
+        for batch in self._open.values():
+            for position, each in enumerate(batch.rpcs):
+                if each is rpc and batch.tickets[position] == rpc.ticket:
+                    batch.rpcs[position], batch.tickets[position] = other, other.ticket
+                    other.pending |= 1 << batch.index
+
     # -- receiving
 
     def on_batch_reply(self, link: Link, reply: m.BatchReply) -> None:

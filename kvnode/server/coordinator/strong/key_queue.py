@@ -91,12 +91,32 @@ class QueueOwner:
         raise NotImplementedError
 
 
+class LateReply(KeyRpc):
+    """Awaits a reply to the last request of a postponed batch, to tell a slow replica from one that hangs (R27)."""
+
+    __slots__ = ("has_arrived",)
+
+    def __init__(self, epoch: int) -> None:
+        KeyRpc.__init__(self, epoch)
+        self.has_arrived = False
+
+    def on_reply(self, index: int, reply: m.Message | NoReply) -> None:
+        """Record a reply, whatever its content."""
+        if not isinstance(reply, NoReply):
+            self.on_ack(index, b"")
+
+    def on_ack(self, index: int, ack: bytes) -> None:
+        """Record an acknowledgement, and stop waiting."""
+        self.has_arrived = True
+        self.end()
+
+
 class KeyQueue(KeyRpc):
     """The strong operations that wait for one key, and the batch that is currently running."""
 
     __slots__ = (
-        "attempts", "batch", "endings", "holder", "key", "known", "placement", "prewrites", "reading", "refusers",
-        "rejection_code", "round", "seen", "setbacks", "since_s", "state", "strong", "until_s", "waiting",
+        "attempts", "batch", "endings", "holder", "key", "known", "late_reply", "placement", "prewrites", "reading",
+        "refusers", "rejection_code", "round", "seen", "setbacks", "since_s", "state", "strong", "until_s", "waiting",
     )  # fmt: skip
 
     def __init__(self, strong: QueueOwner, key: bytes, placement: Placement) -> None:
@@ -145,6 +165,7 @@ class KeyQueue(KeyRpc):
         """The code with which a replica rejected the round, or ""."""
         self.refusers = 0
         """Bitmask of the replicas that rejected the round."""
+        self.late_reply: LateReply | None = None
 
     # -- transitions
 
@@ -192,6 +213,8 @@ class KeyQueue(KeyRpc):
         assert self.state is State.SELECTING or self.state is State.BLOCKED, self.state
         assert self.is_idle
         self.state = State.CLOSED
+        if self.late_reply is not None:
+            self.late_reply.end()
 
     def abort(self) -> None:
         """Abandon the running round or read after an internal error. The caller must then schedule `start`."""
@@ -288,13 +311,17 @@ class KeyQueue(KeyRpc):
                     self.add_part(operation, len(self.prewrites) + 1)
         self.waiting[:0] = plain
 
-    @property
-    def delays_smaller_quorum(self) -> bool:
-        """Whether the running batch needs more replicas than a queued operation, which could run in its place."""
+    def delayed_operations(self) -> list[Operation]:
+        """Return the queued operations that need fewer replicas than the running batch, and could run in its place."""
         needed = self.batch[0].min_replies if self.batch else 0
         if not needed or any(each.identity == ANCHOR or isinstance(each.part, Prewrite) for each in self.batch):
-            return False  # an anchoring round is not retried, and a prewrite locks the key anyway
-        return any(each.min_replies < needed for each in [*self.waiting, *self.prewrites.values(), *self.endings])
+            return []  # an anchoring round is not retried, and a prewrite locks the key anyway
+        return [each for each in [*self.waiting, *self.prewrites.values(), *self.endings] if each.min_replies < needed]
+
+    def awaits_slow_replica(self) -> bool:
+        """Return whether the batch needs more than a quorum, and a replica has answered a postponed batch late."""
+        late = self.late_reply
+        return late is not None and late.has_arrived and bool(self.batch) and self.batch[0].min_replies > 0
 
     def postpone_batch(self) -> None:
         """End the running round or read, and queue its operations behind those that need fewer replicas."""

@@ -61,6 +61,7 @@ from kvnode.server.coordinator.strong.commits import Commits
 from kvnode.server.coordinator.strong.key_queue import (
     BATCH_MAX,
     KeyQueue,
+    LateReply,
     QueueOwner,
     Setback,
     State,
@@ -873,6 +874,8 @@ class Strong(QueueOwner):
                     needs_outcome = operation.attempt > 1 and queue.attempts < _LATE_ROUNDS
                     if operation.deadline_ms < now_ms and not needs_outcome:
                         _expire(operation)
+                if queue.awaits_slow_replica():
+                    queue.until_s = max(queue.until_s, queue.since_s + _SLACK * self._round_timeout_s)
                 is_abandoned_read = queue.until_s == inf and not any(op.on_result for op in queue.batch)
                 overdue_s = now_s - min(queue.until_s, self._split_vote_until_s(queue))
                 is_overdue = overdue_s > 0 and not self._peers.is_delayed_by_links(queue.pending, overdue_s)
@@ -899,13 +902,23 @@ class Strong(QueueOwner):
         if queue.state is not State.VOTING and queue.state is not State.READING:
             return False
         since_s = queue.since_s if queue.reading is None else queue.reading.started_s
-        return now_s > since_s + max(self._round_timeout_s, _SLACK * self.round_s) and queue.delays_smaller_quorum
+        if now_s <= since_s + max(self._round_timeout_s, _SLACK * self.round_s):
+            return False
+        delayed = queue.delayed_operations()
+        if queue.awaits_slow_replica() and now_s <= since_s + _SLACK * self._round_timeout_s:
+            soon_ms = self._batcher.now_ms() + round(1000 * self._round_timeout_s)
+            return any(each.deadline_ms < soon_ms for each in delayed)
+        return bool(delayed)
 
     def _postpone(self, queue: KeyQueue, now_ms: int) -> None:
         for operation in queue.batch:
             if operation.deadline_ms < now_ms:  # the other rounds would keep resetting its count of `_LATE_ROUNDS`
                 _expire(operation)
         self._reads.forget(queue)
+        late = queue.late_reply
+        if late is None or not late.pending:  # otherwise, the reply to the earlier request would arrive first
+            late = queue.late_reply = LateReply(queue.epoch)
+            self._batcher.redirect(queue, late)
         queue.postpone_batch()
         self._work(queue)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient import options
+from kvclient.ops.retry import WriteRetryLoop
 from kvclient.store import base
 from kvnode.core.eventual_write import version_to_exceed
 from kvnode.core.model.dedup import has_write_intent
@@ -14,6 +15,7 @@ from kvnode.server.cluster.replica_counts import ReplicaCounts
 from kvnode.server.coordinator import get_many
 from kvnode.server.coordinator.eventual import lww, quorum_reads
 from kvnode.server.coordinator.eventual.read_fanout import ReadFanout
+from kvnode.server.coordinator.strong.key_queue import KeyQueue
 from kvnode.server.coordinator.strong.rounds import Strong
 from scripts.harness.simulator.patching import Patcher
 
@@ -73,6 +75,14 @@ def strong_write_ignores_w(patch: Patcher) -> None:
 
 def raised_quorum_blocks_its_key(patch: Patcher) -> None:
     patch.setattr(Strong, "_must_postpone", lambda strong, queue, now_s: False)
+
+
+def slow_replica_counts_as_hung(patch: Patcher) -> None:
+    patch.setattr(KeyQueue, "awaits_slow_replica", lambda queue: False)
+
+
+def write_to_all_replicas_is_hedged(patch: Patcher) -> None:
+    patch.setattr(WriteRetryLoop, "_needs_all_replicas", lambda loop: False)
 
 
 def condition_consults_only_a_quorum(patch: Patcher) -> None:
