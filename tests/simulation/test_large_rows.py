@@ -141,6 +141,40 @@ def test_a_replica_that_lags_behind_the_quorum():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("has_missed_deletes", [False, True])
+def test_a_lagging_replica_exceeds_its_limit_by_one_frame_of_each_peer(has_missed_deletes):
+    async def scenario():
+        async with kvclient.connect(world.addresses, consistency="strong") as kv:
+            await kv.put_many(dict.fromkeys(KEYS, VALUE), w=3, raise_errors=True)
+            await asyncio.sleep(3)
+            if has_missed_deletes:  # the coordinators' rows are then small, so R193 does not limit their frames
+                await world.stop(2)
+                await kv.delete_many(KEYS)
+                world.start(2)
+                await world.serving()
+                await asyncio.sleep(0.2)
+            for link in host.node.listener.links:
+                if link.kind == "node":
+                    link._on_batch = counting
+            world.pause(2)
+            await kv.delete_many([key for key in KEYS if world.owners(b"default\0" + key.encode())[0] is not host])
+            world.resume(2)
+            await asyncio.sleep(3)
+
+    def counting(link, batch):
+        loads = host.node.registers.loads
+        before_bytes = loads._bytes
+        host.node.on_batch(link, batch)
+        if loads.is_full and loads._bytes > before_bytes:
+            excess_frames[loads._fills, link.index] += 1
+
+    world, excess_frames = Cluster(replace(LIMITS, hint_bytes_max=0)).world, Counter()
+    host = world.hosts[2]
+    run(world, scenario())
+    assert max(excess_frames.values()) == 1
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("level", ["strong", "eventual"])
 @pytest.mark.parametrize("hint_bytes_max", [MIB, 0], ids=["hints", "anti-entropy"])
 def test_a_replica_that_missed_the_deletes(hint_bytes_max, level):
@@ -257,6 +291,10 @@ def test_large_rows_displace_enough_small_ones():
     [
         (large_rows.window_is_always_open, test_touches),
         (large_rows.peers_never_wait, test_a_replica_that_lags_behind_the_quorum),
+        (
+            large_rows.peers_never_wait,
+            lambda: test_a_lagging_replica_exceeds_its_limit_by_one_frame_of_each_peer(False),
+        ),
         (large_rows.repairs_are_not_sliced, lambda: test_a_replica_that_missed_the_deletes(MIB, "strong")),
     ],
 )
