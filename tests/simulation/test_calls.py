@@ -26,7 +26,10 @@ def simulated(scenario: Scenario) -> Callable[[], None]:
         async with kvclient.connect(sim.address, consistency="strong") as kv:
             await scenario(kv, sim)
 
-    return lambda: simulator(connected, seeds=1)
+    def test() -> None:
+        simulator(connected, seeds=1)
+
+    return test
 
 
 @simulated
