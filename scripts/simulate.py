@@ -60,6 +60,7 @@ from scripts.harness.simulator.transfer_check import describe_cuts
 
 SEEDS_MAX = 10_000_000
 COMPILED = "compiled build: client histories and convergence were checked, but not the oracle's invariants"
+ONLY_RAISED = "the mutant only raised an exception; its patch may be out of date"
 FAILURES_PRINTED = 10
 STYLES = {"fault": "yellow", "client": "bold cyan", "message": "", "disk": "green", "verdict": "bold red"}
 
@@ -179,10 +180,15 @@ def run_all_mutants(path: Path | None, jobs: int, *, is_json: bool) -> int:
         raise click.BadParameter(f"cannot read {path} ({error}); delete it to start anew", param_hint="--out") from None
     caught: dict[str, int] = {}
     for name, outcome in catches.find_all(known, jobs):
+        raised = None
         if outcome is not None and outcome.is_mutant_caught:
             caught[name] = outcome.seed
+        elif outcome is not None and outcome.problem is not None:
+            raised = f"seed {outcome.seed}: {outcome.problem.text}"
         if is_json:
-            click.echo(json.dumps({"mutant": name, "caught_by": caught.get(name)}))
+            click.echo(json.dumps({"mutant": name, "caught_by": caught.get(name), "error": raised}))
+        elif raised is not None:
+            console.print(_text(f"{name}: {ONLY_RAISED} ({raised})", "bold red"), soft_wrap=True)
         else:
             console.print(f"{name}: seed {caught[name]}" if name in caught else f"[bold red]{name}: not caught[/]")
     if path is not None:
@@ -282,7 +288,7 @@ class Run:
                     "[bold red]the mutant was not caught[/]" if self.mutant else "[bold green]all checks passed[/]"
                 )
             elif self.mutant and not any(each.is_mutant_caught for each in self.failures):
-                console.print("[bold red]the mutant only raised an exception; its patch may be out of date[/]")
+                console.print(f"[bold red]{ONLY_RAISED}[/]")
         return int(not any(each.is_mutant_caught for each in self.failures) if self.mutant else bool(self.failures))
 
 
