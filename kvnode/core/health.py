@@ -106,6 +106,10 @@ class Slowness:
 
     def __init__(self, limit_s: float) -> None:
         self.delays = Delays()
+        self.is_outlier = False
+        """Whether the sustained delay exceeds the limit, and is far above that of the other nodes."""
+        self.is_exempt = False
+        """Whether the delay has a harmless explanation. The node then does not become slow, but may remain so."""
         self.is_slow = False
         self._limit_s = limit_s
         self._good_slots = 0
@@ -117,7 +121,8 @@ class Slowness:
         """
         delays = self.delays
         delays.add(delay_s)
-        if delays.sustained_s >= self._limit_s and is_outlier(delays.sustained_s, others_s):
+        self.is_outlier = delays.sustained_s >= self._limit_s and is_outlier(delays.sustained_s, others_s)
+        if self.is_outlier and (self.is_slow or not self.is_exempt):
             self.is_slow, self._good_slots = True, 0
         elif self.is_slow:
             self._good_slots = self._good_slots + 1 if delays.median_s < self._limit_s / 2 else 0

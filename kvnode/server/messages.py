@@ -38,6 +38,8 @@ MIN_VERSION_PEER: Final = 9
 """The oldest protocol version that a node accepts from another node. It is the version of release 0.6 (R137)."""
 MIN_VERSION_PREWRITE_W: Final = 10
 """The first protocol version with `PrewriteWithW`."""
+MIN_VERSION_TRANSFER_DELAY: Final = 10
+"""The first protocol version whose `HealthReply` includes the delay of links that carry large messages."""
 
 BATCH_ITEMS_MAX: Final = 255
 """Maximum number of keys in one batch of requests between nodes."""

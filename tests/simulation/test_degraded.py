@@ -10,6 +10,8 @@ from simulation.small import inside, serving
 
 import kvclient
 from kvclient.wire.status import NO_QUORUM, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK
+from kvnode.config import local
+from kvnode.server import messages as m
 from kvnode.testing.simulation.transport import Wire
 from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.simulator.mutants import degraded
@@ -256,3 +258,101 @@ async def test_the_slow_link_catches_its_mutants(world: SimWorld, mutant: Callab
         mutant(patch)
         with pytest.raises((AssertionError, kvclient.OutcomeUnknown)):
             await check_large_value_on_slow_link(world)
+
+
+async def keys_of(kv: kvclient.Kv, name: str) -> list[str]:
+    """Return some keys whose primary is the node `name`."""
+    return [key for key in map(str, range(30)) if await primary_of(kv, key) == name]
+
+
+def times_degraded(world: SimWorld) -> list[int]:
+    return [host.node.health.stats()["times_degraded"] for host in world.hosts]
+
+
+async def check_slow_node_under_large_writes(world: SimWorld) -> None:
+    async def work(kv: kvclient.Kv) -> None:
+        key = (await keys_of(kv, "n1"))[0]
+        await kv.put(key, bytes(600_000), w=3)
+        for wire in wires(world, "n3"):
+            wire.latency_s = world.network.wire(wire.target, "n3").latency_s = 0.4
+        for number in range(20):
+            await kv.put(key, bytes(600_000))
+            await asyncio.sleep(0.5)
+            assert number < 13 or causes(world) == ["", "", SLOW_NETWORK], "the slow node is not degraded"
+        for wire in wires(world, "n3"):
+            wire.latency_s = world.network.wire(wire.target, "n3").latency_s = 0.0005
+        await asyncio.sleep(6.0)
+        assert (causes(world), times_degraded(world)) == (["", "", ""], [0, 0, 1])
+
+    await world.run_client("c", work)
+
+
+@inside(serving)
+async def test_a_slow_node_that_keeps_receiving_large_values_is_degraded_within_the_bound(world: SimWorld) -> None:
+    """R101, R185."""
+    await check_slow_node_under_large_writes(world)
+
+
+@pytest.mark.slow
+@inside(serving)
+async def test_transfers_stay_exempt_beside_a_peer_that_does_not_report_their_delay(world: SimWorld) -> None:
+    await asyncio.sleep(1.0)
+    world.hosts[2].node.peers.nodes[1].version = m.MIN_VERSION_TRANSFER_DELAY - 1
+    with pytest.raises(AssertionError, match="the slow node is not degraded"):
+        await check_slow_node_under_large_writes(world)
+
+
+async def check_saturated_links(world: SimWorld, coordinators: int = 1) -> None:
+    async def write(kv: kvclient.Kv, key: str) -> None:
+        for _ in range(4):
+            await kv.put(key, bytes(1 << 20), w=3, timeout=20)
+
+    async def work(kv: kvclient.Kv) -> None:
+        keys = [(await keys_of(kv, host.name))[0] for host in world.hosts[:coordinators]]
+        for host in world.hosts:
+            for wire in wires(world, host.name):
+                wire.bytes_per_s = 1 << 19
+        await asyncio.gather(*[write(kv, key) for key in keys])
+        await asyncio.sleep(2.0)
+        assert times_degraded(world) == [0, 0, 0], "a healthy node was degraded"
+
+    await world.run_client("c", work)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("coordinators", [1, 2, 3])
+@inside(lambda: serving(local(3)))
+async def test_large_values_that_saturate_equal_links_degrade_no_node(world: SimWorld, coordinators: int) -> None:
+    """R101."""
+    await check_saturated_links(world, coordinators)
+
+
+@pytest.mark.slow
+@inside(serving)
+async def test_large_replies_to_its_own_requests_do_not_degrade_a_node(world: SimWorld) -> None:
+    await world.run_client("c", lambda kv: kv.put("k", bytes(4 << 20), consistency="strong", w=3))
+    await asyncio.sleep(2.0)
+    for name in ("n2", "n3"):
+        world.network.wire(name, "n1").bytes_per_s = 1 << 19
+    peers, key = world.hosts[0].node.peers, b"default\0k"
+    peers.send((1, 2), m.Read(1 << 30, peers.view.epoch, peers.view.of(key).prefix + key, m.READ_STATE))
+    await asyncio.sleep(7.5)
+    assert peers.health.causes[SLOW_NETWORK].is_outlier
+    assert times_degraded(world) == [0, 0, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.patches
+@pytest.mark.parametrize(
+    ("check", "mutant"),
+    [
+        (check_slow_node_under_large_writes, degraded.transfers_are_always_exempt),
+        (check_saturated_links, degraded.transfers_are_never_exempt),
+    ],
+)
+@inside(serving)
+async def test_large_values_catch_the_mutants_of_the_exemption(world: SimWorld, check, mutant) -> None:
+    with Patcher() as patch:
+        mutant(patch)
+        with pytest.raises(AssertionError, match="degraded"):
+            await check(world)

@@ -6,6 +6,11 @@
   node is idle and nothing is slow. The age of an unanswered probe counts as its round-trip time, because a stalled peer
   reports nothing. This node's own network delay is the time within which a majority answers.
 
+A probe waits behind the chunks of a large message, so on narrow links the coordinator of a large write would look slow,
+and then each node that replaces it. Such a delay is reported to the peers, but is *exempt*: it makes no node slow. The
+exemption ends if this node stays an outlier while a peer sends it large requests without a pause, because that peer's
+writes may then be waiting in a growing queue (R185).
+
 Nothing is measured per request. The findings go into the `HealthTable`, which orders the replicas (R102).
 """
 
@@ -13,13 +18,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from math import inf
 from typing import Any, Final
 
 from kvclient.wire.status import DEGRADED_CAUSES, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK, NodeStatus
-from kvnode.core.health import LIMITS_S, SLOT_S, Baseline, Slowness
+from kvnode.core.health import LIMITS_S, SLOT_S, Baseline, Delays, Slowness
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link, Peers
-from kvnode.server.cluster.timings import TICK_S
+from kvnode.server.cluster.timings import LAG_S, TICK_S
 from kvnode.server.metrics import Statistics
 from kvnode.server.runtime import Clock
 from kvnode.server.storage.engine import Engine
@@ -52,7 +58,13 @@ class _Probing:
         self.rtt_s = 0.0
         self.reported_s: float | None = None
         """The peer's own delay, as given in its latest reply to a health probe, or None."""
+        self.delay_s = 0.0
         self.sample_s = 0.0
+        """The same as `delay_s`, but 0 while the link carries a large message."""
+        self.chunks_received = 0
+        """The value of `Peer.chunks_received` at the latest reply."""
+        self.exempt_until_s = inf
+        """When the peer's chunks end this node's exemption, unless they pause or the node stops being an outlier."""
 
 
 class HealthMonitor:
@@ -73,6 +85,8 @@ class HealthMonitor:
         self._clock = clock
         self._on_change = on_change
         self._probings: dict[int, _Probing] = {}
+        self._without_transfers = Delays()
+        """This node's network delay if the links that carry large messages count as fast."""
         self._slot = 0
         self._slot_ends_s = 0.0
         self._loop_s = self._sync_s = 0.0
@@ -101,6 +115,9 @@ class HealthMonitor:
         row = self._peers.health_table.rows[link.index]
         row.degraded, row.distance = reply.degraded[:_CAUSE_CHARACTERS_MAX], probing.baseline.distance
         row.latency.add(max(0.0, probing.rtt_s - 2 * self._loop_s))
+        before, probing.chunks_received = probing.chunks_received, self._peers.nodes[link.index].chunks_received
+        may_fall_behind = probing.chunks_received > before and self._health.causes[SLOW_NETWORK].is_outlier
+        probing.exempt_until_s = min(probing.exempt_until_s, now_s + LAG_S) if may_fall_behind else inf
 
     def tick(self, now_s: float, is_serving: bool) -> None:
         """Sample the local delays, and update node health when a sampling period ends. Call it after `Peers.tick`."""
@@ -117,7 +134,7 @@ class HealthMonitor:
         if now_s >= self._slot_ends_s:
             self._slot_ends_s = now_s + SLOT_S - TICK_S / 2
             self._update_slow_peers(now_s)
-            self._update_own_health(is_serving)
+            self._update_own_health(now_s, is_serving)
             self._send_probes(now_s)
             self._loop_s = self._sync_s = 0.0
 
@@ -128,17 +145,29 @@ class HealthMonitor:
         for position, (index, probing) in enumerate(self._probings.items()):
             rtt_s = probing.rtt_s if probing.sent_s is None else now_s - probing.sent_s
             # The local loop delays both the probe and its reply.
-            probing.sample_s = max(0.0, probing.baseline.excess_s(rtt_s) - 2 * self._loop_s)
-            if self._peers.transferring >> index & 1:  # a link that is busy with a large message is not faulty
-                probing.sample_s = 0.0
+            probing.delay_s = max(0.0, probing.baseline.excess_s(rtt_s) - 2 * self._loop_s)
+            probing.sample_s = 0.0 if self._peers.transferring >> index & 1 else probing.delay_s
             probing.slowness.add(probing.sample_s, medians_s[:position] + medians_s[position + 1 :])
             self._peers.health_table.rows[index].is_slow = probing.slowness.is_slow
 
-    def _update_own_health(self, is_serving: bool) -> None:
-        health, probings = self._health, self._probings.values()
-        samples_s = sorted([each.sample_s for each in probings])
+    def _majority_s(self, delays_s: list[float]) -> float:
+        """Return the delay within which a majority answers, given that of each connected peer."""
         needed = (1 + len(self._peers.view.others)) // 2  # the peers that form a majority with this node
-        network_s = samples_s[needed - 1] if 0 < needed <= len(samples_s) else 0.0
+        return sorted(delays_s)[needed - 1] if 0 < needed <= len(delays_s) else 0.0
+
+    def _is_exempt(self, now_s: float) -> bool:
+        """Return whether large messages are a harmless explanation for this node's network delay."""
+        if self._without_transfers.sustained_s >= LIMITS_S[SLOW_NETWORK]:
+            return False
+        if any(self._peers.nodes[index].version < m.MIN_VERSION_TRANSFER_DELAY for index in self._probings):
+            return True  # an older peer may be just as slow without reporting it
+        return all(now_s < each.exempt_until_s for each in self._probings.values())
+
+    def _update_own_health(self, now_s: float, is_serving: bool) -> None:
+        health, probings = self._health, self._probings.values()
+        network_s = self._majority_s([each.delay_s for each in probings])
+        self._without_transfers.add(self._majority_s([each.sample_s for each in probings]))
+        health.causes[SLOW_NETWORK].is_exempt = self._is_exempt(now_s)
         before = health.degraded
         health.add(
             {SLOW_LOOP: self._loop_s, SLOW_DISK: self._sync_s, SLOW_NETWORK: network_s},
@@ -174,7 +203,7 @@ class HealthMonitor:
         self._activity = activity
         is_delayed = max(self._loop_s, self._sync_s, self._health.delay_s) >= _NOTABLE_S
         for index, probing in self._probings.items():
-            is_due = is_delayed or probing.sample_s >= _NOTABLE_S or not (self._slot + index) % slots
+            is_due = is_delayed or probing.delay_s >= _NOTABLE_S or not (self._slot + index) % slots
             if is_due and probing.sent_s is None:
                 _probe(probing, now_s)
         engine = self._engine

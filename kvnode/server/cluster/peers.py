@@ -24,7 +24,7 @@ from kvnode.core.load import Load, busy_nodes
 from kvnode.server.cluster.generation import DirectoryGeneration
 from kvnode.server.cluster.timings import TICK_S
 from kvnode.server.cluster.view import View
-from kvnode.server.messages import VERSION, Message
+from kvnode.server.messages import VERSION, Chunk, ChunkAck, Message
 from kvnode.server.metrics import Statistics
 
 _SMOOTHING: Final = 0.05
@@ -110,6 +110,7 @@ class Peer:
     """The connection state of one node."""
 
     __slots__ = (
+        "chunks_received",
         "epoch",
         "link",
         "load",
@@ -130,6 +131,8 @@ class Peer:
         """Monotonic time until which messages to the node are assumed to be lost, because it recently rejected one."""
         self.transfers_until_s = 0.0
         """Monotonic time until which a large transfer to or from the node is assumed to be in progress."""
+        self.chunks_received = 0
+        """Number of chunks of the node's own requests, such as writes. Its replies, on `link`, do not count."""
         self.load: Load | None = None
         self.epoch: int | None = None
         self.version = VERSION
@@ -210,8 +213,11 @@ class Peers:
 
     # -- events
 
-    def on_chunk(self, index: int) -> None:
-        """Record that a large message to or from node `index` has made progress."""
+    def on_chunk(self, link: Link, message: Chunk | ChunkAck) -> None:
+        """Record that a large message to or from the node of `link` has made progress."""
+        index = link.index
+        if isinstance(message, Chunk) and link is not self.nodes[index].link:
+            self.nodes[index].chunks_received += 1
         self.nodes[index].transfers_until_s = (self._ticked_s or 0.0) + self._progress_s
         self.transferring |= 1 << index
 

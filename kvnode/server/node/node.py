@@ -326,7 +326,7 @@ class Node:
             **self.catch_up.handlers(),
             **self._readiness.handlers(),
             m.Forward: self._on_forward,
-            **dict.fromkeys((m.Chunk, m.ChunkAck), lambda link, message: self.peers.on_chunk(link.index)),
+            **dict.fromkeys((m.Chunk, m.ChunkAck), self.peers.on_chunk),
             **dict.fromkeys(get_args(ReplyMessage), self.rpcs.on_reply),
             m.Entries: self.replication.on_entries,
             m.BatchReply: self.rpcs.batcher.on_batch_reply,

@@ -6,6 +6,7 @@ import math
 
 from kvnode.core.health import Slowness
 from kvnode.core.health_table import HealthTable
+from kvnode.server.cluster import health_monitor
 from kvnode.server.cluster.peers import Peers
 from kvnode.server.coordinator.strong.key_queue import KeyQueue
 from kvnode.server.coordinator.strong.rounds import Strong
@@ -16,6 +17,16 @@ from scripts.harness.simulator.patching import Patcher
 def slow_node_is_not_detected(patch: Patcher) -> None:
     """Ignore all delays, so that only a dead or cut-off node is avoided."""
     patch.setattr(Slowness, "add", lambda self, delay_s, others_s: None)
+
+
+def transfers_are_always_exempt(patch: Patcher) -> None:
+    """Never count a node as slow while its links carry large messages."""
+    patch.setattr(health_monitor, "LAG_S", math.inf)
+
+
+def transfers_are_never_exempt(patch: Patcher) -> None:
+    """Count a node as slow although only its own large messages delay its probes."""
+    patch.setattr(health_monitor.HealthMonitor, "_is_exempt", lambda self, now_s: False)
 
 
 def coordinator_does_not_avoid_degraded_node(patch: Patcher) -> None:
