@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from functools import partial
 
 import pytest
 
 import kvclient
+from kvclient.net.hedge_timer import HedgeTimer
 from kvclient.ops import delete_listing
 from kvclient.testing import Simulator
 from kvnode.config import local
 from kvnode.server import messages as m
+from kvnode.testing.simulation.network import SOCKET_BYTES
 
 ITEMS = {f"k{number}": number for number in range(60)}
 
 
-def run(scenario, nodes=3):
+def run(scenario, nodes=3, socket_bytes=SOCKET_BYTES):
     async def connected(sim):
+        sim._world.network.socket_bytes = socket_bytes
         async with kvclient.connect(sim.address, consistency="strong") as kv:
             await asyncio.sleep(1)
             await kv.put_many(ITEMS, w=3, raise_errors=True)
@@ -86,6 +90,31 @@ def test_get_many_avoids_a_failed_node_before_it_is_suspected(fault):
         assert await values(kv, timeout=0.4) == ITEMS
 
     run(scenario)
+
+
+async def after_a_power_cut(kv, sim, level="strong"):
+    keys = [f"k{number}" for number in range(400)]  # each node has more of them than the budget has hedges
+    for _ in range(12):  # the client learns the usual latency
+        await values(kv, consistency=level)
+        await asyncio.sleep(0.05)
+    sim._world.crash(0, silently=True)
+    for _ in range(2):
+        assert await values(kv, keys, consistency=level, timeout=0.4) == ITEMS
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("level", ["strong", "quorum", "eventual"])
+@pytest.mark.parametrize("socket_bytes", [SOCKET_BYTES, 2048])
+def test_a_large_get_many_does_not_wait_until_a_silent_node_is_suspected(level, socket_bytes):
+    run(partial(after_a_power_cut, level=level), socket_bytes=socket_bytes)
+
+
+@pytest.mark.slow
+@pytest.mark.patches
+def test_mutant_that_charges_each_key_of_a_late_batch_is_caught(monkeypatch):
+    monkeypatch.setattr(HedgeTimer, "note_late_batch", lambda timer: None)
+    with pytest.raises(kvclient.DeadlineExceeded):
+        run(after_a_power_cut)
 
 
 def test_delete_prefix_reads_no_key_that_was_just_written():

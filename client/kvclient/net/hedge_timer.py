@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from kvclient.net.hedging import CHECK_S, TRANSACTION, Hedging, Outlier
+from kvclient.net.hedging import CHECK_S, READ, TRANSACTION, Hedging, Outlier
 from kvclient.net.replies import Late
 from kvclient.net.request_table import RequestTable
 
@@ -42,6 +42,8 @@ class HedgeTimer:
         self._loop, self._requests, self._outlier = loop, requests, outlier
         self._is_avoided, self._is_transferring = is_avoided, is_transferring
         self._is_running = False
+        self._ended_at_late_batch = -1
+        """How many of the connection's requests had ended when a `GetMany` was last overdue."""
 
     def count(self) -> None:
         """Count one completed request, which earns hedging budget and helps to clear the node's record of slowness.
@@ -63,6 +65,17 @@ class HedgeTimer:
             self._is_running = True
             self._loop.call_later(CHECK_S, self.check)
 
+    def note_late_batch(self) -> None:
+        """Hedge overdue reads without charging the budget, until the next request on this connection ends (R201).
+
+        The keys of an overdue `GetMany` are read singly. If the node is dead, they need more hedges than the budget
+        holds, and they may fill the send buffer, which must not count as a transfer.
+        """
+        self._ended_at_late_batch = self._ended()
+
+    def _ended(self) -> int:
+        return self._requests.count - len(self._requests.pending)
+
     def check(self) -> None:
         """Give each overdue request the interim result `Late`, so that its caller can hedge it on another replica.
 
@@ -72,19 +85,24 @@ class HedgeTimer:
         self._is_running, self.needs_sample = False, True
         policy, requests = self.policy, self._requests
         is_leaving = policy.has_healthy_node and self._is_avoided()
-        is_transferring = self._is_transferring()
+        is_transferring, is_silent = self._is_transferring(), self._ended() == self._ended_at_late_batch
         for number, entry in requests.pending.items():
             if not entry.hedge or entry.future.done():
                 continue
             self._is_running = True
-            if entry.is_reported or is_transferring:
+            is_free = is_silent and entry.hedge == READ
+            if entry.is_reported or (is_transferring and not is_free):
                 continue
             delay_s = policy.delays_s[entry.hedge]
             if entry.hedge == TRANSACTION:
                 delay_s = min(delay_s, entry.deadline_s - self._loop.time())
             if entry.waited_s < delay_s:
                 entry.waited_s += CHECK_S
-            elif is_leaving or (entry.hedge != TRANSACTION and number not in requests.large and policy.spend()):
+            elif (
+                is_leaving
+                or is_free
+                or (entry.hedge != TRANSACTION and number not in requests.large and policy.spend())
+            ):
                 future, entry.future, entry.is_reported = entry.future, self._loop.create_future(), True
                 future.set_result(Late(entry))
         if self._is_running:

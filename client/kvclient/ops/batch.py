@@ -210,6 +210,9 @@ class _Pipeline(Generic[Key, Result]):
         """Finish the reads that `reply` answers. Each other read continues alone, and gets its own error or hedge."""
         if isinstance(reply, Late):
             reply.reply.cancel()
+            link = reads[0][1].link
+            if link is not None and not reply.is_answered:
+                link.hedges.note_late_batch()
         bodies = reply.bodies if isinstance(reply, ItemsReply) else []
         for at, (key, call, size) in enumerate(reads):
             body = bodies[at] if at < len(bodies) else None

@@ -3,13 +3,14 @@
 The node answers only the keys that its own copy can serve without waiting. The client reads every other key with a
 `Get`, so this module reports no errors and repeats nothing.
 
-A strong read asks a read quorum for digests. An eventual read with R > 1 asks all replicas, and has `read_fanout`
-repair the keys on which they differ (R31).
+A strong read asks a read quorum for digests, and the other replicas after the hedge delay of `strong.reads`. An
+eventual read with R > 1 asks all replicas, and has `read_fanout` repair the keys on which they differ (R31).
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from kvclient.wire.values import body_is_absent
@@ -20,7 +21,7 @@ from kvnode.core.paxos.quorum_read import Evidence, FastRead
 from kvnode.core.paxos.register import digest_is_committed, digests_agree, exposed_body
 from kvnode.core.read_quorum import ReadReplies, ReadVerdict, must_include_strong_writes
 from kvnode.server import messages as m
-from kvnode.server.cluster.rpc import NEXT_REPLY, NoReply, Rpc, RpcTable, Steps, Waiting
+from kvnode.server.cluster.rpc import EXPIRED, NEXT_REPLY, NoReply, Rpc, RpcTable, Steps, Waiting
 from kvnode.server.cluster.view import BadName, Placement
 from kvnode.server.cluster.write_fence import StoreFenced
 from kvnode.server.coordinator.budget.gate import Budgets
@@ -28,6 +29,7 @@ from kvnode.server.coordinator.eventual.read_fanout import LATE_REPLY_S, ReadFan
 from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.server.coordinator.request import Request, RequestHandlers
 from kvnode.server.coordinator.strong.commits import Commits
+from kvnode.server.coordinator.strong.reads import StrongReads
 from kvnode.server.replica.register_cache import Registers
 
 _BYTES_MAX: Final[int] = m.GET_MANY_BYTES_MAX
@@ -41,13 +43,19 @@ _Counts = list[tuple[bytes, ReadReplies]]
 class _KeyRead:
     """One key of a request, with the local replica's state at the start."""
 
-    __slots__ = ("at", "body", "digest", "digests", "key", "name", "needed", "placement", "state")
+    __slots__ = ("at", "body", "digest", "digests", "key", "name", "needed", "placement", "responders", "state")
 
     def __init__(self, at: int, name: bytes, key: bytes, placement: Placement, state: KeyState, needed: int) -> None:
         self.at, self.name, self.key, self.placement, self.state, self.needed = at, name, key, placement, state, needed
         self.body = self.digest = b""
         self.digests: list[bytes] = []
         """The digests that other replicas have sent for a strong read."""
+        self.responders = 0
+        """Bitmask of the other replicas that have replied, with or without a digest."""
+
+    @property
+    def lacks_digests(self) -> bool:
+        return len(self.digests) + 1 < self.needed
 
 
 class BatchReads:
@@ -55,7 +63,7 @@ class BatchReads:
 
     def __init__(
         self, rpcs: RpcTable, registers: Registers, commits: Commits, unsynced: UnsyncedWrites, budgets: Budgets,
-        fanout: ReadFanout, limits: Limits,
+        strong_reads: StrongReads, fanout: ReadFanout, limits: Limits,
     ) -> None:  # fmt: skip
         self._rpcs = rpcs
         self._peers = rpcs.peers
@@ -65,6 +73,7 @@ class BatchReads:
         self._unsynced = unsynced
         self._budgets = budgets
         self._hedge_s: float = limits.hedge_max_s
+        self._strong_reads = strong_reads
         self._fanout = fanout
         self._turn = self._late_batches = 0
 
@@ -91,13 +100,32 @@ class BatchReads:
 
     def _read_strongly(self, rpc: Rpc, request: Request, get: m.GetMany) -> Steps:
         reads = self._read_locally(get)
-        shares = self._shares(reads)
-        self._ask(rpc, get, {index: [(read.key,) for read in share] for index, share in shares.items()})
-        while rpc.pending:
-            index, reply = yield NEXT_REPLY
-            if isinstance(reply, m.BatchReply):
-                _add_digests(shares[index], reply.acks)
+        shares, delay_s = self._shares(reads), self._strong_reads.hedge.delay_s
+        self._ask(rpc, get, {index: [(read.key,) for read in share] for index, share in shares.items()}, delay_s)
+        if rpc.pending:
+            self._rpcs.pause(partial(rpc.notify, (self._view.local, NoReply.SLOW)), delay_s)
+            yield from self._await_digests(rpc, reads, shares)
         self._reply(request, get, [read for read in reads if self._is_current(read)])
+
+    def _await_digests(self, rpc: Rpc, reads: list[_KeyRead], shares: dict[int, list[_KeyRead]]) -> Steps:
+        """Collect the digests of a strong read. `shares` has the keys of each node that has not sent them yet."""
+        asked_s, is_hedged = dict.fromkeys(shares, self._rpcs.batcher.now_s()), False
+        while rpc.pending and any(read.lacks_digests for read in reads):
+            index, reply = yield NEXT_REPLY
+            now_s = self._rpcs.batcher.now_s()
+            if isinstance(reply, m.BatchReply):
+                _add_digests(shares.pop(index), index, reply.acks)
+                self._strong_reads.note_batch_reply(index, now_s - asked_s[index])
+            elif reply is NoReply.SLOW:
+                is_hedged = True
+                for late in shares:
+                    self._strong_reads.note_late(late, now_s)
+            elif reply is EXPIRED:
+                return
+            if is_hedged:
+                for other, share in _hedge_shares(reads, shares).items():
+                    shares[other], asked_s[other] = share, now_s
+                    rpc.send_some((other,), 1, m.ReadBatch, [(read.key,) for read in share])
 
     def _read_quorums(self, rpc: Rpc, request: Request, get: m.GetMany, shares: dict[int, _Counts]) -> Waiting[_Counts]:
         """Answer and return the keys whose local copy covers R replies. Add the keys asked of each node to `shares`."""
@@ -125,10 +153,10 @@ class BatchReads:
         finally:
             self._late_batches -= 1
 
-    def _ask(self, rpc: Rpc, get: m.GetMany, keys: dict[int, list[tuple[bytes]]]) -> None:
-        """Ask each node for the digests of its `keys`."""
+    def _ask(self, rpc: Rpc, get: m.GetMany, keys: dict[int, list[tuple[bytes]]], delay_s: float = 0.0) -> None:
+        """Ask each node for the digests of its `keys`. The deadline allows for a hedge after `delay_s`."""
         if keys:
-            wait_s = self._hedge_s + 2 * max([self._peers.round_trip_s(index) for index in keys])
+            wait_s = delay_s + self._hedge_s + 2 * max([self._peers.round_trip_s(index) for index in keys])
             rpc.renew(self._rpcs.batcher.now_s() + min(wait_s, get.timeout_ms / 4000))
         for index, items in keys.items():
             rpc.send_some((index,), 1, m.ReadBatch, items)
@@ -202,7 +230,7 @@ class BatchReads:
 
     def _is_current(self, read: _KeyRead) -> bool:
         """Return whether the digests prove that the local record is current, and that no replica lacks it (R20)."""
-        if len(read.digests) + 1 < read.needed:
+        if read.lacks_digests:
             return False
         ballot = read.state.committed_ballot
         if read.needed == 2 and digests_agree(read.digest, read.digests[0]):
@@ -240,11 +268,26 @@ class BatchReads:
         statistics.on_reply(kind, request.started_s, placement.store.type)
 
 
-def _add_digests(reads: list[_KeyRead], digests: list[bytes | None]) -> None:
-    if len(digests) == len(reads):
-        for read, digest in zip(reads, digests, strict=True):
-            if digest:
-                read.digests.append(digest)
+def _hedge_shares(reads: list[_KeyRead], unanswered: dict[int, list[_KeyRead]]) -> dict[int, list[_KeyRead]]:
+    """Return, by node, the keys that lack digests and for which that replica has not been asked.
+
+    A node with an unanswered request is left out, because its two replies would have the same number.
+    """
+    shares: dict[int, list[_KeyRead]] = {}
+    for read in reads:
+        if read.lacks_digests:
+            for index in read.placement.others:
+                if index not in unanswered and not read.responders >> index & 1:
+                    shares.setdefault(index, []).append(read)
+    return shares
+
+
+def _add_digests(reads: list[_KeyRead], index: int, digests: list[bytes | None]) -> None:
+    for at, read in enumerate(reads):
+        read.responders |= 1 << index
+        digest = digests[at] if len(digests) == len(reads) else None
+        if digest and read.lacks_digests:
+            read.digests.append(digest)
 
 
 def _count_digests(share: _Counts, index: int, reply: m.Message | NoReply) -> None:

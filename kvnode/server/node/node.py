@@ -280,9 +280,10 @@ class Node:
         self.snapshots = Snapshots(view, engine, backlog, runtime)
         self.prefix_watches = PrefixWatches(rpcs, registers, runtime, limits, self.clients.send_ring)
         self.budgets = Budgets(rpcs, registers, strong, self.usage, clock, engine, self._broadcast_budget)
+        batch_reads = BatchReads(rpcs, registers, commits, unsynced, self.budgets, reads, self.reads.fanout, limits)
         keyless: RequestHandlers = {
             m.RecordRestore: self._on_record_restore,
-            **BatchReads(rpcs, registers, commits, unsynced, self.budgets, self.reads.fanout, limits).requests(),
+            **batch_reads.requests(),
             **scans.requests(),
             **self.snapshots.requests(),
             **self.prefix_watches.requests(),

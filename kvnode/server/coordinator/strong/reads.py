@@ -436,10 +436,19 @@ class StrongReads:
         self._hedged[reading.rpc] = self._open.pop(reading.rpc)
         for index in others:
             if reading.queried >> index & 1:
-                self._hedges_caused[index] = self._hedges_caused.get(index, 0) + 1
-                if self._hedges_caused[index] >= _SILENT_HEDGES:
-                    self._health_table.on_missed_reads(index, now_s)
+                self.note_late(index, now_s)
         self._query(reading, len(others))
+
+    def note_late(self, index: int, now_s: float) -> None:
+        """Record that a read was hedged because of node `index`."""
+        self._hedges_caused[index] = self._hedges_caused.get(index, 0) + 1
+        if self._hedges_caused[index] >= _SILENT_HEDGES:
+            self._health_table.on_missed_reads(index, now_s)
+
+    def note_batch_reply(self, index: int, latency_s: float) -> None:
+        """Record that node `index` has sent the digests for a `GetMany` after `latency_s`."""
+        self._hedges_caused.pop(index, None)
+        self.hedge.observe(latency_s)
 
 
 class Hedge:

@@ -83,6 +83,24 @@ def test_one_dead_replica_is_passed_over_and_a_silent_quorum_ends_the_request(wo
         assert bodies(world, "abc") == [None] * 3
 
 
+def silent_replica(world, level=STRONG):
+    keys = [key for key in map(str, range(40)) if 0 in world.owners(key)]
+    with world.silenced(1):
+        for _ in range(2):  # the replicas take turns
+            assert bodies(world, keys, level) == [b""] * len(keys)
+
+
+@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize("level", [STRONG, QUORUM])
+def test_other_replicas_answer_in_place_of_a_silent_one(nodes, level):
+    silent_replica(World(nodes), level)
+
+
+def test_a_hedge_does_not_count_one_replica_twice(world):
+    with world.silenced(1):
+        assert bodies(world, "abc", (1, 3)) == [None] * 3
+
+
 @pytest.mark.parametrize("level", [STRONG, QUORUM, EVENTUAL])
 def test_a_node_with_a_stalled_disk_answers_no_key(world, level):
     """R186"""
@@ -119,7 +137,11 @@ def test_each_answered_key_counts_as_one_get(world):
 @pytest.mark.patches
 @pytest.mark.parametrize(
     ("name", "result", "scenario"),
-    [("digests_agree", True, stale_replica), ("has_write_intent", False, committed_transaction)],
+    [
+        ("digests_agree", True, stale_replica),
+        ("has_write_intent", False, committed_transaction),
+        ("_hedge_shares", {}, silent_replica),
+    ],
 )
 def test_mutant_is_caught(monkeypatch, world, name, result, scenario):
     monkeypatch.setattr(get_many, name, lambda *_: result)
