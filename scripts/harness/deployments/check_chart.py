@@ -54,8 +54,8 @@ KUBECTL_WITHOUT_EXEC = f"""#!/bin/sh
 [ "$3" = exec ] || PATH=${{PATH#*:}} exec kubectl "$@"
 shift 5 && cd {CERTS.parent} && exec "$@"
 """
-OLD_COMMIT, OLD_VERSION = "0820a82be102ce2d389c6932ab057e811e2deb81", "0.5.0"
-"""The release from which the step `upgrade` starts."""
+OLD_COMMIT, OLD_VERSION = "6cc8ed1ead7fc2d300f35eb986134d36db62f0ce", "0.6.0"
+"""The previous release, from which the step `upgrade` starts. Nodes link with no older one (R137)."""
 
 
 def run(*command: str | Path, stdin: str = "", may_fail: bool = False) -> subprocess.CompletedProcess[str]:
