@@ -76,7 +76,7 @@ CASES = {
     "busy": Case(
         "kvnode.server.cluster.peers.busy_nodes",
         _throttle,
-        lambda kv, key: kv.get_many([f"{key}/{at}" for at in range(10)], consistency="strong"),
+        lambda kv, key: kv.put(key, 1, consistency="quorum"),
     ),
     "missed-reads": Case(
         "kvnode.core.health_table.HealthTable.on_missed_reads",
