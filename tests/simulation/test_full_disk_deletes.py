@@ -68,3 +68,15 @@ async def test_beyond_the_allowance_only_deletes_of_absent_keys_are_rejected_unt
         await asyncio.sleep(2)
         await fill(world.hosts[:full])
         await kv.delete(min(errors))
+
+
+@inside(serving)
+async def test_rejected_deletes_of_absent_keys_do_not_delay_a_batch(world):
+    await put(world, "stored", 1)
+    for host in world.hosts:
+        host.node.acceptor.disk.backlog_bytes_max = 3000  # too little for one tombstone
+    await fill(world.hosts)
+    async with kvclient.connect(world.addresses, consistency="strong") as kv, asyncio.timeout(2):
+        with pytest.raises(kvclient.Overloaded):
+            await kv.delete_many(["a", "b", "c", "stored"])
+        assert await kv.get("stored") is None

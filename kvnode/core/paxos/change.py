@@ -275,8 +275,9 @@ def _is_current(key: WorkingState, known: Version) -> bool:
 def _execute(key: WorkingState, operation: Operation) -> Result:
     steps = operation.steps
     if not (operation.may_add_row or key.body or operation.was_proposed):
-        # As with a full queue, this result says nothing about the client's other attempts, so it needs no record (R21).
-        return Result(NOT_APPLIED, code=codes.OVERLOADED)
+        # A final result saves the client its backoff, which would delay a batch's deletes of stored keys. The result
+        # of a retry says nothing about the earlier attempts, so it needs no record (R21).
+        return Result(NOT_APPLIED, code=codes.OVERLOADED, is_final=operation.is_first_try)
     outcome, version = key.edit(steps, operation.created_at_ms)
     _remember(key, operation, outcome, version)
     if outcome == dedup.REFUSED:
