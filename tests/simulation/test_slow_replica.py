@@ -36,6 +36,20 @@ async def test_a_conditional_put_of_a_busy_key_ends_within_its_timeout(world, de
         await swapping
 
 
+@inside(serving)
+async def test_a_waiting_write_leaves_the_hedging_budget_to_other_calls(world):
+    async with kvclient.connect(world.addresses, consistency="strong") as kv:
+        for _ in range(12):  # the client learns the usual latency
+            await kv.put("k", 1)
+            await asyncio.sleep(0.05)
+        *fast, slow = world.owners(b"default\0k")
+        for host in fast:
+            world.network.wire(slow.name, host.name).latency_s = 1.2
+        await kv.put("k", 2, w=3)
+        world.pause(world.hosts.index(fast[0]))
+        assert await kv.get("k", consistency="eventual", timeout=0.7)
+
+
 @pytest.mark.patches
 @pytest.mark.parametrize("mutant", [mutants.slow_replica_counts_as_hung, mutants.write_to_all_replicas_is_hedged])
 def test_the_mutants_are_caught(mutant, monkeypatch):

@@ -524,7 +524,8 @@ class WriteRetryLoop:
             late.renew()  # the other replicas may lack the client's own eventual write (R111)
             return link, late.reply
         if self._needs_all_replicas():
-            late.renew()  # a second coordinator would wait for the same replica, and preempt the first (R104)
+            # A second coordinator would wait for the same replica, and preempt the first (R104). The wait is not
+            # renewed, because each further `Late` would be charged to the hedging budget.
             return link, late.reply
         lacks_timestamp = self._lacks_timestamp()
         latest, sending = self._failover.hedge(link, late, self._send)
