@@ -10,6 +10,7 @@ import pytest
 
 import kvclient
 from kvclient.net.hedge_timer import HedgeTimer
+from kvclient.net.hedging import BUDGET_MAX, BUDGET_SHARE
 from kvclient.ops import delete_listing
 from kvclient.testing import Simulator
 from kvnode.config import local
@@ -92,11 +93,15 @@ def test_get_many_avoids_a_failed_node_before_it_is_suspected(fault):
     run(scenario)
 
 
-async def after_a_power_cut(kv, sim, level="strong"):
-    keys = [f"k{number}" for number in range(400)]  # each node has more of them than the budget has hedges
-    for _ in range(12):  # the client learns the usual latency
+async def learn_latency(kv, level="strong"):
+    for _ in range(12):
         await values(kv, consistency=level)
         await asyncio.sleep(0.05)
+
+
+async def after_a_power_cut(kv, sim, level="strong"):
+    keys = [f"k{number}" for number in range(400)]  # each node has more of them than the budget has hedges
+    await learn_latency(kv, level)
     sim._world.crash(0, silently=True)
     for _ in range(2):
         assert await values(kv, keys, consistency=level, timeout=0.4) == ITEMS
@@ -115,6 +120,22 @@ def test_mutant_that_charges_each_key_of_a_late_batch_is_caught(monkeypatch):
     monkeypatch.setattr(HedgeTimer, "note_late_batch", lambda timer: None)
     with pytest.raises(kvclient.DeadlineExceeded):
         run(after_a_power_cut)
+
+
+@pytest.mark.slow
+def test_hedges_stay_within_the_budget_while_all_nodes_are_slow():
+    async def scenario(kv, sim):
+        keys = [f"k{number}" for number in range(120)]
+        await learn_latency(kv)
+        reads = count_reads(sim)
+        for index in range(3):
+            sim._world.pause(index)
+            asyncio.get_running_loop().call_later(0.25, sim._world.resume, index)
+        assert await values(kv, keys) == ITEMS
+        await asyncio.sleep(0.1)
+        assert len(keys) <= reads[m.Get] <= len(keys) + BUDGET_MAX + BUDGET_SHARE * reads[m.Get]
+
+    run(scenario, socket_bytes=1 << 20)
 
 
 def test_delete_prefix_reads_no_key_that_was_just_written():

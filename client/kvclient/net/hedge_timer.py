@@ -69,9 +69,11 @@ class HedgeTimer:
         """Hedge overdue reads without charging the budget, until the next request on this connection ends (R201).
 
         The keys of an overdue `GetMany` are read singly. If the node is dead, they need more hedges than the budget
-        holds, and they may fill the send buffer, which must not count as a transfer.
+        holds, and they may fill the send buffer, which must not count as a transfer. This applies only while no other
+        node is silent too, because several silent nodes suggest overload.
         """
         self._ended_at_late_batch = self._ended()
+        self.policy.silent.add(self)
 
     def _ended(self) -> int:
         return self._requests.count - len(self._requests.pending)
@@ -85,12 +87,14 @@ class HedgeTimer:
         self._is_running, self.needs_sample = False, True
         policy, requests = self.policy, self._requests
         is_leaving = policy.has_healthy_node and self._is_avoided()
-        is_transferring, is_silent = self._is_transferring(), self._ended() == self._ended_at_late_batch
+        if self._ended() != self._ended_at_late_batch:
+            policy.silent.discard(self)
+        is_transferring, is_only_silent = self._is_transferring(), len(policy.silent) == 1 and self in policy.silent
         for number, entry in requests.pending.items():
             if not entry.hedge or entry.future.done():
                 continue
             self._is_running = True
-            is_free = is_silent and entry.hedge == READ
+            is_free = is_only_silent and entry.hedge == READ
             if entry.is_reported or (is_transferring and not is_free):
                 continue
             delay_s = policy.delays_s[entry.hedge]
@@ -107,3 +111,5 @@ class HedgeTimer:
                 future.set_result(Late(entry))
         if self._is_running:
             self._loop.call_later(CHECK_S, self.check)
+        else:
+            policy.silent.discard(self)

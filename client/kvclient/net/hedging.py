@@ -97,6 +97,8 @@ class Hedging:
         self.has_healthy_node = False
         self.distance_s = 0.0
         """The round-trip time from the client to the farthest node, in seconds. It is 0 if the client has no zone."""
+        self.silent: set[object] = set()
+        """The timers of the connections on which no request has ended since a `GetMany` was overdue (R201)."""
         self._budget = BUDGET_MAX
 
     def adapt(self, reads: list[Latency], writes: list[Latency]) -> None:
@@ -108,6 +110,7 @@ class Hedging:
     def note_overload(self) -> None:
         """Empty the budget after a rejection for overload. Hedges would add to the load that delays the replies."""
         self._budget, self.requests = 0.0, 0
+        self.silent.clear()
 
     def spend(self) -> bool:
         """Charge one hedged request to the budget. Return False if the budget does not allow another."""
