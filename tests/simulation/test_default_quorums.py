@@ -92,10 +92,12 @@ def test_one_warning_names_the_stores_whose_w_or_r_is_above_a_majority():
 
 
 @pytest.mark.parametrize(
-    ("n", "q1", "q2", "least"), [(3, 1, 3, 2), (3, 3, 1, 2), (5, 2, 4, 3), (3, 2, 3, 0), (4, 2, 3, 0), (1, 1, 1, 0)]
+    ("n", "q1", "q2", "advised"),
+    [(3, 1, 3, 2), (3, 3, 1, 2), (3, 2, 3, 2), (5, 2, 4, 3), (5, 3, 4, 3), (3, 3, 2, 0), (4, 2, 3, 0), (1, 1, 1, 0)],
 )
-def test_a_warning_names_a_store_whose_strong_quorums_miss_a_majority(n, q1, q2, least):
+def test_a_warning_names_a_store_whose_strong_quorums_miss_a_majority(n, q1, q2, advised):
+    """R20, R212. Whatever Q1 is, a strong read may ask only N - Q2 + 1 replicas."""
     sizes = {"replicas": n, "q1": q1, "q2": q2}
     warnings = store_summary.quorum_warnings({"a": sizes | {"mix": "allow"}, "b": sizes | {"mix": "strong-only"}})
-    assert len(warnings) == bool(least)
-    assert all(each.startswith(f"store 'a': with q1 = {q1}") and f"at least {least}," in each for each in warnings)
+    assert len(warnings) == bool(advised)
+    assert all(each.startswith(f"store 'a': with q1 = {q1}") and f"q2 to {advised}," in each for each in warnings)

@@ -51,11 +51,11 @@ def _warnings(fields: Fields) -> Iterator[str]:
             "a W or R above a majority does not apply to strong and session calls, restores, or these calls on plain"
             f' values: {calls}, ttl="keep" (but get_or_compute first reads R replicas)'
         )
-    least = settings.replicas - settings.majority + 1
-    if min(settings.q1, settings.q2) < least and fields.get("mix") != "strong-only":
+    fewest = min(settings.q1, settings.q2, settings.replicas - settings.q2 + 1)  # the last is a strong read's (R20)
+    if fewest + settings.majority <= settings.replicas and fields.get("mix") != "strong-only":
         yield (
             f'with q1 = {settings.q1} and q2 = {settings.q2}, strong and "quorum" calls can miss or overwrite each'
-            f' other\'s earlier writes; set q1 and q2 to at least {least}, or set mix = "strong-only"'
+            f' other\'s earlier writes; set q1 and q2 to {settings.majority}, or set mix = "strong-only"'
         )
 
 

@@ -128,7 +128,7 @@ class Setup:
         q1, q2 = self.q1 or majority, self.q2 or majority
         is_strong = operation.is_strong
         if is_strong:
-            copies = max(q2, operation.copies or 0) if is_write else min(q1, q2)
+            copies = max(q2, operation.copies or 0) if is_write else min(q1, q2, self.replicas - q2 + 1)
         elif operation.copies is not None:
             copies = operation.copies
         else:

@@ -69,6 +69,7 @@ def test_one_replica_shows_a_conditional_write_only_if_the_stores_w_is_n() -> No
     ("write", "read", "sizes", "rule"),
     [
         ("quorum", "strong", (3, 1, 3), ""),
+        ("quorum", "strong", (3, 2, 3), ""),
         ("strong", "quorum", (3, 1, 3), "quorum"),
         ("strong", "quorum", (3, 3, 1), ""),
         ("strong", "strong", (3, 3, 1), "linear"),
