@@ -487,3 +487,16 @@ async def test_the_first_screen_shows_a_stale_replica_until_a_read_repairs_it(pa
                 await expect(part).to_be_in_viewport(ratio=1)
             await kv.get("app||tea")
             await expect(row.locator("td")).to_have_text(["n2", "current", ANY_TEXT, '"sencha"'])
+
+
+@pytest.mark.extras
+async def test_a_short_list_follows_writes_that_keep_the_number_of_keys(page: Page, tmp_path: Path) -> None:
+    with proxied(tmp_path, 1, stores={"default": configuration.StoreConfig(replicas=1)}) as cluster:
+        async with kvclient.connect(cluster.addresses, timeout=30) as kv:
+            await kv.put_many({"app||ada": "watched", "app||tea": "assam"}, raise_errors=True)
+            tab = await page.context.browser.new_page(http_credentials={"username": "", "password": TOKEN})
+            await tab.goto(f"{cluster.config.gateway.url}/#store=default")
+            await expect(tab.locator("#usage tr", has_text="default").locator("td").nth(1)).to_have_text("2")
+            await expect(tab.locator("#keys")).to_contain_text("assam")
+            await kv.put("app||tea", "sencha")
+            await expect(tab.locator("#keys")).to_contain_text("sencha", timeout=20_000)

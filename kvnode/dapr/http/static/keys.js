@@ -2,7 +2,7 @@
 // The URL's fragment names the store, the prefix and the open key, so links and the Back button work.
 
 import { $, escaped, exact, fill, html, request, show, showEach, size } from "./common.js";
-import { followReplicas, showReplicas } from "./replicas.js";
+import { isQueryDue, refreshReplicas, showReplicas } from "./replicas.js";
 
 const INDENT_MAX = 20; // levels; without a limit, formatted text grows with the square of the depth
 const FOLLOWED_KEYS_MAX = 20; // the list of a larger store is read only on request
@@ -95,10 +95,11 @@ function drawSizes() {
 export function refreshKeys(state) {
   sizes = state.sizes;
   drawSizes();
-  if (!isLarge(opened)) followReplicas(state.nodes);
+  const isDue = isQueryDue(state.nodes);
+  if (isDue && !isLarge(opened)) refreshReplicas();
   const before = keyCount;
   keyCount = state.usage?.stores.find(({ store }) => store === listing.store)?.keys;
-  if (keyCount !== before) relist();
+  if (isDue || keyCount !== before) relist();
 }
 
 // -- the list

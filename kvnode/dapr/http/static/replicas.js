@@ -29,15 +29,15 @@ export function showReplicas(store, key, onNewest) {
   refreshReplicas();
 }
 
-/** Query again if `nodes` suggest a change. Queries count as requests, so an idle cluster gets few of them. */
-export function followReplicas(nodes) {
+/** Return whether to query again after an update with `nodes`. Queries count as requests, so an idle cluster gets few. */
+export function isQueryDue(nodes) {
   const before = activity;
   activity = JSON.stringify(nodes.map((node) => [node.state, node.degraded, node.peers, node.syncs, node.keys, node.repairs, node.read_repairs]));
   idleUpdates = activity === before ? idleUpdates + 1 : -1; // one more query follows, because commits arrive late
-  if (idleUpdates % IDLE_UPDATES <= 0) refreshReplicas();
+  return idleUpdates % IDLE_UPDATES <= 0;
 }
 
-async function refreshReplicas() {
+export async function refreshReplicas() {
   const mine = shown;
   if (!mine || mine.isPending) return;
   mine.isPending = true;
