@@ -115,7 +115,7 @@ class Call(Generic[T]):
     def __init__(self, context: ClientContext, name: bytes, timeout_s: float, size: int) -> None:
         self.context = context
         self.name = name
-        self.began_s: float = context.now_s()
+        self.began_s: float = context.loop.time()  # not a saved method, because freezegun replaces it
         self.deadline_s = self.began_s + timeout_s
         self.size = size
         """The size of the value in bytes. For a read, it is the expected size until the reply has arrived."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
 from kvclient.net.connection import BULK_BYTES, NodeConnection
@@ -29,7 +28,6 @@ class ClientContext:
     def __init__(self, pool: ConnectionPool, options: Options) -> None:
         self.pool = pool
         self.loop = pool.loop
-        self.now_s: Callable[[], float] = pool.loop.time
         self.router = pool.router
         self.direct: DirectPool | None = None
         """A sync client's pool of per-thread connections, or None. It duplicates `pool.direct` for a faster lookup."""

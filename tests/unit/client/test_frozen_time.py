@@ -37,7 +37,8 @@ def test_the_sync_client_works_while_the_time_is_frozen_or_jumps(served, setup) 
 
 
 @pytest.mark.starts_process
-@pytest.mark.parametrize(("when", "real_asyncio"), [("before", False), ("after", False), ("before", True)])
+@pytest.mark.parametrize("real_asyncio", [False, True])
+@pytest.mark.parametrize("when", ["before", "after"])
 def test_the_asyncio_client_keeps_the_nodes_time_and_warns_of_a_frozen_loop(served, when, real_asyncio) -> None:
     program = f"""
 import asyncio, sys, freezegun, kvclient
