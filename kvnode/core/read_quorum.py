@@ -1,7 +1,8 @@
 """Counts the replies to an eventual read towards Dynamo's R quorum, and finds the replicas to repair (R31).
 
 The coordinator asks all N replicas, and answers with the newest value among R of them. It then sends that value to each
-replica that replied with an older one, even if the reply arrived after the answer. That is *read repair*.
+replica that replied with an older one, even if the reply arrived after the answer. That is *read repair*. With R = 1,
+the coordinator normally answers from its own replica, and asks no other.
 
 To save bandwidth, a replica replies with a *digest*, which has its versions of the key but no value. A reply counts
 towards R once the coordinator holds a state that *covers* it, which means that the replica has nothing to add. The
@@ -175,7 +176,7 @@ def newest(states: list[KeyState]) -> Newest:
 
 
 def must_include_strong_writes(voters: Voters, r: int, store_w: int) -> bool:
-    """Return whether `r` replicas overlap every accept quorum, or the store's W. With W = R = 1, no read must."""
+    """Return whether `r` replicas overlap every accept quorum, or the store's W. It is false for W = R = 1."""
     return (r > 1 and voters.is_read_quorum(r)) or (store_w > 1 and store_w + r > voters.quorums.n)
 
 
