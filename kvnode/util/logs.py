@@ -94,8 +94,8 @@ def configure(
     root.setLevel(level.upper())
     logging.getLogger("kvnode.audit").setLevel(logging.INFO)  # [security] audit controls this logger, not the level
     logging.captureWarnings(True)
-    # gRPC's C core bypasses `logging`. Silencing it loses nothing, because failed calls are raised and logged anyway.
-    os.environ.setdefault("GRPC_VERBOSITY", "INFO" if level == "debug" else "NONE")
+    # gRPC's C core writes to stderr itself, and blocks if the reader stalls. Failed calls are raised and logged anyway.
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     for library in _LIBRARIES:
         logging.getLogger(library).setLevel(logging.NOTSET if level == "debug" else logging.WARNING)
 

@@ -113,3 +113,20 @@ def test_a_failing_server_logs_its_reason_if_it_can_and_exits_anyway(
 def test_the_thread_does_not_receive_a_signal_that_a_starting_node_defers() -> None:
     block = "import os, signal; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])"
     subprocess.run(server(f"{block}; os.kill(os.getpid(), signal.SIGHUP)"), check=True)
+
+
+@pytest.mark.starts_process
+def test_grpc_does_not_write_past_the_queue_at_the_level_debug(monkeypatch) -> None:
+    monkeypatch.delenv("GRPC_VERBOSITY", raising=False)
+    program = """
+from kvnode.util import logs
+logs.configure("gateway", "debug", as_json=True, is_kept=True, is_server=True)
+import grpc
+from concurrent.futures import ThreadPoolExecutor
+server = grpc.server(ThreadPoolExecutor(1))
+server.add_insecure_port("127.0.0.1:0")
+server.start()
+server.stop(0).wait()
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    assert [line for line in done.stderr.splitlines() if not line.startswith('{"time"')] == []
