@@ -29,12 +29,10 @@ TIMEOUT_S = 2.0
 LOOKUP_TIMEOUT_S = 6.0
 """Timeout for a name lookup. The system's resolver waits 5 seconds for a dead name server before it asks the next."""
 CHANGE_TIMEOUT_S = 10.0
+"""Timeout for a query or a preview of a membership change, for which the node may wait for an unresponsive peer."""
 DECISION_TIMEOUT_S = 20.0
-"""Time for a change that is not a preview. Setting a store's type takes about 14 round trips between the nodes."""
-"""Timeout for a membership change request.
-
-The cluster decides on a change within 5 seconds or not at all. The timeout is longer because the node may first wait
-for an unresponsive peer.
+"""Timeout for the change itself. After that wait, the cluster decides on a change within 5 seconds or not at all, but
+setting a store's type takes about 14 round trips between the nodes.
 """
 _NOT_SERVING = ("joining", "waiting", "draining")
 Stats = dict[str, Any]
