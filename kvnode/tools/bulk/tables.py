@@ -191,7 +191,12 @@ class TableReader:
         # "store" and "expires_at" have their meaning from JSON Lines only in a table with the same fields.
         self._attributes = {name: self._index(name) for name in _ATTRIBUTES if named and name in others.values()}
         rest = [at for at in others if at not in self._attributes.values()]
-        if not chosen and (not rest or (named and len(rest) > 1)):
+        if not chosen and not rest:
+            raise InvalidRequest(
+                f"line {header.line}: every CSV column is part of the key; to store one of them as the value too, pass"
+                " --value-column NAME"
+            )
+        if not chosen and named and len(rest) > 1:
             raise InvalidRequest(
                 f"line {header.line}: cannot tell which of the CSV columns {self._names(rest)} is the value; choose"
                 " with --value-column NAME, and repeat it to store several columns as a JSON object"

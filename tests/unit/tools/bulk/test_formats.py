@@ -223,6 +223,13 @@ def test_a_title_as_wide_as_the_header_needs_an_option() -> None:
     assert values(table, columns=Columns(("key",))) == {"1": "Ada"}
 
 
+def test_a_table_of_only_key_columns_needs_one_of_them_as_the_value() -> None:
+    table, keys = "user,group\nada,staff\n", ("user", "group")
+    with pytest.raises(InvalidRequest, match=r"every CSV column is part of the key; .* --value-column NAME"):
+        read(table, columns=Columns(keys))
+    assert values(table, columns=Columns(keys, ("group",))) == {"ada/staff": "staff"}
+
+
 def test_empty_rows_are_skipped_in_a_table_without_a_header() -> None:
     assert values(" \n,\na,1\n", columns=Columns(has_header=False)) == {"a": "1"}
 
