@@ -215,6 +215,8 @@ class Draw:
                         call = self._call(self._weighted(_PROBES), f"only-{node}", condition_chance=0.7)
                         return self._with_lag(call)
                     read, writer = self._read(node), self._scenario.steps[-1].by
+                    if writer == PLAIN_CLIENT:  # the only client that spreads its reads, if they overlap
+                        return Step("get", "a", by=writer, level="session", times=len(rows))
                     return replace(read, by=writer, level="session", r=None) if writer and self._chance(0.3) else read
         return None
 

@@ -139,7 +139,7 @@ def _simpler(script: Script, at: int) -> Iterator[Script]:
 def _simpler_steps(step: Step) -> Iterator[Step]:
     for point in step.hold:
         yield replace(step, hold=tuple(other for other in step.hold if other != point))
-    for name in ("jitter", "delay", "ms", "exactly_once", "complete", "ttl", "expect", "w", "r"):
+    for name in ("jitter", "delay", "times", "ms", "exactly_once", "complete", "ttl", "expect", "w", "r"):
         if getattr(step, name) != STEP_DEFAULTS[name]:
             yield replace(step, **{name: STEP_DEFAULTS[name]})
 

@@ -114,11 +114,11 @@ class Scenario:
 
     async def _call(self, step: Step) -> Call:
         client = (self._sessions if step.level == "session" else self.cluster.clients)[step.by]
-        call = Call(step, self.cluster.start, client, self._recorder)
-        self._tasks.append(self._world.loop.start_task(self._world.clients[step.by], call.run()))
-        await asyncio.wait(self._tasks[-1:], timeout=step.ms / 1000)
+        calls = [Call(step, self.cluster.start, client, self._recorder) for _ in range(step.times)]
+        self._tasks += [self._world.loop.start_task(self._world.clients[step.by], call.run()) for call in calls]
+        await asyncio.wait(self._tasks[-step.times :], timeout=step.ms / 1000)
         await asyncio.sleep(_AFTER_CALL_S)
-        return call
+        return calls[-1]
 
     # -- the end
 

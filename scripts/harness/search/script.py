@@ -60,6 +60,8 @@ class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     exactly_once: bool = True
     complete: bool = False
     """Whether a scan or count passes `complete=True`, instead of the default."""
+    times: int = 1
+    """How many copies of a read run at once. A session then spreads them over the replicas, as a busy one does."""
     hold: tuple[str, ...] = ()
     """The points at which a link or disk stops until a later step releases it; see `holds`."""
     delay: tuple[str, ...] = ()
