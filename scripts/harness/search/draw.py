@@ -71,6 +71,7 @@ class Draw:
         self._may_change_ring = len(self._cluster.names) > self._start.n
         has_own_sizes = max(self._start.w, self._start.r) > 1  # only the default level depends on them
         self._levels = (*_LEVELS, *([None] * 30 if has_own_sizes else [rng.choice(_LEVELS)] * len(_LEVELS)))
+        self._prefix_steps = len(scenario.steps)
         self._condition_chance = rng.choice((0.1, 0.1, 0.6))
         self._calls = {name: kind.weight for name, kind in CALLS.items()}
         self._calls[self._weighted(self._calls)] += 20
@@ -90,6 +91,8 @@ class Draw:
         rng = self._rng
         if self._is_background_due() and self._chance(0.6):
             step = Step("wait", ms=100)  # the background work begins
+        elif 0 < self._prefix_steps == len(self._scenario.steps) and self._chance(0.6) and (node := self._outdated()):
+            step = self._call_at(node)  # most other steps would end the situation that the scenario has returned to
         elif self._may_change_ring and self._chance(0.25):
             step = replace(self._ring_change(), ms=rng.choice((5, 30, 600, 1300)))
         elif self._chance(min(0.3, 0.06 * len(self._faults))):
@@ -208,17 +211,25 @@ class Draw:
                 delay = tuple(f"{node}>{other}" for other in rows if other not in group)
                 level = None if r else self._weighted({"quorum": 3, "strong": 1})
                 return replace(self._read(node), on="a", level=level, r=None, delay=delay, ms=1500)
-        if is_last or self._chance(0.4):
-            for node in rng.sample(self._nodes, len(self._nodes)):
-                if node in rows and self._peers(node) and is_outdated(exposed_body(rows[node]), is_final=True):
-                    if self._chance(0.5):
-                        call = self._call(self._weighted(_PROBES), f"only-{node}", condition_chance=0.7)
-                        return self._with_lag(call)
-                    read, writer = self._read(node), self._scenario.steps[-1].by
-                    if writer == PLAIN_CLIENT:  # the only client that spreads its reads, if they overlap
-                        return Step("get", "a", by=writer, level="session", times=len(rows))
-                    return replace(read, by=writer, level="session", r=None) if writer and self._chance(0.3) else read
-        return None
+        if not ((is_last or self._chance(0.4)) and (node := self._outdated())):
+            return None
+        if self._chance(0.5):
+            return self._call_at(node)
+        read, writer = self._read(node), self._scenario.steps[-1].by
+        if writer == PLAIN_CLIENT:  # the only client that spreads its reads, if they overlap
+            return Step("get", "a", by=writer, level="session", times=len(rows))
+        return replace(read, by=writer, level="session", r=None) if writer and self._chance(0.3) else read
+
+    def _outdated(self) -> str:
+        """Draw a replica that lacks the last write and reaches another replica, or return ""."""
+        rows = self._cluster.rows("a")
+        for node in self._rng.sample(self._nodes, len(self._nodes)):
+            if node in rows and self._peers(node) and self._is_outdated(exposed_body(rows[node]), is_final=True):
+                return node
+        return ""
+
+    def _call_at(self, node: str) -> Step:
+        return self._with_lag(self._call(self._weighted(_PROBES), f"only-{node}", condition_chance=0.7))
 
     def _read(self, node: str) -> Step:
         return self._call(self._rng.choice(("get", "get", "get", "get_many", "scan", "count")), f"reader-{node}")
