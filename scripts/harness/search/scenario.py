@@ -21,7 +21,7 @@ from scripts.harness.checkers.history import Recorder
 from scripts.harness.checkers.operation import Operation
 from scripts.harness.checkers.rules import ExtraRule, Setup
 from scripts.harness.search.calls import CALLS, Call
-from scripts.harness.search.cluster import Cluster, value_of
+from scripts.harness.search.cluster import ROWS, Cluster, value_of
 from scripts.harness.search.holds import Chooser, Holds
 from scripts.harness.search.script import KEYS, Start, Step
 from scripts.harness.simulator.membership import REPLY_TIMEOUT_S
@@ -164,6 +164,8 @@ class Scenario:
             return "a call has not returned"
         if not all(host.is_serving and not host.node.view.membership.is_joint for host in self.cluster.owners()):
             return "a replica does not serve, or its ring is still joint"
+        if any(host.node.view.of_key(ROWS["a"]).members & ~host.node.peers.up for host in self.cluster.owners()):
+            return "a replica has no link to another"
         for key in KEYS:
             if len(set(values := self._values(key))) > 1:
                 return f"the replicas of {key} have the values {values}"
