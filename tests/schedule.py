@@ -99,6 +99,11 @@ class Caught:
         self.has_caught = True
         return True
 
+    def wait(self, within_s: float = 300.0) -> None:
+        """Advance time until a message has been intercepted."""
+        self.world.run(within_s, until=lambda: self.messages)
+        assert self.messages, f"no message was intercepted within {within_s:g} s"
+
     def stop(self) -> None:
         """Stop intercepting. Messages that were already intercepted stay withheld."""
         self.is_catching = False

@@ -357,11 +357,11 @@ class World:
         self.deliver(*self.rng.choice(pairs))
         return True
 
-    def run(self, elapsed_s: float = 0.0) -> None:
+    def run(self, elapsed_s: float = 0.0, *, until: Callable[[], object] | None = None) -> None:
         """Deliver messages and run callbacks until none is left.
 
-        Then advance time by `elapsed_s`, running timers as they fall due. In the middle of a long wait, the nodes
-        tick less often.
+        Then advance time by `elapsed_s`, running timers as they fall due, or stop earlier once `until` is true. In the
+        middle of a long wait, the nodes tick less often.
         """
         end_s = self.scheduler.now_s + elapsed_s
         if elapsed_s > 20.0:
@@ -369,6 +369,9 @@ class World:
         while True:
             while self.scheduler.turn() or self._deliver_any():
                 pass
+            if until is not None and until():
+                self.scheduler.slow_ticks_s = (0.0, 0.0)
+                return
             due = [entry[0] for entry in self.scheduler.later[:1] if entry[0] <= end_s]
             if not due:
                 break

@@ -38,8 +38,7 @@ def one_key_stops_and_the_others_of_its_batch_go_on() -> None:
     world, keys = deleted_together(3)
     a, b, c = world.owners("k")
     settles = catch(world, m.PURGE_SETTLE, source=a)
-    while not settles.messages:
-        world.run(0.5)
+    settles.wait()
     batch = [key for key, _ in settles.messages[0][2].items]
     first, written, last = sorted(keys, key=lambda key: batch.index(world.row_key(key)))
     catch(world, m.Entry, source=c)

@@ -90,9 +90,7 @@ def a_strong_read_finds_a_put_that_was_versioned_on_a_purged_default_delete() ->
     write(world, b"old", a, w=3)
     write(world, None, a, w=3)
     settles = catch(world, m.PURGE_SETTLE, source=a)
-    for _ in range(3000):
-        if not settles.messages:
-            world.run(0.1)
+    settles.wait()
     issued = finished(world, world.request(c, m.GetTimestamp, name_of("k"), 5000, b""))
     settles.release()
     world.run(0.1)

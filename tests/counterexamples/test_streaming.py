@@ -353,8 +353,7 @@ def an_interrupted_purge_ends_in_the_new_ring(*, is_primary_new: bool, is_settle
     world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60), limits=Limits(scan_pause_s=20.0))
     applied(world, world.delete("k", a, timeout_ms=100))
     removals = catch(world, m.PURGE_REMOVE)
-    while not removals.messages:
-        world.run(1.0)
+    removals.wait()
     before = world.on_post
 
     def post(source: int, target: int, message: m.Message) -> bool:
@@ -366,10 +365,10 @@ def an_interrupted_purge_ends_in_the_new_ring(*, is_primary_new: bool, is_settle
     world.exchange(a if is_primary_new else c, d, a, b, c, d)
     removals.stop()
     world.run(1.0)
+    assert not removed_at(world, d), "the tombstone was not streamed"
     world.end()
     assert d in world.owners("k")
     assert (world.owners("k")[0] == d) == is_primary_new
-    assert not removed_at(world, d), "the tombstone was not streamed"
     world.run(250.0)
     claim(all(removed_at(world, index) for index in world.owners("k")), "the tombstone is never purged")
 
@@ -393,8 +392,7 @@ def the_last_copy_of_a_tombstone_is_purged(bytes_max: int = 0) -> None:
     world, a, b, c, d = four(store=store, limits=Limits(scan_pause_s=20.0))
     applied(world, world.delete("k", a, timeout_ms=100))
     removals = catch(world, m.PURGE_REMOVE)
-    while not removals.messages:
-        world.run(1.0)
+    removals.wait()
     replies = catch(world, m.BatchReply, target=a)
     removals.release()
     world.run()
@@ -423,8 +421,7 @@ def a_write_after_a_partial_removal_survives(*, is_entry_first: bool) -> None:
     world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60), limits=Limits(scan_pause_s=20.0))
     applied(world, world.delete("k", a, timeout_ms=100))
     removals = catch(world, m.PURGE_REMOVE)
-    while not removals.messages:
-        world.run(1.0)
+    removals.wait()
     removals.release(target=b)
     world.run()
     assert removed_at(world, b)
