@@ -76,6 +76,7 @@ def test_different_states_with_equal_operation_counts_have_different_versions() 
     assert body_version(one) != body_version(other)
 
 
+@pytest.mark.slow
 def test_a_counter_over_its_size_limit_can_be_deleted() -> None:
     """R89: offsetting the other actors' subtotals takes space, and a rejected expiry would crash the node."""
     add = CrdtOp(TAG_COUNTER, ADD, 1)

@@ -35,6 +35,7 @@ def has_any_quorum(voters, nodes):
     return voters.to_prepare(0).is_won_by(nodes) or voters.to_accept(0).is_won_by(nodes) or voters.can_read(nodes)
 
 
+@pytest.mark.slow
 def test_no_prepare_read_or_scan_misses_an_accept_quorum() -> None:
     """R17, R20, R26, R41, R71. The accept may have come before or after some replicas were declared dead."""
     for size in SIZES:

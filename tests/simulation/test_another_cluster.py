@@ -67,6 +67,7 @@ async def outlive(world, epochs=2):
         assert await kv.get("lost", max_age=3600) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("epochs", [0, 2])
 @inside(serving)
 async def test_a_client_takes_the_ring_and_settings_of_the_new_cluster_and_drops_its_cache(world, epochs):
@@ -81,6 +82,7 @@ def test_a_client_that_compares_only_epochs_is_caught(monkeypatch):
         run(world, outlive(world))
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_watches_follow_the_new_cluster_although_its_epoch_is_the_same(world):
     async with kvclient.connect(world.addresses) as kv:
@@ -117,6 +119,7 @@ async def test_a_survivor_of_the_lost_cluster_neither_keeps_a_client_nor_wins_it
         assert (sorted(kv._pool.links), kv._pool.table.era) == (["n1", "n2", "n3"], 1)
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_a_node_that_is_rebuilt_is_not_taken_for_another_cluster(world):
     async with kvclient.connect(world.addresses) as kv:
@@ -203,6 +206,7 @@ async def test_one_cluster_file_can_add_a_node_and_a_typed_store(world):
         assert all(host.is_serving and not host.node.view.membership.is_joint for host in world.hosts)
 
 
+@pytest.mark.slow
 def test_a_gateway_serves_the_restored_stores_and_tells_its_subscribers_what_was_lost():
     backup, world = restoring.backup(), serving()
     seen = {"one": {}, "all": {}}

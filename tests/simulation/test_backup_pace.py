@@ -16,6 +16,7 @@ from kvnode.tools.bulk import backup, pacing
 KEYS = {f"k{number}": number for number in range(8)}
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_an_adaptive_pace_follows_the_clients(world: SimWorld) -> None:
     kv = await kvclient.connect(world.addresses)
@@ -73,6 +74,7 @@ def distant() -> SimWorld:
     return world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pace", [None, 0.25])
 @inside(distant)
 async def test_partitions_share_their_round_trips(world: SimWorld, pace) -> None:

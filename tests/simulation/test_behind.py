@@ -97,6 +97,7 @@ def test_a_node_with_space_again_is_behind_until_it_has_caught_up(config) -> Non
     run(world := serving(config), scenario())
 
 
+@pytest.mark.slow
 @inside(lambda: serving(replace(PLAIN, limits=Limits(hints_max=1))))
 async def test_a_node_stays_behind_while_only_full_nodes_have_its_writes(world: SimWorld) -> None:
     await fill(first := world.hosts[0])
@@ -198,6 +199,7 @@ async def a_full_node_serves_from_the_others(world: SimWorld) -> None:
         assert (await kv.store("views").add("k", 2)).value == 2
 
 
+@pytest.mark.slow
 @inside(lambda: serving(PLAIN))
 async def test_a_strong_read_sees_a_write_that_a_node_with_a_hanging_disk_has_forwarded(world: SimWorld) -> None:
     hanging, _, last = world.owners(b"default\0k")
@@ -239,6 +241,7 @@ async def test_reads_and_deletes_are_current_when_all_disks_have_filled_in_turn(
     assert await values(world, r=3) == {None}
 
 
+@pytest.mark.slow
 @inside(lambda: serving(WITH_STORES))
 async def test_expiry_and_eviction_go_on_when_all_disks_are_full(world: SimWorld) -> None:
     await write(world, LARGE, "sessions", ttl=2, w=3)

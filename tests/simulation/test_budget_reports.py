@@ -51,6 +51,7 @@ async def fill_to_the_brim(store):
         await asyncio.sleep(0.15)
 
 
+@pytest.mark.slow
 @cluster()
 async def test_every_node_and_the_error_give_the_size_of_usage(world):
     async with kvclient.connect(world.addresses) as kv:
@@ -75,7 +76,7 @@ async def test_a_report_with_a_negative_size_is_rejected(world):
         world.hosts[0].node.budgets.on_report(1, m.BudgetReport("cache", 0, [(0, -1)], 0, 0, 0, 0, []))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("when_full", ["refuse", "evict"])
 def test_a_budget_holds_if_one_tag_has_most_of_the_store_and_its_leader_dies(when_full):
     """R157, R158, R162"""
@@ -206,6 +207,7 @@ async def test_expired_values_go_first_although_the_purge_has_not_removed_them(w
         assert (await kv.usage("cache"))["stores"]["cache"]["evictions"] == 0
 
 
+@pytest.mark.slow
 @cluster()
 async def test_a_large_value_displaces_the_oldest_keys_of_all_nodes(world):
     async with kvclient.connect(world.addresses) as kv:
@@ -247,6 +249,7 @@ def test_a_sample_of_the_benchmark_meets_its_targets(nodes, profile):
 # -- what operators are told
 
 
+@pytest.mark.slow
 @cluster()
 async def test_status_names_a_store_while_it_refuses_writes(world):
     async with kvclient.connect(world.addresses) as kv:
@@ -277,6 +280,7 @@ async def test_status_warns_of_a_budget_below_the_present_size_until_it_is_raise
         assert problems(world) == []
 
 
+@pytest.mark.slow
 @inside(lambda: serving(config(bytes_max=25_000)))
 async def test_a_restart_does_not_make_a_budget_new(world):
     await asyncio.sleep(2)
@@ -291,6 +295,7 @@ async def test_a_restart_does_not_make_a_budget_new(world):
     assert problems(world) == []
 
 
+@pytest.mark.slow
 def test_a_bulk_write_says_which_of_its_stores_evicted(capsys):
     @cluster()
     async def run(world):
@@ -304,6 +309,7 @@ def test_a_bulk_write_says_which_of_its_stores_evicted(capsys):
     assert "store 'cache' evicted 3 keys meanwhile" in line
 
 
+@pytest.mark.slow
 def test_an_import_says_that_its_store_evicted(capsys):
     lines = "".join(f'{{"key":"k{number}","value":"{"v" * len(VALUE)}"}}\n' for number in range(25))
     job = ImportJob("-", "cache", True, 5.0, "strong", 1, False, None, again=False)

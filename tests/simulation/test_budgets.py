@@ -121,7 +121,7 @@ async def test_a_full_set_can_shrink(world):
         await tags.remove("k", "a" * 30)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["node down", "joint ring"])
 @cluster()
 async def test_expired_values_make_room_without_their_primary(world, fault):
@@ -184,7 +184,7 @@ async def test_a_held_lock_survives_a_full_store_and_a_change_to_eviction(world)
 # -- eviction
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("consistency", "listed_bytes"),
     [("strong", 1 << 20), ("eventual", 1 << 20), pytest.param("strong", 1300, marks=pytest.mark.patches)],
@@ -265,6 +265,7 @@ async def test_a_value_that_is_larger_than_the_budget_evicts_nothing(world):
         assert len(await present(kv.store("cache"))) == 3
 
 
+@pytest.mark.slow
 @cluster(bytes_max=0, when_full="refuse")
 async def test_a_budget_can_be_set_and_removed_online(world):
     async with kvclient.connect(world.addresses) as kv:

@@ -149,6 +149,7 @@ async def test_prefix_calls_survive_a_dead_node_and_do_not_trust_a_stale_one(kv:
     assert await kv.count("k", complete=True) == 0
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_kept_alive_key_outlasts_its_ttl_and_an_outage_but_not_its_block(kv: Any, sim: Simulation) -> None:
     async with kv.keep_alive("web/1", "here", timedelta(seconds=3)):

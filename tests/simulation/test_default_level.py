@@ -293,6 +293,7 @@ async def frozen_node_shows_no_old_value(world: SimWorld) -> None:
     await returning_node_shows_no_old_value(world, "freeze")
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_catching_up_ends_under_constant_writes_and_with_a_dead_peer(world: SimWorld) -> None:
     away, _, dead = world.owners(NAME)

@@ -29,7 +29,7 @@ async def succeeds(call):
     return True
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.remedy("or ask for fewer replicas")
 @pytest.mark.parametrize(
     "settings",

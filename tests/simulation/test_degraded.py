@@ -76,6 +76,7 @@ async def test_a_slow_node_is_named_avoided_and_not_ready_until_it_recovers(worl
     await world.run_client("c", work)
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_a_slow_disk_is_probed_so_that_it_does_not_seem_to_recover_while_idle(world: SimWorld) -> None:
     world.hosts[2].disk.sync_s = 0.4
@@ -84,6 +85,7 @@ async def test_a_slow_disk_is_probed_so_that_it_does_not_seem_to_recover_while_i
     assert causes(world) == ["", "", SLOW_DISK]
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_all_nodes_stay_in_service_if_most_are_slow(world: SimWorld) -> None:
     seen = set()
@@ -244,6 +246,7 @@ async def check_large_value_on_slow_link(world: SimWorld) -> None:
     await world.run_client("c", work)
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_a_large_value_crosses_a_slow_link_once_while_small_writes_pass_it(world: SimWorld) -> None:
     await check_large_value_on_slow_link(world)
@@ -287,6 +290,7 @@ async def check_slow_node_under_large_writes(world: SimWorld) -> None:
     await world.run_client("c", work)
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_a_slow_node_that_keeps_receiving_large_values_is_degraded_within_the_bound(world: SimWorld) -> None:
     """R101, R185."""

@@ -11,7 +11,7 @@ import kvclient
 from kvnode.testing.simulated import SimulatedFaults
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "pause", "partition"])
 @pytest.mark.parametrize("options", [{}, {"timeout": 0.2}, {"consistency": "strong"}])
 @inside(serving)

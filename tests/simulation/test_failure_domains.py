@@ -58,6 +58,7 @@ async def test_a_new_cluster_survives_the_loss_of_a_host(world):
         await check_loss_of_the_shared_host(world, kv)
 
 
+@pytest.mark.slow
 @inside(upgraded)
 @pytest.mark.remedy("placed without regard to")
 async def test_an_existing_cluster_keeps_its_placement_until_it_is_applied(world):

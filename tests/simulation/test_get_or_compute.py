@@ -194,6 +194,7 @@ def test_waiters_compute_concurrently_after_two_failures():
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_waiters_neither_count_a_timeout_as_a_failure_nor_cache_their_miss():
     async def scenario(sim):
         async with kvclient.connect(sim.address) as one, kvclient.connect(sim.address, max_age=30) as two:

@@ -259,6 +259,7 @@ async def test_a_crdt_store_keeps_its_tags_through_a_membership_change(world):
         assert await store.count("post:{ada}") == 12
 
 
+@pytest.mark.slow
 @inside(lambda: serving(PLAIN))
 async def test_a_client_with_the_former_setting_scans_all_partitions_again(world):
     """R164"""
@@ -312,6 +313,7 @@ async def test_status_names_older_clients_and_the_busiest_and_largest_tags(world
         assert diagnosis.problems(None, list((await upgraded.status()).values()), is_local=True) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_online", [False, True])
 def test_both_restores_declare_a_store_with_its_hash_tags(is_online):
     """R90, R146"""

@@ -84,6 +84,7 @@ def test_deletes(level):
     (cluster := Cluster()).run(scenario)
 
 
+@pytest.mark.slow
 def test_touches():
     async def scenario(kv):
         assert all(await asyncio.gather(*(kv.touch(key, ttl=1000) for key in KEYS)))
@@ -99,6 +100,7 @@ def test_conditions():
     (cluster := Cluster()).run(scenario)
 
 
+@pytest.mark.slow
 def test_expiry():
     (cluster := Cluster()).run(lambda kv: cluster.until_gone(), ttl=3)
 
@@ -220,6 +222,7 @@ def test_eviction():
     cluster.run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reverse", [False, True])
 def test_a_scan_does_not_hold_a_row_of_every_partition(reverse):
     async def scenario():

@@ -172,6 +172,7 @@ def test_a_merge_that_pauses_for_large_rows_lists_the_same_keys(monkeypatch):
     a_stalled_disk_hides_no_committed_key()
 
 
+@pytest.mark.slow
 def test_the_keys_of_an_online_restore_are_listed(tmp_path):
     @scenario(CONFIG)
     async def restore(world, kv):

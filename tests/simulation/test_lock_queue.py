@@ -80,7 +80,7 @@ def count_requests(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     return counts
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["lock", "é" * 512])
 def test_waiters_are_served_in_order_of_arrival_and_leave_no_keys(world: SimWorld, monkeypatch: Any, key: str) -> None:
     async def main(*clients: kvclient.Kv) -> None:
@@ -133,6 +133,7 @@ def test_a_hand_over_among_400_waiters_costs_at_most_12_requests(
     assert 4 <= counts.total() / len(served) <= 12
 
 
+@pytest.mark.slow
 def test_dead_waiters_together_delay_the_next_by_at_most_one_ttl(world: SimWorld) -> None:
     served: list[str] = []
 
@@ -177,6 +178,7 @@ def test_a_short_wait_takes_a_free_lock_once_the_dead_waiters_have_expired(world
     assert served == (["hasty"] if has_expired else [])
 
 
+@pytest.mark.slow
 def test_a_holder_that_was_suspended_keeps_others_out_until_it_has_stopped(world: SimWorld) -> None:
     async def main(kv: kvclient.Kv, other: kvclient.Kv) -> None:
         served: list[str] = []
@@ -201,7 +203,7 @@ def test_a_scan_lists_keys_that_only_resemble_those_of_a_queue(world: SimWorld) 
     run(world, main)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["deleted", "overwritten", "full"])
 def test_waiters_are_served_one_at_a_time_without_a_usable_queue(
     world: SimWorld, monkeypatch: Any, damage: str
@@ -265,6 +267,7 @@ def test_waiters_and_the_watch_command_outlast_an_outage_of_all_nodes(world: Sim
     assert states == [None, 1]
 
 
+@pytest.mark.slow
 def test_a_task_that_waits_for_its_own_lock_is_warned_once_and_gets_it_from_a_worker(
     world: SimWorld, recwarn: Any
 ) -> None:

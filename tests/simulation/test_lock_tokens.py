@@ -51,6 +51,7 @@ async def next_token(store: kvclient.Store) -> int:
         return lease.token
 
 
+@pytest.mark.slow
 def test_deleting_or_lowering_the_counter_has_no_effect() -> None:
     async def main(kv: kvclient.Kv) -> None:
         await kv.delete(TOKENS)

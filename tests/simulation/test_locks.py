@@ -44,6 +44,7 @@ async def fenced(store: kvclient.Store, token: int, text: str) -> None:
     await store.update("report", newer, default={"token": 0})
 
 
+@pytest.mark.slow
 def test_paused_holder_detects_the_lost_lock_and_its_writes_are_fenced(world: SimWorld) -> None:
     seen: list[Any] = []
 
@@ -83,6 +84,7 @@ def test_paused_holder_detects_the_lost_lock_and_its_writes_are_fenced(world: Si
     assert seen == [(1, False), (2, False), True, False]
 
 
+@pytest.mark.slow
 def test_crashed_holder_keeps_the_lock_only_until_its_ttl_expires(world: SimWorld) -> None:
     held: list[float] = []
 

@@ -58,6 +58,7 @@ async def test_large_values_use_the_main_connection_when_the_lane_is_closed_or_r
                 assert (await kv.get("k", consistency="strong")).value == value
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_a_watching_client_rarely_pings_but_still_detects_a_silent_node(world):
     async with connected(world, 1) as (kv,):
@@ -111,6 +112,7 @@ async def test_idle_clients_spread_their_reconnects_unless_they_have_a_request(w
         assert slots(world) == [20] * 3
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_an_idle_client_does_not_fail_fast_after_a_rolling_restart(world):
     async with kvclient.connect(world.addresses, fail_fast_after=1) as kv:

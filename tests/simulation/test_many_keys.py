@@ -48,6 +48,7 @@ async def values(kv, keys=ITEMS, **options):
     return {key: item.value for key, item in found.items() if item}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "level"), [(3, "eventual"), (5, "strong")])
 def test_get_many_sends_one_request_to_each_node(nodes, level):
     async def scenario(kv, sim):
@@ -81,6 +82,7 @@ def test_older_nodes_get_single_reads():
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 def test_get_many_avoids_a_failed_node_before_it_is_suspected(fault):
     async def scenario(kv, sim):
@@ -107,7 +109,7 @@ async def after_a_power_cut(kv, sim, level="strong"):
         assert await values(kv, keys, consistency=level, timeout=0.4) == ITEMS
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("level", ["strong", "quorum", "eventual"])
 @pytest.mark.parametrize("socket_bytes", [SOCKET_BYTES, 2048])
 def test_a_large_get_many_does_not_wait_until_a_silent_node_is_suspected(level, socket_bytes):
@@ -155,10 +157,12 @@ async def after_another_clients_delete(kv, sim):
         assert await kv.delete_prefix("k") == 0
 
 
+@pytest.mark.slow
 def test_delete_prefix_does_not_count_keys_that_a_transaction_has_deleted():
     run(after_another_clients_delete)
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_mutant_that_reads_no_undecided_key_is_caught(monkeypatch):
     monkeypatch.setattr(delete_listing, "_is_just_written", lambda headers, newest, replicas: len(headers) == replicas)

@@ -227,6 +227,7 @@ async def test_a_step_also_goes_to_another_replica_if_the_first_is_frozen(world)
         assert (await kv.get(keys[1], consistency="strong")).value == 1
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_a_transaction_that_waits_for_a_silent_replica_loses_its_place(world):
     async with kvclient.connect(world.addresses, timeout=4 * STALLED_S) as kv:
@@ -240,6 +241,7 @@ async def test_a_transaction_that_waits_for_a_silent_replica_loses_its_place(wor
         assert world.loop.time() - began_s == pytest.approx(STALLED_S, abs=0.5)
 
 
+@pytest.mark.slow
 @inside(lambda: serving(replace(CONFIG, stores={"default": StoreConfig(bytes_max=8 << 20)})))
 async def test_large_writes_that_wait_for_a_place_can_fill_a_budget(world):
     async with kvclient.connect(world.addresses) as kv:
@@ -300,6 +302,7 @@ async def test_an_update_that_times_out_in_a_hot_keys_window_is_not_applied(worl
         assert (await patient).value == 1
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_writes_that_wait_in_a_hot_keys_window_report_a_full_disk(world):
     async with kvclient.connect(world.addresses) as kv:

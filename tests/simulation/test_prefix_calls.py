@@ -70,7 +70,7 @@ async def delete_after_a_transaction(kv, sim):
     await assert_nothing_returns(kv, sim)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", [scans_after_transactions, counts_after_transactions, delete_after_a_transaction])
 @pytest.mark.parametrize(("level", "nodes"), [("eventual", 3), ("eventual", 5), ("session", 3), ("strong", 3)])
 def test_prefix_calls_see_the_clients_own_transaction(scenario, level, nodes):
@@ -120,7 +120,7 @@ async def delete_after_writes_to_a_cut_off_node(kv, sim, level="strong", by_anot
     await assert_nothing_returns(kv, sim)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("by_another_client", [False, True])
 @pytest.mark.parametrize(("level", "nodes"), [("eventual", 3), ("quorum", 3), ("strong", 3), ("strong", 5)])
 def test_delete_prefix_deletes_writes_that_only_one_replica_has(level, nodes, by_another_client):
@@ -158,11 +158,13 @@ async def strong_scans_after_another_clients_transaction(kv, sim):
         assert await keys(strong, limit=3) == KEYS[15:18]
 
 
+@pytest.mark.slow
 def test_a_scan_or_count_of_a_strong_store_is_complete(caplog):
     run(strong_scans_after_another_clients_transaction)
     assert INCOMPLETE not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["dead", "cut off"])
 def test_without_a_quorum_complete_decides_and_the_default_warns(caplog, fault):
     async def scenario(kv, sim):
@@ -183,6 +185,7 @@ def test_without_a_quorum_complete_decides_and_the_default_warns(caplog, fault):
     run(scenario, consistency="strong")
 
 
+@pytest.mark.slow
 def test_a_scan_waits_briefly_for_dead_replicas_while_the_other_nodes_have_a_majority(caplog):
     """R140: no node reports that it is cut off, so the client cannot tell that the replicas are still down."""
 
@@ -199,7 +202,7 @@ def test_a_scan_waits_briefly_for_dead_replicas_while_the_other_nodes_have_a_maj
     assert caplog.text.count(INCOMPLETE) == 2
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "expected"),
     [({"limit": 50}, range(50)), ({"reverse": True, "after": "k0009", "before": "k0058"}, range(57, 9, -1))],
@@ -222,6 +225,7 @@ def test_a_strong_scan_that_loses_its_quorum_returns_each_key_once(caplog, optio
     assert caplog.text.count(INCOMPLETE) == 1
 
 
+@pytest.mark.slow
 def test_an_eventual_scan_keeps_working_while_an_intent_cannot_be_resolved():
     async def scenario(kv, sim):
         await kv.put_many(dict.fromkeys(KEYS, 1), consistency="strong", raise_errors=True)
@@ -277,7 +281,7 @@ def delete_prefix_trusts_a_strong_read(monkeypatch):
     monkeypatch.setattr(delete_listing, "_newest", lambda _: b"")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize("scenario", [delete_after_a_transaction, delete_after_writes_to_a_cut_off_node])
 def test_delete_prefix_does_not_depend_on_marks(monkeypatch, scenario):
@@ -285,7 +289,7 @@ def test_delete_prefix_does_not_depend_on_marks(monkeypatch, scenario):
     run(scenario)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize(
     ("mutate", "scenario"),

@@ -47,6 +47,7 @@ def subscribed(simulation: Simulation) -> int:
     return total(simulation, lambda node: node.prefix_watches.count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 5])
 def test_existing_keys_and_a_marker_are_followed_by_every_kind_of_change(nodes: int) -> None:
     async def scenario(simulation: Simulation, kv: kvclient.Kv) -> None:
@@ -88,6 +89,7 @@ def test_a_watch_advances_although_each_wait_is_shorter_than_a_round_trip() -> N
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_an_error_between_two_waits_is_raised_by_the_next() -> None:
     async def scenario(simulation: Simulation, kv: kvclient.Kv) -> None:
         await kv.put("a/1", 1)
@@ -137,7 +139,7 @@ def test_crdts_are_merged_and_the_internal_keys_of_locks_are_hidden() -> None:
     simulate(scenario)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "pause", "partition"])
 def test_one_failed_node_causes_no_scan(fault: str) -> None:
     async def scenario(simulation: Simulation, kv: kvclient.Kv) -> None:
@@ -153,6 +155,7 @@ def test_one_failed_node_causes_no_scan(fault: str) -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_an_outage_raises_and_the_same_iterator_then_delivers_what_it_missed() -> None:
     async def scenario(simulation: Simulation, kv: kvclient.Kv) -> None:
         await kv.put_many({"kept": 1, "deleted": 1})
@@ -169,7 +172,7 @@ def test_an_outage_raises_and_the_same_iterator_then_delivers_what_it_missed() -
     simulate(scenario)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("killed", [("n1", "n2"), ("n1", "n2", "n3")])
 @pytest.mark.parametrize("is_lazy", [False, True])
 def test_watches_that_wait_for_the_cluster_outlive_an_outage(killed, is_lazy, caplog) -> None:
@@ -222,6 +225,7 @@ def test_scans_find_the_changes_that_no_subscription_reports(
     simulate(scenario, **limits)
 
 
+@pytest.mark.slow
 def test_nodes_free_the_subscriptions_of_closed_dropped_and_silent_watches() -> None:
     async def scenario(simulation: Simulation, kv: kvclient.Kv) -> None:
         listeners = total(simulation, lambda node: len(node.registers.listeners))

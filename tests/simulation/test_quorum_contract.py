@@ -227,6 +227,7 @@ def test_delete_prefix_does_not_count_what_the_clients_transaction_has_deleted(k
     simulate(scenario, StoreConfig(kind, type=kind))
 
 
+@pytest.mark.slow
 def test_a_dead_node_stops_the_gateways_conditional_writes_but_no_lock():
     async def scenario(sim):
         async with kvclient.connect(sim.address, timeout=1) as kv, kvclient.connect(sim.address) as other:

@@ -158,6 +158,7 @@ def test_a_node_is_not_ready_during_its_rebuild(nodes):
     simulate(rebuild, nodes, SLOW_STREAMS)
 
 
+@pytest.mark.slow
 @CLUSTERS
 def test_a_first_start_becomes_ready_although_the_nodes_start_one_by_one(nodes):
     async def scenario(made):
@@ -190,6 +191,7 @@ def test_all_nodes_become_ready_after_restarting_at_new_addresses(nodes):
     simulate(scenario, nodes)
 
 
+@pytest.mark.slow
 def test_a_node_waits_for_a_peer_that_only_a_third_node_reaches():
     async def scenario(made):
         await made.start_all()
@@ -205,6 +207,7 @@ def test_a_node_waits_for_a_peer_that_only_a_third_node_reaches():
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_node_that_can_connect_to_no_other_is_the_only_one_that_is_not_ready():
     async def scenario(made):
         await made.start_all()
@@ -230,6 +233,7 @@ def test_one_node_is_not_ready_while_the_members_take_over_the_data_of_a_dead_on
     simulate(scenario, 4, limits=SLOW_STREAMS)
 
 
+@pytest.mark.slow
 def test_a_restored_cluster_is_ready_once_all_its_nodes_have_the_backup():
     content = backup()
 
@@ -260,7 +264,7 @@ def test_a_full_disk_makes_a_node_unready_unless_most_are_full():
     simulate(scenario)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("loses_a_peer", [False, True])
 @pytest.mark.parametrize("value_bytes", [1, 30_000])
 def test_a_restarted_node_is_not_ready_until_it_has_caught_up(value_bytes, loses_a_peer):

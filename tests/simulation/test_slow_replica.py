@@ -50,6 +50,7 @@ async def test_a_waiting_write_leaves_the_hedging_budget_to_other_calls(world):
         assert await kv.get("k", consistency="eventual", timeout=0.7)
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize("mutant", [mutants.slow_replica_counts_as_hung, mutants.write_to_all_replicas_is_hedged])
 def test_the_mutants_are_caught(mutant, monkeypatch):

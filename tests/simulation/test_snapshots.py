@@ -110,6 +110,7 @@ async def test_an_eventual_write_that_only_one_replica_has_is_included(world: Si
     assert (await back_up(kv))[1] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dead", [[], [1]])
 @inside(serving)
 async def test_one_clock_that_is_ahead_expires_no_key(world: SimWorld, dead: list[int]) -> None:
@@ -192,6 +193,7 @@ def restarts(world: SimWorld, kv: kvclient.Kv) -> Callable[[], Any]:
     return restart
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_a_file_is_started_over_if_two_nodes_lose_the_snapshot(world: SimWorld) -> None:
     kv = await filled(world)
@@ -200,6 +202,7 @@ async def test_a_file_is_started_over_if_two_nodes_lose_the_snapshot(world: SimW
     assert values == dict.fromkeys(KEYS, -1)
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_a_stream_that_loses_the_snapshot_has_every_key_once_and_is_no_snapshot(world: SimWorld) -> None:
     kv = await filled(world)
@@ -280,6 +283,7 @@ async def pause(world: SimWorld, pause_ms: int = 70) -> tuple[Any, Any]:
     return link, await link.send_request(m.TakeSnapshot(0, 1, pause_ms), world.loop.now_s + 5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_silent", [False, True])
 @inside(serving)
 async def test_a_killed_command_leaves_no_pause_and_no_snapshot(world: SimWorld, is_silent: bool) -> None:
@@ -339,7 +343,7 @@ async def test_another_connection_can_neither_read_nor_end_a_snapshot(world: Sim
     assert held(world)[0] == (1, True)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("has_pause", [True, pytest.param(False, marks=pytest.mark.patches)])
 def test_only_the_pause_makes_the_nodes_snapshots_one_instant(has_pause: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The request reaches one of six nodes 20 ms late, while a client writes one key after the other."""

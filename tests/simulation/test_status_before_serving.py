@@ -42,6 +42,7 @@ async def test_a_founder_names_the_nodes_that_it_waits_for(world):
     assert not await problems()
 
 
+@pytest.mark.slow
 @pytest.mark.remedy("reject each other", "were not restored from the same backup")
 @inside(stopped)
 async def test_founders_without_the_backup_are_told_to_restore_it(world):

@@ -77,6 +77,7 @@ def test_a_purged_tombstone_is_no_longer_counted():
     assert [host.node.usage.of("default") for host in world.hosts] == [Usage()] * 3
 
 
+@pytest.mark.slow
 @inside(lambda: serving(THREE))
 async def test_a_node_counts_again_after_a_crash_and_includes_what_it_missed(world):
     async with kvclient.connect(world.addresses) as kv:
@@ -90,6 +91,7 @@ async def test_a_node_counts_again_after_a_crash_and_includes_what_it_missed(wor
     assert world.hosts[0].node.usage.share("cache") == 1
 
 
+@pytest.mark.slow
 @inside(lambda: serving(FOUR))
 async def test_counts_and_shares_move_with_the_partitions(world):
     async with kvclient.connect(world.addresses) as kv:
@@ -106,6 +108,7 @@ async def test_counts_and_shares_move_with_the_partitions(world):
                 await asyncio.sleep(5)
 
 
+@pytest.mark.slow
 @inside(lambda: serving(THREE))
 async def test_a_store_that_takes_the_replication_factor_of_another_is_counted_again(world):
     async with kvclient.connect(world.addresses) as kv:
@@ -121,6 +124,7 @@ async def test_a_store_that_takes_the_replication_factor_of_another_is_counted_a
     assert all_copies(world, "cache") == Usage(40, size("cache", 40, 100), 0)
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_undeclared_stores_beyond_the_limit_are_counted_together_until_they_are_declared(monkeypatch):
     monkeypatch.setattr(counting, "UNDECLARED_MAX", 2 * THREE.partitions)
@@ -151,6 +155,7 @@ def counts_of(report):
     return {name: (store["keys"], store["bytes"], store["complete"]) for name, store in report["stores"].items()}
 
 
+@pytest.mark.slow
 @inside(lambda: serving(FOUR))
 async def test_the_cluster_sum_is_one_copy_with_any_node_down_and_names_what_is_missing(world):
     async with kvclient.connect(world.addresses) as kv:

@@ -35,6 +35,7 @@ def test_each_call_crosses_zones_only_for_its_quorums(rtt_s, nodes_per_zone):
     assert [max(counts[name]) for name in CALLS] == [0, 0, 1, 1, 2, 2, 6]
 
 
+@pytest.mark.slow
 def test_a_distant_zone_is_not_degraded_and_does_not_slow_down_the_others():
     """R101, R102."""
     deployment = Deployment(0.03, far_s=0.3)
@@ -110,6 +111,7 @@ def test_they_do_not_if_contention_is_never_reported():
         assert rate_with_zones_relative_to_without() < 0.8
 
 
+@pytest.mark.slow
 def test_a_client_returns_to_its_zone_after_the_contention():
     deployment = Deployment(RTT_S)
 

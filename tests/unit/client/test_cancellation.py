@@ -188,7 +188,7 @@ def check(name: str, rounds: int, seeds: list[int]) -> None:
     Simulator(config.local(3))(scenario, seeds=seeds, timeout=3600)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
 def test_a_cancelled_call_ends_as_cancelled_and_leaves_nothing_behind(name: str) -> None:
     check(name, rounds=2, seeds=[0])

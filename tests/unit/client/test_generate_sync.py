@@ -32,6 +32,7 @@ def test_a_template_that_describes_an_unknown_argument_is_rejected() -> None:
         sync_client.render(TEMPLATE.replace("ttl:", "duration:"))
 
 
+@pytest.mark.slow
 @pytest.mark.starts_process
 def test_a_changed_async_docstring_makes_the_file_out_of_date(monkeypatch: pytest.MonkeyPatch) -> None:
     assert sync_client.is_current()

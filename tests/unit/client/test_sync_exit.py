@@ -85,6 +85,7 @@ def test_a_client_keeps_working_after_the_program_has_run_its_exit_handlers(serv
     assert ended.stdout == "1\n", ended.stderr
 
 
+@pytest.mark.slow
 def test_an_exit_handler_that_is_too_late_to_start_a_client_gets_not_connected(served):
     """uvloop cannot be imported once the interpreter has joined its threads, and Python 3.12 starts no thread then."""
     ended = run(f"import atexit, sys, threading; atexit.register(exec, {CONNECT!r}, globals())", served)

@@ -30,7 +30,7 @@ OUTAGES: dict[str, Inject] = {
 }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OUTAGES)
 def test_an_outage_stops_strong_writes_until_it_is_healed(name: str) -> None:
     async def scenario(sim: Simulation) -> None:

@@ -115,6 +115,7 @@ def test_the_thread_does_not_receive_a_signal_that_a_starting_node_defers() -> N
     subprocess.run(server(f"{block}; os.kill(os.getpid(), signal.SIGHUP)"), check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.starts_process
 def test_grpc_does_not_write_past_the_queue_at_the_level_debug(monkeypatch) -> None:
     monkeypatch.delenv("GRPC_VERBOSITY", raising=False)

@@ -262,7 +262,7 @@ async def test_a_node_that_stays_unresponsive_is_disconnected(cluster: Any, kv: 
         await write
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("garbage", [b"\xff\xff\xff\xff", b"\x00\x00\x00\x01\xc1", framed(m.Status(1))])
 async def test_garbage_closes_the_connection_and_the_client_recovers(
     cluster: Any, kv: kvclient.Kv, garbage: bytes

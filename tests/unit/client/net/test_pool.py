@@ -38,6 +38,7 @@ def fail_once(function: Any) -> Any:
     return call
 
 
+@pytest.mark.slow
 def test_a_tick_right_after_a_node_died_does_not_write_to_the_closed_transport(make_cluster: Any) -> None:
     """uvloop raises on such a write, and the pool forgets a connection only a few iterations after it has ended."""
 

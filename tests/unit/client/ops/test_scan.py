@@ -125,7 +125,7 @@ async def test_stores_lists_configured_and_non_empty_stores(cluster: Any, kv: kv
     assert [kv.store(name).is_configured for name in stores] == [True, False, False]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("behind", [0, 1, 2])
 async def test_a_complete_scan_includes_writes_that_one_replica_missed(
     cluster: Any, kv: kvclient.Kv, behind: int

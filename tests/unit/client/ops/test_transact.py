@@ -487,6 +487,7 @@ async def test_an_ended_transaction_rejects_reads_and_writes(kv: kvclient.Kv) ->
 # -- snapshot
 
 
+@pytest.mark.slow
 async def test_a_snapshot_returns_values_from_one_point_in_time(cluster: Any, kv: kvclient.Kv) -> None:
     """R58: two transactions commit between its reads."""
     await stored(kv, a=0, b=0)

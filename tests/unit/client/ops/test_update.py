@@ -36,6 +36,7 @@ async def started(*calls: Any) -> list[asyncio.Task[Any]]:
     return tasks
 
 
+@pytest.mark.slow
 async def test_concurrent_updates_of_a_key_share_a_write(cluster: Any, kv: kvclient.Kv) -> None:
     counter = kv.store("default", ttl=60)
     items = await asyncio.gather(*(store.update("n", plus_one, default=0) for store in [kv, counter] * 500))

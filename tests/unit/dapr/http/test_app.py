@@ -88,6 +88,7 @@ async def test_a_request_that_the_cluster_rejects_is_503_and_not_applied(
         assert set(response.json()) == {"errorCode", "message"}
 
 
+@pytest.mark.slow
 async def test_an_unknown_outcome_is_504(cluster: Any, http: httpx.AsyncClient) -> None:
     cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "outcome-unknown", "unknown", 1))
     for code in WRITES:
@@ -135,6 +136,7 @@ async def test_a_misspelled_or_misplaced_option_is_rejected_before_reaching_the_
 PAGE = {"origin": "https://evil.example", "sec-fetch-site": "cross-site", "content-type": "text/plain"}
 
 
+@pytest.mark.slow
 async def test_a_cross_site_request_reaches_neither_the_cluster_nor_the_pages(
     cluster: Any, http: httpx.AsyncClient
 ) -> None:

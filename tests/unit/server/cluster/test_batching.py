@@ -139,6 +139,7 @@ def test_each_node_of_a_larger_cluster_gets_one_batch_with_its_own_keys() -> Non
         assert [item[0] for item in batch.items] == [world.row_key(key) for key in keys if target in world.owners(key)]
 
 
+@pytest.mark.slow
 def test_a_batch_is_limited_in_items_and_bytes() -> None:
     world = World(3)
     sent = watch(world, *BATCHES, m.Accept)

@@ -66,7 +66,7 @@ async def test_waiting_clients_share_each_iteration(server: ListenerFixture) -> 
     assert all(half.count(link) >= REQUESTS_PER_ITERATION for link in server.handler.links)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 async def test_client_that_does_not_read_is_not_served_until_it_does(server: ListenerFixture) -> None:
     """Its work is queued as small requests instead of large replies, and none is lost."""
     served: list[tuple[SocketLink, int]] = []

@@ -56,6 +56,7 @@ def test_a_partition_of_many_batches_has_one_sender_at_a_time(monkeypatch: pytes
     assert sorted(keys_in(sent)) == sorted((3, world.row_key(key)) for key in KEYS)
 
 
+@pytest.mark.slow
 def test_a_configured_rate_is_honoured() -> None:
     world = filled(Limits(repair_operations_per_s=10))
     world.exchange(2, 3, 0, 1, 2, 3)
@@ -65,6 +66,7 @@ def test_a_configured_rate_is_honoured() -> None:
     assert world.has_everything(3)
 
 
+@pytest.mark.slow
 def test_more_replicas_receive_only_the_keys_of_their_store() -> None:
     world = MembershipWorld()
     before = world.membership

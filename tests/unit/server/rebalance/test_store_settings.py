@@ -266,6 +266,7 @@ async def test_the_type_of_a_store_with_data_is_refused_before_anything_changes(
     assert "because the store has data" in problems(world)
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_a_type_waits_for_a_node_that_is_down_while_other_edits_proceed(world):
     await asyncio.sleep(0.2)
@@ -280,6 +281,7 @@ async def test_a_type_waits_for_a_node_that_is_down_while_other_edits_proceed(wo
     assert in_use(world, "likes", "type") == ["counter"] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 @inside(serving)
 async def test_a_write_that_was_admitted_before_the_fence_prevents_the_change(world):

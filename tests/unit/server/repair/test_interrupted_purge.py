@@ -57,6 +57,7 @@ def test_a_write_that_only_one_replica_has_stops_the_purge_before_any_removal() 
     assert world.read("k", a, r=3) == b"new"
 
 
+@pytest.mark.slow
 def test_a_write_at_the_primary_survives_the_removals_at_the_other_replicas() -> None:
     world, a, b, c, removals = purge_world_at_step(m.PURGE_REMOVE)
     catch(world, m.Entry, source=a)

@@ -120,6 +120,7 @@ def test_chosen_proposal_is_committed_quickly_without_a_round() -> None:
     assert [world.register(index, "k").latest.committed_ballot for index in (a, b, c)] == [ballot] * 3
 
 
+@pytest.mark.slow
 def test_row_walker_finds_a_proposal_from_before_a_restart() -> None:
     world, _a, _b, c = trio(old=b"old")
     propose_and_die(world, c, lambda: world.put("k", b"orphan", c))
@@ -129,6 +130,7 @@ def test_row_walker_finds_a_proposal_from_before_a_restart() -> None:
     assert undecided(world) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", [b"old", None])
 def test_proposal_unknown_to_other_replicas_is_eventually_cleared(old: bytes | None) -> None:
     """The other replicas always reply before this node's disk does, so no round's quorum sees the proposal."""
@@ -140,6 +142,7 @@ def test_proposal_unknown_to_other_replicas_is_eventually_cleared(old: bytes | N
     assert world.read("k", c) == old
 
 
+@pytest.mark.slow
 def test_resolver_backs_off_in_a_minority_partition() -> None:
     world, a, b, c = trio(old=b"old")
     propose_and_die(world, c, lambda: world.put("k", b"orphan", c))
@@ -167,6 +170,7 @@ def test_resolver_waits_without_repair_budget() -> None:
     assert undecided(world) == [c]
 
 
+@pytest.mark.slow
 def test_resolver_has_no_work_in_a_healthy_busy_cluster() -> None:
     world, a, b, _c = trio()
     for number in range(30):
@@ -200,6 +204,7 @@ def test_undecided_set_returns_only_old_enough_keys() -> None:
     assert noted.oldest(6.0, 10) == [b"b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_s", [1.0, 30.0])
 def test_resolve_delay_is_configurable(after_s: float) -> None:
     world = World(3, limits=Limits(resolve_after_s=after_s, scan_pause_s=3600.0))

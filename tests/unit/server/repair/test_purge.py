@@ -52,6 +52,7 @@ def test_purge_removes_the_row_and_raises_the_floor_above_it() -> None:
     world.invariants()
 
 
+@pytest.mark.slow
 def test_eventual_delete_is_folded_and_purged() -> None:
     """R34"""
     world, a, b, _c = purge_world(deleted=False, put_first=False)
@@ -78,6 +79,7 @@ def test_expired_value_becomes_a_tombstone_and_is_purged(is_strong: bool) -> Non
     assert absent_everywhere(world)
 
 
+@pytest.mark.slow
 def test_live_key_is_not_purged() -> None:
     world, a, _b, c = purge_world()
     put(world, b"new", c)
@@ -182,6 +184,7 @@ def test_competing_primaries_purge_safely() -> None:
     put(world, b"again", a, create=True)
 
 
+@pytest.mark.slow
 def test_step_that_arrives_during_the_removal_leaves_no_empty_row() -> None:
     """R35: two coordinators remove the same tombstone, and the second step arrives before the first is on disk."""
     world, a, _, c, removals = purge_world_at_step(m.PURGE_REMOVE)
@@ -539,7 +542,7 @@ def test_malformed_step_is_rejected(kind: int, key: bytes, ballot: bytes) -> Non
         world.run()
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", STEPS)
 def test_step_from_another_epoch_is_rejected(kind: int) -> None:
     """R40"""
@@ -553,6 +556,7 @@ def test_step_from_another_epoch_is_rejected(kind: int) -> None:
     assert answers.messages[0][2].code == "stale-epoch"
 
 
+@pytest.mark.slow
 def test_purged_key_is_absent_for_every_kind_of_read() -> None:
     world, a, b, c = purge_world(deleted=False)
     delete_and_purge(world, b)

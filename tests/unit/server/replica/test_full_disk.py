@@ -121,6 +121,7 @@ def test_commits_do_not_repeat_their_values_in_the_space_that_the_engine_needs(m
     assert [world.read(f"k{number}") for number in range(6)] == [VALUE] * 6
 
 
+@pytest.mark.slow
 def test_a_full_replica_takes_the_deletes_that_it_missed_but_not_the_puts() -> None:
     """R32: otherwise it would stay full."""
     world, a, _, c = trio(old=VALUE)

@@ -82,6 +82,7 @@ def test_a_tiny_cache_stays_within_its_byte_limit() -> None:
         assert host.node.registers._total_bytes < 60_000
 
 
+@pytest.mark.slow
 def test_a_row_whose_promise_changes_still_counts_with_its_full_size() -> None:
     """A failed compare-and-set writes no value, but the row that it leaves in memory is as large as before."""
     world = small(65536, register_bytes_max=200_000)

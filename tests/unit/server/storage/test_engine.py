@@ -168,6 +168,7 @@ async def test_writes_after_close_are_silently_dropped(engine: Engine) -> None:
     assert engine.groups.failure is None
 
 
+@pytest.mark.slow
 async def test_a_burst_is_written_in_bounded_groups(engine: Engine) -> None:
     """When a group is full, later rows wait in further groups. None is rejected or lost."""
     count = 2 * group_commit.GROUP_ROWS_MAX

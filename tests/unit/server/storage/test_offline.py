@@ -85,6 +85,7 @@ def test_a_torn_tail_is_not_damage(tmp_path: Path) -> None:
     assert read(directory) == (ROWS - 1, Damage())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("at", "count"), [(10, 1), (9000, 200)])
 def test_reading_continues_after_a_damaged_block(tmp_path: Path, at: int, count: int) -> None:
     directory = crashed(tmp_path, flushed=True)
@@ -94,6 +95,7 @@ def test_reading_continues_after_a_damaged_block(tmp_path: Path, at: int, count:
     assert damage.regions == 1
 
 
+@pytest.mark.slow
 def test_a_damaged_sparse_table_does_not_hide_the_rows_of_other_tables(tmp_path: Path) -> None:
     directory, options = crashed(tmp_path, flushed=True), database_options(LIMITS)
     database = Rdict(str(directory / "rows"), options, {"default": options})
@@ -140,6 +142,7 @@ def test_a_damaged_blob_file_costs_only_its_damaged_values(tmp_path: Path, fault
     assert (count, damage, damage.files) == (ROWS - lost, Damage(rows=lost), [blobs.name])
 
 
+@pytest.mark.slow
 def test_an_unparsable_block_of_a_sparse_table_does_not_hide_the_rows_of_other_tables(tmp_path: Path) -> None:
     directory, options = crashed(tmp_path, flushed=True), database_options(LIMITS)
     database = Rdict(str(directory / "rows"), options, {"default": options})

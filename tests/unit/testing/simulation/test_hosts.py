@@ -17,6 +17,7 @@ from kvnode.testing.simulation.loop import SimUnhandledError
 from kvnode.testing.simulation.world import SimWorld
 
 
+@pytest.mark.slow
 @inside(serving)
 async def test_quorum_with_skewed_clock_accepts_strong_writes_before_and_after_correction(
     world: SimWorld,

@@ -234,6 +234,7 @@ def test_empty_rows_are_skipped_in_a_table_without_a_header() -> None:
     assert values(" \n,\na,1\n", columns=Columns(has_header=False)) == {"a": "1"}
 
 
+@pytest.mark.slow
 def test_a_header_of_the_maximum_width_is_read_whole() -> None:
     names = [f"column{at}" for at in range(tables.COLUMNS_MAX - 1)]
     assert values(f"key,{','.join(names)}\nk{',x' * len(names)}\n") == {"k": dict.fromkeys(names, "x")}

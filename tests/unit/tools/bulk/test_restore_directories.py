@@ -110,6 +110,7 @@ def test_the_name_index_of_a_restored_directory_is_built_later_and_hidden_from_s
         assert not found.damage
 
 
+@pytest.mark.slow
 def test_each_key_is_on_exactly_its_replicas(tmp_path):
     config = replace(local(5, tmp_path / "data"), partitions=8)
     config = replace(config, stores={**config.stores, "sessions": StoreConfig("sessions", replicas=2)})
@@ -134,7 +135,7 @@ def with_quorums(stores, *sizes):
     return gzip.compress(b"".join(lines) + msgspec.json.encode(summary) + b"\n")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "stores", "saved", "expected"),
     [
@@ -243,6 +244,7 @@ def test_a_directory_that_is_finished_too_early_is_noticed(config, monkeypatch, 
         check_power_cuts(config, monkeypatch, None)
 
 
+@pytest.mark.slow
 def test_an_unused_directory_is_rebuilt_only_if_the_backup_or_the_placement_differs(config):
     restore(config)
     ids = [node_id(config)]
@@ -292,7 +294,7 @@ def test_a_directory_with_other_data_is_refused(config, use):
     assert rows(config, "n1")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize(
     "mutant", [mutants.rebuilt_directory_keeps_its_node_id, mutants.directory_of_another_backup_is_kept]

@@ -56,6 +56,7 @@ async def orders(kv: kvclient.Kv, file: Path) -> Any:
     return store
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overwrite", "counts", "first"),
     [(False, {"created": 1, "kept": 1}, "paid"), (True, {"created": 1, "replaced": 1}, "open")],
@@ -73,6 +74,7 @@ async def test_only_the_part_is_restored_and_a_dry_run_predicts_it(
     assert list(file.parent.iterdir()) == [file]
 
 
+@pytest.mark.slow
 async def test_an_unpacked_backup_is_restored_under_another_name(
     cluster: Any, kv: kvclient.Kv, orders: Any, file: Path
 ) -> None:
@@ -122,6 +124,7 @@ def test_an_ambiguous_or_invalid_time_is_refused(time: str) -> None:
     assert (result.exit_code, "a time with its zone" in result.output) == (2, True)
 
 
+@pytest.mark.slow
 async def test_a_value_written_between_the_read_and_the_write_is_kept(cluster: Any, orders: Any, file: Path) -> None:
     cluster.everywhere(lambda message: m.ItemReply(message.number, b"", {}) if type(message) is m.Get else None)
     assert (await restored(cluster, file, "orders")).counts == {"created": 2, "kept": 1}
@@ -129,6 +132,7 @@ async def test_a_value_written_between_the_read_and_the_write_is_kept(cluster: A
     assert (await orders.get("eu/1")).value == "paid"
 
 
+@pytest.mark.slow
 async def test_an_interrupted_restore_resumes_and_another_part_starts_anew(
     cluster: Any, kv: kvclient.Kv, orders: Any, file: Path
 ) -> None:
@@ -144,6 +148,7 @@ async def test_an_interrupted_restore_resumes_and_another_part_starts_anew(
     assert await values(orders) == {"eu/1": "paid", "eu/2": "open", "eu/9": "new", "us/1": "open"}
 
 
+@pytest.mark.slow
 async def test_no_lock_is_restored_or_replaced_and_the_counter_is_not_lowered(
     cluster: Any, kv: kvclient.Kv, file: Path
 ) -> None:
@@ -171,6 +176,7 @@ async def test_a_counter_below_that_of_the_backup_is_raised_beyond_it(
     assert await values(other) == {"lock-tokens": 5 + 2**32}
 
 
+@pytest.mark.slow
 async def test_a_key_keeps_its_expiry_time_and_an_expired_one_changes_nothing(
     cluster: Any, kv: kvclient.Kv, file: Path
 ) -> None:
@@ -202,6 +208,7 @@ async def test_counters_and_sets_are_created_once_and_never_merged(cluster: Any,
         assert await values(store) == {"gone": saved, "changed": saved}
 
 
+@pytest.mark.slow
 async def test_siblings_are_completed_only_after_an_interruption(cluster: Any, kv: kvclient.Kv, file: Path) -> None:
     store = kv.store("siblings")
     for value in (1, 2, 3):
@@ -252,6 +259,7 @@ async def test_a_store_that_is_not_in_the_backup_is_rejected(cluster: Any, order
         await restored(cluster, file, "order")
 
 
+@pytest.mark.slow
 async def test_a_prefix_that_is_not_utf8_is_rejected(cluster: Any, orders: Any, file: Path) -> None:
     with pytest.raises(InvalidRequest, match="the prefix is not valid Unicode"):
         await restored(cluster, file, "orders", "eu\udcff")

@@ -146,6 +146,7 @@ def far_apart(world: World) -> tuple[str, str, int, int]:
     raise AssertionError("all keys have the same replicas")
 
 
+@pytest.mark.slow
 def test_an_intent_with_an_unknown_outcome_is_discarded_and_reported(tmp_path: Path) -> None:
     world = World(5)
     primary, secondary, _, survivor = far_apart(world)
@@ -173,6 +174,7 @@ def test_a_committed_transaction_with_a_lost_secondary_is_reported(tmp_path: Pat
     assert f"may be missing from {secondary!r} in store 'default'" in result.findings()[-1]
 
 
+@pytest.mark.slow
 async def test_crdts_are_joined_and_the_result_restores(tmp_path: Path) -> None:
     old, new = (ScriptedCluster(merging=("counter", "set", "siblings")) for _ in range(2))
     try:
@@ -294,6 +296,7 @@ def test_a_salvaged_backup_keeps_the_hash_tags_of_its_stores(tmp_path: Path) -> 
     assert (summary.keys, summary.settings) == (1, {"default": {"hash_tags": True}})
 
 
+@pytest.mark.slow
 def test_clusters_with_the_same_name_are_told_apart_by_node_ids(tmp_path: Path) -> None:
     one, two, three = member(tmp_path / "1", 1, 2), member(tmp_path / "2", 2, 1, 3), member(tmp_path / "3", 3, 4)
     assert salvage([one, three, two], tmp_path / "out.gz").outdated == []

@@ -109,6 +109,7 @@ def test_nothing_to_change_is_told_from_a_refusal(world, capsys, dry_run):
     assert apply(replace(CONFIG, partitions=8), dry_run=dry_run, unchanged_ok=True) == 4
 
 
+@pytest.mark.slow
 def test_a_plan_measures_what_will_be_evicted(world, capsys):
     async def fill():
         async with kvclient.connect(world.addresses) as kv:

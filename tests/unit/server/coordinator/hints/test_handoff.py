@@ -292,6 +292,7 @@ def test_hint_bytes_max_0_disables_hints() -> None:
     assert read_local(world, c) is None
 
 
+@pytest.mark.slow
 def test_a_hint_expires_after_hint_age_s() -> None:
     world = World(3, limits=Limits(hint_age_s=60.0))
     a, _, c = world.owners("k")
@@ -351,6 +352,7 @@ def test_hints_in_flight_are_requeued_when_the_link_is_lost() -> None:
     assert read_local(world, c, "key2") == b"v"
 
 
+@pytest.mark.slow
 def test_a_hint_is_resent_if_its_acknowledgement_is_lost() -> None:
     """The receiver's outbox was full. Without a timeout, all hints for that node would wait until the link closes."""
     world, a, _, c = trio()

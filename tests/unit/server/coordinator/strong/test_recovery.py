@@ -94,6 +94,7 @@ def test_an_eventual_write_is_not_undone_after_the_previous_coordinator_crashed(
     assert world.read("k", c) == b"new"
 
 
+@pytest.mark.slow
 def test_hundreds_of_keys_are_recovered_in_one_query_per_replica() -> None:
     world = many_killed()
     queries, others = watch(world, m.ReadBatch), watch(world, m.Read, m.PrepareBatch, m.Accept)
@@ -245,6 +246,7 @@ def test_an_eventual_write_after_a_restart_supersedes_the_missed_writes() -> Non
     assert world.read("k", c) == b"new"
 
 
+@pytest.mark.slow
 def test_a_restarted_node_stops_querying_once_its_hints_are_delivered() -> None:
     world, a, b, _c = trio()
     world.crash(a)

@@ -384,6 +384,7 @@ def test_a_failed_retry_does_not_hide_an_eventual_write_that_it_has_not_seen() -
     assert read_local(world, c) == b"eventual"
 
 
+@pytest.mark.slow
 def test_stalled_disks_do_not_let_key_queues_pile_up() -> None:
     """Operations on many different keys wait for disks that never complete.
 

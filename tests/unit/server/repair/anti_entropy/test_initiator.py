@@ -156,6 +156,7 @@ def test_lost_messages_only_delay_repair() -> None:
     assert trees_are_right(world)
 
 
+@pytest.mark.slow
 def test_small_budget_slows_repair_on_both_sides() -> None:
     world = repairing_world(replace(LIMITS, repair_operations_per_s=10))
     behind(world, 2, 100, strong=False)
@@ -256,6 +257,7 @@ def test_slice_byte_limit_counts_all_parts_of_a_row(monkeypatch: pytest.MonkeyPa
     assert slices == [3, 3, 3, 1]
 
 
+@pytest.mark.slow
 def test_rebuild_detects_a_tree_that_drifted_from_its_rows() -> None:
     world = repairing_world(replace(LIMITS, tree_rebuild_s=16.0))
     world.put("k0", b"v", 0)
@@ -383,6 +385,7 @@ def progress(world: World, index: int) -> dict[str, Any]:
     return stats
 
 
+@pytest.mark.slow
 def test_manual_repair_does_not_wait_for_the_schedule() -> None:
     world = repairing_world(replace(LIMITS, repair_interval_s=100_000.0))
     world.run(10.0)
@@ -475,6 +478,7 @@ def test_node_of_release_0_6_is_asked_for_every_record_that_it_offers() -> None:
     assert call.reply == m.CheckCommitsReply(7, 0, codec.pack_numbers([0, 1, 2]))
 
 
+@pytest.mark.slow
 def test_overlay_entry_is_sent_together_with_its_record() -> None:
     world = repairing_world()
     killed(world, 10)
@@ -545,6 +549,7 @@ def test_writes_in_flight_cause_no_key_list(keys: int) -> None:
     assert lists == []
 
 
+@pytest.mark.slow
 def test_a_manual_repair_also_lists_the_leaves_of_busy_keys() -> None:
     world = repairing_world()
     lists = watch(world, m.TreeKeys)
@@ -566,7 +571,7 @@ def test_long_key_lists_are_divided_by_key(monkeypatch: pytest.MonkeyPatch) -> N
     assert any(message.after and message.last for _, _, message in lists)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("away", [0, 2])
 @pytest.mark.parametrize("has_hints", [False, True])
 def test_a_returning_node_takes_records_below_its_floors_without_rounds(away: int, has_hints: bool) -> None:
