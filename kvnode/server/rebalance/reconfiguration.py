@@ -28,7 +28,7 @@ from kvnode.core.ring import RingNode, RingRecord
 from kvnode.server import messages as m
 from kvnode.server.cluster.epochs import Epochs, parse_decision
 from kvnode.server.cluster.identity import Identities, describe_other_types
-from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting
+from kvnode.server.cluster.rpc import EXPIRED, NEXT_REPLY, Inbox, Reply, Rpc, RpcTable, Steps, Waiting
 from kvnode.server.cluster.timings import HURRIED_REPORT_S, REPORT_S
 from kvnode.server.cluster.view import ring_key
 from kvnode.server.coordinator.request import Request
@@ -103,13 +103,23 @@ class Reconfiguration:
         """Collect the progress reports of this node and of all peers that reply, by node name."""
         names = self._view.names
         reports = {names[self._view.local]: self.report()}
-        others = tuple(self._view.others)
-        rpc.send(others, self._clock.monotonic_s() + wait_s, _progress)
+        others, now_s = tuple(self._view.others), self._clock.monotonic_s()
+        rpc.send(others, now_s + wait_s, _progress)
         for _ in others:
-            index, reply = yield NEXT_REPLY
+            index, reply = yield from self.next_report(rpc, now_s)
             if isinstance(reply, m.ProgressReply):
                 reports[names[index]] = _checked(reply.stats)
         return reports
+
+    def next_report(self, rpc: Rpc, sent_s: float) -> Waiting[Reply]:
+        """Return the next reply to a query. Whatever its deadline, a node that is not suspected gets `REPORT_S`."""
+        until_s = sent_s + REPORT_S
+        while True:
+            index, reply = yield NEXT_REPLY
+            is_suspected = self._peers.health_table.suspected >> index & 1
+            if reply is not EXPIRED or is_suspected or self._clock.monotonic_s() >= until_s:
+                return index, reply
+            rpc.keep_waiting(index, until_s)
 
     # -- operator requests
 
@@ -119,8 +129,7 @@ class Reconfiguration:
         rpc.run(self._change(rpc, request, change))
 
     def _change(self, rpc: Rpc, request: Request, change: m.ChangeMembership) -> Steps:
-        is_hurried = not change.what and self._peers.health_table.avoided != 0
-        reports = yield from self._gather(rpc, HURRIED_REPORT_S if is_hurried else REPORT_S)
+        reports = yield from self._gather(rpc, REPORT_S if change.what else HURRIED_REPORT_S)
         before = self._view.membership
         try:
             after = self._next(before, reports, change) if change.what else before

@@ -34,7 +34,7 @@ from kvnode.core.store_record import Change, StoreRecord, Tables
 from kvnode.server import messages as m
 from kvnode.server.cluster.identity import Identities
 from kvnode.server.cluster.peers import ClientLink, Link
-from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
+from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.server.cluster.timings import FENCE_ABANDONED_S, FENCED_S, HURRIED_REPORT_S, REPORT_S
 from kvnode.server.coordinator.hints import store as hint_store
 from kvnode.server.coordinator.request import Request
@@ -159,17 +159,14 @@ class StoreChanges:
     def _gather(self, rpc: Rpc, stores: list[str]) -> Waiting[Reports]:
         """Query this node and its peers about `stores`, and return their reports by node name.
 
-        A node that does not reply in time is left out.
+        A node that does not reply in time is left out. A suspected node gets less time, unless stores are queried.
         """
-        view = self._view
-        until_s = self._clock.monotonic_s() + (
-            HURRIED_REPORT_S if self._peers.health_table.avoided and not stores else REPORT_S
-        )
+        view, now_s = self._view, self._clock.monotonic_s()
         others = tuple(view.others)
         reports: Reports = {}
-        rpc.send(others, until_s, _query, stores)
+        rpc.send(others, now_s + (REPORT_S if stores else HURRIED_REPORT_S), _query, stores)
         for _ in others:
-            index, reply = yield NEXT_REPLY
+            index, reply = yield from self._reconfiguration.next_report(rpc, now_s)
             if isinstance(reply, m.ProgressReply):
                 try:
                     reports[view.names[index]] = _parse_report(reply.stats)

@@ -161,6 +161,28 @@ async def test_a_plan_lists_the_changes_and_makes_none(world):
     assert [host.node.view.membership.stores for host in world.hosts] == [NO_RECORD] * 3
 
 
+@pytest.mark.parametrize("is_n3_paused", [False, True])
+@inside(serving)
+async def test_a_query_awaits_the_reports_of_slow_nodes_but_not_of_suspected_ones(world, is_n3_paused):
+    await asyncio.sleep(2)
+    for peer in ("n2", "n3"):
+        world.network.wire("n1", peer).latency_s = world.network.wire(peer, "n1").latency_s = 0.3
+    async with client(world) as kv:
+        if is_n3_paused:
+            world.pause(2)
+        await asyncio.sleep(3)
+        health = world.hosts[0].node.peers.health_table
+        assert health.avoided
+        assert bool(health.suspected) == is_n3_paused
+        began_s = world.loop.now_s
+        assert not (await apply(kv, MINUTE, m.CHANGE_DRY_RUN)).refused
+        ring = await send(kv, m.ChangeMembership(0, "", "", "", 0, b""))
+        assert ring["progress"].keys() == ({"n1", "n2"} if is_n3_paused else {"n1", "n2", "n3"})
+        assert world.loop.now_s - began_s < 1.5
+        assert not (await apply(kv, MINUTE)).refused
+        assert in_use(world, "s", "ttl")[:2] == [60, 60]
+
+
 @inside(serving)
 async def test_a_store_object_of_the_old_type_says_what_to_do(world):
     async with client(world) as kv:
