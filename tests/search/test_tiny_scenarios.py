@@ -136,7 +136,15 @@ def test_a_script_keeps_its_text() -> None:
     assert format_script(parse(text), {0: "ok"}) == text
 
 
-@pytest.mark.parametrize("text", ["", "put a", "start nowhere", "start value\nput a colour=red"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "put a",
+        "start nowhere",
+        *(f"start value\n{step}" for step in ("put a colour=red", "put a times=2", "get a times=0")),
+    ],
+)
 def test_an_invalid_script_is_rejected(text) -> None:
     with pytest.raises(ValueError, match=r"must begin|invalid line"):
         parse(text)

@@ -10,9 +10,9 @@ A line has a name, a subject, and the fields that differ from their defaults.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
-from msgspec import Struct, ValidationError, convert, structs, to_builtins
+from msgspec import Meta, Struct, ValidationError, convert, structs, to_builtins
 
 from kvclient import Consistency
 
@@ -60,8 +60,8 @@ class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     exactly_once: bool = True
     complete: bool = False
     """Whether a scan or count passes `complete=True`, instead of the default."""
-    times: int = 1
-    """How many copies of a read run at once. A session then spreads them over the replicas, as a busy one does."""
+    times: Annotated[int, Meta(ge=1)] = 1
+    """How many copies of a get run at once. A session then spreads them over the replicas, as a busy one does."""
     hold: tuple[str, ...] = ()
     """The points at which a link or disk stops until a later step releases it; see `holds`."""
     delay: tuple[str, ...] = ()
@@ -70,6 +70,10 @@ class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """The seed of the latencies. With 0, all links are equally fast."""
     ms: int = 150
     """The time until the next step. A call that returns earlier ends its step, and a slower one keeps running."""
+
+    def __post_init__(self) -> None:
+        if self.times > 1 and self.name != "get":
+            raise ValueError("only a get can have `times`, because the checker needs each write to be unique")
 
     @property
     def keys(self) -> list[str]:
