@@ -139,9 +139,10 @@ assert TXN_LAST_QUERY_MS < KEEP_AFTER_DEADLINE_MS, "the primary must still have 
 REPORT_S: Final = 2.0
 """How long a node waits for other nodes to report their state, for example during a membership change."""
 HURRIED_REPORT_S: Final = 0.4
-"""How long a query waits for the report of a suspected node, so that `kvnode status` stays fast.
+"""How long a status query or a change of store settings waits for the report of a suspected node.
 
-A change of the ring or of a store's type waits `REPORT_S` for every node.
+The wait is short so that commands stay fast. A change of the ring, and the check that a store is empty, wait `REPORT_S`
+for every node.
 """
 FENCED_S: Final = 4.0
 """How long each step of a change of a store's type waits for all nodes to report that the store is empty (R121).

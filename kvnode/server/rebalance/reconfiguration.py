@@ -112,14 +112,17 @@ class Reconfiguration:
         return reports
 
     def next_report(self, rpc: Rpc, sent_s: float) -> Waiting[Reply]:
-        """Return the next reply to a query. Whatever its deadline, a node that is not suspected gets `REPORT_S`."""
+        """Return the next reply to a query that was sent at `sent_s`.
+
+        If the query expires before `REPORT_S` has passed, keep waiting for the nodes that are not suspected.
+        """
         until_s = sent_s + REPORT_S
         while True:
             index, reply = yield NEXT_REPLY
-            is_suspected = self._peers.health_table.suspected >> index & 1
-            if reply is not EXPIRED or is_suspected or self._clock.monotonic_s() >= until_s:
+            now_s = self._clock.monotonic_s()
+            if reply is not EXPIRED or self._peers.health_table.suspected >> index & 1 or now_s >= until_s:
                 return index, reply
-            rpc.keep_waiting(index, until_s)
+            rpc.keep_waiting(index, min(until_s, now_s + HURRIED_REPORT_S))
 
     # -- operator requests
 
@@ -186,9 +189,17 @@ class Reconfiguration:
     def bind(self, epoch: Epoch, reports: Reports) -> Epoch:
         """Return `epoch` with the nodes' ids and addresses filled in, as the basis for the next epoch (R44).
 
-        Raises ChangeRejected if a node's id is unknown because the node has never connected.
+        Raises ChangeRejected if a node's id is unknown, because a report is missing or the node has never connected.
         """
-        return membership.bind_node_ids(epoch, self._ids(reports))._replace(addresses=self._addresses(epoch))
+        ids = self._ids(reports)
+        peers = [self._peers.nodes[index] for index in self._view.others]
+        silent = [peer.name for peer in peers if peer.link is not None and peer.name not in reports]
+        if silent and not all(node.node_id or ids.get(node.id) for node in epoch.ring.nodes):
+            raise ChangeRejected(
+                f"{' and '.join(silent)} did not reply in time, and nothing was changed; check `kvnode status`, and"
+                " try again"
+            )
+        return membership.bind_node_ids(epoch, ids)._replace(addresses=self._addresses(epoch))
 
     def _change_nodes(
         self, epoch: Epoch, change: m.ChangeMembership, waiting: dict[str, Candidate], *, is_up: bool

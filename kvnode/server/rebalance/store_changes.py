@@ -159,7 +159,7 @@ class StoreChanges:
     def _gather(self, rpc: Rpc, stores: list[str]) -> Waiting[Reports]:
         """Query this node and its peers about `stores`, and return their reports by node name.
 
-        A node that does not reply in time is left out. A suspected node gets less time, unless stores are queried.
+        A node that does not reply in time is left out. If `stores` is empty, a suspected node gets less time.
         """
         view, now_s = self._view, self._clock.monotonic_s()
         others = tuple(view.others)

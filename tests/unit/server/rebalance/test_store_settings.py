@@ -184,6 +184,31 @@ async def test_a_query_awaits_the_reports_of_slow_nodes_but_not_of_suspected_one
 
 
 @inside(serving)
+async def test_a_query_stops_waiting_for_a_node_that_becomes_suspected(world):
+    await asyncio.sleep(2)
+    async with client(world) as kv:
+        world.pause(2)
+        await asyncio.sleep(1.3)
+        began_s = world.loop.now_s
+        assert not world.hosts[0].node.peers.health_table.suspected
+        await send(kv, m.ChangeMembership(0, "", "", "", 0, b""))
+        assert world.loop.now_s - began_s < 1.5
+
+
+@inside(serving)
+async def test_the_first_change_names_the_nodes_that_did_not_reply(world):
+    await asyncio.sleep(2)
+    async with client(world) as kv:
+        world.pause(1)
+        world.pause(2)
+        assert (await apply(kv, MINUTE)).refused.startswith("n2 and n3 did not reply in time")
+        world.resume(1)
+        world.resume(2)
+        await asyncio.sleep(1)
+        assert not (await apply(kv, MINUTE)).refused
+
+
+@inside(serving)
 async def test_a_store_object_of_the_old_type_says_what_to_do(world):
     async with client(world) as kv:
         before = kv.store("likes")
