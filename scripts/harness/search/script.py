@@ -73,7 +73,7 @@ class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         if self.times > 1 and self.name != "get":
-            raise ValueError("only a get can have `times`, because the checker needs each write to be unique")
+            raise ValueError("only a get can have `times`")
 
     @property
     def keys(self) -> list[str]:
