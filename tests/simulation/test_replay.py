@@ -71,6 +71,10 @@ def test_failure_can_be_shrunk_and_explained() -> None:
     assert lines[-1].what == smaller.problem.text
 
 
+def test_the_key_of_a_failure_is_found_in_a_row_key() -> None:
+    assert find_key(draw(0), "transaction is never resolved: b'default\\x00L1' at n3") == "L1"
+
+
 @pytest.mark.slow
 def test_event_listener_does_not_change_the_run() -> None:
     scenario = draw(SEEDS[1])

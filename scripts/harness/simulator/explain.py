@@ -40,9 +40,8 @@ class Line:
 
 def find_key(scenario: Scenario, text: str) -> str:
     """Return the key that the failure message `text` mentions, or else the scenario's first key."""
-    if quoted := re.search(
-        r"(?:'default/|'cache/|key ')([^']+)'", text
-    ):  # also finds the keys of bursts, which no scenario lists
+    # This also finds the keys of bursts, which no scenario lists.
+    if quoted := re.search(r"(?:'(?:default|cache)(?:/|\\x00)|key ')([^']+)'", text):
         return quoted[1]
     words = text.replace("'", " ").replace("/", " ").replace(":", " ").replace(",", " ").split()
     keys = (*scenario.keys, *map(own_key, range(scenario.cluster.nodes)))
