@@ -9,6 +9,7 @@ import pytest
 from membership_changes import STREAMING, MembershipWorld, four, neighbour, shows, stall_before_activation, step_disk
 from reaping import removed_at
 from schedule import Case, both_ways, catch, claim, finished, isolated, put, read_local, settle, write
+from world import keep
 
 from kvnode.config import StoreConfig
 from kvnode.core import membership
@@ -56,6 +57,27 @@ def a_former_replica_stores_no_late_commit() -> None:
     late.release()
     world.run(5.0)
     assert call.kind is m.Applied
+    claim(removed_at(world, c), "the former replica kept a row that will never be removed")
+
+
+def a_former_replica_does_not_accept_its_own_proposal() -> None:
+    """R212: a node loses the primary key of two transactions that it coordinates, and then commits them in turn."""
+    world, a, b, c, d = four()
+    unchanged = keep(finished(world, world.get("k")).etag)
+    secondaries = [key for key in map(str, range(99)) if world.owners(key)[0] != c][:2]
+    world.exchange(c, d, a, b, c, d)
+    replies, calls = [], []
+    for key in secondaries:
+        replies.append(catch(world, m.ForwardReply, target=c))
+        calls.append(world.transact({"k": unchanged, key: b"new"}, c))
+        world.run()
+        replies[-1].stop()
+    world.finish_change(a, b, c, d)
+    settle(world)
+    for reply, call in zip(replies, calls, strict=True):
+        reply.release()
+        assert finished(world, call).kind is m.Committed
+    world.run(5.0)
     claim(removed_at(world, c), "the former replica kept a row that will never be removed")
 
 
@@ -191,6 +213,7 @@ def a_hint_is_kept_while_its_holder_is_inactive() -> None:
 CASES = [
     Case("R43", data_that_is_streamed_again_is_not_dropped, mutants.cleanup_ignores_epoch_change),
     Case("R43", a_former_replica_stores_no_late_commit, mutants.former_replica_accepts_key),
+    Case("R212", a_former_replica_does_not_accept_its_own_proposal, mutants.former_replica_caches_promise),
     Case("R43", a_former_replica_serves_no_scan, mutants.former_replicas_serve_scans),
     Case("R43", a_leaving_replica_transfers_its_eventual_writes, mutants.leaving_node_drops_eventual_writes),
     Case("R43", a_leaving_replica_transfers_its_writes_after_a_crash, mutants.restart_skips_cleanup),

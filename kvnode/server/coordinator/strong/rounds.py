@@ -693,8 +693,9 @@ class Strong(QueueOwner):
         if step is _CHOSEN:
             verdict = self._registers.commit(key, round_.ballot, round_.record)[1]
             self._commits.add(key, round_.ballot, placement)
-            # after a ring change, the promise is from the wrong replicas
-            if identity != ANCHOR and placement.epoch == self._peers.view.epoch and verdict is not _FLOOR:
+            # After a ring change, the promise is from the wrong replicas. Only a replica may use it (R212).
+            is_usable = placement.epoch == self._peers.view.epoch and placement.is_local
+            if is_usable and identity != ANCHOR and verdict is not _FLOOR:
                 self._promises.keep(key, round_.cached_promise())
             return verdict
         if not round_.base_ballot or round_.is_settled:

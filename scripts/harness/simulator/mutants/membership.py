@@ -17,6 +17,7 @@ from kvnode.server.cluster.identity import Identities
 from kvnode.server.cluster.view import View, ring_key
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.scan import Scans
+from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.rebalance.batches import Batch
 from kvnode.server.rebalance.reconfiguration import Reconfiguration
 from kvnode.server.rebalance.streaming import Streaming
@@ -287,6 +288,18 @@ def purge_runs_during_joint_ring(patch: Patcher) -> None:
 
 def former_replica_accepts_key(patch: Patcher) -> None:
     patch.setattr(View, "owns", lambda view, key: True)
+
+
+def former_replica_caches_promise(patch: Patcher) -> None:
+    commit = Strong._commit
+
+    def mutated(strong: Strong, queue: Any, round_: Round, step: Any) -> Any:
+        placement, queue.placement = queue.placement, queue.placement._replace(is_local=True)
+        verdict = commit(strong, queue, round_, step)
+        queue.placement = placement
+        return verdict
+
+    patch.setattr(Strong, "_commit", mutated)
 
 
 def stale_epoch_rejection_counts_as_delivery(patch: Patcher) -> None:
