@@ -122,7 +122,7 @@ class Reconfiguration:
             now_s = self._clock.monotonic_s()
             if reply is not EXPIRED or self._peers.health_table.suspected >> index & 1 or now_s >= until_s:
                 return index, reply
-            rpc.keep_waiting(index, min(until_s, now_s + HURRIED_REPORT_S))
+            rpc.keep_waiting(index, min(until_s, now_s + HURRIED_REPORT_S))  # it may be suspected by then
 
     # -- operator requests
 

@@ -61,7 +61,10 @@ class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     complete: bool = False
     """Whether a scan or count passes `complete=True`, instead of the default."""
     times: Annotated[int, Meta(ge=1)] = 1
-    """How many copies of a get run at once. A session then spreads them over the replicas, as a busy one does."""
+    """How many copies of a get run at once. A session then spreads them over the replicas, as a busy one does.
+
+    A write cannot be repeated, because the checker needs unique values.
+    """
     hold: tuple[str, ...] = ()
     """The points at which a link or disk stops until a later step releases it; see `holds`."""
     delay: tuple[str, ...] = ()
