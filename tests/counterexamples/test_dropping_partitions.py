@@ -13,6 +13,7 @@ from world import keep
 
 from kvnode.config import StoreConfig
 from kvnode.core import membership
+from kvnode.core.model.dedup import latest_intent
 from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import membership as mutants
 
@@ -61,7 +62,7 @@ def a_former_replica_stores_no_late_commit() -> None:
 
 
 def a_former_replica_does_not_accept_its_own_proposal() -> None:
-    """R212: a node loses the primary key of two transactions that it coordinates, and then commits them in turn."""
+    """R212: a node coordinates two transactions, and commits them after it has stopped being a replica."""
     world, a, b, c, d = four()
     unchanged = keep(finished(world, world.get("k")).etag)
     secondaries = [key for key in map(str, range(99)) if world.owners(key)[0] != c][:2]
@@ -79,6 +80,33 @@ def a_former_replica_does_not_accept_its_own_proposal() -> None:
         assert finished(world, call).kind is m.Committed
     world.run(5.0)
     claim(removed_at(world, c), "the former replica kept a row that will never be removed")
+
+
+def a_former_replica_ignores_its_outdated_intent() -> None:
+    """R40: a node coordinates a transaction on a key that it has lost, and still has another transaction's intent."""
+    world, a, b, c, d = four()
+    write(world, b"v", a, neighbour(world))
+    secondary, primary = [key for key in map(str, range(99)) if world.owners(key)[0] == b][:2]
+    world.exchange(c, d, a, b, c, d)
+    older_reply = catch(world, m.ForwardReply, target=c)
+    older = world.transact({"k": b"older", secondary: b"older"}, c)
+    world.run(0.01)
+    younger_reply = catch(world, m.ForwardReply, target=b)
+    world.transact({primary: b"younger", "k": b"younger"}, b)
+    world.run(0.05)
+    catch(world, m.CheckCommits, m.Hints, source=c)  # delays the cleanup
+    world.finish_change(a, b, c, d)
+    younger_reply.release()
+    world.run(0.2)
+    assert latest_intent(world.register(c, "k").latest)
+    assert not latest_intent(world.register(a, "k").latest)
+    older_reply.release()
+    prepares = catch(world, m.PrepareBatch, source=c)
+    for _ in range(10):
+        prepares.release()
+        prepares.is_catching = True
+        world.run()
+    claim(older.kind is m.Committed, "the node resolves the same intent again and again")
 
 
 @pytest.mark.reaches("scan-at-former-replica")
@@ -214,6 +242,7 @@ CASES = [
     Case("R43", data_that_is_streamed_again_is_not_dropped, mutants.cleanup_ignores_epoch_change),
     Case("R43", a_former_replica_stores_no_late_commit, mutants.former_replica_accepts_key),
     Case("R212", a_former_replica_does_not_accept_its_own_proposal, mutants.former_replica_caches_promise),
+    Case("R40", a_former_replica_ignores_its_outdated_intent, mutants.former_replica_trusts_its_intent),
     Case("R43", a_former_replica_serves_no_scan, mutants.former_replicas_serve_scans),
     Case("R43", a_leaving_replica_transfers_its_eventual_writes, mutants.leaving_node_drops_eventual_writes),
     Case("R43", a_leaving_replica_transfers_its_writes_after_a_crash, mutants.restart_skips_cleanup),

@@ -502,6 +502,8 @@ class Strong(QueueOwner):
 
     def current_intent(self, queue: KeyQueue) -> Intent | None:
         """Return the transaction intent that locks the queue's key, as far as this node knows, or None."""
+        if not queue.placement.is_local:  # a former replica's row gets no more commits (R40)
+            return queue.holder
         return latest_intent(self._registers.get(queue.key).latest) or queue.holder
 
     def _follow(self, queue: KeyQueue) -> bool:
@@ -693,7 +695,7 @@ class Strong(QueueOwner):
         if step is _CHOSEN:
             verdict = self._registers.commit(key, round_.ballot, round_.record)[1]
             self._commits.add(key, round_.ballot, placement)
-            # After a ring change, the promise is from the wrong replicas. Only a replica may use it (R212).
+            # A promise is valid only in its epoch (R40), and the next round must check the local replica (R212).
             is_usable = placement.epoch == self._peers.view.epoch and placement.is_local
             if is_usable and identity != ANCHOR and verdict is not _FLOOR:
                 self._promises.keep(key, round_.cached_promise())

@@ -7,6 +7,7 @@ from typing import Any
 from kvclient.wire import codes
 from kvclient.wire.values import NO_BALLOT
 from kvnode.core import membership
+from kvnode.core.model.dedup import latest_intent
 from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.core.model.version import version_is_absent
 from kvnode.core.paxos.proposer import Round
@@ -300,6 +301,13 @@ def former_replica_caches_promise(patch: Patcher) -> None:
         return verdict
 
     patch.setattr(Strong, "_commit", mutated)
+
+
+def former_replica_trusts_its_intent(patch: Patcher) -> None:
+    def mutated(strong: Strong, queue: Any) -> Any:
+        return latest_intent(strong._registers.get(queue.key).latest) or queue.holder
+
+    patch.setattr(Strong, "current_intent", mutated)
 
 
 def stale_epoch_rejection_counts_as_delivery(patch: Patcher) -> None:
