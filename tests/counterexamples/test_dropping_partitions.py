@@ -9,11 +9,12 @@ import pytest
 from membership_changes import STREAMING, MembershipWorld, four, neighbour, shows, stall_before_activation, step_disk
 from reaping import removed_at
 from schedule import Case, both_ways, catch, claim, finished, isolated, put, read_local, settle, write
-from world import keep
 
-from kvnode.config import StoreConfig
+from kvclient.wire import codes
+from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership
 from kvnode.core.model.dedup import latest_intent
+from kvnode.core.model.operation import ACCEPT_AGAIN
 from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import membership as mutants
 
@@ -61,52 +62,76 @@ def a_former_replica_stores_no_late_commit() -> None:
     claim(removed_at(world, c), "the former replica kept a row that will never be removed")
 
 
-def a_former_replica_does_not_accept_its_own_proposal() -> None:
-    """R212: a node coordinates two transactions, and commits them after it has stopped being a replica."""
-    world, a, b, c, d = four()
-    unchanged = keep(finished(world, world.get("k")).etag)
-    secondaries = [key for key in map(str, range(99)) if world.owners(key)[0] != c][:2]
-    world.exchange(c, d, a, b, c, d)
-    replies, calls = [], []
-    for key in secondaries:
-        replies.append(catch(world, m.ForwardReply, target=c))
-        calls.append(world.transact({"k": unchanged, key: b"new"}, c))
-        world.run()
-        replies[-1].stop()
-    world.finish_change(a, b, c, d)
+def outdated_entry() -> tuple[MembershipWorld, int, int, int, int]:
+    """Like `four`, but "k" has only an eventual write, tombstones are purged early, and c's cleanup will be delayed."""
+    store = StoreConfig("default", replicas=3, gc_grace_s=60)
+    world = MembershipWorld(store=store, limits=Limits(scan_pause_s=20.0))
+    (a, b, c), d = world.owners("k"), 3
+    write(world, b"deleted", a)
     settle(world)
-    for reply, call in zip(replies, calls, strict=True):
-        reply.release()
-        assert finished(world, call).kind is m.Committed
-    world.run(5.0)
-    claim(removed_at(world, c), "the former replica kept a row that will never be removed")
+    world.exchange(c, d, a, b, c, d)
+    catch(world, m.CheckCommits, m.Hints, source=c)
+    return world, a, b, c, d
 
 
-def a_former_replica_ignores_its_outdated_intent() -> None:
+def move_and_purge(world: MembershipWorld, a: int, b: int, c: int, d: int) -> None:
+    """Complete the change of `outdated_entry`, delete "k", and wait until its new replicas have purged it."""
+    world.finish_change(a, b, c, d)
+    assert finished(world, world.delete("k", a, timeout_ms=100)).kind is m.Applied
+    world.run(300.0, until=lambda: all(removed_at(world, index) for index in (a, b, d)))
+    assert [removed_at(world, index) for index in (a, b, c, d)] == [True, True, False, True]
+
+
+@pytest.mark.reaches("coordinator-no-longer-replica")
+def a_transaction_at_a_former_replica_restores_no_purged_value() -> None:
+    """R40: a transaction only reads its primary key, which moves away and is purged before the transaction commits."""
+    world, a, b, c, d = outdated_entry()
+    secondary = next(key for key in map(str, range(99)) if world.owners(key)[0] == b)
+    steps = {"k": [[m.KEEP, m.CHECK_NONE, "", b"", 0]], secondary: b"new"}
+    operation = {"sequence": 1, "issued_at_ms": world.now_ms(), "timeout_ms": 600_000}
+    prewrite = catch(world, m.Prewrite, source=c)
+    first = world.transact(steps, c, **operation)
+    move_and_purge(world, a, b, c, d)
+    prewrite.release()
+    finished(world, first)
+    claim(world.read("k", a) is None, "the deleted value is back")
+    assert first.refusal == (codes.QUORUM_UNREACHABLE, "not applied", 0)
+    assert finished(world, world.transact(steps, a, attempt=2, **operation)).kind is m.Committed
+    assert world.read(secondary) == b"new"
+
+
+def a_background_round_at_a_former_replica_restores_no_purged_value() -> None:
+    """R40: a node starts a round that it scheduled as a replica, such as one that decides an abandoned proposal."""
+    world, a, b, c, d = outdated_entry()
+    move_and_purge(world, a, b, c, d)
+    node, key = world.hosts[c].node, world.row_key("k")
+    assert node.strong.resolve(key, node.view.of_key(key), ACCEPT_AGAIN)
+    world.run(1.0)
+    claim(world.read("k", a) is None, "the deleted value is back")
+
+
+def a_former_replica_does_not_wait_for_its_outdated_intent() -> None:
     """R40: a node coordinates a transaction on a key that it has lost, and still has another transaction's intent."""
     world, a, b, c, d = four()
-    write(world, b"v", a, neighbour(world))
+    write(world, b"v", a, neighbour(world))  # the cleanup must hand this over before it drops "k"
     secondary, primary = [key for key in map(str, range(99)) if world.owners(key)[0] == b][:2]
     world.exchange(c, d, a, b, c, d)
-    older_reply = catch(world, m.ForwardReply, target=c)
-    older = world.transact({"k": b"older", secondary: b"older"}, c)
+    other_reply = catch(world, m.ForwardReply, target=b)
+    world.transact({primary: b"other", "k": b"other"}, b)
     world.run(0.01)
-    younger_reply = catch(world, m.ForwardReply, target=b)
-    world.transact({primary: b"younger", "k": b"younger"}, b)
-    world.run(0.05)
+    own_reply = catch(world, m.ForwardReply, target=c)
+    own = world.transact({"k": b"own", secondary: b"own"}, c)
+    world.run(0.01)
     catch(world, m.CheckCommits, m.Hints, source=c)  # delays the cleanup
     world.finish_change(a, b, c, d)
-    younger_reply.release()
+    other_reply.release()
     world.run(0.2)
     assert latest_intent(world.register(c, "k").latest)
     assert not latest_intent(world.register(a, "k").latest)
-    older_reply.release()
-    prepares = catch(world, m.PrepareBatch, source=c)
-    for _ in range(10):
-        prepares.release()
-        prepares.is_catching = True
-        world.run()
-    claim(older.kind is m.Committed, "the node resolves the same intent again and again")
+    own_reply.release()
+    world.run(1.0)
+    claim(own.reply is not None, "the transaction waits for an intent that nothing will resolve")
+    assert own.refusal == (codes.QUORUM_UNREACHABLE, "not applied", 0)
 
 
 @pytest.mark.reaches("scan-at-former-replica")
@@ -241,8 +266,9 @@ def a_hint_is_kept_while_its_holder_is_inactive() -> None:
 CASES = [
     Case("R43", data_that_is_streamed_again_is_not_dropped, mutants.cleanup_ignores_epoch_change),
     Case("R43", a_former_replica_stores_no_late_commit, mutants.former_replica_accepts_key),
-    Case("R212", a_former_replica_does_not_accept_its_own_proposal, mutants.former_replica_caches_promise),
-    Case("R40", a_former_replica_ignores_its_outdated_intent, mutants.former_replica_trusts_its_intent),
+    Case("R40", a_transaction_at_a_former_replica_restores_no_purged_value, mutants.former_replica_runs_rounds),
+    Case("R40", a_background_round_at_a_former_replica_restores_no_purged_value, mutants.former_replica_runs_rounds),
+    Case("R40", a_former_replica_does_not_wait_for_its_outdated_intent, mutants.former_replica_trusts_its_intent),
     Case("R43", a_former_replica_serves_no_scan, mutants.former_replicas_serve_scans),
     Case("R43", a_leaving_replica_transfers_its_eventual_writes, mutants.leaving_node_drops_eventual_writes),
     Case("R43", a_leaving_replica_transfers_its_writes_after_a_crash, mutants.restart_skips_cleanup),

@@ -55,6 +55,15 @@ def a_joining_node_does_not_vote_on_the_change() -> None:
     claim("refused" not in call.reply.stats, call.reply.stats)
 
 
+def test_a_joining_node_may_propose_the_next_ring() -> None:
+    """R40: every other round needs a coordinator that is a replica of its key."""
+    world = MembershipWorld()
+    world.adopt(membership.begin_join(world.membership, world.candidate(3)), *range(4))
+    call = finished(world, world.request(3, m.ChangeMembership, "abort", "", "", 0, b""))
+    assert "refused" not in call.reply.stats
+    assert not world.membership.is_joint
+
+
 def the_first_change_names_no_empty_disk() -> None:
     """J17: the node that starts the first change has met one peer only after that peer lost its disk."""
     world = World(5)

@@ -391,9 +391,9 @@ class Strong(QueueOwner):
         del self._queues[queue.key]
 
     def _begin_batch(self, queue: KeyQueue) -> bool:
-        if queue.epoch != self._peers.view.epoch and not self._follow(queue):
-            # mark: coordinator-no-longer-replica
-            return self._give_up(queue, codes.QUORUM_UNREACHABLE)  # the client retries at one of the new replicas
+        if queue.epoch != self._peers.view.epoch:
+            queue.placement = self._peers.view.of_key(queue.key)
+            queue.epoch = queue.placement.epoch
         if queue.attempts or queue.placement.voters.joining or not _are_reads(queue.batch):
             return self._begin_round(queue)
         reading = Reading(queue, queue.key, queue.placement, queue.batch)
@@ -502,15 +502,9 @@ class Strong(QueueOwner):
 
     def current_intent(self, queue: KeyQueue) -> Intent | None:
         """Return the transaction intent that locks the queue's key, as far as this node knows, or None."""
-        if not queue.placement.is_local:  # a former replica's row gets no more commits (R40)
-            return queue.holder
+        if not queue.placement.is_local:  # the operations must fail, not wait for an intent that may be outdated (R40)
+            return None
         return latest_intent(self._registers.get(queue.key).latest) or queue.holder
-
-    def _follow(self, queue: KeyQueue) -> bool:
-        """Look up the key's placement in the new ring. Return False if this node is no longer a replica (R40)."""
-        queue.placement = self._peers.view.of_key(queue.key)
-        queue.epoch = queue.placement.epoch
-        return queue.placement.is_local
 
     def _take_more(self, queue: KeyQueue) -> None:
         """Add newly queued operations to a batch of reads that is falling back to a Paxos round (R20)."""
@@ -542,6 +536,9 @@ class Strong(QueueOwner):
     def _begin_round(self, queue: KeyQueue) -> bool:
         """Start a Paxos round for the batch: prepare, then accept. A cached promise skips the prepare (R14-R19)."""
         placement, min_replies = queue.placement, queue.batch[0].min_replies
+        if not (placement.is_local or self._decides_next_ring(queue)):  # a round uses the coordinator's own row (R40)
+            # mark: coordinator-no-longer-replica
+            return self._give_up(queue, codes.QUORUM_UNREACHABLE)  # the client retries at one of the new replicas
         if not placement.voters.can_complete_round(self._peers.up, min_replies):
             if not placement.voters.lacks_only_joining(self._peers.up, min_replies):
                 return self._give_up(queue, codes.QUORUM_UNREACHABLE)
@@ -570,6 +567,10 @@ class Strong(QueueOwner):
             self._batcher.send(queue, placement.owners, kind, item, len(queue.key) + _BALLOTS_BYTES)
         queue.until_s = self._until_s(queue)
         return False
+
+    def _decides_next_ring(self, queue: KeyQueue) -> bool:
+        """Return whether the queue's key is that of the next ring, which a joining node may also propose (R39)."""
+        return queue.key.startswith(RING_PREFIX) and queue.placement.epoch == self._peers.view.epoch
 
     def _on_step(self, queue: KeyQueue, round_: Round, step: Next) -> bool:
         """Carry out a Paxos round's next `step`: wait, propose, retry or finish.
@@ -695,7 +696,7 @@ class Strong(QueueOwner):
         if step is _CHOSEN:
             verdict = self._registers.commit(key, round_.ballot, round_.record)[1]
             self._commits.add(key, round_.ballot, placement)
-            # A promise is valid only in its epoch (R40), and the next round must check the local replica (R212).
+            # A promise is valid only in its epoch (R40), and the next round needs a local replica to check (R212).
             is_usable = placement.epoch == self._peers.view.epoch and placement.is_local
             if is_usable and identity != ANCHOR and verdict is not _FLOOR:
                 self._promises.keep(key, round_.cached_promise())

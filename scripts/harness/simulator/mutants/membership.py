@@ -291,16 +291,8 @@ def former_replica_accepts_key(patch: Patcher) -> None:
     patch.setattr(View, "owns", lambda view, key: True)
 
 
-def former_replica_caches_promise(patch: Patcher) -> None:
-    commit = Strong._commit
-
-    def mutated(strong: Strong, queue: Any, round_: Round, step: Any) -> Any:
-        placement, queue.placement = queue.placement, queue.placement._replace(is_local=True)
-        verdict = commit(strong, queue, round_, step)
-        queue.placement = placement
-        return verdict
-
-    patch.setattr(Strong, "_commit", mutated)
+def former_replica_runs_rounds(patch: Patcher) -> None:
+    patch.setattr(Strong, "_decides_next_ring", lambda strong, queue: queue.epoch == strong._peers.view.epoch)
 
 
 def former_replica_trusts_its_intent(patch: Patcher) -> None:
