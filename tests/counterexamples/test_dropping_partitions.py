@@ -62,10 +62,10 @@ def a_former_replica_stores_no_late_commit() -> None:
     claim(removed_at(world, c), "the former replica kept a row that will never be removed")
 
 
-def outdated_entry() -> tuple[MembershipWorld, int, int, int, int]:
-    """Like `four`, but "k" has only an eventual write, tombstones are purged early, and c's cleanup will be delayed."""
+def replacing_with_late_cleanup() -> tuple[MembershipWorld, int, int, int, int]:
+    """Return a world in which d is replacing c as a replica of "k", which has only an eventual write, and the nodes."""
     store = StoreConfig("default", replicas=3, gc_grace_s=60)
-    world = MembershipWorld(store=store, limits=Limits(scan_pause_s=20.0))
+    world = MembershipWorld(store=store, limits=Limits(scan_pause_s=20.0))  # both settings make the purge come early
     (a, b, c), d = world.owners("k"), 3
     write(world, b"deleted", a)
     settle(world)
@@ -75,7 +75,7 @@ def outdated_entry() -> tuple[MembershipWorld, int, int, int, int]:
 
 
 def move_and_purge(world: MembershipWorld, a: int, b: int, c: int, d: int) -> None:
-    """Complete the change of `outdated_entry`, delete "k", and wait until its new replicas have purged it."""
+    """Complete the replacement of c, delete "k", and wait until its new replicas have purged it."""
     world.finish_change(a, b, c, d)
     assert finished(world, world.delete("k", a, timeout_ms=100)).kind is m.Applied
     world.run(300.0, until=lambda: all(removed_at(world, index) for index in (a, b, d)))
@@ -85,7 +85,7 @@ def move_and_purge(world: MembershipWorld, a: int, b: int, c: int, d: int) -> No
 @pytest.mark.reaches("coordinator-no-longer-replica")
 def a_transaction_at_a_former_replica_restores_no_purged_value() -> None:
     """R40: a transaction only reads its primary key, which moves away and is purged before the transaction commits."""
-    world, a, b, c, d = outdated_entry()
+    world, a, b, c, d = replacing_with_late_cleanup()
     secondary = next(key for key in map(str, range(99)) if world.owners(key)[0] == b)
     steps = {"k": [[m.KEEP, m.CHECK_NONE, "", b"", 0]], secondary: b"new"}
     operation = {"sequence": 1, "issued_at_ms": world.now_ms(), "timeout_ms": 600_000}
@@ -102,7 +102,7 @@ def a_transaction_at_a_former_replica_restores_no_purged_value() -> None:
 
 def a_background_round_at_a_former_replica_restores_no_purged_value() -> None:
     """R40: a node starts a round that it scheduled as a replica, such as one that decides an abandoned proposal."""
-    world, a, b, c, d = outdated_entry()
+    world, a, b, c, d = replacing_with_late_cleanup()
     move_and_purge(world, a, b, c, d)
     node, key = world.hosts[c].node, world.row_key("k")
     assert node.strong.resolve(key, node.view.of_key(key), ACCEPT_AGAIN)

@@ -316,6 +316,10 @@ class Purge:
                 break
             key = due[0][1]
             placement = self._view.of_key(key)
+            if not placement.is_local:  # only a replica starts a round (R40)
+                heapq.heappop(due)
+                self._forget(key)
+                continue
             missing = self._missing(placement)
             is_left_to_primary = (
                 _has_budget(placement.store)

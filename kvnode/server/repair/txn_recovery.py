@@ -99,11 +99,11 @@ class TxnRecovery:
                 continue
             placement, tail = self._view.of_key(key), decode_txn_state(self._registers.known(key).committed.dedup_table)
             names = frozenset(tail.commit_records if tail.intent is None else [*tail.commit_records, tail.intent.name])
-            if not (names and placement.is_local):
+            if not (names and self._view.owns(key)):
                 continue
             still = names & before if before else names
             self._known[key] = now_s, since_s if still else now_s, still or names
-            if still:
+            if still and placement.is_local:  # a joining node acts only once it is a replica (R40)
                 self._end(key, placement, tail, still, now_s - since_s)
             if self._registers.loads.is_full:  # R192
                 return

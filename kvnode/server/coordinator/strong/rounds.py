@@ -502,7 +502,7 @@ class Strong(QueueOwner):
 
     def current_intent(self, queue: KeyQueue) -> Intent | None:
         """Return the transaction intent that locks the queue's key, as far as this node knows, or None."""
-        if not queue.placement.is_local:  # the operations must fail, not wait for an intent that may be outdated (R40)
+        if not queue.placement.is_local:  # the row may be outdated, and `_begin_round` fails the operations (R40)
             return None
         return latest_intent(self._registers.get(queue.key).latest) or queue.holder
 
@@ -569,7 +569,7 @@ class Strong(QueueOwner):
         return False
 
     def _decides_next_ring(self, queue: KeyQueue) -> bool:
-        """Return whether the queue's key is that of the next ring, which a joining node may also propose (R39)."""
+        """Return whether the queue's key is the current epoch's ring key, which needs no local replica (R40)."""
         return queue.key.startswith(RING_PREFIX) and queue.placement.epoch == self._peers.view.epoch
 
     def _on_step(self, queue: KeyQueue, round_: Round, step: Next) -> bool:

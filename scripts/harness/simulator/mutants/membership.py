@@ -292,6 +292,7 @@ def former_replica_accepts_key(patch: Patcher) -> None:
 
 
 def former_replica_runs_rounds(patch: Patcher) -> None:
+    """Every key gets the exception that is meant for the key of the next ring."""
     patch.setattr(Strong, "_decides_next_ring", lambda strong, queue: queue.epoch == strong._peers.view.epoch)
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import pytest
-from membership_changes import MembershipWorld, four, shows
+from membership_changes import MembershipWorld, four, neighbour, shows
 from schedule import catch, finished, isolated, put, read_local, settle, write
-from world import name_of
+from world import name_of, put_over
 
 from kvclient.wire import codes
 from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership
+from kvnode.core.model.dedup import has_txn_state
 from kvnode.server import messages as m
 from kvnode.server.replica.cached_register import MISSED
 
@@ -134,3 +135,80 @@ def test_a_hinted_write_that_is_redirected_to_its_holder_waits_for_disk_space() 
     world.hosts[holder].engine.writable = True
     world.run(2.0)
     assert read_local(world, holder) == b"v"
+
+
+def test_a_former_replica_gives_up_the_recovery_of_a_key_at_once() -> None:
+    world, a, b, c, d = four()
+    write(world, b"v", a, neighbour(world))  # the cleanup must hand this over before it drops "k"
+    world.exchange(c, d, a, b, c, d)
+    world.run(0.3)
+    world.register(c, "k").needs_recovery = MISSED
+    queries = catch(world, m.ReadBatch, source=c)
+    call = world.write("k", b"mine", c)
+    world.run()
+    catch(world, m.CheckCommits, m.Hints, source=c)
+    world.finish_change(a, b, c, d)
+    put(world, b"newer", a)
+    queries.release()
+    world.run(0.5)
+    assert call.refusal == (codes.QUORUM_UNREACHABLE, "not applied", 0)
+
+
+def test_the_new_replica_removes_a_commit_record_from_the_joint_ring() -> None:
+    """The coordinator is the key's only old replica, and loses the key before its own cleanup is due."""
+    world = MembershipWorld(store=StoreConfig("default", replicas=1))
+    (old,), new = world.owners("k"), 3
+    secondary = next(key for key in map(str, range(99)) if world.owners(key) != (old,))
+    world.exchange(old, new, *range(4))
+    world.run(3.0)
+    assert finished(world, world.transact({"k": b"v", secondary: b"v"}, old)).kind is m.Committed
+    world.run(1.5)
+    world.finish_change(*range(4))
+    assert has_txn_state(world.register(new, "k").latest.committed.dedup_table)
+    world.run(15.0)
+    assert not has_txn_state(world.register(new, "k").latest.committed.dedup_table)
+
+
+def test_a_former_primary_does_not_purge_its_tombstone() -> None:
+    world = MembershipWorld(store=StoreConfig("default", replicas=3, gc_grace_s=60))
+    (former, other, _), new = world.owners("k"), 3
+    write(world, b"v", other, neighbour(world))  # the cleanup must hand this over before it drops "k"
+    put(world, b"old", former, timeout_ms=100)
+    finished(world, world.delete("k", former, timeout_ms=100))
+    world.exchange(former, new, *range(4))
+    world.run(0.5)
+    catch(world, m.CheckCommits, m.Hints, source=former)
+    world.finish_change(*range(4))
+    prepares = catch(world, m.PrepareBatch, source=former, optional=True)
+    world.run(90.0)
+    assert world.register(former, "k").latest.committed_ballot
+    assert not prepares.messages
+
+
+def test_a_commit_in_flight_at_a_former_replica_is_found_by_the_retry() -> None:
+    world, a, b, c, d = four()
+    secondary = next(key for key in map(str, range(99)) if world.owners(key)[0] == b)
+    world.exchange(c, d, a, b, c, d)
+    world.run(0.3)
+    steps = {"k": put_over(finished(world, world.get("k", a)).etag, b"new"), secondary: b"new"}
+    operation = {"sequence": 10**6, "issued_at_ms": world.now_ms()}
+    prewrite = catch(world, m.ForwardReply, target=c)
+    first = world.transact(steps, c, **operation)
+    world.run()
+    for source in (a, b, d):
+        world.hold(source, c)
+    prewrite.release()
+    for _ in range(10):  # c gets the promises, but no acknowledgement of its proposal
+        if not world.register(a, "k").latest.accepted_ballot:
+            for source in (a, b, d):
+                world.deliver(source, c)
+            world.run()
+    assert world.register(a, "k").latest.accepted_ballot
+    world.finish_change(a, b, c, d)
+    for source in (a, b, d):
+        world.cut(source, c)
+        world.release(source, c)
+        world.reconnect(source, c)
+    assert finished(world, first).outcome == "unknown"
+    assert finished(world, world.transact(steps, c, attempt=2, **operation)).kind is m.Committed
+    assert world.read("k") == world.read(secondary) == b"new"
