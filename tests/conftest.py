@@ -16,6 +16,7 @@ from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import fast_tier
+import leftover_clients
 import pytest
 import skips
 from hypothesis import is_hypothesis_test, settings
@@ -63,6 +64,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
     In CI, also record the outcomes and list the slowest tests.
     """
+    config.pluginmanager.register(leftover_clients)
     if (outcomes := os.environ.pop(skips.VARIABLE, "")) and not hasattr(config, "workerinput"):
         config.pluginmanager.register(skips.Recorder(Path(outcomes)))
         config.option.durations = config.option.durations or 25

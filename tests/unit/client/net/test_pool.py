@@ -12,7 +12,6 @@ import pytest
 import uvloop
 
 import kvclient
-from kvclient.net import pool
 from kvclient.net.credentials import ANONYMOUS
 from kvclient.net.direct_connection import DirectConnection
 from kvclient.net.replies import LOST
@@ -69,7 +68,7 @@ async def test_a_bug_in_a_background_task_is_reported_and_the_client_still_recon
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(str(context["exception"])))
     monkeypatch.setattr(connections, "_tick", fail_once(ticks.append) if where == "monitor" else ticks.append)
     if where == "reconnect":
-        monkeypatch.setattr(pool, "dial", fail_once(pool.dial))
+        monkeypatch.setattr(connections, "_stay_connected", fail_once(connections._stay_connected))
     elif where == "other task":
 
         async def fail() -> None:

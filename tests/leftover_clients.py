@@ -1,0 +1,32 @@
+"""Closes the sync clients that a test module leaves open. `conftest.py` registers this module as a plugin.
+
+The frameworks' backends never close their clients. Such a client would keep dialing ports that later tests reuse, and
+its thread would call whatever a later test has patched.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Generator
+
+import pytest
+
+from kvclient.integrations import _common
+
+
+def close_all() -> None:
+    """Close every sync client of this process."""
+    _common._connect.cache_clear()
+    for thread in threading.enumerate():
+        serve = getattr(thread, "_target", None)  # a thread that is ending has none
+        if thread.name == "kvclient" and serve is not None:
+            serve.__self__.stop()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None]:
+    try:
+        return (yield)
+    finally:
+        if nextitem is None or nextitem.path != item.path:
+            close_all()
