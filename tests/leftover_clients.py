@@ -11,14 +11,15 @@ from collections.abc import Generator
 
 import pytest
 
-from kvclient.integrations import _common
+from kvclient.integrations import _common, _watches
 
 
 def close_all() -> None:
-    """Close every sync client of this process."""
+    """Stop the thread of every sync client in this process, and release the clients that the backends share."""
     _common._connect.cache_clear()
+    _watches._client.cache_clear()  # these async clients close when they are collected
     for thread in threading.enumerate():
-        serve = getattr(thread, "_target", None)  # a thread that is ending has none
+        serve = getattr(thread, "_target", None)  # a method of `sync_runner.Thread`, unless the thread is ending
         if thread.name == "kvclient" and serve is not None:
             serve.__self__.stop()
 

@@ -63,7 +63,7 @@ def a_former_replica_stores_no_late_commit() -> None:
 
 
 def replacing_with_late_cleanup() -> tuple[MembershipWorld, int, int, int, int]:
-    """Return a world in which d is replacing c as a replica of "k", which has only an eventual write, and the nodes."""
+    """Like `four`, but "k" has only an eventual write, and d is replacing c, whose cleanup will be delayed."""
     store = StoreConfig("default", replicas=3, gc_grace_s=60)
     world = MembershipWorld(store=store, limits=Limits(scan_pause_s=20.0))  # both settings make the purge come early
     (a, b, c), d = world.owners("k"), 3

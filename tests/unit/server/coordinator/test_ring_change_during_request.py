@@ -154,7 +154,7 @@ def test_a_former_replica_gives_up_the_recovery_of_a_key_at_once() -> None:
     assert call.refusal == (codes.QUORUM_UNREACHABLE, "not applied", 0)
 
 
-def test_the_new_replica_removes_a_commit_record_from_the_joint_ring() -> None:
+def test_the_new_replica_removes_a_commit_record_that_was_written_while_it_joined() -> None:
     """The coordinator is the key's only old replica, and loses the key before its own cleanup is due."""
     world = MembershipWorld(store=StoreConfig("default", replicas=1))
     (old,), new = world.owners("k"), 3
