@@ -169,7 +169,10 @@ class Scenario:
         for key in KEYS:
             if len(set(values := self._values(key))) > 1:
                 return f"the replicas of {key} have the values {values}"
-            if any(map(has_write_intent, self.cluster.rows(key).values())):
+            rows = self.cluster.rows(key).values()
+            if any(row.accepted_ballot and value_of(row.accepted.body) != values[0] for row in rows):
+                return f"a replica of {key} has an undecided proposal with another value"
+            if any(map(has_write_intent, rows)):
                 return f"a transaction still locks {key}"
         return ""
 
