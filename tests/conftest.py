@@ -60,7 +60,7 @@ def _is_quick(config: pytest.Config) -> bool:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Set the number of examples for property tests that do not set their own.
+    """Register this folder's plugins, and set the number of examples for property tests that do not set their own.
 
     In CI, also record the outcomes and list the slowest tests.
     """

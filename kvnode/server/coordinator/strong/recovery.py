@@ -282,7 +282,10 @@ class Recovery:
             self._finish(key, is_known=True)
 
     def _retry_later(self, key: bytes) -> None:
-        """Query the key again on the next tick if a request waits at a replica, and a quorum is or may soon be up."""
+        """Query the key again on the next tick if a request is waiting and a quorum is, or may soon be, available.
+
+        A node that is no longer a replica of the key gives up instead (R40).
+        """
         placement, now_s = self._peers.view.of_key(key), self._clock.monotonic_s()
         is_quorum = placement.voters.can_read(self._peers.up)
         may_come = self.is_starting and bool(self._registers.get(key).latest.accepted_ballot)
