@@ -29,7 +29,7 @@ from scripts.harness.checkers.rules import CLOCK_ERROR_S, Setup
 
 pytestmark = pytest.mark.slow
 
-BEFORE = "0.6.0"
+BEFORE = "0.7.0"
 NAMES = ("n1", "n2", "n3")
 
 

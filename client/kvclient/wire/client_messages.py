@@ -25,7 +25,7 @@ from kvclient.wire.integers import split_sum
 from kvclient.wire.values import Ballot, Version
 
 PROTOCOL_VERSION: Final = 1
-VERSION: Final = 10
+VERSION: Final = 11
 """The feature version: a number that says which optional parts of the protocol a node or a client supports.
 
 Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Each version adds features:
@@ -34,7 +34,7 @@ Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Each version a
 - 3: membership changes, which a node announces to clients by sending another `Welcome`.
 - 4: ATOMIC.
 - 5: SCAN_UNDECIDED.
-- 6 (release 0.3), 7 (0.4), 8 (0.5), 9 (0.6) and 10 (0.7): see the `MIN_VERSION_*` constants.
+- 6 (release 0.3), 7 (0.4), 8 (0.5), 9 (0.6), 10 (0.7) and 11 (0.8): see the `MIN_VERSION_*` constants.
 """
 
 MIN_VERSION_MEMBERSHIP: Final = 3

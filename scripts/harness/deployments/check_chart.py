@@ -54,7 +54,7 @@ KUBECTL_WITHOUT_EXEC = f"""#!/bin/sh
 [ "$3" = exec ] || PATH=${{PATH#*:}} exec kubectl "$@"
 shift 5 && cd {CERTS.parent} && exec "$@"
 """
-OLD_COMMIT, OLD_VERSION = "6cc8ed1ead7fc2d300f35eb986134d36db62f0ce", "0.6.0"
+OLD_COMMIT, OLD_VERSION = "482ade571818c85c455e75165672ee7667f5e449", "0.7.0"
 """The previous release, from which the step `upgrade` starts. Nodes link with no older one (R137)."""
 
 
