@@ -25,15 +25,15 @@ from rich.text import Text
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
 
+from kvnode.testing.checker import timeline
+from kvnode.testing.checker.check import check_history
+from kvnode.testing.checker.guarantees import STEPS_MAX
+from kvnode.testing.checker.history import HistoryError, Operation, load
+from kvnode.testing.checker.keyed import NEVER_NS, returned_ns
+from kvnode.testing.checker.operation import describe
+from kvnode.testing.checker.report import Finding, Report
+from kvnode.testing.checker.rules import Setup
 from kvnode.util.sanitize import sanitize_line
-from scripts.harness.checkers import timeline
-from scripts.harness.checkers.check import check_history
-from scripts.harness.checkers.guarantees import STEPS_MAX
-from scripts.harness.checkers.history import HistoryError, Operation, load
-from scripts.harness.checkers.keyed import NEVER_NS, returned_ns
-from scripts.harness.checkers.operation import describe
-from scripts.harness.checkers.report import Finding, Report
-from scripts.harness.checkers.rules import Setup
 
 PRINTED_MAX = 5
 """Maximum number of findings printed to the terminal. The HTML page and the JSON report contain all of them."""

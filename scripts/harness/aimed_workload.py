@@ -16,8 +16,8 @@ from itertools import count
 from typing import Any, Final, Literal
 
 from kvclient import Kv, KvError, Put, Store
+from kvnode.testing.checker.operation import Function, Operation
 from scripts.harness.call_log import CallLog, Level
-from scripts.harness.checkers.operation import Function, Operation
 from scripts.harness.promise_workload import READ_LEVELS, WRITE_LEVELS
 
 Start = Literal["deleted", "expiring", "stored"]

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from typing import Any, Final, Literal
 
 from kvclient import EtagMismatch, Item, KvError, OperationRefused
-from scripts.harness.checkers.history import Recorder
-from scripts.harness.checkers.operation import Function, Mode, Operation, Value
+from kvnode.testing.checker.history import Recorder
+from kvnode.testing.checker.operation import Function, Mode, Operation, Value
 from scripts.harness.checkers.outages import Failure
 
 Level = Literal["default", "once", "any", "two", "all", "quorum", "session", "strong"]

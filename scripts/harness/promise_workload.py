@@ -17,9 +17,9 @@ from typing import Any, Final, Literal, NamedTuple, cast
 
 from kvclient import Kv, KvError, OutcomeUnknown
 from kvclient.operation_ids import parse_operation_id
+from kvnode.testing.checker.keyed import by_key, value_after
+from kvnode.testing.checker.operation import ANY_ETAG, KEEP_TTL, Function, Operation, Value
 from scripts.harness.call_log import CallLog, Level
-from scripts.harness.checkers.keyed import by_key, value_after
-from scripts.harness.checkers.operation import ANY_ETAG, KEEP_TTL, Function, Operation, Value
 
 Call = Literal[
     "get",

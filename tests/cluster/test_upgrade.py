@@ -24,8 +24,8 @@ from kvnode import config
 from kvnode.local import statefile
 from kvnode.local.plan import free_ports
 from kvnode.server.storage.offline import read_stopped
-from scripts.harness.checkers.guarantees import first_violation
-from scripts.harness.checkers.rules import CLOCK_ERROR_S, Setup
+from kvnode.testing.checker.guarantees import first_violation
+from kvnode.testing.checker.rules import CLOCK_ERROR_S, Setup
 
 pytestmark = pytest.mark.slow
 

@@ -2,5 +2,5 @@
 
 `cluster` and `disks` inject faults, `nemeses` defines the fault scenarios, and `schedule` orders them. `workload` runs
 clients and records their history, `client_stats` summarizes it, and `verdict` checks it with
-`scripts.harness.checkers`. `report` and `charts` render the results. `perseus` is a separate availability benchmark.
+`kvnode.testing.checker`. `report` and `charts` render the results. `perseus` is a separate availability benchmark.
 """

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
-from scripts.harness.checkers.operation import Operation
+from kvnode.testing.checker.operation import Operation
 from scripts.harness.quantiles import quantile
 
 SECOND_NS = 1_000_000_000

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 
 import kvnode
+from kvnode.testing.checker import timeline
+from kvnode.testing.checker.timeline import escape
 from scripts.harness.chaos import charts, client_stats
 from scripts.harness.chaos.client_stats import SECOND_NS, Summary
 from scripts.harness.chaos.run import RunLog, Window
 from scripts.harness.chaos.verdict import CheckResult, Verdict, Violation
-from scripts.harness.checkers import timeline
-from scripts.harness.checkers.timeline import escape
 
 STYLE = """
 :root { color-scheme: light dark; --paper: #fff; --ink: #1c2430; --faint: #667085; --line: #d9dee7; --card: #f6f8fb;

@@ -12,6 +12,8 @@ from typing import Final
 
 import kvclient
 from kvclient import Kv
+from kvnode.testing.checker.history import Recorder
+from kvnode.testing.checker.operation import Operation, Value
 from kvnode.tools.admin import probe
 from scripts.harness.chaos import membership
 from scripts.harness.chaos.cluster import ChaosCluster, LocalError, LostDisk, NodeExit
@@ -23,8 +25,6 @@ from scripts.harness.chaos.probes import Probe
 from scripts.harness.chaos.repair_stats import RepairCounts, RepairTracker
 from scripts.harness.chaos.schedule import Plan
 from scripts.harness.chaos.workload import FailedOperation, FailedRead, Load
-from scripts.harness.checkers.history import Recorder
-from scripts.harness.checkers.operation import Operation, Value
 from scripts.harness.checkers.outages import Failure
 
 Log = Callable[[str], None]

@@ -24,6 +24,11 @@ from dataclasses import replace
 from math import inf
 from typing import Final, NamedTuple
 
+from kvnode.testing.checker.check import check_history
+from kvnode.testing.checker.guarantees import violations
+from kvnode.testing.checker.operation import Operation
+from kvnode.testing.checker.report import Finding
+from kvnode.testing.checker.rules import CLOCK_ERROR_S, WRONG_CLOCK_ERROR_S, Setup
 from scripts.harness.aimed_workload import store_of
 from scripts.harness.availability import SETTLE_S
 from scripts.harness.chaos import client_stats, promise_check
@@ -32,11 +37,6 @@ from scripts.harness.chaos.convergence import KeyReplicas
 from scripts.harness.chaos.nemeses.base import MAJORITY_SERVES, NO_FAILURES, NO_STRONG_FAILURES
 from scripts.harness.chaos.run import RunLog, Window
 from scripts.harness.chaos.workload import PROMISE_KEYS_S, TIMEOUT_S, FailedOperation, FailedRead
-from scripts.harness.checkers.check import check_history
-from scripts.harness.checkers.guarantees import violations
-from scripts.harness.checkers.operation import Operation
-from scripts.harness.checkers.report import Finding
-from scripts.harness.checkers.rules import CLOCK_ERROR_S, WRONG_CLOCK_ERROR_S, Setup
 from scripts.harness.promise_workload import count_write_results, describe_write_results
 
 WORK_S_MAX: Final = 2.0

@@ -24,14 +24,14 @@ from kvclient import EtagMismatch, Item, Kv, KvError, OutcomeUnknown
 from kvclient.net.addresses import parse_seeds
 from kvclient.net.pool import ConnectionPool
 from kvclient.options import Options
+from kvnode.testing.checker.history import Recorder
+from kvnode.testing.checker.operation import Function, Mode
 from scripts.harness.aimed_workload import AimedWorkload
 from scripts.harness.chaos import evicting
 from scripts.harness.chaos.cluster import CACHE, GC_GRACE_S, ChaosCluster
 from scripts.harness.chaos.cpu_pressure import Cpu, cpu
 from scripts.harness.chaos.crdt_check import Observation
 from scripts.harness.chaos.keys import Key, Keys, Kind, store_for_key
-from scripts.harness.checkers.history import Recorder
-from scripts.harness.checkers.operation import Function, Mode
 from scripts.harness.checkers.tokens import operand
 from scripts.harness.promise_workload import PATTERNS, PromiseWorkload
 from scripts.harness.txn_workload import ACCOUNTS, CALLS, TxnWorkload

@@ -1,1 +1,1 @@
-"""Checkers for recorded histories: linearizability, serializability, sessions and convergence."""
+"""Checks that need a special workload or knowledge of the faults. The general one is `kvnode.testing.checker`."""

@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 from kvclient import InvalidRequest, KvError
 from kvclient.ops.read_check import STRONG_READ_S
-from scripts.harness.checkers.operation import Operation, Value
-from scripts.harness.checkers.report import Finding
-from scripts.harness.checkers.rules import ExtraRule
+from kvnode.testing.checker.operation import Operation, Value
+from kvnode.testing.checker.report import Finding
+from kvnode.testing.checker.rules import ExtraRule
 
 BOUND_S: Final = 10.0
 """The time for which the default level may miss a write that a reachable, current replica holds (R185)."""

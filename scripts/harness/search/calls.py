@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple
 import kvclient
 from kvclient import Item, KvError
 from kvclient.transaction import Operation
-from scripts.harness.checkers.history import Recorder
-from scripts.harness.checkers.operation import KEEP_TTL, Function, Value
+from kvnode.testing.checker.history import Recorder
+from kvnode.testing.checker.operation import KEEP_TTL, Function, Value
 from scripts.harness.search.script import Start, Step
 
 _LONG_TTL_S: Final = 3600

@@ -15,11 +15,11 @@ from msgspec.structs import replace
 
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.paxos.register import exposed_body
-from scripts.harness.checkers.events import Events
-from scripts.harness.checkers.guarantees import STEPS_MAX
-from scripts.harness.checkers.keyed import by_key
-from scripts.harness.checkers.ordering import Ordering, Verdict
-from scripts.harness.checkers.rules import RULES
+from kvnode.testing.checker.events import Events
+from kvnode.testing.checker.guarantees import STEPS_MAX
+from kvnode.testing.checker.keyed import by_key
+from kvnode.testing.checker.ordering import Ordering, Verdict
+from kvnode.testing.checker.rules import RULES
 from scripts.harness.search.calls import CALLS
 from scripts.harness.search.cluster import PLAIN_CLIENT, value_of
 from scripts.harness.search.holds import Chooser

@@ -15,11 +15,11 @@ from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.paxos.register import exposed_body
 from kvnode.core.quorum import Quorums
 from kvnode.server import messages as m
+from kvnode.testing.checker.guarantees import first_violation
+from kvnode.testing.checker.history import Recorder
+from kvnode.testing.checker.operation import Operation
+from kvnode.testing.checker.rules import ExtraRule, Setup
 from kvnode.testing.simulation.world import SimHost
-from scripts.harness.checkers.guarantees import first_violation
-from scripts.harness.checkers.history import Recorder
-from scripts.harness.checkers.operation import Operation
-from scripts.harness.checkers.rules import ExtraRule, Setup
 from scripts.harness.search.calls import CALLS, Call
 from scripts.harness.search.cluster import ROWS, Cluster, value_of
 from scripts.harness.search.holds import Chooser, Holds

@@ -19,13 +19,13 @@ from typing import Any, Final, NamedTuple
 
 from kvclient import Kv, KvError
 from kvnode.server import messages as m
+from kvnode.testing.checker.guarantees import violations
+from kvnode.testing.checker.operation import Operation
+from kvnode.testing.checker.report import Finding
+from kvnode.testing.checker.rules import ExtraRule, Setup
 from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.aimed_workload import AimedWorkload, Start
-from scripts.harness.checkers.guarantees import violations
-from scripts.harness.checkers.operation import Operation
 from scripts.harness.checkers.outages import Conditions
-from scripts.harness.checkers.report import Finding
-from scripts.harness.checkers.rules import ExtraRule, Setup
 from scripts.harness.simulator.evictions import Evictions
 from scripts.harness.simulator.scenario import Action, Change, Cluster, Fault, Scenario
 

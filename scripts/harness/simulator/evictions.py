@@ -8,8 +8,8 @@ from typing import Final
 from kvclient.wire.values import Version, body_content, body_version, content_payload
 from kvnode.core.model.record import KeyState, entry_body
 from kvnode.core.model.version import version_successor
-from scripts.harness.checkers.keyed import value_after
-from scripts.harness.checkers.operation import Operation
+from kvnode.testing.checker.keyed import value_after
+from kvnode.testing.checker.operation import Operation
 
 _TOMBSTONE: Final = b""
 

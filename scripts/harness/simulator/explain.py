@@ -14,8 +14,8 @@ from typing import Any, Final, Literal
 from kvclient.wire.frames import Decoder
 from kvnode.core.model.record import KeyState
 from kvnode.server import messages as m
+from kvnode.testing.checker.operation import describe
 from kvnode.testing.simulation.loop import EPOCH_S
-from scripts.harness.checkers.operation import describe
 from scripts.harness.simulator.notation import Notation, unbatched
 from scripts.harness.simulator.quiescence import own_key
 from scripts.harness.simulator.run import Trial, as_violations

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvnode.testing.checker.history import Operation
 from kvnode.testing.simulation.world import SimHost, SimWorld
-from scripts.harness.checkers.history import Operation
 from scripts.harness.simulator.scenario import Scenario
 
 UNACKED_S: Final = 3.0

@@ -14,8 +14,8 @@ from math import inf
 from typing import Final
 
 from kvclient import Kv
+from kvnode.testing.checker.operation import Operation, Value
 from scripts.harness.call_log import Level
-from scripts.harness.checkers.operation import Operation, Value
 from scripts.harness.checkers.outages import BOUND_S
 from scripts.harness.promise_workload import PREFIX, PromiseWorkload, Step
 from scripts.harness.simulator.faults import CLOCK_FAULTS, KINDS, PERMANENT

@@ -10,7 +10,7 @@ Along a key's chosen records, versions increase (P1), deduplication entries are 
 and an operation has one outcome.
 
 For every response, at the moment when the client receives it: an acknowledged write is chosen or on W disks, and a
-returned value is not an unchosen proposal (R6, R20). Checks of the client history are in `checkers`.
+returned value is not an unchosen proposal (R6, R20). Checks of the client history are in `checker`.
 
 The oracle decodes bytes itself wherever a mutant could affect the product's decoder. It costs a few dictionary
 operations per row.

@@ -16,10 +16,10 @@ from typing import Final, NamedTuple
 from kvclient import Kv
 from kvclient.wire.values import body_content, content_payload
 from kvnode.core.model.record import KeyState, entry_body
+from kvnode.testing.checker.operation import Operation, Value
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from kvnode.testing.simulation.loop import EPOCH_S
 from kvnode.testing.simulation.world import SimWorld
-from scripts.harness.checkers.operation import Operation, Value
 from scripts.harness.checkers.outages import Conditions, Kind, Outage
 from scripts.harness.promise_workload import PATTERNS, PREFIX, PromiseWorkload, patterns
 from scripts.harness.simulator.evictions import Evictions

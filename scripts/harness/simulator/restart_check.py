@@ -10,11 +10,11 @@ from functools import partial
 from typing import Final
 
 import kvclient
+from kvnode.testing.checker.guarantees import violations
+from kvnode.testing.checker.rules import ExtraRule, Setup
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from kvnode.testing.simulation.loop import EPOCH_S
 from kvnode.testing.simulation.world import SimWorld
-from scripts.harness.checkers.guarantees import violations
-from scripts.harness.checkers.rules import ExtraRule, Setup
 from scripts.harness.promise_workload import PromiseWorkload, Step
 from scripts.harness.simulator.nemesis import Nemesis
 from scripts.harness.simulator.violation import fail_check

@@ -2,7 +2,7 @@
 
 A run has two phases. *Safety*: clients work while faults come and go, and the oracle checks every row and every
 response. *Liveness*: all faults are healed, every call must finish and the replicas must converge (`quiescence`).
-Finally, `checkers` verifies the whole client history.
+Finally, `checker` verifies the whole client history.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
 from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import InvariantViolation
 from kvnode.server.cluster.view import RING_PREFIX
+from kvnode.testing.checker.check import check_history
+from kvnode.testing.checker.guarantees import violations
+from kvnode.testing.checker.history import Operation
+from kvnode.testing.checker.operation import describe
+from kvnode.testing.checker.report import Finding
+from kvnode.testing.checker.rules import CLOCK_ERROR_S, WRONG_CLOCK_ERROR_S, Setup
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from kvnode.testing.simulation.loop import EPOCH_S, SimStuck, SimUnhandledError
 from kvnode.testing.simulation.world import SimHost, SimWorld
-from scripts.harness.checkers.check import check_history
-from scripts.harness.checkers.guarantees import violations
-from scripts.harness.checkers.history import Operation
-from scripts.harness.checkers.operation import describe
-from scripts.harness.checkers.report import Finding
-from scripts.harness.checkers.rules import CLOCK_ERROR_S, WRONG_CLOCK_ERROR_S, Setup
 from scripts.harness.promise_workload import count_write_results
 from scripts.harness.simulator.aimed import CACHE
 from scripts.harness.simulator.backup_check import small_pages

@@ -26,8 +26,8 @@ from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, entry_body, entr
 from kvnode.core.model.version import ballot_text, version_text
 from kvnode.server import messages as m
 from kvnode.server.rebalance import batches
+from kvnode.testing.checker.history import Recorder
 from kvnode.testing.simulation.world import SimHost, SimWorld
-from scripts.harness.checkers.history import Recorder
 from scripts.harness.simulator.oracle import Oracle
 from scripts.harness.simulator.patching import Patcher
 from scripts.harness.simulator.scenario import Action, Scenario

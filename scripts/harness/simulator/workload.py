@@ -20,11 +20,11 @@ from kvclient.wire.values import NO_VERSION, VERSION_BYTES, Version
 from kvnode.core.model.version import version_text
 from kvnode.server.coordinator.hints.store import PREFIX
 from kvnode.server.storage.row_codec import meta_key
+from kvnode.testing.checker.history import Recorder
+from kvnode.testing.checker.operation import Function, Operation, Value
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from kvnode.testing.simulation.loop import EPOCH_S
 from kvnode.testing.simulation.world import SimWorld
-from scripts.harness.checkers.history import Recorder
-from scripts.harness.checkers.operation import Function, Operation, Value
 from scripts.harness.simulator.aimed import AimedCheck
 from scripts.harness.simulator.backup_check import BackupWorkload
 from scripts.harness.simulator.budget_check import run_budgets

@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvnode.testing.checker.operation import Operation, Status
 from scripts.harness.chaos import client_stats
 from scripts.harness.chaos.client_stats import SECOND_NS
-from scripts.harness.checkers.operation import Operation, Status
 
 MS = 1_000_000
 

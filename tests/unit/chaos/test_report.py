@@ -12,6 +12,8 @@ import pytest
 
 from kvnode.local import daemon, statefile
 from kvnode.local.child import Child
+from kvnode.testing.checker.operation import Mode, Operation
+from kvnode.testing.checker.report import CheckerResult, Report
 from scripts import chaos
 from scripts.harness.chaos import cluster, report, schedule, verdict
 from scripts.harness.chaos.client_stats import SECOND_NS
@@ -22,8 +24,6 @@ from scripts.harness.chaos.crdt_check import CrdtHistory, Observation
 from scripts.harness.chaos.nemeses.registry import NEMESES
 from scripts.harness.chaos.run import RunLog, Window
 from scripts.harness.chaos.workload import FailedOperation, FailedRead
-from scripts.harness.checkers.operation import Mode, Operation
-from scripts.harness.checkers.report import CheckerResult, Report
 
 VOID = {"meta"}
 

@@ -11,10 +11,10 @@ import pytest
 
 from kvclient import DeadlineExceeded, EtagMismatch, Item, OutcomeUnknown
 from kvclient.wire.values import VERSION_BYTES, Version
+from kvnode.testing.checker.history import Recorder
 from scripts.harness.chaos import workload
 from scripts.harness.chaos.keys import IN_FLIGHT_MAX, KEYS_PER_KIND, KINDS, OPERATIONS_MAX, UNKNOWN_MAX, Keys
 from scripts.harness.chaos.workload import Client, ClientProfile
-from scripts.harness.checkers.history import Recorder
 
 
 def item(key: str, value: str) -> Item:

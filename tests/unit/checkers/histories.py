@@ -7,11 +7,11 @@ from dataclasses import replace
 from random import Random
 from typing import TextIO
 
-from scripts.harness.checkers.guarantees import first_violation
-from scripts.harness.checkers.keyed import KeyHistory, by_key
-from scripts.harness.checkers.lines import Reader, completion_line, invoke_line
-from scripts.harness.checkers.operation import Function, Mode, Operation, Value
-from scripts.harness.checkers.rules import Setup
+from kvnode.testing.checker.guarantees import first_violation
+from kvnode.testing.checker.keyed import KeyHistory, by_key
+from kvnode.testing.checker.lines import Reader, completion_line, invoke_line
+from kvnode.testing.checker.operation import Function, Mode, Operation, Value
+from kvnode.testing.checker.rules import Setup
 
 
 def _operation(f: Function, value: Value, call: int, ret: int | None, mode: Mode, **fields: object) -> Operation:

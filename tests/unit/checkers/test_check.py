@@ -27,8 +27,8 @@ from unit.checkers.histories import (
 )
 
 from kvclient.wire.values import Version, format_etag
-from scripts.harness.checkers.check import check_history
-from scripts.harness.checkers.history import Operation
+from kvnode.testing.checker.check import check_history
+from kvnode.testing.checker.history import Operation
 
 
 def version(number: int) -> str:

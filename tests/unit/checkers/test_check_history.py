@@ -12,8 +12,8 @@ import pytest
 from click.testing import CliRunner, Result
 from unit.checkers.histories import at, dump, eventual_write, good_history, hard_history, history, read, wrote
 
+from kvnode.testing.checker.operation import Operation
 from scripts import check_history
-from scripts.harness.checkers.operation import Operation
 
 BAD = [
     wrote("<a>", 0, 1_000_000),

@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 from unit.checkers.histories import dump, loads
 
-from scripts.harness.checkers.history import HistoryError, Operation, Recorder, describe
+from kvnode.testing.checker.history import HistoryError, Operation, Recorder, describe
 
 INVOKE = {"i": 0, "process": 0, "type": "invoke", "f": "read", "key": "k", "time": 1}
 OK = {"i": 0, "process": 0, "type": "ok", "f": "read", "key": "k", "time": 2, "value": "a"}

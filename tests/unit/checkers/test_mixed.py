@@ -22,10 +22,10 @@ from unit.checkers.histories import (
     wrote,
 )
 
-from scripts.harness.checkers.guarantees import KeyCheck
-from scripts.harness.checkers.keyed import KeyHistory, by_key
-from scripts.harness.checkers.operation import Operation, Value
-from scripts.harness.checkers.rules import Setup
+from kvnode.testing.checker.guarantees import KeyCheck
+from kvnode.testing.checker.keyed import KeyHistory, by_key
+from kvnode.testing.checker.operation import Operation, Value
+from kvnode.testing.checker.rules import Setup
 
 
 @pytest.mark.parametrize(

@@ -9,13 +9,13 @@ from random import Random
 import pytest
 from unit.checkers.histories import counted, damaged, good_history, key_history, read, wrote
 
-from scripts.harness.checkers.events import Events, amount
-from scripts.harness.checkers.guarantees import KeyCheck
-from scripts.harness.checkers.keyed import KeyHistory, value_after
-from scripts.harness.checkers.operation import Operation, Value
-from scripts.harness.checkers.ordering import Ordering, Verdict
-from scripts.harness.checkers.report import Finding
-from scripts.harness.checkers.rules import CHOSEN, RULES, Setup
+from kvnode.testing.checker.events import Events, amount
+from kvnode.testing.checker.guarantees import KeyCheck
+from kvnode.testing.checker.keyed import KeyHistory, value_after
+from kvnode.testing.checker.operation import Operation, Value
+from kvnode.testing.checker.ordering import Ordering, Verdict
+from kvnode.testing.checker.report import Finding
+from kvnode.testing.checker.rules import CHOSEN, RULES, Setup
 
 PAIR_RULES = [rule for rule in RULES if rule is not CHOSEN]
 

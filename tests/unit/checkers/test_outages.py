@@ -8,8 +8,8 @@ import pytest
 from unit.checkers.histories import at, broken_rule
 
 from kvclient import InvalidRequest, KvError
+from kvnode.testing.checker.rules import Setup
 from scripts.harness.checkers.outages import Conditions, Failure, Kind, Outage
-from scripts.harness.checkers.rules import Setup
 
 HEALTHY = Conditions()
 FINAL = at(100, "strong read", saw=1, is_final=True)

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 from unit.checkers.histories import at, broken_rule
 
-from scripts.harness.checkers.operation import KEEP_TTL
-from scripts.harness.checkers.rules import Setup
+from kvnode.testing.checker.operation import KEEP_TTL
+from kvnode.testing.checker.rules import Setup
 
 OLD = at(0, "strong write", 1, saw_etag="E1")
 ON_THE_OLD_VALUE = [

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from scripts.harness.checkers.operation import Operation
+from kvnode.testing.checker.operation import Operation
 from scripts.harness.promise_workload import count_write_results
 
 FIRST = Operation(0, 0, "write", "k", 1, call_ns=10, return_ns=20, status="ok")

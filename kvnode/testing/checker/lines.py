@@ -6,7 +6,7 @@ import json
 from dataclasses import replace
 from typing import Any, cast
 
-from scripts.harness.checkers.operation import FUNCTIONS, MODES, RETURNS_VALUE, Function, Mode, Operation, Status, Value
+from kvnode.testing.checker.operation import FUNCTIONS, MODES, RETURNS_VALUE, Function, Mode, Operation, Status, Value
 
 
 class HistoryError(ValueError):

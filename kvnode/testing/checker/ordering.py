@@ -17,10 +17,10 @@ from collections.abc import Iterator, Sequence
 from enum import Enum
 from typing import Any, Final
 
-from scripts.harness.checkers.events import ANYTHING, PRESENT, Events, amount, before_incr, members
-from scripts.harness.checkers.keyed import ABSENT, NEVER_NS, value_after
-from scripts.harness.checkers.operation import KEEP_TTL, Operation, Value
-from scripts.harness.checkers.rules import CHOSEN, COMPUTED, COUNTERS, UNIQUE, ExtraRule, Rule
+from kvnode.testing.checker.events import ANYTHING, PRESENT, Events, amount, before_incr, members
+from kvnode.testing.checker.keyed import ABSENT, NEVER_NS, value_after
+from kvnode.testing.checker.operation import KEEP_TTL, Operation, Value
+from kvnode.testing.checker.rules import CHOSEN, COMPUTED, COUNTERS, UNIQUE, ExtraRule, Rule
 
 _REMAINDERS_MAX: Final = 4096
 # The sets of events that change during the search:

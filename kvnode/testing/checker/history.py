@@ -19,8 +19,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TextIO
 
-from scripts.harness.checkers.lines import HistoryError, Reader, completion_line, invoke_line
-from scripts.harness.checkers.operation import Function, Mode, Operation, Status, Value, describe
+from kvnode.testing.checker.lines import HistoryError, Reader, completion_line, invoke_line
+from kvnode.testing.checker.operation import Function, Mode, Operation, Status, Value, describe
 
 __all__ = ["HistoryError", "Operation", "Recorder", "describe", "load"]
 

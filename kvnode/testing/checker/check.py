@@ -10,13 +10,13 @@ from collections.abc import Iterable
 from time import perf_counter
 from typing import Final
 
-from scripts.harness.checkers import convergence, versions
-from scripts.harness.checkers.guarantees import STEPS_MAX, KeyCheck
-from scripts.harness.checkers.keyed import by_key
-from scripts.harness.checkers.operation import Operation
-from scripts.harness.checkers.ordering import Verdict
-from scripts.harness.checkers.report import CheckerResult, Finding, Report
-from scripts.harness.checkers.rules import RULES, Setup
+from kvnode.testing.checker import convergence, versions
+from kvnode.testing.checker.guarantees import STEPS_MAX, KeyCheck
+from kvnode.testing.checker.keyed import by_key
+from kvnode.testing.checker.operation import Operation
+from kvnode.testing.checker.ordering import Verdict
+from kvnode.testing.checker.report import CheckerResult, Finding, Report
+from kvnode.testing.checker.rules import RULES, Setup
 
 STEPS_IN_ALL_MAX: Final = 1_000_000
 """Total search budget, on top of each key's own allowance."""

@@ -12,10 +12,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from kvnode.testing.checker.keyed import NEVER_NS, returned_ns
+from kvnode.testing.checker.operation import RETURNS_VALUE, Operation, describe
+from kvnode.testing.checker.report import CheckerResult, Finding, Report
 from kvnode.util.sanitize import sanitize
-from scripts.harness.checkers.keyed import NEVER_NS, returned_ns
-from scripts.harness.checkers.operation import RETURNS_VALUE, Operation, describe
-from scripts.harness.checkers.report import CheckerResult, Finding, Report
 
 CONTEXT_MAX: Final = 60
 """Maximum number of surrounding operations drawn with a finding."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
 
-from scripts.harness.checkers.operation import Operation, Value
+from kvnode.testing.checker.operation import Operation, Value
 
 ABSENT: Final = None
 """The value of a key that was never written, was deleted, or has expired."""

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from scripts.harness.checkers.keyed import KeyHistory
-from scripts.harness.checkers.operation import Operation
-from scripts.harness.checkers.report import Finding
+from kvnode.testing.checker.keyed import KeyHistory
+from kvnode.testing.checker.operation import Operation
+from kvnode.testing.checker.report import Finding
 
 NAME: Final = "convergence"
 PROMISE: Final = "All replicas converge."

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from scripts.harness.checkers.operation import Operation, describe
+from kvnode.testing.checker.operation import Operation, describe
 
 NOTHING_TO_CHECK = "nothing to check"
 """The verdict of a checker that applied to no key."""

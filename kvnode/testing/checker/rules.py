@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final, NamedTuple
 
-from scripts.harness.checkers.operation import Operation
+from kvnode.testing.checker.operation import Operation
 
 CLOCK_ERROR_S: Final = 1.0
 """The error of an expiry while clocks are correct. A ballot's time may be ahead by `max_offset` (R5, R63)."""

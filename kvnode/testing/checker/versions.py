@@ -19,7 +19,7 @@ from itertools import accumulate
 from typing import Final
 
 from kvclient.wire.values import Version, parse_etag
-from scripts.harness.checkers.keyed import (
+from kvnode.testing.checker.keyed import (
     ABSENT,
     NEVER_NS,
     KeyHistory,
@@ -27,8 +27,8 @@ from scripts.harness.checkers.keyed import (
     returned_ns,
     reveals_value,
 )
-from scripts.harness.checkers.operation import ANY_ETAG, Operation, describe
-from scripts.harness.checkers.report import Finding
+from kvnode.testing.checker.operation import ANY_ETAG, Operation, describe
+from kvnode.testing.checker.report import Finding
 
 NAME: Final = "versions"
 PROMISE: Final = "An ETag identifies one value, and versions increase."

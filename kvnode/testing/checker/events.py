@@ -11,9 +11,9 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from scripts.harness.checkers.keyed import ABSENT, KeyHistory, returned_ns, value_after
-from scripts.harness.checkers.operation import ANY_ETAG, Operation, Value
-from scripts.harness.checkers.rules import (
+from kvnode.testing.checker.keyed import ABSENT, KeyHistory, returned_ns, value_after
+from kvnode.testing.checker.operation import ANY_ETAG, Operation, Value
+from kvnode.testing.checker.rules import (
     CACHED,
     CHOSEN,
     COMPUTED,

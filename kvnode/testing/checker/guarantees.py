@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from scripts.harness.checkers.events import Events, members
-from scripts.harness.checkers.keyed import ABSENT, KeyHistory, by_key, returned_ns, value_after
-from scripts.harness.checkers.operation import Operation
-from scripts.harness.checkers.ordering import Ordering, Verdict
-from scripts.harness.checkers.report import Finding
-from scripts.harness.checkers.rules import RULES, ExtraRule, Rule, Setup
+from kvnode.testing.checker.events import Events, members
+from kvnode.testing.checker.keyed import ABSENT, KeyHistory, by_key, returned_ns, value_after
+from kvnode.testing.checker.operation import Operation
+from kvnode.testing.checker.ordering import Ordering, Verdict
+from kvnode.testing.checker.report import Finding
+from kvnode.testing.checker.rules import RULES, ExtraRule, Rule, Setup
 
 STEPS_MAX: Final = 200_000
 """The search budget of one key: a few seconds. A correct history needs about one step for each read."""
