@@ -34,12 +34,8 @@ from kvclient.wire.client_messages import (
 )
 from kvclient.wire.values import Ballot, Version
 
-MIN_VERSION_PEER: Final = 9
-"""The oldest protocol version that a node accepts from another node. It is the version of release 0.6 (R137)."""
-MIN_VERSION_PREWRITE_W: Final = 10
-"""The first protocol version with `PrewriteWithW`."""
-MIN_VERSION_TRANSFER_DELAY: Final = 10
-"""The first protocol version whose `HealthReply` includes the delay of links that carry large messages."""
+MIN_VERSION_PEER: Final = 10
+"""The oldest protocol version that a node accepts from another node. It is the version of release 0.7 (R137)."""
 
 BATCH_ITEMS_MAX: Final = 255
 """Maximum number of keys in one batch of requests between nodes."""
@@ -690,8 +686,7 @@ class RecordsReply(Message, tag=86):
 class CheckCommits(Message, tag=87):
     """Asks whether the receiver has the batch of rows that begins at `start` and has `digest` (R143). Reply: `Digest`.
 
-    The anti-entropy of release 0.6 sends it without a digest, to offer records. `commits` then holds their keys and
-    ballots, and the reply is a `CheckCommitsReply`.
+    `commits` is always empty. It keeps the positions of the later fields.
     """
 
     number: int
@@ -699,14 +694,6 @@ class CheckCommits(Message, tag=87):
     commits: Annotated[list[bytes], Meta(max_length=2 * RECORDS_MAX)]
     start: bytes = b""
     digest: bytes = b""
-
-
-class CheckCommitsReply(Message, tag=88):
-    """Tells a node of release 0.6 which records of its `CheckCommits` to send. `lacking` holds their indexes."""
-
-    number: int
-    changed: int
-    lacking: bytes
 
 
 # -- membership changes (R39-R43)
@@ -753,7 +740,7 @@ BETWEEN_NODES: Final[Kinds] = (
     Promise, Accept, Accepted, Nack, UnseenOverlay, UnknownBallot, BelowFloor, Refused, Read, Digest,
     Entry, Written, Forward, ForwardReply, Commits, GenerationUpdate,
     Hints, HintsReply, TreeRoots, TreeDiff, TreeNodes, TreeKeys, TreeKeysReply, Records,
-    RecordsReply, CheckCommits, CheckCommitsReply, Ring, PartitionStreamed, Progress, ProgressReply, Prewrite,
+    RecordsReply, CheckCommits, Ring, PartitionStreamed, Progress, ProgressReply, Prewrite,
     PrewriteWithW, StoreQuery,
     Contended,
     PrepareBatch, AcceptBatch, ReadBatch, BatchReply, BacklogQuery, BacklogOverdue, BacklogReport,

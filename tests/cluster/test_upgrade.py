@@ -11,7 +11,6 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -87,8 +86,6 @@ def test_a_cluster_is_upgraded_and_rolled_back_under_load(
     for version in (BEFORE, now):
         calls = pickle.loads((tmp_path / f"calls-{version}.pickle").read_bytes())
         assert any(call.is_final and call.saw for call in calls)
-        # On a node of release 0.6, a strong call may miss a quorum write.
-        calls = [call if call.is_strong else replace(call, mode="eventual", copies=None) for call in calls]
         assert first_violation(calls, Setup(clock_error_s=CLOCK_ERROR_S)) is None
 
 

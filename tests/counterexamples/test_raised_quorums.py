@@ -127,13 +127,6 @@ test_holds, test_breaks_without_the_rule = both_ways(
 )
 
 
-def test_a_cluster_with_an_older_node_sends_plain_prewrites() -> None:
-    world, steps = without_a_replica_of_the_secondary()
-    coordinator, older, _ = world.owners("k")
-    world.hosts[coordinator].node.peers.nodes[older].version = m.MIN_VERSION_PREWRITE_W - 1
-    assert finished(world, world.transact(steps, w=3)).kind is m.Committed
-
-
 def test_writes_with_the_same_w_share_rounds() -> None:
     world, a, b, _ = trio()
     accepts = watch(world, *ACCEPTS)

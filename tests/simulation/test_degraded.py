@@ -297,15 +297,6 @@ async def test_a_slow_node_that_keeps_receiving_large_values_is_degraded_within_
     await check_slow_node_under_large_writes(world)
 
 
-@pytest.mark.slow
-@inside(serving)
-async def test_transfers_stay_exempt_beside_a_peer_that_does_not_report_their_delay(world: SimWorld) -> None:
-    await asyncio.sleep(1.0)
-    world.hosts[2].node.peers.nodes[1].version = m.MIN_VERSION_TRANSFER_DELAY - 1
-    with pytest.raises(AssertionError, match="the slow node is not degraded"):
-        await check_slow_node_under_large_writes(world)
-
-
 async def check_saturated_links(world: SimWorld, coordinators: int = 1) -> None:
     async def write(kv: kvclient.Kv, key: str) -> None:
         for _ in range(4):

@@ -159,8 +159,6 @@ class HealthMonitor:
         """Return whether large messages are a harmless explanation for this node's network delay."""
         if self._without_transfers.sustained_s >= LIMITS_S[SLOW_NETWORK]:
             return False
-        if any(self._peers.nodes[index].version < m.MIN_VERSION_TRANSFER_DELAY for index in self._probings):
-            return True  # an older peer may be just as slow without reporting it
         return all(now_s < each.exempt_until_s for each in self._probings.values())
 
     def _update_own_health(self, now_s: float, is_serving: bool) -> None:

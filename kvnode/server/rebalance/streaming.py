@@ -409,12 +409,8 @@ class Streaming:
     def on_check(self, link: Link, message: m.CheckCommits) -> None:
         """Compare the digest of a batch of rows that another node offers with this node's own rows (R143).
 
-        Reply with the same digest if they match, and otherwise with a hash of each local key in the batch. A message
-        without a digest belongs to the anti-entropy of release 0.6.
+        Reply with the same digest if they match, and otherwise with a hash of each local key in the batch.
         """
-        if not message.digest:
-            self._responder.on_check_commits(link, message)
-            return
         number, start, digest = message.number, message.start, message.digest
         partition = int.from_bytes(start[:2], "big")
         if len(start) < 2 or partition >= self._view.partitions or start >= start[:2] + b"\xff":

@@ -35,7 +35,7 @@ DEFAULT_KINDS: m.Kinds = (
 """The request types drawn by default. Heartbeats, timestamps, commits and repair traffic would clutter the diagram."""
 _REPLIES: m.Kinds = (
     *m.CLIENT_REPLIES, m.Promise, m.Accepted, m.Nack, m.UnseenOverlay, m.Refused, m.Digest, m.Written,
-    m.ForwardReply, m.HintsReply, m.TreeDiff, m.TreeKeysReply, m.RecordsReply, m.CheckCommitsReply,
+    m.ForwardReply, m.HintsReply, m.TreeDiff, m.TreeKeysReply, m.RecordsReply,
     m.ProgressReply, m.EntriesReply, m.BatchReply,
 )  # fmt: skip
 _ERRORS: m.Kinds = (m.Failed, m.Refused, m.Conflict, m.ConflictAt, m.Nack)

@@ -45,7 +45,6 @@ from kvnode.core.paxos.register import visible_body
 from kvnode.core.txn.coordinator import Next, TxnStateMachine
 from kvnode.core.txn.participant import ATTEMPT_MAX, CheckTxnStatus, CommitPrimary, DropCommitRecords, restarts
 from kvnode.server import messages as m
-from kvnode.server.cluster.peers import Peers
 from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.server.cluster.timings import TXN_LAST_QUERY_MS
 from kvnode.server.coordinator.request import Request, make_reply
@@ -243,7 +242,7 @@ class Transactions:
                 calls.end()
             if step is Next.PREWRITE:
                 self.intent_resolver.coordinating[work.name] = txn.run
-                prewrites = _prewrite_calls(events, work, txn, self._peers)
+                prewrites = _prewrite_calls(events, work, txn)
                 calls = self.intent_resolver.send_all(prewrites, work.deadline_s, work.is_near)
             elif step is Next.COMMIT_PRIMARY:
                 decide = CommitPrimary(txn.run, work.since_ms, work.keys[1:])
@@ -396,7 +395,7 @@ def _in_window(window: Window, weight: int, work: _Work, transaction: Steps) -> 
     window.leave(place)
 
 
-def _prewrite_calls(events: Inbox[_Event], work: _Work, txn: TxnStateMachine, peers: Peers) -> list[ParticipantCall]:
+def _prewrite_calls(events: Inbox[_Event], work: _Work, txn: TxnStateMachine) -> list[ParticipantCall]:
     """Build the Prewrite request to each secondary for the transaction's current run (try)."""
     mutate, run = work.mutate, txn.run
     series, sequence = work.name
@@ -410,7 +409,7 @@ def _prewrite_calls(events: Inbox[_Event], work: _Work, txn: TxnStateMachine, pe
             number, epoch, key, series, sequence, run, issued_at_ms, deadline_ms, work.first_incompletes[at],
             work.since_ms, work.digest, work.keys[0], work.packed[at],
         )  # fmt: skip
-        if mutate.w > 1 and all(peers.nodes[other].version >= m.MIN_VERSION_PREWRITE_W for other in peers.view.others):
+        if mutate.w > 1:
             return m.PrewriteWithW(**asdict(prewrite), w=mutate.w)
         return prewrite
 

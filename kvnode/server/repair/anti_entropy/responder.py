@@ -398,11 +398,6 @@ class Responder:
     def _is_new_replica(self, key: bytes) -> bool:
         return bool(self._view.of_key(key).voters.joining_only & self._view.local_bit)
 
-    def on_check_commits(self, link: Link, message: m.CheckCommits) -> None:
-        """Ask a node of release 0.6 to send all the records that it offers."""
-        numbers = list(range(len(message.commits) // 2))
-        self._send_reply(link, m.CheckCommitsReply(message.number, 0, codec.pack_numbers(numbers)))
-
     def _is_owned(self, key: bytes) -> bool:
         """Return whether this node is a replica of `key`. Raises MessageError if the key is malformed."""
         try:

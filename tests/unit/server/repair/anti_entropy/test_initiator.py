@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 from reaping import purge_world_at_step, start_anti_entropy, trees_are_right
 from schedule import catch, isolated, propose_and_die, read_local, watch
-from world import EPOCH, Call, World, name_of
+from world import World, name_of
 
 from kvclient.wire.values import Ballot
 from kvnode.config import Limits
@@ -24,7 +24,7 @@ from kvnode.core.model.record import EMPTY_KEY_STATE, Record
 from kvnode.core.model.version import ballot_greatest_at
 from kvnode.server import messages as m
 from kvnode.server.coordinator.hints import handoff
-from kvnode.server.repair.anti_entropy import codec, initiator, trees
+from kvnode.server.repair.anti_entropy import initiator, trees
 from kvnode.server.storage.errors import DamagedRow
 
 LIMITS = Limits(repair_interval_s=5.0, tree_rebuild_s=1e6, tree_leaves_max=1 << 12, hint_bytes_max=0)
@@ -469,13 +469,6 @@ def test_killed_node_commits_the_records_that_it_had_accepted() -> None:
     assert world.hosts[2].node.background.responder.repaired == 200
     assert trees_are_right(world)
     world.invariants()
-
-
-def test_node_of_release_0_6_is_asked_for_every_record_that_it_offers() -> None:
-    world, call = repairing_world(), Call(7)
-    commits = [field for key in "abc" for field in (world.row_key(key), ballot_greatest_at(1))]
-    world.hosts[0].node.on_batch(call, [m.CheckCommits(7, EPOCH, commits)])
-    assert call.reply == m.CheckCommitsReply(7, 0, codec.pack_numbers([0, 1, 2]))
 
 
 @pytest.mark.slow
