@@ -7,7 +7,7 @@ stores the write.
 from __future__ import annotations
 
 from kvclient.wire.values import NO_BASE_BALLOT, NO_VERSION, Ballot, Version, body_version
-from kvnode.core.model.dedup import decode_txn_state
+from kvnode.core.model.dedup import decode_txn_state, has_write_intent
 from kvnode.core.model.hlc import HybridClock
 from kvnode.core.model.record import KeyState, Record, entry_is_absent_based, entry_version
 from kvnode.core.model.version import (
@@ -107,6 +107,22 @@ def version_to_exceed(digests: list[Digest], key_state: KeyState) -> tuple[Versi
     if is_locked or is_unconfirmed(greatest, key_state):
         return decided, False
     return greatest, True
+
+
+def is_overtaken(version: Version, key_state: KeyState) -> bool:
+    """Return whether a strong write that was committed after `version` was issued hides that version (R224)."""
+    if not key_state.committed_ballot or key_state.settled:  # a settled tombstone hides nothing (R38)
+        return False
+    return version_base_ballot(key_state.committed.version) > version_base_ballot(version)
+
+
+def may_be_overtaken(key_state: KeyState) -> bool:
+    """Return whether an undecided proposal or transaction could hide even a version that is issued now (R224)."""
+    if not key_state.accepted_ballot:
+        return bool(key_state.committed_ballot) and has_write_intent(key_state)
+    # A fold, a touch or an expiry keeps the base, so every later eventual write is above it.
+    base = version_base_ballot(key_state.committed.version) or NO_BASE_BALLOT
+    return version_base_ballot(key_state.accepted.version) > base or has_write_intent(key_state)
 
 
 def may_be_hidden(key_state: KeyState, version: Version) -> bool:

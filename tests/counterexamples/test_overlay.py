@@ -220,20 +220,15 @@ def a_forged_token_is_not_used_as_a_base() -> None:
 
 
 def a_cached_round_sees_the_overlay() -> None:
-    """R10: a round that skips the prepare must not overwrite an unseen eventual write that all N replicas hold.
-
-    The coordinator's own replica holds the write too, but not yet durably, so the round cannot fold it in (R6).
-    """
+    """R10: a round that skips the prepare must not overwrite an unseen eventual write that the other replicas hold."""
     world, a, b, _c = trio()
     etag = put(world, b"old", a).etag
     settle(world)
-    world.hold_disk(a)
+    catch(world, m.Entry, target=a)
     write(world, b"w", b, w=2)
     call = world.put("k", b"x", a, etag=etag)
     world.run(0.5)
-    world.release_disk(a)
-    world.run(0.5)
-    claim(call.kind is m.Conflict and call.value == b"w", f"a write on all replicas was ignored: {call.reply}")
+    claim(call.kind is m.Conflict and call.value == b"w", f"a majority write was ignored: {call.reply}")
 
 
 # -- R15: a quorum that missed a chosen change

@@ -32,6 +32,7 @@ from kvclient.net.send_queue import SendQueue, Waiting
 from kvclient.net.welcome import check_welcome, hello
 from kvclient.wire import client_messages as m
 from kvclient.wire import codes
+from kvclient.wire.values import stamp_replaceable
 
 LARGE_BYTES_MAX: Final = 16 * 1024 * 1024
 """Maximum total size of the large values (over `FLUSH_BYTES`) in flight to one node. A single value may exceed it.
@@ -386,7 +387,10 @@ class NodeConnection(FramedProtocol):
         return True
 
     def on_timestamp(self, number: int, reply: m.TimestampReply) -> None:
-        """Send the write that was waiting for this timestamp. If its caller has given up, the write is never sent."""
+        """Send the write that was waiting for this timestamp. If its caller has given up, the write is never sent.
+
+        If the write has been sent already, the timestamp is its reply: the offer of a new version (R224).
+        """
         entry = self.requests.pending.get(number)
         if entry is None:
             return
@@ -395,7 +399,7 @@ class NodeConnection(FramedProtocol):
             self.requests.resolve(number, reply)
             return
         entry.write, entry.is_adopted = None, False
-        write.number, write.stamp = number, reply.stamp
+        write.number, write.stamp = number, stamp_replaceable(reply.stamp)
         if self._is_full:
             self._postpone(number, entry, write)
             return

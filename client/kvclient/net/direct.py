@@ -30,6 +30,7 @@ from kvclient.net.replies import LOST, UNSENT, ClientRequest, Pending, Reply
 from kvclient.net.welcome import hello
 from kvclient.runtime import monotonic_s
 from kvclient.wire import client_messages as m
+from kvclient.wire.values import stamp_replaceable
 
 CONNECTIONS_MAX: Final = 8
 MISSES_MIN: Final = 4
@@ -134,7 +135,8 @@ class DirectPool:
                     connection.receive()  # a request that cannot be repeated must not meet a closed connection
                 reply = connection.wait(until_s) if connection.send(message) else UNSENT
                 if write is not None and isinstance(reply, m.TimestampReply):
-                    write.stamp, write.timeout_ms = reply.stamp, max(1, int((deadline_s - monotonic_s()) * 1000))
+                    write.stamp = stamp_replaceable(reply.stamp)
+                    write.timeout_ms = max(1, int((deadline_s - monotonic_s()) * 1000))
                     write.number = 1
                     message, write = write, None
                     reply = connection.wait(until_s) if connection.send(message) else UNSENT

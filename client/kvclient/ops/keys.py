@@ -22,7 +22,7 @@ from kvclient.ops.read import read_body
 from kvclient.options import ReadPlan
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import MIN_VERSION_NO_VALUES, SCAN_COUNT, SCAN_MARKS, Counted, CountedInPart, Scan
-from kvclient.wire.values import STAMP_BYTES, body_is_absent, stamp_unpack, version_stamp_ms
+from kvclient.wire.values import STAMP_BYTES, body_is_absent, stamp_replaceable, stamp_unpack, version_stamp_ms
 
 Exists = Callable[[str], Awaitable[bool]]
 """A test of whether a key exists."""
@@ -137,7 +137,7 @@ def use_timestamp(call: Call[Item], stamp: bytes) -> None:
             version > message.token
             and link.clock.time_ms(call.began_s) - version_stamp_ms(version) < TIMESTAMP_AGE_MS_MAX
         ):
-            message.stamp = stamp
+            message.stamp = stamp_replaceable(stamp)
 
 
 async def delete_pages(listed: AsyncIterator[Page], delete: Callable[[Page], Awaitable[None]]) -> int:

@@ -12,6 +12,8 @@
 - **An operation that may have been applied** is retried with the same id until its outcome is definite or the deadline
   passes, regardless of rejections. It then raises OutcomeUnknown, never a definite failure. Retrying stops early if a
   node reports that the outcome can no longer be determined.
+- **An eventual write that a strong one has overtaken** is resent to the same node with the version that the node
+  offers, up to `OFFERS_MAX` times. It keeps its version if another attempt may have been stored (R224).
 - **A request that crashes nodes** must not spread. It is abandoned once `DEATHS_MAX` connections have broken without a
   GOODBYE while it was pending. After the first, the others are checked, because a firewall may reset them all (R195).
 
@@ -68,14 +70,16 @@ from kvclient.wire.client_messages import (
     Merge,
     Message,
     Mutate,
+    TimestampReply,
     Write,
 )
 from kvclient.wire.status import NO_QUORUM
-from kvclient.wire.values import Version
+from kvclient.wire.values import Version, stamp_final, stamp_is_replaceable, stamp_replaceable
 
 REFUSALS_MAX = 2
 OVERLOADS_MAX = 5
 DEATHS_MAX = 2
+OFFERS_MAX = 3
 PAUSE_S = 0.1
 OVERLOAD_PAUSE_S = 0.01
 OVERLOAD_PAUSE_S_MAX = 1.0
@@ -293,6 +297,11 @@ class Failover:
             await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
         return won
 
+    async def pause_for_earlier(self) -> None:
+        """Give the earlier attempts that are still pending a moment to end."""
+        if awaited := self._awaited():
+            await asyncio.wait(awaited, timeout=min(PAUSE_S, (self._deadline_s - self._context.loop.time()) / 2))
+
     def _collect(self, on_earlier: Callable[[Reply], bool]) -> Won | None:
         for link, late in list(self.overdue.items()):
             if late.reply.done() and not late.reply.cancelled():
@@ -426,6 +435,7 @@ class WriteRetryLoop:
     maybe_applied: bool = field(default=False, init=False)
     """Whether any attempt that has ended may have been applied."""
     answered_by: NodeConnection | None = field(default=None, init=False)
+    _offers: int = field(default=0, init=False)
 
     async def run(self, link: NodeConnection | None, reply: Reply, *expected: type[Kind]) -> Kind:
         """Retry until the reply has one of the `expected` types, and return it.
@@ -438,11 +448,18 @@ class WriteRetryLoop:
         await self.context.pool.enter_loop()
         failover = self._failover
         while not isinstance(reply, expected):
-            if not isinstance(reply, Late):
+            offer = self._offered_stamp(reply)
+            if not (offer or isinstance(reply, Late)):
                 self._classify_failure(reply, failover.note(link, reply))
             try:
                 if link is not None and isinstance(reply, Late):
                     link, sending = self._hedge(link, reply)
+                elif link is not None and offer:
+                    # A hedged attempt is probably being refused too, and only then may the version change.
+                    if won := await failover.race(failover.pause_for_earlier(), self._on_earlier):
+                        return cast(Kind, self._answered(*won))
+                    self._consider_offer(offer)
+                    sending = self._send(link)
                 else:
                     chosen = await failover.race(self._next_link(reply), self._on_earlier)
                     if isinstance(chosen, Won):
@@ -492,6 +509,23 @@ class WriteRetryLoop:
                     raise
                 await asyncio.sleep(min(PAUSE_S, self.deadline_s - self.context.loop.time()))
         return await self._failover.next()
+
+    def _offered_stamp(self, reply: Reply) -> bytes:
+        """Return the new stamp if `reply` refuses an overtaken eventual write, and otherwise empty bytes (R224)."""
+        is_replaceable = isinstance(self.message, Write) and stamp_is_replaceable(self.message.stamp)
+        return reply.stamp if is_replaceable and isinstance(reply, TimestampReply) else b""
+
+    def _consider_offer(self, offer: bytes) -> None:
+        """Choose the stamp for the next attempt of an overtaken write."""
+        self.message = message = copy(cast(Write, self.message))
+        self._offers += 1
+        if self._is_in_doubt:
+            # The strong write may have seen another attempt, and a new version would then apply the write again (R25).
+            message.stamp = stamp_final(message.stamp)
+        elif self._offers < OFFERS_MAX:
+            message.stamp = stamp_replaceable(offer)
+        else:
+            message.stamp = stamp_final(offer)  # other coordinators could overtake it forever
 
     def _was_only_shed(self, reply: Reply) -> bool:
         """Return whether `reply` rejects a first attempt for overload, so that the retry is a first attempt too (R23).
@@ -551,7 +585,8 @@ class WriteRetryLoop:
         elif isinstance(reply, Applied | Committed):
             return True
         is_rejected = reply is UNSENT or (isinstance(reply, Failed) and reply.outcome == "not applied")
-        self.maybe_applied = self.maybe_applied or not is_rejected
+        is_overtaken = isinstance(message, Write) and isinstance(reply, TimestampReply)
+        self.maybe_applied = self.maybe_applied or not (is_rejected or is_overtaken)
         self._failover.retry_until_deadline = self._is_in_doubt
         return False
 

@@ -351,7 +351,10 @@ class Mutate(Message, tag=11):
 
 
 class Write(Message, tag=12):
-    """An eventual write. Reply: `Applied`."""
+    """An eventual write. Reply: `Applied`.
+
+    If the stamp is flagged as replaceable, the node may instead store nothing and offer another in a `TimestampReply`.
+    """
 
     number: int
     name: bytes

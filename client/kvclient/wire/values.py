@@ -198,6 +198,26 @@ def stamp_unpack(stamp: bytes) -> tuple[Version, bool]:
     return Version(stamp[1:STAMP_BYTES]), bool(stamp[0] & ENTRY_ABSENT)
 
 
+_STAMP_REPLACEABLE: Final = 128
+"""Flag of a stamp in a `Write`, which nodes before release 0.8 ignore."""
+_FLAG_BYTES: Final = [bytes([flags]) for flags in range(256)]
+
+
+def stamp_replaceable(stamp: bytes) -> bytes:
+    """Return `stamp` with the flag that lets a node refuse the write and offer a newer version (R224)."""
+    return _FLAG_BYTES[stamp[0] | _STAMP_REPLACEABLE] + stamp[1:] if stamp else stamp
+
+
+def stamp_final(stamp: bytes) -> bytes:
+    """Undo `stamp_replaceable`."""
+    return _FLAG_BYTES[stamp[0] & ~_STAMP_REPLACEABLE] + stamp[1:]
+
+
+def stamp_is_replaceable(stamp: bytes) -> bool:
+    """Return whether `stamp` comes from `stamp_replaceable`."""
+    return bool(stamp) and stamp[0] & _STAMP_REPLACEABLE != 0
+
+
 def version_stamp_ms(version: Version) -> int:
     """Return the time at which an eventual write's version was issued, in Unix milliseconds.
 

@@ -246,7 +246,7 @@ class Node:
         allowance = TombstoneAllowance(rpcs.peers, registers, disk)
         self.strong = strong = Strong(
             rpcs, registers, ceiling, commits, hints, reads, allowance, runtime, limits, self._on_blocked,
-            self.contention,
+            self.contention, self._flush_eventual,
         )  # fmt: skip
         self.intent_resolver = intent_resolver = IntentResolver(rpcs, registers, strong, runtime, limits)
         self.windows = Windows(rpcs, strong, limits)
@@ -492,10 +492,13 @@ class Node:
         try:
             if self.strong.ready:
                 self.strong.start_ready()
-            if self.replication.forming:
-                self.replication.flush()
+            self._flush_eventual()
         finally:
             self.rpcs.batcher.release()
+
+    def _flush_eventual(self) -> None:
+        while self.replication.forming:  # a write that ends at once may let a waiting one begin
+            self.replication.flush()
 
     def on_lost(self, link: SocketLink) -> None:
         """Handle the end of an inbound link. Its requests run to completion, and their replies are dropped."""

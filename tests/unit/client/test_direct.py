@@ -16,6 +16,7 @@ import kvclient
 import kvclient.sync
 from kvclient.net import direct
 from kvclient.net.direct_connection import DirectConnection
+from kvnode.core.model.version import version_successor
 from kvnode.server import messages as m
 
 
@@ -92,6 +93,18 @@ def test_a_late_reply_is_received_on_the_loop_without_sending_again(
         assert call.result() == warm.get("k")
     assert (len(served.requests(m.GetTimestamp)), len(served.requests(m.Write))) == (1, 1)
     assert idle(warm)
+
+
+def test_an_overtaken_direct_write_takes_the_offered_version(served: Any, warm: kvclient.sync.Kv) -> None:
+    """R224."""
+    offered = b"\0" + version_successor(warm.put("k", 0).version)
+
+    def rule(message: m.Message) -> m.Message | None:
+        is_overtaken = isinstance(message, m.Write) and message.stamp[1:] != offered[1:]
+        return m.TimestampReply(message.number, offered) if is_overtaken else None
+
+    served.primary("k").rule = rule
+    assert warm.put("k", 1).version == offered[1:]
 
 
 def test_a_direct_request_is_hedged(served: Any, warm: kvclient.sync.Kv) -> None:

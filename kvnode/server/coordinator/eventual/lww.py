@@ -4,13 +4,13 @@ A replica stores a key's latest eventual write beside the key's Paxos state (see
 version has two parts: a *base* and a hybrid logical clock timestamp. The base is the ballot of the latest strong write
 that the eventual write has seen. An eventual write therefore never overrides a strong write that it has not seen (R7).
 
-A write gets its timestamp only once, at a replica (R25), because a resend with another timestamp would be a second
+A write is stored with only one timestamp, from a replica (R25), because a resend with another would be a second
 write (C2). The base must have been chosen by Paxos, so a write waits briefly for any undecided proposal of its key. For
 the same reason, a client-supplied version is used only once its base is known to be chosen (R7).
 
 A write to a majority first asks that many replicas for their versions, and gets a greater one (R178).
 
-`replication` sends a write once it has its version.
+`turns` orders a write with the strong writes that overlap it (R224), and `replication` sends it.
 """
 
 from __future__ import annotations
@@ -26,14 +26,15 @@ from kvclient.wire.values import (
     Version,
     body_pack,
     body_version,
+    stamp_is_replaceable,
     stamp_pack,
     stamp_unpack,
 )
 from kvnode.config import Limits
-from kvnode.core.eventual_write import is_past, is_unconfirmed, new_version, version_to_exceed
+from kvnode.core.eventual_write import is_overtaken, is_past, is_unconfirmed, new_version, version_to_exceed
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.hlc import HybridClock, is_plausible, timestamp_to_ms
-from kvnode.core.model.record import entry_make
+from kvnode.core.model.record import KeyState, entry_make
 from kvnode.core.model.version import (
     version_base_ballot,
     version_eventual,
@@ -45,6 +46,7 @@ from kvnode.server.cluster.rpc import MOVED_S, Inbox, Rpc, RpcTable, Steps, Wait
 from kvnode.server.cluster.timings import undecided_wait_s
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.eventual.replication import PendingWrite, Replication
+from kvnode.server.coordinator.eventual.turns import Turns
 from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.server.coordinator.eventual.version_queries import VersionQuery
 from kvnode.server.coordinator.hints.handoff import Hints
@@ -114,6 +116,7 @@ class Eventual:
         self.unsynced = unsynced
         self._hlc = hlc
         self._strong = strong
+        self._turns = Turns(rpcs, registers, strong)
         self._recovery = recovery
         self._hints = hints
         self._clock = runtime.clock
@@ -133,12 +136,13 @@ class Eventual:
             if not self._is_in_range(write, version):
                 return
             write.assign(version, is_absent)
-            if is_unconfirmed(version, self._registers.get(write.key).latest):
+            key_state = self._registers.get(write.key).latest
+            if is_unconfirmed(version, key_state):
                 # mark: timestamp-unconfirmed
                 rpc = self._rpcs.begin(write.request)
-                rpc.run(self._write_when_confirmed(rpc, write, version))
+                rpc.run(self._write_when_confirmed(rpc, write, version, timestamp))
             else:
-                self._replication.submit(write)
+                self._submit_stamped(write, key_state, version, timestamp)
         elif write.w > 1 or write.consults:
             self._consult(write, self._stamp_and_submit)
         elif self._is_clear(write.key, write.token):
@@ -174,11 +178,54 @@ class Eventual:
         key_state = self._registers.get(write.key).latest
         version, is_absent = new_version(key_state, write.token, self._hlc, self._batcher.now_ms())
         write.assign(version, is_absent)
-        self._replication.submit(write)
+        if self._turns.is_needed(write.key, key_state, version):
+            rpc = self._rpcs.begin(write.request)
+            rpc.run(self._in_turn(rpc, write, version, self._replace_version))
+        else:
+            self._replication.submit(write)
+
+    def _submit_stamped(self, write: EventualWrite, key_state: KeyState, version: Version, stamp: bytes) -> None:
+        # A turn is of no use to a client that must keep its version.
+        if self._turns.is_needed(write.key, key_state, version) and stamp_is_replaceable(stamp):
+            rpc = self._rpcs.begin(write.request)
+            rpc.run(self._in_turn(rpc, write, version, self._offer_version))
+        else:
+            self._replication.submit(write)
+        self._turns.on_arrived(write.key, version)
 
     def _reply_timestamp(self, write: EventualWrite) -> None:
         key_state = self._registers.get(write.key).latest
         version, is_absent = new_version(key_state, write.token, self._hlc, self._batcher.now_ms())
+        write.request.reply(_TIMESTAMP_REPLY(write.request.number, stamp_pack(version, is_absent)))
+
+    # -- writes that overlap a strong write (R224)
+
+    def _in_turn(self, rpc: Rpc, write: EventualWrite, version: Version, if_overtaken: Proceed) -> Steps:
+        """Wait for the key's running strong write. Then submit the write, unless its `version` has been overtaken."""
+        yield from self._turns.take(rpc, write)
+        if write.request.is_open and self._can_reach(write):
+            if is_overtaken(version, self._registers.get(write.key).latest):
+                write.token = version  # it already exceeds the client's token and the quorum's versions (R50, R178)
+                if_overtaken(write)
+            else:
+                self._replication.submit(write)
+        self._turns.end(write)
+
+    def _replace_version(self, write: EventualWrite) -> None:
+        """Submit the write with a new version, which is safe because its first one has never left this node."""
+        # mark: overtaken-write-gets-new-version
+        key_state = self._registers.get(write.key).latest
+        version, is_absent = new_version(key_state, write.token, self._hlc, self._batcher.now_ms())
+        write.assign(version, is_absent)
+        self._replication.submit(write)
+
+    def _offer_version(self, write: EventualWrite) -> None:
+        """Store nothing, and offer a new version. Only the client knows whether another attempt has the old one."""
+        # mark: overtaken-write-refused
+        key_state = self._registers.get(write.key).latest
+        version, is_absent = new_version(key_state, write.token, self._hlc, self._batcher.now_ms())
+        self._turns.reserve(write, refused=write.token, offered=version)
+        write.request.kind = STATUS  # the `Write` that follows is counted instead
         write.request.reply(_TIMESTAMP_REPLY(write.request.number, stamp_pack(version, is_absent)))
 
     # -- versions from a quorum
@@ -356,7 +403,7 @@ class Eventual:
             )
         return request.is_open
 
-    def _write_when_confirmed(self, rpc: Rpc, write: EventualWrite, version: Version) -> Steps:
+    def _write_when_confirmed(self, rpc: Rpc, write: EventualWrite, version: Version, stamp: bytes) -> Steps:
         """Check the client-supplied `version` with a strong read of the key, and submit the write if it is valid.
 
         Clients supply a version so that they can resend a write any number of times (R25). The version contains the
@@ -368,7 +415,7 @@ class Eventual:
             return
         if self._may_be_base(write.key, version, chosen):
             # mark: timestamp-confirmed
-            self._replication.submit(write)
+            self._submit_stamped(write, self._registers.get(write.key).latest, version, stamp)
         else:
             # mark: timestamp-rejected
             write.request.fail(

@@ -42,16 +42,16 @@ from kvnode.core.model.operation import (
     identity_read,
     read_operation,
 )
-from kvnode.core.model.record import NO_ENTRY, Entry
+from kvnode.core.model.record import NO_ENTRY, Entry, entry_is_crdt
 from kvnode.core.model.version import ballot_ms
 from kvnode.core.paxos.proposer import Next, Round
-from kvnode.core.paxos.register import Verdict
+from kvnode.core.paxos.register import Register, Verdict
 from kvnode.server import messages as m
 from kvnode.server.cluster.batching import RequestKind
 from kvnode.server.cluster.no_reply import EXPIRED, NoReply
 from kvnode.server.cluster.promise_ceiling import Ceiling
 from kvnode.server.cluster.rpc import MOVED_S, Inbox, Rpc, RpcTable, Steps, Waiting
-from kvnode.server.cluster.timings import INTENT_WAIT_S
+from kvnode.server.cluster.timings import HOLD_S_MAX, INTENT_WAIT_S
 from kvnode.server.cluster.validation import committed_only, parse_promise
 from kvnode.server.cluster.view import RING_PREFIX, Placement
 from kvnode.server.coordinator.contention import Contention
@@ -132,11 +132,13 @@ class Strong(QueueOwner):
         limits: Limits,
         on_blocked: Callable[[bytes, Intent, bool], None],
         contention: Contention,
+        flush_eventual: Callable[[], None],
     ) -> None:
         """Create the coordinator of strong operations.
 
         `on_blocked` is a callback for a key that a transaction has locked. It receives the key, the transaction's
-        intent, and whether an older transaction is waiting.
+        intent, and whether an older transaction is waiting. `flush_eventual` passes the eventual writes that this node
+        has submitted to their replicas.
         """
         self._rpcs = rpcs
         self._peers = rpcs.peers
@@ -156,6 +158,8 @@ class Strong(QueueOwner):
         self._promises = PromiseCache(limits.cached_promises_max, limits.register_bytes_max // 2)
         self._window = RowWindow(rpcs, load_bytes_max(limits))
         self._on_blocked = on_blocked
+        self._flush_eventual = flush_eventual
+        self._holds: dict[bytes, set[object]] = {}
         self.contention = contention
         self.piggybacked: dict[bytes, Operation] = {}
         """For each key, a cleanup operation that joins the key's next Paxos round instead of starting its own."""
@@ -248,6 +252,29 @@ class Strong(QueueOwner):
         rpc.renew(inf)
         left_s = min(INTENT_WAIT_S, deadline_s - self._clock.monotonic_s())
         yield from self.read(rpc, key, rpc.place(key), max(1, int(left_s * 1000)))
+
+    def is_writing(self, key: bytes) -> bool:
+        """Return whether a round that may change `key` is running, or has failed and awaits its retry."""
+        queue = self._queues.get(key)
+        if queue is None:
+            return False
+        return queue.attempts > 0 or (queue.round is not None and not all(each.is_read for each in queue.batch))
+
+    def hold(self, key: bytes, holder: object) -> None:
+        """Start no further write of `key` until `release`, but delay each batch by at most `HOLD_S_MAX` (R224)."""
+        self._holds.setdefault(key, set()).add(holder)
+
+    def release(self, key: bytes, holder: object) -> None:
+        """End the hold of `holder` on `key`, if it has one."""
+        holders = self._holds.get(key) if self._holds else None
+        if holders is None:
+            return
+        holders.discard(holder)
+        if not holders:
+            del self._holds[key]
+            if (queue := self._queues.get(key)) is not None:
+                self._unblock(queue)
+                self.start_ready()
 
     def _unblock(self, queue: KeyQueue) -> None:
         if queue.state is State.BLOCKED:
@@ -496,9 +523,25 @@ class Strong(QueueOwner):
             return False
         if _has_ended(queue.waiting, self._batcher.now_ms()):
             queue.waiting = [op for op in queue.waiting if not self._end_if_late(queue, op)]
+        if self._holds and self._is_held(queue):
+            # mark: queue-held-for-eventual-write
+            queue.take_reads()  # the eventual write may be waiting for one of them
+            if not queue.batch:
+                queue.block()
+            return bool(queue.batch)
+        queue.held_until_s = inf
         queue.take_all()
         # the callback of an expired operation may have submitted more
         return bool(queue.batch) or self._take_batch(queue)
+
+    def _is_held(self, queue: KeyQueue) -> bool:
+        """Return whether the queue's writes must wait for an eventual write's turn (R224)."""
+        # A failed round may still be chosen, so the eventual write waits for its retry instead.
+        if queue.key not in self._holds or queue.attempts or queue.is_idle:
+            return False
+        now_s = self._batcher.now_s()
+        queue.held_until_s = min(queue.held_until_s, now_s + HOLD_S_MAX)
+        return now_s < queue.held_until_s
 
     def current_intent(self, queue: KeyQueue) -> Intent | None:
         """Return the transaction intent that locks the queue's key, as far as this node knows, or None."""
@@ -508,7 +551,7 @@ class Strong(QueueOwner):
 
     def _take_more(self, queue: KeyQueue) -> None:
         """Add newly queued operations to a batch of reads that is falling back to a Paxos round (R20)."""
-        if queue.waiting and may_share_round(queue.batch[0], queue.waiting[0]):
+        if queue.waiting and queue.key not in self._holds and may_share_round(queue.batch[0], queue.waiting[0]):
             count = min(BATCH_MAX - len(queue.batch), batch_size(queue.waiting))
             queue.batch, queue.waiting = queue.batch + queue.waiting[:count], queue.waiting[count:]
 
@@ -547,6 +590,7 @@ class Strong(QueueOwner):
             queue.batch = []
             return self._pause(queue, MOVED_S)
         queue.since_s = self._batcher.now_s()
+        self._flush_eventual()  # the round would hide a submitted write that it did not see (R225)
         round_ = self._make_round(queue)
         queue.begin_round(round_)
         self._begun += 1
@@ -555,7 +599,7 @@ class Strong(QueueOwner):
             self._propose(queue, round_)
         else:
             register = self._registers.get(queue.key)
-            round_.local = register.durable.overlay
+            round_.local = _local_entry(register)
             if register.durable.anchored_ms:
                 round_.anchored = register.durable.committed_ballot
             known = queue.known = committed_only(register.latest)
@@ -604,7 +648,7 @@ class Strong(QueueOwner):
         ballot, next_ballot = self._ceiling.ballot(cached.ballot if cached else queue.seen, now_ms)
         if cached is not None:
             round_ = Round(cached.ballot, next_ballot, queue.batch, placement.voters)
-            local = self._registers.get(queue.key).durable.overlay
+            local = _local_entry(self._registers.get(queue.key))
             if round_.begin_cached(cached, local, now_ms) is _PROPOSE:
                 return round_
         return Round(ballot, next_ballot, queue.batch, placement.voters)
@@ -873,6 +917,11 @@ class Strong(QueueOwner):
                     if queue.state is State.BLOCKED and queue.is_idle:
                         self._close(queue)
                         continue
+                if queue.state is State.BLOCKED and now_s >= queue.held_until_s:
+                    # mark: hold-expires
+                    queue.unblock()
+                    self._start(queue)
+                    continue
                 for operation in queue.batch:
                     # A retry may arrive long after its deadline, to learn the operation's outcome.
                     needs_outcome = operation.attempt > 1 and queue.attempts < _LATE_ROUNDS
@@ -931,6 +980,15 @@ class Strong(QueueOwner):
         for queue in list(self._queues.values()):
             for operation in (*queue.waiting, *queue.prewrites.values(), *queue.endings, *queue.batch):
                 _expire(operation)
+
+
+def _local_entry(register: Register) -> Entry:
+    """Return the entry of the coordinator's own replica that a round folds, even if its sync is still running (R225).
+
+    The round exposes it only once a quorum has accepted it. A CRDT's entry can wait, because no record hides it (R87).
+    """
+    entry = register.latest.overlay
+    return register.durable.overlay if entry and entry_is_crdt(entry) else entry
 
 
 def _are_reads(operations: list[Operation]) -> bool:

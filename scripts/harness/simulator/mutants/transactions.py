@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.wire.values import TOMBSTONE, body_expires_ms
-from kvnode.core import read_quorum
+from kvnode.core import eventual_write, read_quorum
 from kvnode.core.model.dedup import DedupTable
 from kvnode.core.model.operation import APPLIED, FENCED, Result
 from kvnode.core.model.record import NO_ENTRY, Record
@@ -279,5 +279,5 @@ def strong_reads_ignore_intents(patch: Patcher) -> None:
 
 
 def eventual_operations_ignore_intents(patch: Patcher) -> None:
-    for module in (lww, quorum_reads, read_fanout, read_quorum):
+    for module in (eventual_write, lww, quorum_reads, read_fanout, read_quorum):
         patch.setattr(module, "has_write_intent", lambda key_state: False)

@@ -9,6 +9,9 @@ import pytest
 
 import kvclient
 from kvclient.net import connection, hedging
+from kvclient.ops import retry
+from kvclient.wire.values import stamp_is_replaceable
+from kvnode.core.model.version import version_successor
 from kvnode.server import messages as m
 
 
@@ -258,3 +261,32 @@ async def test_small_requests_do_not_wait_behind_a_large_value_which_is_sent_onc
         link.lane.tick()
     assert not link.lane.is_open
     assert link.is_open
+
+
+def overtake(node: Any) -> None:
+    """Make `node` refuse every write that allows it."""
+
+    def rule(message: m.Message) -> m.Message | None:
+        if isinstance(message, m.Write) and stamp_is_replaceable(message.stamp):
+            return m.TimestampReply(message.number, b"\0" + version_successor(message.stamp[1:]))
+        return None
+
+    node.rule = rule
+
+
+async def test_a_write_takes_a_limited_number_of_offered_versions(cluster: Any, kv: kvclient.Kv) -> None:
+    overtake(cluster.primary("k"))
+    await kv.put("k", 1)
+    assert len({write.stamp[1:] for write in cluster.primary("k").kinds(m.Write)}) == 1 + retry.OFFERS_MAX
+
+
+@pytest.mark.parametrize("fate", ["HOLD", "DROP"])
+async def test_a_write_keeps_its_version_if_another_attempt_may_be_stored(
+    cluster: Any, hedger: kvclient.Kv, fate: str
+) -> None:
+    primary = cluster.primary("k")
+    primary.rule = lambda message: getattr(primary, fate) if type(message) is m.Write else None
+    for node in others(cluster):
+        overtake(node)
+    await hedger.put("k", 1)
+    assert len({write.stamp[1:] for write in cluster.requests(m.Write)}) == 1

@@ -1,0 +1,78 @@
+"""Give an eventual write a turn between the strong writes of its key, so that both calls take one order (R224).
+
+A strong write hides every eventual write with an older base, including one that its round did not see. A delete that
+got its version just before an `update` would thus be acknowledged and lost, although the `update` saw the old value.
+
+    Write(V) arrives, and a strong write is running or has *overtaken* V
+      1. Hold back the key's queued strong writes.
+      2. Wait for the running one.
+      3. Store the write if V is still good. Otherwise offer the client a new version, and keep the hold for its return.
+
+Without the hold, a key whose strong writes never pause would overtake each new version too. The wait and the hold both
+have limits, because a default write needs no majority, and a client may never return. `lww` assigns the versions.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from kvclient.wire.values import Version, version_stamp_ms
+from kvnode.core.eventual_write import is_overtaken, may_be_overtaken
+from kvnode.core.model.record import KeyState
+from kvnode.server.cluster.rpc import Rpc, RpcTable, Steps
+from kvnode.server.cluster.timings import HOLD_S_MAX, INTENT_WAIT_S, TICK_S
+from kvnode.server.coordinator.eventual.replication import PendingWrite
+from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.replica.register_cache import Registers
+
+_RETURN_S_MIN: Final = 0.01
+_RETURN_TRIPS: Final = 2
+"""A client has `_RETURN_S_MIN` and this many of its round trips to return with a new version."""
+
+
+class Turns:
+    """Decides which eventual writes must wait for strong ones, and holds back further strong writes for them."""
+
+    def __init__(self, rpcs: RpcTable, registers: Registers, strong: Strong) -> None:
+        self._rpcs = rpcs
+        self._registers = registers
+        self._strong = strong
+
+    def is_needed(self, key: bytes, key_state: KeyState, version: Version) -> bool:
+        """Return whether a strong write could hide a write with `version` that is stored now, without seeing it."""
+        return is_overtaken(version, key_state) or self._is_changing(key, key_state)
+
+    def _is_changing(self, key: bytes, key_state: KeyState) -> bool:
+        return self._strong.is_writing(key) or may_be_overtaken(key_state)
+
+    def take(self, rpc: Rpc, write: PendingWrite) -> Steps:
+        """Hold back the key's strong writes until `end`, and wait a limited time for the one that has begun."""
+        key, started_s = write.key, write.request.started_s
+        self._hold(key, write.request, INTENT_WAIT_S + TICK_S)
+        # The wait may end a tick late, and the write needs the rest of its timeout to be stored.
+        until_s = started_s + min(INTENT_WAIT_S, (write.deadline_s - started_s - TICK_S) / 2)
+        has_time = self._rpcs.batcher.now_s() < until_s
+        has_quorum = write.placement.voters.can_complete_round(self._rpcs.peers.responsive)
+        if has_time and has_quorum and self._is_changing(key, self._registers.get(key).latest):
+            # mark: write-waits-for-strong-write
+            yield from self._strong.until_free(rpc, key, until_s)
+
+    def end(self, write: PendingWrite) -> None:
+        """End the turn of a write that has been submitted or answered."""
+        self._strong.release(write.key, write.request)
+
+    def reserve(self, write: PendingWrite, refused: Version, offered: Version) -> None:
+        """Keep the key's strong writes back until the client has had time to resend the write as `offered`."""
+        batcher = self._rpcs.batcher
+        age_s = (batcher.now_ms() - version_stamp_ms(refused)) / 1000
+        round_trip_s = max(0.0, age_s - (batcher.now_s() - write.request.started_s))
+        self._hold(write.key, offered, min(HOLD_S_MAX, _RETURN_S_MIN + _RETURN_TRIPS * round_trip_s))
+
+    def on_arrived(self, key: bytes, version: Version) -> None:
+        """End the reservation for `version`, if there is one."""
+        self._strong.release(key, version)
+
+    def _hold(self, key: bytes, holder: object, limit_s: float) -> None:
+        self._strong.hold(key, holder)
+        self._rpcs.pause(partial(self._strong.release, key, holder), limit_s)

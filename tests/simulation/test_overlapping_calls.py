@@ -1,0 +1,82 @@
+"""On a healthy cluster, a put or delete takes one order with each kind of strong call (R224)."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from simulation.small import inside, serving
+
+import kvclient
+from kvnode.testing.simulation.world import SimWorld
+
+pytestmark = pytest.mark.slow
+
+
+async def increment(kv: kvclient.Kv, *keys: str) -> None:
+    async def change(tx: Any) -> None:
+        for key in keys:
+            item = await tx.get(key)
+            tx.put(key, item.value + 1 if item else 1)
+
+    await kv.atomically(change)
+
+
+INCREMENTS = {
+    "update": lambda kv, key: kv.update(key, lambda value: value + 1, default=0),
+    "incr": lambda kv, key: kv.incr(key),
+    "primary": lambda kv, key: increment(kv, key, "z"),
+    "secondary": lambda kv, key: increment(kv, "a", key),
+}
+WRITES = {
+    "put": lambda kv, key: kv.put(key, 0),
+    "quorum delete": lambda kv, key: kv.delete(key, consistency="quorum"),
+    "sent once": lambda kv, key: kv.put(key, 0, exactly_once=False),
+    "batch": lambda kv, key: kv.put_many({key: 0, "other": 0}, raise_errors=True),
+    "prefix": lambda kv, key: kv.delete_prefix(key),
+}
+LARGE = 1_000_000
+
+
+async def after(delay_s: float, call: Any) -> None:
+    await asyncio.sleep(delay_s)
+    await call
+
+
+async def is_reset(kv: kvclient.Kv, key: str) -> bool:
+    item = await kv.get(key, consistency="strong", r=3)
+    return item is None or item.value < LARGE
+
+
+@pytest.mark.parametrize("strong", INCREMENTS)
+@inside(serving)
+async def test_a_reset_survives_an_increment_at_any_offset(world: SimWorld, strong: str) -> None:
+    async with kvclient.connect(world.addresses) as one, kvclient.connect(world.addresses) as other:
+        for name, write in WRITES.items():
+            for step in range(-6, 10):
+                key, offset_s = f"k/{name}/{step}/", step * 0.0007
+                await one.put(key, LARGE, consistency="strong" if step % 2 else "quorum")
+                await asyncio.gather(after(offset_s, write(one, key)), after(-offset_s, INCREMENTS[strong](other, key)))
+                assert await is_reset(one, key), key
+
+
+@pytest.mark.parametrize("strong", ["incr", "secondary"])
+@inside(serving)
+async def test_a_reset_survives_increments_that_never_pause(world: SimWorld, strong: str) -> None:
+    async def hammer() -> None:
+        async with kvclient.connect(world.addresses) as kv:
+            while True:
+                await INCREMENTS[strong](kv, "k")
+
+    hammers = [asyncio.ensure_future(hammer()) for _ in range(3)]
+    async with kvclient.connect(world.addresses) as kv:
+        for name, write in WRITES.items():
+            await kv.put("k", LARGE, consistency="strong")
+            await write(kv, "k")
+            assert await is_reset(kv, "k"), name
+    for task in hammers:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
