@@ -28,6 +28,7 @@ from kvclient.net.replies import EXPIRED, UNSENT, ClientRequest, Reply
 from kvclient.net.routing import Table
 from kvclient.net.store_names import closest
 from kvclient.net.url import Url, from_environment, is_url, parse_url
+from kvclient.operation_ids import BackdatedId
 from kvclient.ops.all_replicas import AllReplicas
 from kvclient.ops.batch import BYTES_IN_FLIGHT_MAX, IN_FLIGHT_MAX, each
 from kvclient.options import MAX_AGE_S_MAX, Options, key_bytes, parse_settings, seconds, store_prefix
@@ -47,6 +48,8 @@ __all__ = [  # noqa: RUF022
     "AllReplicas", "BYTES_IN_FLIGHT_MAX", "IN_FLIGHT_MAX", "Partitions", "each",
     # Convert between items and their stored form.
     "item_content", "item_expires_ms", "item_from_body",
+    # Write a key with an exact expiry time.
+    "BackdatedId",
     # Bound a sum from above in a transaction.
     "BoundedAdd",
     # Send a request to one chosen node.

@@ -59,7 +59,8 @@ class OperationId(_Fields):
 
     `str(id)` is `"<series hex>/<sequence>/<issued>/<deadline>[/<part>]"`, and every `operation_id=` argument accepts
     either form. An id must always be used with the same arguments. For resumable work with deterministic ids, save
-    `kv.new_operation_id(timeout=3600)` with the work, and use `id.with_sequence(n)` for its n-th write.
+    `kv.new_operation_id(timeout=3600)` with the work, and use `id.with_sequence(n)` for its n-th write. A `ttl`
+    counts from the call that applies the write, however old the id is.
 
     Attributes:
         series: Eight random bytes, shared by related operations. `session` is an alias, also as a keyword.
@@ -119,6 +120,12 @@ class OperationId(_Fields):
             InvalidRequest: `sequence` is out of range.
         """
         return check_operation_id(self._replace(sequence=sequence))
+
+
+class BackdatedId(OperationId):
+    """An id whose write counts its TTL from `issued_at_ms`, so that an import can set an exact expiry time (R217)."""
+
+    __slots__ = ()
 
 
 def parse_operation_id(given: str | OperationId) -> OperationId:

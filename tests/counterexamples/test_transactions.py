@@ -466,7 +466,58 @@ def an_eventual_read_sees_an_acknowledged_commit() -> None:
     claim(finished(world, world.get(secondary, strong=False)).value == b"new", "a client does not see its own write")
 
 
+# -- R216: a retry may have another primary
+
+
+def a_refusal_binds_a_reordered_retry() -> None:
+    """K15: the primary records a conflict, and the retry makes that key a secondary."""
+    world, first, second = pair()
+    name, stale = shared_id(world), put_over("?", b"new")
+    assert finished(world, world.transact({first: stale, second: b"new"}, attempt=2, **name)).kind is m.ConflictAt
+    settle(world)
+    retry = finished(world, world.transact({second: b"new", first: stale}, attempt=2, **name))
+    claim(retry.kind is m.ConflictAt, f"a failed condition was skipped: {retry.reply}")
+    claim_atomic(world, first, second)
+
+
+def a_reordered_retry_commits_above_a_fence() -> None:
+    """K15: a waiting request fences the first attempt, and the retry makes the fenced key a secondary."""
+    world, first, second = pair()
+    name = shared_id(world)
+    paused(world, {first: b"new", second: b"new"}, attempt=2, **name)
+    assert finished(world, older(world, second), 0.1).kind is m.Committed
+    assert finished(world, world.transact({second: b"new", first: b"new"}, attempt=2, **name)).kind is m.Committed
+    claim_atomic(world, first, second)
+
+
+def a_reordered_retry_does_not_abort_a_commit() -> None:
+    """K16: the secondaries of a committed transaction are unresolved, and the retry makes one of them its primary."""
+    world, first, second = pair()
+    name, third = shared_id(world), key_at(world, 2)
+    resolves = catch(world, m.ResolveIntent, source=0)
+    assert finished(world, world.transact(dict.fromkeys((first, second, third), b"new"), **name)).kind is m.Committed
+    finished(world, world.transact(dict.fromkeys((second, first, third), b"new"), attempt=2, **name))
+    world.run()
+    resolves.release()
+    claim_atomic(world, first, second, third)
+
+
+def attempts_in_opposite_orders_do_not_deadlock() -> None:
+    """Each of two attempts locks the other's primary, and neither is older."""
+    world, first, second = pair()
+    name = shared_id(world)
+    orders = permutations((first, second))
+    calls = [world.transact(dict.fromkeys(keys, b"new"), attempt=2, **name) for keys in orders]
+    world.run(1.0)
+    claim(all(isinstance(call.reply, m.Committed) for call in calls), "the attempts wait for each other")
+    claim_atomic(world, first, second)
+
+
 CASES = [
+    Case("R216", a_refusal_binds_a_reordered_retry, transactions.prewrite_takes_any_outcome_for_a_commit),
+    Case("R216", a_reordered_retry_commits_above_a_fence, transactions.prewrite_takes_any_outcome_for_a_commit),
+    Case("R216", a_reordered_retry_does_not_abort_a_commit, transactions.secondary_decides_the_transaction),
+    Case("R216", attempts_in_opposite_orders_do_not_deadlock, transactions.older_transaction_has_no_priority),
     Case("R55", a_fenced_run_does_not_commit, transactions.status_check_leaves_no_fence),
     Case("R54", a_retry_takes_over_an_existing_intent, transactions.intent_keeps_old_run_number),
     Case("R55", a_late_abort_spares_a_later_run, transactions.abort_rolls_back_every_run),

@@ -13,9 +13,9 @@ from scripts.harness.simulator.mutants import transactions
 pytestmark = pytest.mark.slow
 
 
-def run(seeds: range) -> None:
+def run(seeds: range, *, reorders: bool = False) -> None:
     for seed in seeds:
-        Schedule(seed).run()
+        Schedule(seed, reorders=reorders).run()
 
 
 @pytest.mark.parametrize("first", range(0, 4000, 400))
@@ -53,3 +53,19 @@ def test_each_mutant_is_caught(mutant: Callable[[pytest.MonkeyPatch], None], mon
     mutant(monkeypatch)
     with pytest.raises(Violation):
         run(range(2000))
+
+
+def test_a_transaction_is_atomic_in_whatever_order_its_retries_list_the_keys() -> None:
+    run(range(500), reorders=True)
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize(
+    "mutant", [transactions.prewrite_takes_any_outcome_for_a_commit, transactions.secondary_decides_the_transaction]
+)
+def test_reordered_retries_catch_each_mutant(
+    mutant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mutant(monkeypatch)
+    with pytest.raises(Violation):
+        run(range(2000), reorders=True)

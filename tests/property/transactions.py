@@ -43,7 +43,14 @@ from kvnode.core.paxos import change
 from kvnode.core.paxos.change import Change
 from kvnode.core.txn import coordinator as txn_coordinator
 from kvnode.core.txn.coordinator import Next
-from kvnode.core.txn.participant import CheckTxnStatus, CommitPrimary, DropCommitRecords, Prewrite, ResolveIntent
+from kvnode.core.txn.participant import (
+    RUN_MAX,
+    CheckTxnStatus,
+    CommitPrimary,
+    DropCommitRecords,
+    Prewrite,
+    ResolveIntent,
+)
 
 SERIES: Final = b"session1"
 FOREVER_MS: Final = 1 << 62
@@ -121,9 +128,11 @@ class Coordinator:
 
     def __init__(self, schedule: Schedule, txn: Transaction) -> None:
         self.schedule, self.txn, self.attempt = schedule, txn, txn.attempt
-        self.core = txn_coordinator.TxnStateMachine(txn.attempt, len(txn.keys))
+        is_reordered = schedule.reorders and txn.attempt > 1
+        self.keys = schedule.rng.sample(txn.keys, len(txn.keys)) if is_reordered else txn.keys
+        self.core = txn_coordinator.TxnStateMachine(txn.attempt, len(self.keys))
         self.is_over = False
-        self.unfinished = set(txn.keys[1:])
+        self.unfinished = set(self.keys[1:])
         self.perform(Next.PREWRITE)
 
     def on_reply(self, handle: Callable[[], Next]) -> None:
@@ -135,14 +144,14 @@ class Coordinator:
         """Perform the action that the state machine requests."""
         schedule, txn, core = self.schedule, self.txn, self.core
         if step is Next.PREWRITE:
-            for at in range(1, len(txn.keys)):
+            for at in range(1, len(self.keys)):
                 schedule.send(partial(self.prewrite, at, core.run))
         elif step is Next.COMMIT_PRIMARY:
-            secondaries = [key.name for key in txn.keys[1:]]
+            secondaries = [key.name for key in self.keys[1:]]
             self.submit(
                 CommitPrimary(core.run, txn.issued_ms, secondaries),
                 core.on_commit_result,
-                (txn.steps[txn.keys[0]],),
+                (txn.steps[self.keys[0]],),
             )
         elif step is Next.CHECK_STATUS:
             self.submit(CheckTxnStatus(core.run_to_fence, txn.deadline_ms), core.on_status_result)
@@ -152,16 +161,19 @@ class Coordinator:
                 raise Violation(
                     "a definite outcome was reported although the outcome is unknown"
                 )  # Here NOT_APPLIED covers only one attempt.
-            schedule.report(txn, self.attempt, step)
+            # A twin of this attempt can restart above any lower fence.
+            if step is Next.APPLIED or not schedule.reorders or core.refused_up_to == RUN_MAX:
+                schedule.report(txn, self.attempt, step)
             if step is not Next.UNKNOWN:
                 self.finish(step)
 
     def prewrite(self, at: int, run: int) -> None:
         """Deliver a Prewrite to the secondary at position `at`."""
         txn = self.txn
-        part = Prewrite(run, txn.issued_ms, b"digested", txn.keys[0].name)
+        digest = b"".join(key.name for key in self.keys).ljust(8)
+        part = Prewrite(run, txn.issued_ms, digest, self.keys[0].name)
         callback = self.reply_callback(lambda result: self.core.on_prewrite_result(at, run, result))
-        self.schedule.round(txn.keys[at], self.operation(part, (txn.steps[txn.keys[at]],), 1), callback)
+        self.schedule.round(self.keys[at], self.operation(part, (txn.steps[self.keys[at]],), 1), callback)
 
     def reply_callback(self, on_result: Callable[[Result], Next]) -> Callback:
         """Return a callback that sends a result back to this coordinator over the unreliable network."""
@@ -171,7 +183,7 @@ class Coordinator:
         """Run a step at the primary. The primary is local, so the step runs once, though its result may be in doubt."""
         operation = self.operation(part, steps, self.attempt)
         callback = lambda result: self.on_reply(partial(on_result, result))  # noqa: E731
-        self.schedule.send(partial(self.schedule.round, self.txn.keys[0], operation, callback), is_message=False)
+        self.schedule.send(partial(self.schedule.round, self.keys[0], operation, callback), is_message=False)
 
     def operation(self, part: TxnStep, steps: tuple[Edit, ...], attempt: int) -> Operation:
         """Wrap a transaction step in an operation."""
@@ -182,7 +194,7 @@ class Coordinator:
     def finish(self, step: Next) -> None:
         """Resolve the secondaries' intents. After a commit, drop the commit record once all have acknowledged."""
         status = Result(APPLIED) if step is Next.APPLIED else Result(FENCED, run=self.core.refused_up_to)
-        for key in self.txn.keys[1:]:
+        for key in self.keys[1:]:
             callback = partial(self.on_finished, key) if step is Next.APPLIED else None
             self.schedule.finish(key, self.txn.name, status, callback)
 
@@ -191,13 +203,15 @@ class Coordinator:
         if result.kind is APPLIED:
             self.unfinished.discard(key)
         if not self.unfinished:
-            self.schedule.forget(self.txn)
+            self.schedule.forget(self.txn, self.keys[0])
 
 
 class Schedule:
     """One random execution, determined by its seed."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, reorders: bool = False) -> None:
+        self.reorders = reorders
+        """Whether other processes retry the transaction, with its keys in any order (R216)."""
         self.rng = random.Random(seed)
         self.now_ms = MS
         self.rounds = self.writers = 0
@@ -294,21 +308,23 @@ class Schedule:
 
         def on_status(status: Result) -> None:
             if status.kind in (APPLIED, FENCED):
-                self.finish(key, intent.name, status)
+                self.finish(key, intent.name, status, primary=intent.txn_primary)
 
         part = CheckTxnStatus(intent.run, intent.deadline_ms)
         operation = Operation((), *intent.name, 1, 0, intent.issued_ms, FOREVER_MS, None, part)
         self.send(partial(self.round, self.keys[intent.txn_primary], operation, on_status))
 
-    def finish(self, key: Key, name: TxnId, status: Result, callback: Callback | None = None) -> None:
+    def finish(
+        self, key: Key, name: TxnId, status: Result, callback: Callback | None = None, primary: bytes = b""
+    ) -> None:
         """Send a transaction's outcome to a secondary."""
-        part = ResolveIntent(status.kind is APPLIED, status.run)
+        part = ResolveIntent(status.kind is APPLIED, status.run, primary)
         self.send(lambda: self.round(key, Operation((), *name, 1, 0, 0, FOREVER_MS, None, part), callback))
 
-    def forget(self, txn: Transaction) -> None:
+    def forget(self, txn: Transaction, primary: Key) -> None:
         """Drop a transaction's commit record after all secondaries have resolved their intents."""
         operation = Operation((), *txn.name, 1, 0, 0, FOREVER_MS, None, DropCommitRecords([txn.name]))
-        self.send(partial(self.round, txn.keys[0], operation), is_message=False)
+        self.send(partial(self.round, primary, operation), is_message=False)
 
     # -- Clients
 
@@ -331,6 +347,8 @@ class Schedule:
         """Start the next attempt of a transaction at a new coordinator."""
         txn.attempt += 1
         self.coordinators.append(Coordinator(self, txn))
+        if self.reorders and txn.attempt > 1:  # two processes use the same attempt numbers
+            self.coordinators.append(Coordinator(self, txn))
 
     def report(self, txn: Transaction, attempt: int, step: Next) -> None:
         """Report an outcome to the client, which ignores earlier attempts and retries unknown outcomes."""
@@ -379,7 +397,7 @@ class Schedule:
         """Start a random transaction, strong write or eventual write."""
         dice = self.rng.random() if self.writers < _WRITERS_MAX else 1.0
         key = self.rng.choice(list(self.keys.values()))
-        if dice < 0.6:
+        if dice < 0.6 and not (self.reorders and self.txn):  # the attempts of one transaction then meet more often
             self.transact()
         elif dice < 0.8:
             self.put(key)

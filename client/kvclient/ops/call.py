@@ -241,7 +241,7 @@ class StrongWrite(Call[T]):
         self.series = series
         if is_atomic:
             since_ms = link.clock.time_ms(change.since_s) if change.since_s else 0
-            content = parts_packed(change, series.first_incomplete, since_ms)
+            content = parts_packed(change.parts, series.first_incomplete, since_ms)
         self.issued_at_ms = issued_at_ms = link.clock.time_ms(now_s)
         left_ms = int((self.deadline_s - now_s) * 1000 + 0.5)
         deadline_ms = issued_at_ms + (left_ms if left_ms > 0 else 1)

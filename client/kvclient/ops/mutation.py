@@ -54,12 +54,14 @@ def reads_value(action: int, check: int) -> bool:
     return check != CHECK_NONE or action not in (PUT, DELETE, ATOMIC)
 
 
-def parts_packed(change: Mutation, first_incomplete: Callable[[bytes], int], since_ms: int) -> bytes:
+def parts_packed(
+    parts: Sequence[tuple[bytes, bytes]], first_incomplete: Callable[[bytes], int], since_ms: int
+) -> bytes:
     """Encode the keys of a multi-key (ATOMIC) write, each with its operations.
 
     The callback `first_incomplete` takes a key, and returns the lowest sequence number whose outcome the client still
     needs. The number is encoded with the key, so it may be outdated when a retry resends these bytes. An outdated
     number is harmless, because it only makes the node keep old outcomes for longer.
     """
-    packed: bytes = msgpack.encode([since_ms, [(name, first_incomplete(name), steps) for name, steps in change.parts]])
+    packed: bytes = msgpack.encode([since_ms, [(name, first_incomplete(name), steps) for name, steps in parts]])
     return packed

@@ -28,6 +28,12 @@ async def read_body(
     return body
 
 
+async def strong_body(context: ClientContext, name: bytes, deadline_s: float, *, value: bool) -> bytes:
+    """Read a key strongly, as `read_body` does, in the time that is left of another call."""
+    left_s = max(0.001, deadline_s - context.loop.time())
+    return await read_body(context, context.seen, name, ReadPlan(1, 0), left_s, value=value)
+
+
 async def cached_or_session(
     context: ClientContext, own: SessionVersions, message: Get, plan: ReadPlan, max_age_s: float, deadline_s: float
 ) -> ItemReply:

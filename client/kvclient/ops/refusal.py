@@ -45,12 +45,13 @@ def is_outdated(table: Table, change: Mutation, refusal: Conflict | ConflictAt) 
     elif change.action == TRANSACT:
         name, packed = change.name, change.content
     else:
-        return _allows(table, change, refusal.body)
+        return allows(table, change, refusal.body)
     steps = msgpack.decode(packed)
-    return len(steps) == 1 and _allows(table, Mutation(name, *steps[0]), refusal.body)
+    return len(steps) == 1 and allows(table, Mutation(name, *steps[0]), refusal.body)
 
 
-def _allows(table: Table, step: Mutation, body: bytes) -> bool:
+def allows(table: Table, step: Mutation, body: bytes) -> bool:
+    """Return whether the encoded value `body` satisfies the condition of `step`."""
     exists = not body_is_absent(body)
     if step.check == CHECK_ABSENT:
         return not exists

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from msgspec import msgpack
 
-from kvclient.errors import InvalidRequest, KvError
+from kvclient.errors import EtagMismatch, InvalidRequest, KvError
 from kvclient.item import Item
-from kvclient.ops import add, results, retry, write
+from kvclient.ops import add, results, retry, ttls, write
 from kvclient.ops.batch import each
 from kvclient.ops.context import ClientContext
 from kvclient.ops.first_error import raise_first_error
@@ -96,6 +96,7 @@ async def run(
     `since_s` is the loop time of the caller's first try, if this call is a retry. `operation_id` is the caller's
     argument, which `write` validates.
     """
+    deadline_s = context.loop.time() + timeout_s
     sent = [part for rank in range(3) for part in parts if part.rank == rank]
     packed = [(part.name, _pack(part.steps)) for part in sent]
     _check(parts, sum(len(name) + len(steps) for name, steps in packed), context.router.table.value_bytes_max)
@@ -117,23 +118,29 @@ async def run(
         outcome = ConflictAt(0, 0, reply.body) if isinstance(reply, Conflict) else Committed(0, [reply.version])
         kept_expiry_ms = 0 if isinstance(reply, Conflict) else reply.kept_expiry_ms()
     if isinstance(outcome, ConflictAt):
-        lost = sent[outcome.position]
-        # With several steps, the reply does not identify the one that failed.
-        check, etag = lost.steps[0][1:3] if len(lost.steps) == 1 else (CHECK_NONE, "")
-        pending = Mutation(lost.name, change.action, check, etag, b"", 0)
-        mismatch = results.mismatch(seen, lost.key, pending, Conflict(0, outcome.body))
-        mismatch.key, mismatch.current = lost.label, mismatch.current and lost.present(mismatch.current)
-        raise mismatch
+        raise mismatch(seen, sent[outcome.position], outcome.body)
     versions = {part.name: version for part, version in zip(sent, outcome.versions, strict=True)}
+    writes = {part.name: part.last_write for part in parts}
+    if operation_id is not None:
+        writes.update(await ttls.as_stored(context, writes.values(), versions, issued_at_ms, deadline_s))
     made: dict[Any, Item | None] = {}
     for part in parts:
-        if (last_write := part.last_write) is not None:
+        if (last_write := writes[part.name]) is not None:
             applied = Applied(0, versions[part.name], kept_expiry_ms)
             item = results.item_applied(seen, part.key, last_write, applied, issued_at_ms)
             made[part.label] = part.present(item) if last_write.content else None
         elif checked := versions[part.name]:  # R50
             seen.record(name_hash(part.name), checked, True, "")
     return made
+
+
+def mismatch(seen: SessionVersions, part: KeySteps, body: bytes) -> EtagMismatch:
+    """Build the error for a key whose encoded value `body` fails a condition of `part`."""
+    # With several steps, the reply does not identify the one that failed.
+    check, etag = part.steps[0][1:3] if len(part.steps) == 1 else (CHECK_NONE, "")
+    error = results.mismatch(seen, part.key, Mutation(part.name, TRANSACT, check, etag, b"", 0), Conflict(0, body))
+    error.key, error.current = part.label, error.current and part.present(error.current)
+    return error
 
 
 async def _fold_own_writes(context: ClientContext, parts: list[KeySteps], timeout_s: float) -> float:

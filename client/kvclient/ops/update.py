@@ -8,7 +8,7 @@ kinds of id:
   the same chain. It either finds the write that was applied or performs that write, so the function takes effect once.
 - An id from OutcomeUnknown identifies an earlier shared write. It also gives the call's position in that write's batch
   (`OperationId.part`). If the write was applied, the update is done. Otherwise the client cancels the write, and
-  applies the function again.
+  applies the function again, under a chain of ids that it derives from the caller's (`id_chain`).
 """
 
 from __future__ import annotations
@@ -26,21 +26,24 @@ from kvclient import runtime
 from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, NotConnected, OutcomeUnknown
 from kvclient.item import Item, item_content
 from kvclient.operation_ids import OperationId, parse_operation_id
-from kvclient.ops import results, write
+from kvclient.ops import id_chain, results, write
 from kvclient.ops.context import ClientContext
 from kvclient.ops.write import Mutation
 from kvclient.wire.client_messages import (
     CHECK_ABSENT,
     CHECK_ETAG,
-    DELETE,
     MIN_VERSION_EXPIRY,
     PUT,
     PUT_KEEP_TTL,
     Applied,
 )
-from kvclient.wire.values import Version
+from kvclient.wire.values import Version, parse_etag
 
 RACE_PAUSE_S: Final = 0.008
+RERUN_MS: Final = 60_000
+"""How long after a shared write's deadline its updates can run again. Nodes keep its outcome for as long (R24)."""
+RERUN_WRITES_MAX: Final = 32
+"""The number of conflicts at which such an update fails. Clients share the ids, so both numbers must never change."""
 
 Read = Callable[[int | None, float], Awaitable[Item | None]]
 """A callback that reads the key strongly. Its arguments are the number of replicas `r` and a timeout in seconds."""
@@ -183,34 +186,77 @@ async def run(
 
     If the update with `operation_id` was already applied, return the key's current item instead.
     """
-    if operation_id is not None:
-        operation = parse_operation_id(operation_id)
-        if operation.part:
-            version = await _settle(context, call, operation)
-        else:
-            is_new = not isinstance(operation_id, str) and context.issued.claim(operation)
-            version = await _run_named(context, call, operation, is_new=is_new)
-        if version:
-            return await _current_item(call, operation, version)
-    return await submit(call)
-
-
-async def _settle(context: ClientContext, call: Update, operation: OperationId) -> Version | None:
-    """Find out whether the earlier write `operation` was applied, and cancel it if it was not.
-
-    Return the version that the write produced, or None if it is certain never to be applied. Raises OutcomeUnknown if
-    the outcome cannot be determined.
-    """
-    shared = operation._replace(part=0)
-    # This ETag never matches, so the write only uses up the operation id.
-    never = Mutation(call.name, DELETE, CHECK_ETAG, "?", b"", 0, call.w)
+    if operation_id is None:
+        return await submit(call)
+    operation = parse_operation_id(operation_id)
+    if not operation.part:
+        is_new = not isinstance(operation_id, str) and context.issued.claim(operation)
+        return await _current_item(call, operation, await _run_named(context, call, operation, is_new=is_new))
+    if version := await _cancel(context, call, operation, [operation._replace(part=0)]):
+        return await _current_item(call, operation, version)
+    # The calls of a batch fail together and are retried together. At once, they would spend their ids on each other.
+    turn = context.locks.keys.setdefault(b"\0" + call.name, asyncio.Lock())
     try:
-        reply, _ = await write.mutate(context, never, call.left_s(), str(shared))
-    except DeadlineExceeded:  # definite: the write was not applied before its deadline
-        return None
+        async with asyncio.timeout_at(call.deadline_s):
+            await turn.acquire()
+    except TimeoutError:
+        raise _unknown(operation, call.late()) from None
+    try:
+        return await _rerun(context, call, operation)
+    finally:
+        turn.release()
+
+
+async def _cancel(
+    context: ClientContext, call: Update, operation: OperationId, writes: Sequence[OperationId]
+) -> Version | None:
+    """Return the version that one of the earlier `writes` produced, or None once none of them can be applied."""
+    try:
+        applied = await id_chain.cancel(context, call.name, writes, call.w, call.left_s())
     except OutcomeUnknown as error:
-        raise _unknown(operation, error, is_retryable=error.retryable) from error
-    return reply.version if isinstance(reply, Applied) else None
+        raise _unknown(operation, error) from error
+    return None if applied is None else applied[1]
+
+
+def _rerun_ids(context: ClientContext, operation: OperationId) -> list[OperationId]:
+    """Return the ids under which every retry of `operation` writes, once its shared write is cancelled."""
+    # An unknown outcome is usually reported at the write's deadline, so these ids need a later one.
+    longest_ms = int(context.router.table.timeout_s_max * 1000)
+    deadline_ms = operation.deadline_ms + min(RERUN_MS, longest_ms)
+    issued_at_ms = max(operation.issued_at_ms, deadline_ms - longest_ms)
+    chain = id_chain.derive(operation, RERUN_WRITES_MAX)
+    return [each._replace(issued_at_ms=issued_at_ms, deadline_ms=deadline_ms) for each in chain]
+
+
+async def _rerun(context: ClientContext, call: Update, operation: OperationId) -> Item:
+    """Apply an update whose shared write is cancelled, unless another retry of `operation` has done so."""
+    chain = _rerun_ids(context, operation)
+    base = await _read(call, operation)
+    for name in chain:
+        if context.loop.time() >= call.deadline_s:
+            raise _unknown(operation, call.late())
+        try:
+            call.apply(base)
+        except Exception:
+            # The function may have rejected the result of an earlier retry, such as an account that is now empty.
+            if version := await _cancel(context, call, operation, chain):
+                return await _current_item(call, operation, version)
+            raise
+        outcome = await _write(context, call, base, name, operation)
+        if not isinstance(outcome, EtagMismatch):
+            return await _rerun_item(call, operation, base, outcome)
+        base = outcome.current
+    raise call.late()  # definite, because every id is refused
+
+
+async def _rerun_item(call: Update, operation: OperationId, base: Item | None, version: Version) -> Item:
+    """Return the item with `version` if this call made it from `base`, and otherwise the key's current item."""
+    current = await _current_item(call, operation, version)
+    # An earlier retry's version is not above `base`. A program may rely on its own result, such as a ticket number.
+    is_own = base is not None and (parse_etag(base.etag) or version) < version
+    if is_own and parse_etag(current.etag) != version:
+        return Item(call.key, version, call.made, 0, 0)  # already overwritten, so its times are unknown
+    return current
 
 
 async def _run_named(context: ClientContext, call: Update, operation: OperationId, *, is_new: bool) -> Version:
@@ -220,10 +266,7 @@ async def _run_named(context: ClientContext, call: Update, operation: OperationI
     is reported as OutcomeUnknown, because the function may have seen the update's own result. For example, a repeated
     withdrawal may find the account already empty.
     """
-    try:
-        base = await call.read(call.r, call.left_s())
-    except KvError as error:
-        raise _unknown(operation, error) from error
+    base = await _read(call, operation)
     name = operation
     while call.deadline_s > context.loop.time():
         try:
@@ -232,28 +275,46 @@ async def _run_named(context: ClientContext, call: Update, operation: OperationI
             if is_new:
                 raise
             raise _unknown(operation, error) from error
-        change = call.change(base)
+        outcome = await _write(context, call, base, name, operation)
+        if not isinstance(outcome, EtagMismatch):
+            return outcome
+        base, name = outcome.current, name.next()
+    raise call.late() if is_new else _unknown(operation, call.late())
+
+
+async def _write(
+    context: ClientContext, call: Update, base: Item | None, name: OperationId, operation: OperationId
+) -> Version | EtagMismatch:
+    """Write the function's result under the id `name`, which belongs to the chain of the caller's id `operation`."""
+    change = call.change(base)
+    try:
         # The id is passed as a string, because other clients may have sent it.
         reply, _ = await write.mutate(context, change, call.left_s(), str(name))
-        if isinstance(reply, Applied):
-            return reply.version
-        lost = results.mismatch(context.seen, call.key, change, reply)
-        call.lose(lost)
-        base, name = lost.current, name.next()
-        await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S / call.races)
-    raise call.late() if is_new else _unknown(operation, call.late())
+    except OutcomeUnknown as error:
+        error.operation_id = str(operation)  # a retry with `name` could follow another chain
+        raise
+    if isinstance(reply, Applied):
+        return reply.version
+    lost = results.mismatch(context.seen, call.key, change, reply)
+    call.lose(lost)
+    await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S / call.races)
+    return lost
+
+
+async def _read(call: Update, operation: OperationId) -> Item | None:
+    try:
+        return await call.read(call.r, call.left_s())
+    except KvError as error:
+        raise _unknown(operation, error) from error
 
 
 async def _current_item(call: Update, operation: OperationId, version: Version) -> Item:
     """Return the key's current item, which may be newer than the `version` that the update produced."""
-    try:
-        item = await call.read(call.r, call.left_s())
-    except KvError as error:
-        raise _unknown(operation, error) from error
-    return item or Item(call.key, version, b"", 0, 0)
+    return await _read(call, operation) or Item(call.key, version, b"", 0, 0)
 
 
-def _unknown(operation: OperationId, error: Exception, *, is_retryable: bool = True) -> OutcomeUnknown:
+def _unknown(operation: OperationId, error: Exception) -> OutcomeUnknown:
+    is_retryable = not isinstance(error, OutcomeUnknown) or error.retryable
     reason = str(error) if isinstance(error, KvError) else f"the function raised {error!r}"
     text = f"the update {operation} may or may not have been applied: {reason}"
     return OutcomeUnknown(text, str(operation), retryable=is_retryable)

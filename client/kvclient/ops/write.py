@@ -12,9 +12,9 @@ from typing import Any, TypeVar, cast
 
 from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown, Overloaded
 from kvclient.net.replies import UNSENT, Reply
-from kvclient.operation_ids import OperationId, parse_operation_id
-from kvclient.ops import connection_checks, retry
-from kvclient.ops.call import Call, EventualWrite, RawWrite, Read, StrongWrite, send_write
+from kvclient.operation_ids import BackdatedId, OperationId, parse_operation_id
+from kvclient.ops import connection_checks, retry, ttls
+from kvclient.ops.call import Call, EventualWrite, RawWrite, Read, StrongKeyWrite, StrongWrite, send_write
 from kvclient.ops.context import ClientContext
 from kvclient.ops.mutation import Mutation as Mutation  # noqa: PLC0414
 from kvclient.ops.mutation import parts_packed
@@ -73,12 +73,22 @@ async def _retry(call: Call[Any], reply: Reply) -> Reply:
     assert isinstance(call, StrongWrite)
     expected: tuple[type[Any], ...] = (Committed, ConflictAt) if call.change.parts else (Applied, Conflict)
     if call.operation_id is not None:
-        operation = parse_operation_id(cast("str | OperationId", call.operation_id))
-        call.issued_at_ms, is_text = operation.issued_at_ms, isinstance(call.operation_id, str)
-        return cast(Reply, await _mutate_named(context, call.change, deadline_s, operation, *expected, is_text=is_text))
+        return await _run_named(call, expected)
     if _is_excess(call, reply) or (call.message is None and context.is_hot(call.name)):
         return await _write_hot_key(call, reply, expected)
     return await _retry_strong(call, reply, expected)
+
+
+async def _run_named(call: StrongWrite[Any], expected: tuple[type[Any], ...]) -> Reply:
+    """Run a write under its caller's operation id, and give `call` the times from which it builds its result."""
+    context, change, deadline_s = call.context, call.change, call.deadline_s
+    operation = parse_operation_id(cast("str | OperationId", call.operation_id))
+    call.issued_at_ms, is_text = operation.issued_at_ms, isinstance(call.operation_id, str)
+    reply: Reply = await _mutate_named(context, change, deadline_s, operation, *expected, is_text=is_text)
+    if isinstance(call, StrongKeyWrite) and isinstance(reply, Applied) and not isinstance(operation, BackdatedId):
+        stored = await ttls.as_stored(context, [change], {call.name: reply.version}, call.issued_at_ms, deadline_s)
+        call.change = stored.get(call.name, change)
+    return reply
 
 
 def _is_excess(call: StrongWrite[Any], reply: Reply) -> bool:
@@ -182,7 +192,7 @@ async def _mutate_named(
     await _wait_for_first_call(context, operation, deadline_s)
     attempt = context.issued.begin(operation, is_text=is_text)
     name, action, check = change.name, change.action, change.check
-    content = parts_packed(change, lambda name: 0, 0) if change.parts else change.content
+    content = parts_packed(change.parts, lambda name: 0, 0) if change.parts else change.content
     message = Mutate(
         0, name, operation.series, operation.sequence, attempt or 2, 0, *operation.times,
         action, check, change.etag, content, change.ttl_ms, change.w,
@@ -198,6 +208,8 @@ async def _mutate_named(
             if link is None or context.may_lack_own_write(link, name):
                 await retry.fold_own_write(context, name, action, check, deadline_s)
             link = context.router.pick(name) or await retry.Failover(context, name, deadline_s).next()
+            now_ms = link.clock.time_ms(context.loop.time())
+            message.content, message.ttl_ms = ttls.content_and_ttl(change, operation, now_ms, context.router.version)
             reply = await send_write(context, link, message, deadline_s, may_repeat=True)
         except KvError as error:
             if attempt:

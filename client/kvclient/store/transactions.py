@@ -10,7 +10,7 @@ from kvclient.errors import InvalidRequest
 from kvclient.handle import StoreHandle
 from kvclient.item import Item, V
 from kvclient.operation_ids import OperationId
-from kvclient.ops import transact, update
+from kvclient.ops import txn_request, update
 from kvclient.ops.atomically import Transaction, TxnRetryLoop, note_write, note_writes
 from kvclient.ops.batch import unique_keys
 from kvclient.ops.transact import KeySteps
@@ -64,9 +64,9 @@ class TransactionCalls(KeyCalls[V]):
             timeout: Seconds until the call gives up. None uses the store's default.
             operation_id: Idempotency key; a retry must pass the same function. To retry an update that raised
                 `OutcomeUnknown`, pass the id from that error. If the earlier update was applied, the call returns the
-                key's current item. Otherwise the call cancels the earlier update and runs it again. With an id from
-                `kv.new_operation_id()`, the update is applied at most once, even if several processes retry it. The
-                call fails with `DeadlineExceeded` once that id has expired.
+                key's current item. Otherwise the call cancels the earlier update and runs it again. With such an id, or
+                one from `kv.new_operation_id()`, the update is applied at most once, however many processes retry it.
+                The call fails with `DeadlineExceeded` once a new id has expired.
 
         Returns:
             The item that this update produced.
@@ -168,7 +168,7 @@ class TransactionCalls(KeyCalls[V]):
             )
         parts = [self._part(*each) for each in ([(key, operations)] if isinstance(key, str) else key.items())]
         timeout_s = self._defaults.timeout(timeout)
-        made = await transact.run(self._context, self._seen, parts, timeout_s, operation_id)
+        made = await txn_request.run(self._context, self._seen, parts, timeout_s, operation_id)
         note_writes(self._context, parts)
         return made.get(key) if isinstance(key, str) else made
 

@@ -59,6 +59,8 @@ MIN_VERSION_BESIDE: Final = 9
 """First version in which nodes accept PUT_BESIDE (R87)."""
 MIN_VERSION_STILL_ABSENT: Final = 9
 """First version in which nodes accept CHECK_STILL_ABSENT (R205)."""
+MIN_VERSION_ID_AGE: Final = 11
+"""First version in which nodes add the `ttl_ms` of an ATOMIC request to the TTLs of its steps (R217)."""
 MIN_VERSION_SPACE: Final = 6
 """First version in which nodes accept `CompactionRequest`."""
 MIN_VERSION_EXPIRY: Final = 6
@@ -345,7 +347,7 @@ class Mutate(Message, tag=11):
       is for the message's own `name`. `steps` is encoded as for TRANSACT.
     """
     ttl_ms: int
-    """Time to live; 0 means no expiry."""
+    """Time to live from `issued_at_ms`; 0 means no expiry. For ATOMIC, a time to add to each step's TTL (R217)."""
     w: int
     """Number of acknowledgements to wait for. A number below the accept quorum Q2 is raised to Q2 (R27)."""
 

@@ -132,10 +132,10 @@ class TxnStateMachine:
         assert not self._is_prewriting
         if result.kind is APPLIED:
             return self._on_applied(result)
-        # It may have committed, but the outcome is no longer on record (R24).
+        # It may have committed, but the outcome is no longer on record (R24), or lies with another primary (R216).
         if result.kind is FENCED and not result.is_final:
             # mark: transaction-outcome-expired
-            self.failure = (0, Result(UNKNOWN, code=codes.OUTCOME_EXPIRED))
+            self.failure = (0, Result(UNKNOWN, code=result.code or codes.OUTCOME_EXPIRED))
             return Next.UNKNOWN
         if result.kind is not FENCED:
             if self.failure is None or self._is_in_doubt or self.failure[1].kind is not NOT_APPLIED:

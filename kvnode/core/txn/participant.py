@@ -11,8 +11,9 @@ other keys are *secondaries*. Each secondary stores its new value as an intent u
     CheckTxnStatus     primary    report whether the transaction committed; if not, fence it up to a given run
 
 A *run* is one try by a coordinator. Its number consists of the client's attempt and the coordinator's restart count.
-Any message may be late or duplicated, and several coordinators may work on one transaction at once.
-Counterexamples K1 to K14 in docs/development/correctness.md show what breaks if a condition below is omitted.
+Any message may be late or duplicated, and several coordinators may work on one transaction at once. They may even
+use different primaries, if a retry lists the keys in another order (R216).
+Counterexamples K1 to K17 in docs/development/correctness.md show what breaks if a condition below is omitted.
 
 `kvnode.core.txn.coordinator` sequences the steps.
 """
@@ -25,7 +26,17 @@ from kvclient.wire import codes
 from kvclient.wire.values import NO_VERSION, TOMBSTONE, Version, body_pack, body_version
 from kvnode.core.model import dedup
 from kvnode.core.model.intents import Intent, TxnId, make_commit_record
-from kvnode.core.model.operation import APPLIED, CHECK_NONE, CONFLICT, FENCED, LOCKED, NOT_APPLIED, Operation, Result
+from kvnode.core.model.operation import (
+    APPLIED,
+    CHECK_NONE,
+    CONFLICT,
+    FENCED,
+    LOCKED,
+    NOT_APPLIED,
+    UNKNOWN,
+    Operation,
+    Result,
+)
 from kvnode.core.model.value_object import ValueObject
 from kvnode.core.model.version import ABSENT_VERSION
 from kvnode.core.paxos.change import mutate
@@ -86,14 +97,13 @@ class Prewrite(ValueObject):
         """Lock the key for the transaction, and store its new value in the lock (the intent).
 
         Return APPLIED on success or for a duplicate request, CONFLICT if a precondition fails, LOCKED if another
-        transaction holds the key, and NOT_APPLIED for any other rejection.
+        transaction holds the key, FENCED if the run was aborted here, and NOT_APPLIED for any other rejection.
         """
         table, intent = key.dedup_table, key.dedup_table.intent
         known = table.find(operation.series, operation.sequence)
-        if known is not None:
-            # mark: prewrite-after-resolution
+        if known is not None and (result := self._recorded_result(key, known)) is not None:
             key.must_accept = True
-            return Result(APPLIED, _recorded_version(key, known))
+            return result
         if intent is not None and intent.name == operation.name:
             return self._renew(key, operation, intent)
         if key.is_locked:
@@ -116,6 +126,17 @@ class Prewrite(ValueObject):
         )  # fmt: skip
         key.is_locked = key.must_accept = True
         return _ready(key, operation, new_body)
+
+    def _recorded_result(self, key: WorkingState, known: dedup.Completed) -> Result | None:
+        """Return the result that the key's record of this transaction dictates, or None if the run may go on."""
+        # A refusal or a fence is here because another attempt had this key as its primary. That attempt's coordinator
+        # may have reported "not applied", so its decision binds this attempt too (R216).
+        if known.result == dedup.REFUSED:
+            return Result(CONFLICT, body=key.body)
+        if known.result == dedup.FENCED:
+            return Result(FENCED, run=known.run) if self.run <= known.run else None
+        # mark: prewrite-after-resolution
+        return Result(APPLIED, _recorded_version(key, known))
 
     def _renew(self, key: WorkingState, operation: Operation, intent: Intent) -> Result:
         """Handle a repeated prewrite of a key that the same transaction has already locked.
@@ -235,6 +256,11 @@ def has_committed(table: dedup.DedupTable, name: TxnId) -> bool:
     return name in table.commit_records or (known is not None and known.result not in (dedup.FENCED, dedup.REFUSED))
 
 
+def _is_secondary(table: dedup.DedupTable, name: TxnId) -> bool:
+    """Return whether the key holds an intent of the transaction `name`, which another key then decides."""
+    return table.intent is not None and table.intent.name == name
+
+
 class CheckTxnStatus(ValueObject):
     """The step that asks a transaction's primary key whether the transaction has committed (R55).
 
@@ -257,10 +283,11 @@ class CheckTxnStatus(ValueObject):
         """Return APPLIED if the transaction has committed. Otherwise abort it and return FENCED.
 
         The abort covers the transaction's commit tries up to the number `self.run`. If a FENCED result has `is_final`
-        set, the transaction never committed. If not, the outcome has expired from the deduplication table.
+        set, the transaction never committed. If not, the outcome has expired from the deduplication table, or an
+        attempt with another primary may commit.
 
-        After any FENCED result, the caller may discard the transaction's locks. That is safe even for an expired
-        outcome, because a committed transaction keeps a separate commit record until all its locks are released.
+        After any FENCED result, the caller may discard the locks that name this key as their primary. That is safe even
+        for an expired outcome, because a committed transaction keeps a commit record until all its locks are released.
         """
         table, name = key.dedup_table, operation.name
         known = table.find(operation.series, operation.sequence)
@@ -276,6 +303,9 @@ class CheckTxnStatus(ValueObject):
             # mark: status-check-finds-conflict
             return Result(FENCED, run=RUN_MAX, is_final=True)
         assert known is None or known.result == dedup.FENCED, "a fence would replace an outcome"
+        may_commit_elsewhere = _is_secondary(table, name)
+        if may_commit_elsewhere and self.run == RUN_MAX:  # a recorded refusal would speak for every attempt (R216)
+            return Result(UNKNOWN, code=codes.IN_DOUBT)
         run = max(self.run, known.run if known is not None else 0)
         times = operation.created_at_ms, self.deadline_ms
         refused = dedup.completed(dedup.REFUSED, *times) if run == RUN_MAX else dedup.fenced(run, *times)
@@ -284,6 +314,9 @@ class CheckTxnStatus(ValueObject):
         if known is None:
             table.make_room(b"", 0, operation.created_at_ms, key.ballot_ms)
         table.record(operation.series, 0, operation.sequence, refused)
+        # Two attempts may each hold the other's primary. The fence lets them part, but decides only this key's runs.
+        if may_commit_elsewhere:
+            return Result(FENCED, run=run, code=codes.IN_DOUBT)
         # mark: status-check-fences
         return Result(FENCED, run=run, is_final=True)
 
@@ -308,11 +341,13 @@ class ResolveIntent(ValueObject):
     because the intent may have been removed by an earlier proposal that is not chosen yet.
     """
 
-    __slots__ = ("is_applied", "run")
-    __match_args__: ClassVar[tuple[str, ...]] = ("is_applied", "run")
+    __slots__ = ("is_applied", "run", "txn_primary")
+    __match_args__: ClassVar[tuple[str, ...]] = ("is_applied", "run", "txn_primary")
 
-    def __init__(self, is_applied: bool, run: int) -> None:
+    def __init__(self, is_applied: bool, run: int, txn_primary: bytes = b"") -> None:
         self.is_applied = is_applied
+        self.txn_primary = txn_primary
+        """The primary whose runs were aborted, or empty if the abort holds for every primary (R216)."""
         self.run = run
         """The number of the transaction's last aborted run, if it did not commit. A run is one try at committing.
 
@@ -336,7 +371,7 @@ class ResolveIntent(ValueObject):
                 key.take(intent.body)
             done = dedup.completed(outcome, intent.issued_ms, intent.deadline_ms, version)
             table.record(intent.series, intent.first_incomplete, intent.sequence, done)
-        elif intent.run > self.run:
+        elif intent.run > self.run or self.txn_primary not in (b"", intent.txn_primary):
             # mark: abort-spares-later-intent
             return Result(APPLIED)
         table.intent = None

@@ -45,7 +45,7 @@ from kvclient import (
     Store,
     Ttl,
 )
-from kvclient.internal import BYTES_IN_FLIGHT_MAX, CONNECT_TIMEOUT_S, Partitions
+from kvclient.internal import BYTES_IN_FLIGHT_MAX, CONNECT_TIMEOUT_S, BackdatedId, Partitions
 from kvnode.tools.admin import error_text, output, probe
 from kvnode.tools.admin.advice import warn_if_unknown_store
 from kvnode.tools.admin.budget_notices import noting_evictions
@@ -529,7 +529,7 @@ class Importer:
         elif not line.older:
             # Resending a sibling would duplicate it, so each attempt at siblings has new ids and replaces the value.
             try:
-                shared_id = self._kv.new_operation_id(timeout=self._job.timeout)
+                shared_id = BackdatedId(*self._kv.new_operation_id(timeout=self._job.timeout))
             except KvError as error:  # no node is connected
                 raise (failure or error) from None
         if await self._retry(partial(self._try, store, line, shared_id), began, failure):
@@ -549,7 +549,7 @@ class Importer:
         line without an expiry time.
         """
         for number, value in enumerate((*line.older, line.value)):
-            operation_id = shared_id or self._kv.new_operation_id(timeout=left_s)
+            operation_id = shared_id or BackdatedId(*self._kv.new_operation_id(timeout=left_s))
             ttl = ttl_of(line, 0 if isinstance(operation_id, str) else operation_id.issued_at_ms)
             if ttl == EXPIRED:
                 return False
@@ -668,7 +668,7 @@ async def retry(
 def ttl_of(line: jsonl.Line, now_ms: int) -> Ttl | None:
     """Return the TTL that makes a value expire at the line's expiry time, or `EXPIRED` if that has passed.
 
-    Replicas count a TTL from the timestamp in the write's operation id, so pass that timestamp as `now_ms`.
+    The TTL of a write with a `BackdatedId` counts from the id's issue time, so pass that time as `now_ms`.
     """
     if line.expires_ms is None:
         return None

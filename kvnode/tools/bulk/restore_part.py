@@ -26,7 +26,7 @@ import msgspec
 from xxhash import xxh3_64_hexdigest
 
 from kvclient import EtagMismatch, InvalidRequest, Item, Kv, Store
-from kvclient.internal import AllReplicas, Partitions, item_expires_ms, store_prefix
+from kvclient.internal import AllReplicas, BackdatedId, Partitions, item_expires_ms, store_prefix
 from kvclient.wire.lock_keys import TOKENS
 from kvnode.tools.admin import output
 from kvnode.tools.admin.target import Target
@@ -295,7 +295,7 @@ class _PartRestorer(Importer):
 
     async def _put_line(self, store: Store, line: Line, current: Item | None, **options: Any) -> str:
         """Write a backup line's values. Return what happened: "created", "replaced", "kept" or "expired"."""
-        operation_id = self._kv.new_operation_id(timeout=self._job.timeout)
+        operation_id = BackdatedId(*self._kv.new_operation_id(timeout=self._job.timeout))
         if (ttl := ttl_of(line, operation_id.issued_at_ms)) == EXPIRED:
             return "expired"
 

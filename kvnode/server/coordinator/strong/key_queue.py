@@ -388,9 +388,13 @@ class KeyQueue(KeyRpc):
         self.waiting = [each for each in self.waiting if not _is_plain_read(each)]
 
     def has_older(self, intent: Intent) -> bool:
-        """Return whether a transaction older than the owner of `intent` is waiting for the key."""
+        """Return whether a transaction older than the owner of `intent` is waiting for the key.
+
+        The owner's own commit counts as older. It belongs to an attempt with another primary, and the two attempts
+        would otherwise wait for each other until their deadline (R216).
+        """
         return any(
-            _priority(each) < intent.priority
+            _priority(each) < intent.priority or (isinstance(each.part, CommitPrimary) and each.name == intent.name)
             for each in (*self.waiting, *self.prewrites.values())
             if each.part is not None
         )

@@ -158,7 +158,7 @@ class IntentResolver:
         status = yield from self._call(rpc, intent.txn_primary, until_s, _status_request(intent, is_older))
         code = ""
         if status.kind in (APPLIED, FENCED):
-            part = ResolveIntent(status.kind is APPLIED, status.run)
+            part = ResolveIntent(status.kind is APPLIED, status.run, intent.txn_primary)
             results: Inbox[Result] = Inbox(rpc)
             operation = Operation((), *intent.name, 1, 0, 0, NO_DEADLINE_MS, results.put, part)
             rpc.renew(self._clock.monotonic_s() + TXN_STEP_S)

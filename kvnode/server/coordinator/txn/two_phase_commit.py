@@ -24,6 +24,7 @@ from msgspec.structs import asdict
 from xxhash import xxh3_64_digest
 
 from kvclient.wire import codes
+from kvclient.wire.ttls import extend_ttls
 from kvclient.wire.values import VERSION_BYTES, Version, body_version
 from kvnode.config import Limits
 from kvnode.core.model.intents import CommitRecord, TxnId
@@ -203,6 +204,12 @@ class Transactions:
             raise BadField("malformed transaction: a first incomplete sequence is negative or above its sequence")
         work.since_ms = min(since_ms, mutate.issued_at_ms) if since_ms > 0 else mutate.issued_at_ms
         work.digest = xxh3_64_digest(msgpack.encode([[name for name, _, _ in parts], work.packed]))
+        # The age of the operation id differs between the calls that use it, so it stays out of the digest (R217).
+        if age_ms := mutate.ttl_ms:
+            self._edits.check_content(b"", age_ms)
+            work.packed = [extend_ttls(packed, age_ms) for packed in work.packed]
+            primary = view.of(mutate.name)
+            work.steps = self._edits.parse_packed(primary, mutate.name, work.packed[0], mutate.issued_at_ms)
 
     # -- coordination
 

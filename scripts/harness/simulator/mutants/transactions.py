@@ -281,3 +281,13 @@ def strong_reads_ignore_intents(patch: Patcher) -> None:
 def eventual_operations_ignore_intents(patch: Patcher) -> None:
     for module in (eventual_write, lww, quorum_reads, read_fanout, read_quorum):
         patch.setattr(module, "has_write_intent", lambda key_state: False)
+
+
+def prewrite_takes_any_outcome_for_a_commit(patch: Patcher) -> None:
+    """A key that refused or fenced a transaction as its primary reports "ready" when a retry makes it a secondary."""
+    patch.setattr(Prewrite, "_recorded_result", lambda prewrite, key, known: Result(APPLIED))
+
+
+def secondary_decides_the_transaction(patch: Patcher) -> None:
+    """A retry's primary reports a final abort, although it holds the intent of an attempt with another primary."""
+    patch.setattr(participant, "_is_secondary", lambda table, name: False)

@@ -157,3 +157,11 @@ def test_a_check_or_locked_read_does_not_report_a_settled_tombstone(part, check)
     operations = [Operation(steps, b"s" * 8, 1, 1, 0, MS, DEADLINE_MS, None, part)]
     settled = change.apply(ballot(2), DELETED, NO_ENTRY, operations, MS, is_settled=True)
     assert settled.results == change.apply(ballot(2), NO_RECORD, NO_ENTRY, operations, MS).results
+
+
+@pytest.mark.parametrize(("primary", "is_kept"), [(b"other", True), (b"own", False), (b"", False)])
+def test_an_abort_at_one_primary_spares_the_intent_of_another(primary: bytes, is_kept: bool) -> None:
+    """K17, R216."""
+    locked = run(NO_RECORD, Prewrite(first_run(2), MS, b"digested", b"own"), put()).record
+    after = run(locked, ResolveIntent(False, first_run(2), primary), number=2).record
+    assert (DedupTable.decode(after.dedup_table).intent is not None) == is_kept

@@ -1,0 +1,177 @@
+"""One operation id is one request with one outcome, however often and late it is used (R70, R216, R217)."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+import kvclient
+from kvclient import Put
+from kvclient.internal import BackdatedId, item_expires_ms
+from kvclient.ops import ttls, write
+from kvclient.testing import Simulator
+from kvnode.config import StoreConfig, local
+from scripts.harness.simulator.mutants import operation_ids as mutants
+
+pytestmark = pytest.mark.slow
+CONFIG = replace(local(3), partitions=4)
+STORES = {**CONFIG.stores, "tags": StoreConfig("tags", type="set")}
+
+
+def play(scenario, **limits):
+    async def connected(sim):
+        async with kvclient.connect(sim.address, consistency="strong", timeout=1) as kv:
+            await scenario(sim, kv)
+
+    Simulator(replace(CONFIG, stores=STORES, limits=replace(CONFIG.limits, **limits)))(connected, seeds=1)
+
+
+async def unknown_updates(sim, kv, fault, function, count=1, **options):
+    """Start `fault` between the read and the write of `count` updates of "n", and return their errors' ids."""
+
+    def faulty(value):
+        fault(*sim.nodes)
+        return function(value)
+
+    errors = await asyncio.gather(*(kv.update("n", faulty, **options) for _ in range(count)), return_exceptions=True)
+    sim.faults.reset_connections(*sim.nodes)
+    sim.faults.heal()
+    await asyncio.sleep(3)
+    return [error.operation_id for error in errors]
+
+
+def take_one(stock):
+    if not stock:
+        raise LookupError("sold out")
+    return stock - 1
+
+
+async def retry_an_update_twice(sim, kv):
+    for stock in (5, 1):  # with 1, the function rejects its own result
+        await kv.put("n", stock)
+        (saved,) = await unknown_updates(sim, kv, sim.faults.disconnect, take_one)
+        assert await unknown_updates(sim, kv, sim.faults.hold_answers, take_one, operation_id=saved) == [saved]
+        async with kvclient.connect(sim.address) as other:
+            for client in (other, kv):
+                assert (await client.update("n", take_one, operation_id=saved)).value == stock - 1, "wrong result"
+
+
+@pytest.mark.parametrize("timeout_s_max", [3600.0, 10.0])
+def test_an_update_is_applied_once_however_often_it_is_retried(timeout_s_max):
+    play(retry_an_update_twice, timeout_s_max=timeout_s_max)
+
+
+def test_an_exception_of_a_retried_update_is_final():
+    async def scenario(sim, kv):
+        await kv.put("n", 1)
+        (saved,) = await unknown_updates(sim, kv, sim.faults.disconnect, take_one)
+        await kv.put("n", 0)
+        with pytest.raises(LookupError):
+            await kv.update("n", take_one, operation_id=saved)
+        await kv.put("n", 1)
+        with pytest.raises(kvclient.DeadlineExceeded):
+            await kv.update("n", take_one, operation_id=saved)
+        assert (await kv.get("n")).value == 1
+
+    play(scenario)
+
+
+def test_each_retry_of_a_large_batch_of_updates_returns_its_own_result():
+    async def scenario(sim, kv):
+        await kv.put("n", 100)
+        ids = await unknown_updates(sim, kv, sim.faults.disconnect, take_one, 100)
+        items = await asyncio.gather(*(kv.update("n", take_one, operation_id=each, timeout=5) for each in ids))
+        assert sorted(item.value for item in items) == list(range(100))
+
+    play(scenario)
+
+
+async def write_with_an_old_id(sim, kv):
+    async def write_all():
+        ids = (str(job.with_sequence(number)) for number in range(1, 9))
+        await kv.touch("touched", 2, operation_id=next(ids))
+        several = await kv.transact({"a": Put(1, ttl=2), "b": Put(1, ttl=2), "kept": Put(1)}, operation_id=next(ids))
+        assert (await kv.get("kept")).expires_at is None
+        return [
+            await kv.get("touched"),
+            several["a"],
+            several["b"],
+            await kv.transact("one", Put(1, ttl=2), operation_id=next(ids)),
+            await kv.put("put", 1, ttl=2, operation_id=next(ids)),
+            await kv.incr("sum", ttl=2, operation_id=next(ids)),
+            await kv.update("n", abs, default=1, ttl=2, operation_id=next(ids)),
+            await kv.store("tags").add("added", ["x"], ttl=2, operation_id=next(ids)),
+            await kv.store("tags").put("put", ["x"], ttl=2, operation_id=next(ids)),
+        ]
+
+    await kv.put("touched", 1)
+    job = kv.new_operation_id(timeout=3600)
+    await asyncio.sleep(3)
+    expiries = [item and item_expires_ms(item) - job.issued_at_ms for item in await write_all()]
+    assert expiries == pytest.approx([5200] * 9, abs=210), "wrong result"
+    await asyncio.sleep(1)
+    assert [item_expires_ms(item) - job.issued_at_ms for item in await write_all()] == expiries
+
+
+def test_a_ttl_counts_from_the_call_that_applies_the_write():
+    play(write_with_an_old_id)
+
+
+def test_a_ttl_counts_from_the_call_on_older_nodes_too(monkeypatch):
+    monkeypatch.setattr(ttls, "MIN_VERSION_ID_AGE", 1000)
+    play(write_with_an_old_id)
+
+
+def test_a_backdated_id_gives_an_exact_expiry_time():
+    async def scenario(sim, kv):
+        exact = BackdatedId(*kv.new_operation_id())
+        await asyncio.sleep(0.5)
+        await kv.put("k", 1, ttl=2, operation_id=exact)
+        assert item_expires_ms(await kv.get("k")) == exact.issued_at_ms + 2000
+
+    play(scenario)
+
+
+def test_a_later_transaction_with_an_equal_mapping_sends_the_same_steps(monkeypatch):
+    contents, send = set(), write.send_write
+
+    def record(context, link, message, deadline_s, may_repeat):
+        contents.add(message.content)
+        return send(context, link, message, deadline_s, may_repeat)
+
+    async def scenario(sim, kv):
+        saved = str(kv.new_operation_id(timeout=60))
+        for keys in (["b", "a"], ["a", "b"]):
+            assert list(await kv.transact(dict.fromkeys(keys, Put(1, ttl=9)), operation_id=saved)) == keys
+            await asyncio.sleep(0.1)
+
+    monkeypatch.setattr(write, "send_write", record)
+    play(scenario)
+    assert len(contents) == 1
+
+
+def test_a_mismatch_names_the_first_key_of_the_caller_if_its_condition_fails():
+    async def scenario(sim, kv):
+        await kv.put_many({"a": 1, "b": 1}, raise_errors=True)
+        for keys, failed in (("ab", "a"), ("ba", "b"), ("ca", "a")):
+            with pytest.raises(kvclient.EtagMismatch) as mismatch:
+                await kv.transact(dict.fromkeys(keys, Put(2, create=True)))
+            assert mismatch.value.key == failed
+
+    play(scenario)
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize(
+    ("mutant", "scenario"),
+    [
+        (mutants.each_retry_has_its_own_chain, retry_an_update_twice),
+        (mutants.ttl_counts_from_the_issue_time, write_with_an_old_id),
+    ],
+)
+def test_the_mutant_is_caught(monkeypatch, mutant, scenario):
+    mutant(monkeypatch)
+    with pytest.raises(AssertionError, match="wrong result"):
+        play(scenario)
