@@ -541,7 +541,7 @@ class Kv(Session, AsyncOnly):
         for name, link in self._pool.links.items():  # a joining node refuses the request for its status
             if link.is_open and link.health.is_joining and stats.get(name, {}).get("state") == UNREACHABLE:
                 stats[name]["state"] = JOINING
-        return evaluate(self._pool.table, list(map(store_name, stores)), stats)
+        return evaluate(self._pool.table, list(map(store_name, stores)), stats, stall=self._pool.stalls.describe())
 
     async def close(self) -> None:
         """Close all connections. Calling it again has no effect.
@@ -551,7 +551,7 @@ class Kv(Session, AsyncOnly):
         Raises:
             InvalidRequest: The client belongs to another event loop.
         """
-        await self._pool.close(self._context.locks.release_all)
+        await self._pool.close()
 
     async def __aenter__(self) -> Kv:
         return self

@@ -13,10 +13,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from copy import copy
 from datetime import timedelta
+from functools import partial
 from math import inf
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from kvclient import runtime
+from kvclient import runtime, tasks
 from kvclient.errors import KvError, NotConnected
 from kvclient.net.outage import Outage
 from kvclient.ops.watch import report_outage
@@ -62,9 +63,11 @@ class FirstConnection(Generic[Client]):
         if self._attempt is None or self._attempt.done():
             outage.begin(loop.time())
         wait_s = min(timeout_s, wait_left_s := outage.wait_left_s(loop.time()))
-        attempt = self._start(wait_s)
+        until_s, attempt = loop.time() + wait_s, self._start(wait_s)
         await asyncio.wait((attempt,), timeout=None if wait_s == inf else wait_s)  # never cancels the attempt
         if not attempt.done():
+            if outage.stalls is not None:  # the stall may have come before the attempt began
+                outage.stalls.note_timer(until_s)
             raise outage.fail_fast_error() if wait_left_s <= timeout_s else outage.timeout_error()
         if attempt.cancelled():
             raise NotConnected(CLOSED)
@@ -91,15 +94,16 @@ class FirstConnection(Generic[Client]):
         if self._attempt is None or (self._attempt.done() and self.client is None):
             if self._timer is not None:
                 self._timer.cancel()
-            self._attempt = asyncio.get_running_loop().create_task(self._connect(wait_s), name="kvclient")
-            self._attempt.add_done_callback(self._on_attempt_done)
+            self._attempt = tasks.start(self._connect(wait_s))
+            self._attempt.add_done_callback(partial(self._on_attempt_done, tasks.AtLoopEnd(self.close)))
         return self._attempt
 
     async def _connect(self, wait_s: float) -> Client:
         self.client = client = await self._open_client(self._outage, wait_s)
         return client
 
-    def _on_attempt_done(self, attempt: asyncio.Task[Client]) -> None:
+    def _on_attempt_done(self, at_loop_end: tasks.AtLoopEnd, attempt: asyncio.Task[Client]) -> None:
+        at_loop_end.cancel()
         error = None if attempt.cancelled() else attempt.exception()
         if self.client is not None or self._is_closed or attempt is not self._attempt:
             return

@@ -79,11 +79,17 @@ def replicas_needed(settings: StoreSettings) -> int:
 
 
 def evaluate(
-    table: Table, stores: Sequence[str], stats: Mapping[str, Mapping[str, Any]], *, strong_only: bool = False
+    table: Table,
+    stores: Sequence[str],
+    stats: Mapping[str, Mapping[str, Any]],
+    *,
+    strong_only: bool = False,
+    stall: str = "",
 ) -> Health:
     """Compute the health of `stores` from the status of each node, as returned by `Kv.status`.
 
-    With `strong_only`, the stores' default W and R are ignored.
+    With `strong_only`, the stores' default W and R are ignored. `stall` describes a stall of this client during the
+    check, which makes healthy nodes appear unreachable.
     """
     nodes = {name: str(stats.get(name, {}).get("state", UNREACHABLE)) for name in table.names}
     gone = {index for index, name in enumerate(table.names) if nodes[name] not in (SERVING, UNREACHABLE)}
@@ -106,6 +112,8 @@ def evaluate(
     lacks_only_defaults = bool(reason) and not strong_only and evaluate(table, stores, stats, strong_only=True).ok
     if lacks_only_defaults:
         reason += "; strong calls still succeed, but a store's default W or R needs more replicas"
+    if reason and stall and UNREACHABLE in nodes.values():
+        reason += f"; {stall}"
     health = Health(not without_quorum, table.partitions, without_quorum, nodes, reason)
     health._degraded = degraded_nodes(stats)
     health._lacks_only_defaults = lacks_only_defaults

@@ -13,6 +13,7 @@ from typing import Final
 
 from kvclient import runtime
 from kvclient.net.connection import NodeConnection
+from kvclient.state.stalls import Stalls
 
 REST_AFTER_S: Final = 1.0
 IDLE_AFTER_S: Final = 5.0
@@ -24,8 +25,8 @@ PING_S: Final = 20.0
 class Activity:
     """Tracks when one client last had a request. `on_active` is called when the client stops being idle."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, on_active: Callable[[], None]) -> None:
-        self._loop, self._on_active = loop, on_active
+    def __init__(self, loop: asyncio.AbstractEventLoop, stalls: Stalls, on_active: Callable[[], None]) -> None:
+        self._loop, self._stalls, self._on_active = loop, stalls, on_active
         self._active_s = loop.time()
         self._ping_due_s = self._active_s + IDLE_AFTER_S
         self._rest: asyncio.Future[None] | None = None
@@ -47,6 +48,7 @@ class Activity:
         """Resume the client's periodic connection checks, if the method `rest` has suspended them."""
         if self._rest is not None and not self._rest.done():
             self._rest.set_result(None)
+            self._stalls.expect_tick(0.0)
 
     async def rest(self, links: Collection[NodeConnection]) -> None:
         """Suspend the client's periodic connection checks until it sends a request or has to ping its nodes.
@@ -65,6 +67,7 @@ class Activity:
                 link.ping()
             self.end_rest()
 
+        self._stalls.expect_tick(max(0.0, self._ping_due_s - loop.time()))
         self._rest, timer = loop.create_future(), loop.call_at(self._ping_due_s, ping)
         try:
             await self._rest

@@ -30,6 +30,7 @@ from kvclient.net.replies import LOST, UNSENT, ClientRequest, Pending, Reply
 from kvclient.net.request_table import RequestTable
 from kvclient.net.send_queue import SendQueue, Waiting
 from kvclient.net.welcome import check_welcome, hello
+from kvclient.state.stalls import Stalls
 from kvclient.wire import client_messages as m
 from kvclient.wire import codes
 from kvclient.wire.values import stamp_replaceable
@@ -79,6 +80,8 @@ class NodeConnection(FramedProtocol):
         """Called with a store-qualified key when the node reports that several coordinators compete for it (R127)."""
         self.in_flight_max = 1
         self.clock = NodeClock(self.loop)
+        self.stalls = Stalls(self.loop.time)
+        """The stalls of the client's event loop. A pool that adopts the connection puts its own record here."""
         self.health = NodeHealth()
         self.requests = RequestTable(self.loop, self.health, self._on_expired)
         self.hedges = HedgeTimer(
@@ -425,6 +428,7 @@ class NodeConnection(FramedProtocol):
         self.requests.resolve(message.number, m.Failed(message.number, codes.INVALID_REQUEST, "not applied", 0, text))
 
     def _on_expired(self) -> None:
+        self.stalls.note_timer(self.requests.timer_due_s)  # a stall can exceed a short timeout without delaying a tick
         self.loop.call_soon(self._send_waiting)  # not at once, because the table is about to set its next timer
 
     # -- the handshake and the end

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from kvclient import tasks
 from kvclient.errors import ConfigError, NotConnected
 from kvclient.net.addresses import Address
 from kvclient.net.connection import NodeConnection
@@ -59,7 +60,7 @@ async def _race(
     async with asyncio.TaskGroup() as group:
         while (waiting or trying) and not any(isinstance(outcome, NodeConnection) for outcome in outcomes):
             if waiting:
-                trying.add(group.create_task(attempt(waiting.popleft())))
+                trying.add(tasks.start(attempt(waiting.popleft()), group))
             ended, trying = await asyncio.wait(
                 trying, timeout=STAGGER_S if waiting else None, return_when=asyncio.FIRST_COMPLETED
             )

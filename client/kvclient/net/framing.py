@@ -181,6 +181,8 @@ class FramedProtocol(asyncio.Protocol):
 
     def close(self, reason: str) -> None:
         """Close the connection deliberately."""
+        if self.loop.is_closed():  # the program has left its client open, whose tasks are now garbage collected
+            return
         self._reason = self._reason or reason
         self._closed_deliberately = self._closed_deliberately or not self.lost.done()
         if self._transport is not None:

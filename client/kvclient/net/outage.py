@@ -10,6 +10,7 @@ from math import inf
 
 from kvclient.errors import NotConnected
 from kvclient.net.addresses import Address
+from kvclient.state.stalls import Stalls
 
 
 class Outage:
@@ -19,6 +20,8 @@ class Outage:
         self.fail_fast_after_s = fail_fast_after_s
         self.failures: dict[Address, NotConnected] = {}
         """The error of each address whose latest connection attempt has failed."""
+        self.stalls: Stalls | None = None
+        """The stalls of the client's event loop, once it has begun to connect."""
         self._since_s = inf
 
     def begin(self, since_s: float) -> None:
@@ -46,5 +49,6 @@ class Outage:
         return self._error("not connected to any node")
 
     def _error(self, text: str) -> NotConnected:
-        reasons = "; ".join(map(str, self.failures.values()))
+        stall = "" if self.stalls is None else self.stalls.describe()
+        reasons = "; ".join(str(reason) for reason in (*self.failures.values(), stall) if reason)
         return NotConnected(f"{text}: {reasons or 'check that the cluster is running'}")

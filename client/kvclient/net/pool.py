@@ -5,9 +5,9 @@ probes nodes that are not serving. An idle client that still has a usable node w
 thousands of them do not reconnect at once (R129). If a node closes an idle connection to make room for another client,
 the pool reconnects only when it has a request to send.
 
-`close` cancels all background tasks. If one task fails unexpectedly, its exception goes to the event loop's exception
-handler. The other tasks keep running, so the client keeps its connections. Any number of tasks on one event loop may
-share the pool.
+`close` cancels all background tasks, which the program cannot cancel itself (R228). If one task fails unexpectedly, its
+exception goes to the event loop's exception handler. The other tasks keep running, so the client keeps its connections.
+Any number of tasks on one event loop may share the pool.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from functools import partial
 from math import inf
 from typing import Any
 
-from kvclient import runtime
+from kvclient import runtime, tasks
 from kvclient.errors import InvalidRequest, KvError, NotConnected, Overloaded
 from kvclient.net.activity import Activity
 from kvclient.net.addresses import Address, Seeds
@@ -37,6 +37,7 @@ from kvclient.net.replies import Reply
 from kvclient.net.router import Router
 from kvclient.net.routing import Table
 from kvclient.net.zone_router import ZoneRouter
+from kvclient.state.stalls import Stalls
 from kvclient.wire import codes
 from kvclient.wire.client_messages import MIN_VERSION_NODE_IDS, Result, Status
 
@@ -81,12 +82,16 @@ class ConnectionPool:
     def __init__(self, seeds: Seeds, connect_timeout_s: float, credentials: Credentials, outage: Outage) -> None:
         self.seeds, self._credentials, self.outage = seeds, credentials, outage
         self.loop = asyncio.get_running_loop()
+        self.stalls = outage.stalls = Stalls(self.loop.time)
+        self.stalls.expect_tick(0.0)  # the start of `_monitor`
         self.direct: DirectPool | None = None
         """For a sync client, the connections on which its calling threads do their own I/O."""
         self.on_routes: dict[Callable[[], None], None] = {}
         """Functions to call whenever the routes have been recomputed. A dictionary keeps their order deterministic."""
         self.on_new_cluster: Callable[[], None] = lambda: None
         """Called when another cluster has taken the place of the known one, before any request goes to it (R154)."""
+        self.before_close: Callable[[], Awaitable[None]] | None = None
+        """Awaited at the start of `close`. It can still send requests, but cannot start background tasks."""
         self._identity = ClusterIdentity()
         self.router: Router
         """Chooses the connection for each request. It exists once `open` has returned."""
@@ -97,7 +102,7 @@ class ConnectionPool:
         self.is_closed = False
         self.idle_closed: dict[str, NodeConnection] = {}
         """Connections that a node closed as idle, by node name. They are reopened when there is a request to send."""
-        self._activity = Activity(self.loop, self._notify_waiters)
+        self._activity = Activity(self.loop, self.stalls, self._notify_waiters)
         self._postponed: set[Address] = set()
         """The addresses whose reconnection was delayed because the client was idle.
 
@@ -111,6 +116,7 @@ class ConnectionPool:
         self._dial_s = min(connect_timeout_s, DIAL_S)
         self._tasks: dict[asyncio.Task[None], None] = {}
         """The background tasks. Unlike a set, a dictionary keeps the order of their cancellation deterministic."""
+        self._at_loop_end = tasks.AtLoopEnd(self.close)
         self._is_closing = False
         self._owner_reference: object = None
         self._reconnect_tasks: dict[Address, asyncio.Task[None]] = {}
@@ -158,23 +164,19 @@ class ConnectionPool:
         """The open connections by node name."""
         return {} if self._router is None else self._router.links
 
-    async def close(self, finish: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Close all connections and stop all background tasks. Requests in flight fail as lost. Idempotent.
-
-        The callback `finish` is awaited first. It can still send requests, but cannot start background tasks.
-        """
+    async def close(self) -> None:
+        """Close all connections and stop all background tasks. Requests in flight fail as lost. Idempotent."""
         if self.loop.is_closed():
             self.is_closed = True  # the tasks and connections ended with the loop
             return
         self.check_loop()
         self._is_closing = True
         try:
-            if finish is not None:
-                await finish()
+            if self.before_close is not None:
+                await self.before_close()
         finally:
-            was_closed = self.is_closed
             self._end()
-            if self._tasks and not was_closed:
+            if self._tasks:
                 await asyncio.wait(self._tasks)
 
     def new_owner(self) -> object:
@@ -193,6 +195,7 @@ class ConnectionPool:
         if self.is_closed:
             return
         self.is_closed = self._is_closing = True
+        self.stalls.expect_tick(inf)
         for link in [*self.links.values(), *self._lanes]:
             link.close("the client was closed")
         if self.direct is not None:
@@ -232,7 +235,7 @@ class ConnectionPool:
         if self.is_closed or self._is_closing:
             work.close()
             raise NotConnected("the client is closed: connect again")
-        task = self.loop.create_task(work, name="kvclient")
+        task = tasks.start(work)
         self._tasks[task] = None
         task.add_done_callback(self._on_task_done)
         return task
@@ -315,6 +318,8 @@ class ConnectionPool:
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         del self._tasks[task]
+        if not self._tasks:  # `_monitor` runs until the pool is closed
+            self._at_loop_end.cancel()
         if not task.cancelled():
             with self._reporting_errors():
                 task.result()
@@ -340,7 +345,9 @@ class ConnectionPool:
             failures = [self._failures.get(address) or NotConnected(f"{address} did not respond") for address in seeds]
             error = NotConnected("; ".join(map(str, failures)))
             error.all_refused = all(failure is not None and failure.all_refused for failure in failures)
-            raise error
+            # A refusal is the server's answer, however late the client has read it.
+            is_refused = error.all_refused or not any(failure is not None and failure.retryable for failure in failures)
+            raise error if is_refused else self.stalls.explain(error)
         until_s = self.loop.time() + warm_up_s
         others = {address for address in self.table.addresses if address in self._reconnect_tasks}
         while others - set(self._failures) and (left_s := until_s - self.loop.time()) > 0:
@@ -419,7 +426,7 @@ class ConnectionPool:
             return None
         finally:
             link.close("the client no longer needs this connection")
-            if self.links.get(link.name) is link:
+            if self.links.get(link.name) is link and not self.loop.is_closed():  # a closed loop wakes no waiters
                 del self.links[link.name]
                 self.on_change()
 
@@ -446,6 +453,7 @@ class ConnectionPool:
         self._activity.end_rest()  # the next rest includes this connection
         link.on_welcome = partial(self._on_welcome, link)
         link.open_lane, link.hedges.policy = self._open_lane, self.router.hedging
+        link.stalls = self.stalls
         self._adopt_table(link.welcomed.result())
         del link.welcomed.result()["preference"]  # it would be most of a connection's memory
 
@@ -515,6 +523,7 @@ class ConnectionPool:
         """Periodically check the liveness of each connection, and probe nodes that are not serving."""
         ticks = 0
         while True:
+            self.stalls.expect_tick(TICK_S)
             await asyncio.sleep(TICK_S)
             ticks += 1
             with self._reporting_errors():

@@ -29,6 +29,8 @@ class RequestTable:
         """Maps the number of each pending request with a large value to the size of that value in bytes."""
         self.count = 0
         """How many requests have been added. Requests are numbered from 1, so it is also the latest one's number."""
+        self.timer_due_s = inf
+        """When the latest deadline timer was due. A deadline that had already passed counts from the timer's start."""
         self._loop, self._health, self._on_expired = loop, health, on_expired
         self._expiry_at = inf
         self._expiry_timer: asyncio.TimerHandle | None = None
@@ -105,7 +107,7 @@ class RequestTable:
     def _schedule_expiry(self, at_s: float) -> None:
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
-        self._expiry_at = at_s
+        self._expiry_at, self.timer_due_s = at_s, max(at_s, self._loop.time())
         self._expiry_timer = self._loop.call_at(at_s, self._expire)
         if (callback := self._on_next_request) is not None:
             self._on_next_request = None

@@ -241,6 +241,7 @@ class TxnRetryLoop:
         self._timeout_s = timeout_s
         self._is_nested = bool(enclosing.get())
         self._began_s = context.loop.time()
+        context.pool.wake()  # an idle client would not notice a stall before the first request
         self._run = _Run()
         self._reread: dict[bytes, bytes] = {}
         """The encoded values that the last validation read, by key. The retry uses them instead of reading again."""
@@ -432,10 +433,11 @@ class TxnRetryLoop:
         return body
 
     def _deadline_error(self) -> DeadlineExceeded:
-        if not self._conflicts:
-            return DeadlineExceeded(f"the transaction took more than {self._timeout_s:g} s: increase the timeout")
-        text = f"the transaction conflicted with other writes {self._conflicts} times within {self._timeout_s:g} s"
-        return DeadlineExceeded(text)
+        if self._conflicts:
+            text = f"the transaction conflicted with other writes {self._conflicts} times within {self._timeout_s:g} s"
+        else:
+            text = f"the transaction took more than {self._timeout_s:g} s: increase the timeout"
+        return self._context.pool.stalls.explain(DeadlineExceeded(text))
 
     def _left_s(self) -> float:
         return self._began_s + self._timeout_s - self._context.loop.time()

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterable
 from contextvars import copy_context
 from typing import Any, Final, Generic, TypeVar, cast
 
+from kvclient import tasks
 from kvclient.errors import InvalidRequest, KvError, Overloaded
 from kvclient.net.connection import NodeConnection
 from kvclient.net.hedging import READ
@@ -169,7 +170,7 @@ class _Pipeline(Generic[Key, Result]):
             future.add_done_callback(self._advance, context=self._context)
 
     def _retry(self, key: Key, call: Call[Result], size: int, reply: Reply) -> None:
-        task = self._loop.create_task(write.run(call, reply))
+        task = tasks.start(write.run(call, reply))
         self._retries[task] = key, call, size
         task.add_done_callback(self._advance, context=self._context)
 
@@ -189,7 +190,7 @@ class _Pipeline(Generic[Key, Result]):
                 key, call, size = self._retries.pop(done)
                 self._end(key, call, size, UNSENT, done)
             self._fill()
-        except asyncio.CancelledError:  # every task of the loop is being cancelled
+        except asyncio.CancelledError:  # a task factory can give the program access to the retries
             self._ended.cancel()
         except Exception as unexpected:  # for example from the caller's mapping; `run` raises it
             self._ended.set_exception(unexpected)
@@ -277,7 +278,7 @@ async def each(
     batch = _Batch(list(keys), one)
     async with asyncio.TaskGroup() as group:
         for _ in range(min(in_flight_max, IN_FLIGHT_MAX, len(batch.keys))):
-            group.create_task(batch.work())
+            tasks.start(batch.work(), group)
     return {key: batch.results[key] for key in batch.keys}
 
 

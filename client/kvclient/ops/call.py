@@ -278,7 +278,8 @@ class StrongWrite(Call[T]):
         self.series = self.message = None
         self._restarts += 1
         if self.context.loop.time() >= self.deadline_s:
-            raise DeadlineExceeded("timed out; the key changed while the write was being refused: try again")
+            late = DeadlineExceeded("timed out; the key changed while the write was being refused: try again")
+            raise self.context.pool.stalls.explain(late)
 
     def finish(self, reply: Reply) -> T:
         """Complete the operation, update the cache, and return the result."""

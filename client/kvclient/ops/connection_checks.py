@@ -48,7 +48,8 @@ async def confirmed(pool: ConnectionPool, name: bytes, deadline_s: float) -> Nod
         pool.wake()
         await asyncio.wait([link.confirm()], timeout=max(0.0, deadline_s - pool.loop.time()))
         if pool.loop.time() >= deadline_s:
-            raise DeadlineExceeded(f"{link.name} did not reply in time, so the write was not sent")
+            late = DeadlineExceeded(f"{link.name} did not reply in time, so the write was not sent")
+            raise pool.stalls.explain(late)
     return link
 
 

@@ -38,7 +38,7 @@ class ClientContext:
         self._hot_names = self.hot_keys.running  # saves a lookup in uncompiled code for each strong write
         self.issued = IssuedIds()
         self.seen = SessionVersions(keys_max=CLIENT_KEYS_MAX)
-        self.cache = ReadCache(pool.loop)
+        self.cache = ReadCache(pool.loop, pool.stalls)
         self.large_values = LargeValues(BULK_BYTES)
         self.locks = Locks()
         self.store_names = StoreNames()
@@ -46,6 +46,7 @@ class ClientContext:
         self._owner = pool.new_owner()
         """Closes the connections once no store, call or lease uses this context. The pool must not refer to it."""
         pool.on_new_cluster = partial(_forget_cluster, self.seen, self.cache, self.locks)
+        pool.before_close = self.locks.release_all
 
     def allow_threads(self) -> None:
         """Prepare the client for calls that start on threads other than the event loop's.

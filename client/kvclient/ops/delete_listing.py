@@ -16,6 +16,7 @@ from contextlib import AsyncExitStack, aclosing
 from functools import partial
 from operator import itemgetter
 
+from kvclient import tasks
 from kvclient.errors import KvError
 from kvclient.net.pool import ConnectionPool
 from kvclient.ops import scan as scans
@@ -151,7 +152,7 @@ async def aligned(listings: Sequence[AsyncIterator[list[Row]]]) -> AsyncGenerato
 
     while True:
         empty = [at for at, rows in enumerate(buffers) if not rows]
-        for result in await asyncio.gather(*map(fill, empty), return_exceptions=True):
+        for result in await asyncio.gather(*map(tasks.start, map(fill, empty)), return_exceptions=True):
             if result is not None:
                 raise result
         if not any(buffers):

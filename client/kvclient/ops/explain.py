@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from kvclient import tasks
 from kvclient.errors import AccessDenied
 from kvclient.net.hedging import NEVER
 from kvclient.net.pool import ConnectionPool
@@ -42,7 +43,7 @@ async def query_nodes(
     AccessDenied.
     """
     links = {name: link for name in names if (link := pool.links.get(name))}
-    answers = await asyncio.gather(*(ask(pool, link, request, deadline_s) for link in links.values()))
+    answers = await asyncio.gather(*(tasks.start(ask(pool, link, request, deadline_s)) for link in links.values()))
     replies: dict[str, Stats] = {}
     failures = {name: "no connection" for name in names if name not in links}
     for (name, link), got in zip(links.items(), answers, strict=True):

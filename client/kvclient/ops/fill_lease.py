@@ -39,6 +39,8 @@ class FillLease:
         self._context, self._seen, self._name, self._timeout_s = context, seen, name, timeout_s
         self._version = NO_VERSION
         self._until_s = 0.0
+        self._has_ended = False
+        """Whether the lease was found to have expired, or its key to have changed."""
 
     @asynccontextmanager
     async def observed(self) -> AsyncIterator[FillLease]:
@@ -74,9 +76,15 @@ class FillLease:
         version = await self._read()
         is_unchanged = version == self._version or not any(version)  # the observed tombstone may have been purged
         self._until_s = began_s + VALID_S if is_unchanged and self._left_s() > 0 else began_s
+        self._has_ended = self._has_ended or not is_unchanged
 
     def _left_s(self) -> float:
-        return self._until_s - runtime.now_s()
+        left_s = self._until_s - runtime.now_s()
+        if left_s <= 0 and not self._has_ended:
+            self._has_ended = True
+            key = self._name.partition(b"\0")[2].decode()
+            self._context.pool.stalls.report(f"the computed value of {key!r:.80} will not be stored")
+        return left_s
 
     async def _read(self) -> Version:
         body = await read_body(self._context, self._seen, self._name, _STRONG, self._timeout_s, value=False)

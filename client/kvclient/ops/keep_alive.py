@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from math import inf
 from typing import Final
 
 from kvclient.errors import KvError, NotConnected
@@ -53,13 +54,15 @@ class _Heartbeat:
         self._context, self._seen, self._key, self._put = context, seen, key, put
         self._timeout_s = timeout_s
         self._etag = ""
+        self._expires_s = inf
+        """The loop time until which the latest heartbeat keeps the key alive. Infinite once it has passed."""
         self._is_in_doubt = False
         """True if a heartbeat write has had an unknown outcome since the last successful one.
 
         The key's ETag may then be newer than `_etag`.
         """
         self.started: asyncio.Future[KvError | None] = context.loop.create_future()
-        self.timer = RenewalTimer()
+        self.timer = RenewalTimer(context.pool.stalls)
 
     async def run(self) -> None:
         """Write the key until `timer` is stopped, and then delete it. A failure of the first write ends the task."""
@@ -68,6 +71,7 @@ class _Heartbeat:
             await self._write()
             self.started.set_result(None)
             await self._repeat()
+            self._report_gap()
             await self._delete()
         except KvError as failure:  # if it was the delete that failed, the key expires instead
             error = failure
@@ -87,15 +91,22 @@ class _Heartbeat:
                 await self._write()
                 was_failing = False
             except KvError as error:
+                self._report_gap()
                 if not was_failing:
                     _log.warning("cannot refresh %r, which may expire; retrying: %s", self._key, error)
                 due_s, was_failing = loop.time() + ttl_s / RETRIES_PER_TTL, True
 
     async def _write(self) -> None:
-        self._is_in_doubt = True
+        self._report_gap()
+        self._is_in_doubt, began_s = True, self._context.loop.time()
         reply, _ = await write.mutate(self._context, self._put, self._timeout_s)
         self._etag = format_etag(results.version_applied(self._seen, self._key, self._put, reply))
-        self._is_in_doubt = False
+        self._is_in_doubt, self._expires_s = False, began_s + self._put.ttl_ms / 1000
+
+    def _report_gap(self) -> None:
+        if self._context.loop.time() >= self._expires_s:
+            self._expires_s = inf
+            self._context.pool.stalls.report(f"keep_alive could not refresh {self._key!r:.80} before it expired")
 
     async def _delete(self) -> None:
         """Delete the key, unless another client has written it since the last heartbeat."""

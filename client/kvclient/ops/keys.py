@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
+from kvclient import tasks
 from kvclient.errors import InvalidRequest, KvError
 from kvclient.item import Item
 from kvclient.net.connection import NodeConnection
@@ -114,7 +115,7 @@ async def _count_on_nodes(
             total, partitions, after = total + reply.keys, partitions[reply.finished :], reply.after
         return total
 
-    counts = await asyncio.gather(*(count_share(*share) for share in shares.items()))
+    counts = await asyncio.gather(*(tasks.start(count_share(*share)) for share in shares.items()))
     has_moved = context.router.table.prefix_partitions(store, prefix) != tagged  # `hash_tags` has changed
     return None if None in counts or has_moved else sum(filter(None, counts))
 
@@ -148,7 +149,7 @@ async def delete_pages(listed: AsyncIterator[Page], delete: Callable[[Page], Awa
     total = 0
     batch = await _next_batch(listed)
     while batch:
-        following = asyncio.ensure_future(_next_batch(listed))
+        following = tasks.start(_next_batch(listed))
         try:
             await delete(batch)
             total += len(batch)

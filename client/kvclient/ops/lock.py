@@ -8,6 +8,7 @@ the calls that have to wait.
 from __future__ import annotations
 
 import asyncio
+import logging
 import warnings
 from collections.abc import AsyncIterator, Generator
 from contextlib import asynccontextmanager, suppress
@@ -22,11 +23,14 @@ from kvclient.net.pool import task_failure
 from kvclient.ops.context import ClientContext
 from kvclient.ops.lock_queue import RETRY_PAUSE_S, LockQueue, LockStore, Waiter, is_transient
 from kvclient.state.locks import RenewalTimer
+from kvclient.state.stalls import Stalls
 from kvclient.wire.lock_keys import TOKENS as TOKENS  # noqa: PLC0414
 
 SLEEP_S: Final = 0.1
 HOLDER_READ_S: Final = 1.0
 """Time allowed for reading who holds the lock, after `wait` has passed."""
+
+_log = logging.getLogger(__name__)
 
 
 class _Record(msgspec.Struct, forbid_unknown_fields=True):
@@ -86,14 +90,17 @@ class Lease:
             loss with `await lease.lost`.
     """
 
-    def __init__(self, store: LockStore, key: str, value: Any, ttl_s: float, timeout_s: float, spare_s: float) -> None:
+    def __init__(
+        self, store: LockStore, key: str, value: Any, ttl_s: float, timeout_s: float, spare_s: float, stalls: Stalls
+    ) -> None:
         self.token = 0
         self.lost = Loss()
         self._store, self._key, self._value = store, key, value
         self._ttl_s, self._timeout_s, self._spare_s = ttl_s, timeout_s, spare_s
         self._slept_s = runtime.slept_s()
         self._etag: str | None = None
-        self._timer = RenewalTimer()
+        self._stalls = stalls
+        self._timer = RenewalTimer(stalls)
         self.taken: asyncio.Future[KvError | None] = asyncio.get_running_loop().create_future()
         """Internal: a future that resolves to None when the lock is acquired, or to the error if acquiring it fails."""
 
@@ -114,19 +121,28 @@ class Lease:
                 await self._write(self._timeout_s)  # fails if the key was lost in between, so no stale token is used
             self.taken.set_result(None)
             await self._renew()
+            if self.lost:
+                self._stalls.report(self._describe_loss())
         except KvError as failure:
             error = failure
         except Exception as unexpected:
             error = task_failure(unexpected)
             raise
         finally:
-            is_held = self.lost.remaining_s > 0
-            self.lost.notify()
-            if is_held:
-                with suppress(KvError):  # the key will expire instead
-                    await self._delete()
-            if not self.taken.done():
-                self.taken.set_result(error)
+            if not self.taken.get_loop().is_closed():  # otherwise this task is being garbage collected
+                await self._end(error)
+
+    async def _end(self, error: KvError) -> None:
+        is_held = self.lost.remaining_s > 0
+        self.lost.notify()
+        if is_held:
+            with suppress(KvError):  # the key will expire instead
+                await self._delete()
+        if not self.taken.done():
+            self.taken.set_result(error)
+
+    def _describe_loss(self) -> str:
+        return f"the lock {self._key!r:.80} in store {self._store.name!r} was lost (ttl={self._ttl_s:g})"
 
     async def _write(self, timeout_s: float) -> None:
         """Create or renew the lock's key with a conditional write, and set the time at which the lease expires.
@@ -173,6 +189,7 @@ class Lease:
             if await self._timer.is_stopped_within(min(pause_s, self.lost.remaining_s)):
                 return
             if runtime.slept_s() - self._slept_s > SLEEP_S:
+                _log.warning("%s, because this machine was suspended", self._describe_loss())
                 self.lost.notify()
                 while not self._timer.is_stopped and self.lost.remaining_s > 0:
                     await self._timer.is_stopped_within(self.lost.remaining_s)
@@ -306,7 +323,8 @@ class _Attempts:
     async def _attempt(self) -> Lease:
         """Try once to acquire the lock. Raises EtagMismatch if it is held."""
         context, (key, value, ttl_s, timeout_s, *_) = self._context, self._request
-        lease = self.lease = Lease(self._store, key, value, ttl_s, timeout_s, 2 * context.router.table.max_offset_s)
+        spare_s = 2 * context.router.table.max_offset_s
+        lease = self.lease = Lease(self._store, key, value, ttl_s, timeout_s, spare_s, context.pool.stalls)
         if not self._request.is_fenced:
             lease.token = 1 + int.from_bytes(runtime.random_bytes(6))
         keeper = self._keeper = context.pool.start(lease.keep())

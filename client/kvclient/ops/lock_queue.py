@@ -28,6 +28,7 @@ from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
@@ -163,6 +164,7 @@ class LockQueue:
         """The ticket (queue position) of the most recent waiter that left while it was this client's first waiter."""
         self._published_first = 0
         self._presence_due_s = 0.0
+        self._presence_expires_s = inf
         self._queue_due_s = 0.0
 
     # -- calls of the waiters
@@ -323,10 +325,14 @@ class LockQueue:
         presence, now_s = _Presence(self._first_ticket(), self._served), self._context.loop.time()
         if now_s < self._presence_due_s and not self._published_first <= self._latest_left < presence.first:
             return  # no successor can proceed because of this write
+        if now_s >= self._presence_expires_s:
+            self._presence_expires_s = inf
+            self._context.pool.stalls.report(f"later waiters for the lock {self._lock!r:.80} may overtake this client")
         ttl_s = max(PRESENCE_S_MIN, min(PRESENCE_S_MAX, *(waiter.ttl_s for waiter in self._waiters)))
         key, value = presence_key(self._lock, self._client), presence._asdict()
         await self._store.put(key, value, consistency="strong", concurrency="last-write", ttl=ttl_s)
         self._published_first, self._presence_due_s = presence.first, now_s + ttl_s / 2
+        self._presence_expires_s = now_s + ttl_s
 
     async def _write_queue(self) -> None:
         """Rewrite the lock's stored queue: drop departed waiters, and add one entry for this client's new waiters.

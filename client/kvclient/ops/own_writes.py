@@ -100,7 +100,8 @@ class OwnWrites:
 
         async def one(key: str) -> bytes:
             if (left_s := until_s - context.loop.time()) <= 0:
-                raise DeadlineExceeded(f"the reads took more than {self._reads_s:g} s")
+                late = DeadlineExceeded(f"the reads took more than {self._reads_s:g} s")
+                raise context.pool.stalls.explain(late)
             return await read_body(context, self._seen, self._prefix + key.encode(), self._plan, left_s, value=values)
 
         results = await each(keys, one)

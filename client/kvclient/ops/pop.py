@@ -31,7 +31,8 @@ async def take(
     while item is not None:
         left_s = deadline_s - context.loop.time()
         if left_s <= 0:
-            raise DeadlineExceeded(f"{item.key!r:.80} could not be popped in time, after {races} conflicts: try again")
+            late = DeadlineExceeded(f"{item.key!r:.80} could not be popped in time, after {races} conflicts: try again")
+            raise context.pool.stalls.explain(late)
         change = Mutation(name, DELETE, CHECK_ETAG, item.etag, b"", 0, w)
         reply, _ = await write.mutate(context, change, left_s)
         if isinstance(reply, Applied):

@@ -36,7 +36,7 @@ from copy import copy
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, NamedTuple, TypeVar, cast
 
-from kvclient import runtime
+from kvclient import runtime, tasks
 from kvclient.errors import (
     BY_CODE,
     AccessDenied,
@@ -97,11 +97,12 @@ def make_error(link: NodeConnection | None, reply: Reply) -> KvError:
         error = BY_CODE.get(reply.code, KvError)(reply.text)
         error.outcome = reply.outcome
         error._is_rejection = reply.outcome == "not applied"
-        return error
+        may_be_late = isinstance(error, DeadlineExceeded | Overloaded)  # a `SendQueue` reports its timeout as overload
+        return link.stalls.explain(error) if link is not None and may_be_late else error
     if link is None:
         return NotConnected("not connected to any node: check that the cluster is running")
     if reply is EXPIRED:
-        return DeadlineExceeded(f"{link.name} did not reply in time")
+        return link.stalls.explain(DeadlineExceeded(f"{link.name} did not reply in time"))
     when = "before the request was sent" if reply is UNSENT else "while waiting for the reply"
     return NotConnected(f"the connection to {link.name} was lost {when}")
 
@@ -160,6 +161,8 @@ class Failover:
         if isinstance(self._last, QuorumUnreachable):  # that report may name `link` before this client suspects it
             return DeadlineExceeded(f"the request timed out at {link.name}, after an attempt failed with: {self._last}")
         suspects = self.suspects()
+        if not suspects and (stall := link.stalls.describe()):  # nothing points to a node
+            return DeadlineExceeded(f"the request timed out; {stall}")
         others = [name for name in suspects or self._replica_names() if name != link.name]
         if link.name in suspects or not others:
             return make_error(link, EXPIRED)
@@ -191,7 +194,7 @@ class Failover:
             if context.pool.is_closed:
                 raise NotConnected("the client is closed: connect again")
             if left_s <= 0:
-                raise self._deadline_error()
+                raise context.pool.stalls.explain(self._deadline_error())
             if (again := self._overloaded()) is not None:
                 await self._back_off(left_s)
                 self._again = None
@@ -276,7 +279,7 @@ class Failover:
         """
         if not self.overdue:
             return await work
-        latest = asyncio.ensure_future(work)
+        latest = tasks.as_future(work)
         try:
             while True:
                 if (won := self._collect(on_earlier)) is not None:
@@ -636,7 +639,7 @@ class WriteRetryLoop:
         unknown = OutcomeUnknown(f"{reason}: {remedy}", self.operation_id, retryable=not is_once)
         if self.operation_id:
             unknown.reason = reason
-        return unknown
+        return self.context.pool.stalls.explain(unknown)
 
 
 def _cause_of_doubt(error: KvError) -> str:

@@ -449,8 +449,9 @@ class ScanReader:
             await pool.wait_for_node(left_s)
         if self._copies > 1:
             few = f"fewer than {self._copies} replicas of partition {partition} are connected"
-            raise QuorumUnreachable(f"no quorum for a complete scan: {few}")
-        raise NotConnected(f"cannot finish the scan: no replica of partition {partition} is connected")
+            raise pool.stalls.explain(QuorumUnreachable(f"no quorum for a complete scan: {few}"))
+        unfinished = NotConnected(f"cannot finish the scan: no replica of partition {partition} is connected")
+        raise pool.stalls.explain(unfinished)
 
 
 def key_only(key: str) -> Item:

@@ -26,7 +26,7 @@ from functools import partial
 from typing import Final
 
 from kvclient import runtime
-from kvclient.errors import EtagMismatch, KvError, Overloaded
+from kvclient.errors import DeadlineExceeded, EtagMismatch, KvError, OutcomeUnknown, Overloaded
 from kvclient.item import Item, item_content, item_expires_ms
 from kvclient.operation_ids import OperationId
 from kvclient.ops import results, write
@@ -80,6 +80,10 @@ class UpdateQueue:
                 self._idle[call.name] = key
                 if len(self._idle) > IDLE_MAX:
                     del self._idle[next(iter(self._idle))]
+        if isinstance(outcome, DeadlineExceeded | OutcomeUnknown):
+            stalls = self._context.pool.stalls
+            stalls.note_timer(call.deadline_s + LATE_S)  # an idle client has no ticks until it sends a request
+            raise stalls.explain(outcome)
         if isinstance(outcome, BaseException):
             raise outcome
         return outcome

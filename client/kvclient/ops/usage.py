@@ -12,6 +12,7 @@ from collections import Counter, defaultdict
 from functools import partial
 from typing import Any
 
+from kvclient import tasks
 from kvclient.errors import AccessDenied, InvalidRequest, NotConnected
 from kvclient.net.pool import ConnectionPool
 from kvclient.ops.connection_checks import ask
@@ -95,7 +96,7 @@ async def _ask(
             failures[name] = "it runs a release before 0.4; upgrade it"
         else:
             pending[link] = ask(pool, link, partial(UsageRequest, 0, store, ranges), deadline_s)
-    for link, reply in zip(pending, await asyncio.gather(*pending.values()), strict=True):
+    for link, reply in zip(pending, await asyncio.gather(*map(tasks.start, pending.values())), strict=True):
         if isinstance(reply, Result):
             replies.append(reply.stats)
         elif isinstance(error := make_error(link, reply), AccessDenied | InvalidRequest):

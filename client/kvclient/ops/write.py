@@ -108,7 +108,11 @@ async def _write_hot_key(call: StrongWrite[Any], reply: Reply, expected: tuple[t
             rejection = cast(Failed, reply).text
             call.abandon(retry.make_error(call.link, reply))
             call.message, limit = None, max(IN_FLIGHT_MIN, context.series.count_incomplete(name))
-        await context.hot_keys.enter(name, until_s, limit, rejection)
+        try:
+            await context.hot_keys.enter(name, until_s, limit, rejection)
+        except Overloaded as late:
+            context.pool.stalls.explain(late)
+            raise
         try:
             reply = await _send_first(call)
             if call.is_answer(reply):

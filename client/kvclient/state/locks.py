@@ -8,12 +8,15 @@ from contextlib import suppress
 from typing import Any
 from weakref import WeakValueDictionary
 
+from kvclient.state.stalls import Stalls
+
 
 class RenewalTimer:
     """The pause between two renewals of a lease, which another task can cut short."""
 
-    def __init__(self) -> None:
+    def __init__(self, stalls: Stalls) -> None:
         self.is_stopped = False
+        self._stalls = stalls
         self._woken = asyncio.Event()
 
     def stop(self) -> None:
@@ -28,10 +31,12 @@ class RenewalTimer:
     async def is_stopped_within(self, timeout_s: float) -> bool:
         """Pause for at most `timeout_s`, and return whether the renewals have ended."""
         if not self.is_stopped:
+            due_s = asyncio.get_running_loop().time() + max(0.0, timeout_s)
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
                     await self._woken.wait()
             self._woken.clear()
+            self._stalls.note_timer(due_s)  # an idle client has no ticks between its renewals
         return self.is_stopped
 
 

@@ -25,6 +25,7 @@ from typing import Final
 
 from kvclient.errors import DeadlineExceeded, KvError
 from kvclient.options import ReadPlan
+from kvclient.state.stalls import Stalls
 from kvclient.wire.client_messages import ItemReply
 from kvclient.wire.values import Version, body_version
 
@@ -59,11 +60,11 @@ class _Entry:
 class ReadCache:
     """One client's cache of read replies, indexed by store-qualified key."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, stalls: Stalls) -> None:
         self.bytes_max = BYTES_MAX
         self.is_used = False
         """False until the first read with a `max_age`. Until then, writes need not update the cache."""
-        self._loop = loop
+        self._loop, self._stalls = loop, stalls
         self._lock = RLock()
         self._known: OrderedDict[bytes, _Entry] = OrderedDict()
         self._bytes = 0
@@ -98,9 +99,8 @@ class ReadCache:
             if not known.reply.done():
                 await asyncio.wait((known.reply,), timeout=max(0.0, deadline_s - self._loop.time()))
                 if not known.reply.done():
-                    raise DeadlineExceeded(
-                        "timed out waiting for a read of the same key that is shared with another call"
-                    )
+                    text = "timed out waiting for a read of the same key that is shared with another call"
+                    raise self._stalls.explain(DeadlineExceeded(text))
             reply = known.reply.result()
             if isinstance(reply, KvError):
                 raise copy.copy(reply) from reply.__cause__

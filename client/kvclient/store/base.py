@@ -165,7 +165,8 @@ class StoreBase(StoreHandle[V]):
         def next_timeout() -> float:
             left_s = until_s - self._loop.time()
             if left_s <= 0:
-                raise DeadlineExceeded(f"the total_timeout of {total_s:g} s expired before this key was started")
+                late = DeadlineExceeded(f"the total_timeout of {total_s:g} s expired before this key was started")
+                raise self._pool.stalls.explain(late)
             return min(each_s, left_s)
 
         return next_timeout

@@ -14,6 +14,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from inspect import isawaitable
 from typing import Final, NamedTuple, cast
 
+from kvclient import tasks
 from kvclient.errors import InvalidRequest, KvError, LockNotAcquired
 from kvclient.item import Item, V
 from kvclient.ops import lock
@@ -183,7 +184,7 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
 
         Raises LockNotAcquired if the key is still missing at `until_s`.
         """
-        waits = [asyncio.ensure_future(event) for event in (turn.ended.wait(), *events)]
+        waits = [tasks.as_future(event) for event in (turn.ended.wait(), *events)]
         try:
             if turn.watch is None and not turn.ended.is_set():
                 turn.watch = self._pool.start(self._end_when_written(call, turn))

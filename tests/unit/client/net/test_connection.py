@@ -385,6 +385,7 @@ async def test_close_fails_requests_in_flight_and_is_idempotent(cluster: Any, kv
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("listed_tasks")
 async def test_nothing_is_left_running_after_close(cluster: Any) -> None:
     before = asyncio.all_tasks()
     async with kvclient.connect(cluster.nodes[0].address) as kv:

@@ -22,6 +22,7 @@ async def held(cluster: Any, kv: kvclient.Kv, call: Any) -> asyncio.Future[Any]:
     return task
 
 
+@pytest.mark.usefixtures("listed_tasks")
 async def test_a_batch_starts_no_task_and_limits_its_requests(cluster: Any, kv: kvclient.Kv) -> None:
     before = asyncio.all_tasks()
     task = await held(cluster, kv, kv.put_many({f"k{n}": n for n in range(200)}, consistency="strong"))
@@ -57,6 +58,7 @@ async def test_each_key_of_a_batch_has_its_own_outcome_and_retries(cluster: Any,
     assert not kv._context.series._open
 
 
+@pytest.mark.usefixtures("listed_tasks")
 async def test_a_batch_that_is_retrying_can_be_closed(cluster, kv):
     """Python closes the coroutine of a pending task when it collects the task, and the coroutine must not wait then."""
     cluster.everywhere(lambda message: cluster.nodes[0].DROP if type(message) is m.Mutate else None)

@@ -1,0 +1,150 @@
+"""A client outlives the cancellation of all tasks, and ends with its event loop (R228)."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import sys
+
+import pytest
+import uvloop
+from unit.client.every_call import CALLS, KEYS, both
+
+import kvclient
+import kvclient.sync
+from kvnode import config
+from kvnode.testing.simulated import Simulator
+
+
+async def cancel_others():
+    others = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in others:
+        task.cancel()
+    await asyncio.gather(*others, return_exceptions=True)
+
+
+def remaining_keys(served):
+    with kvclient.sync.connect(served.nodes[0].address, consistency="strong", timeout=30) as kv:
+        return {key for key in ("lock", "alive", "saved") if kv.exists(key)}
+
+
+@pytest.mark.slow
+def test_no_call_depends_on_a_task_that_the_program_can_list():
+    async def scenario(simulation):
+        process = asyncio.get_running_loop().current
+        before = asyncio.all_tasks()
+        async with kvclient.connect(simulation.address, consistency="strong") as kv:
+            await kv.transact(both(0))
+            for name, call in CALLS.items():
+                await kv.put_many(dict.fromkeys(["k", "n", *KEYS], 0))
+                simulation.faults.hold_answers(*simulation.nodes)  # hedges and retries have tasks of their own
+                own = {asyncio.create_task(call(kv)) for _ in range(2)}
+                for pause_s in [0.05] * 10 + [None] + [0.0002] * 50:
+                    if pause_s is None:
+                        simulation.faults.heal()
+                    await asyncio.sleep(pause_s or 0)
+                    listed = asyncio.all_tasks().intersection(process.tasks) - before - own
+                    assert [task for task in listed if hasattr(task.get_coro(), "cr_code")] == [], name
+                for task in own:
+                    task.cancel()
+                await asyncio.gather(*own, return_exceptions=True)
+
+    Simulator(config.local(3))(scenario, seeds=1)
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+@pytest.mark.parametrize("lazy", [False, True])
+@pytest.mark.parametrize("has_handler", [False, True])
+def test_a_cancelled_worker_keeps_its_lock_while_it_cleans_up(served, run, lazy, has_handler):
+    observed, workers = [], []
+
+    async def work(kv, started):
+        async with kv.lock("lock", ttl=600) as lease, kv.keep_alive("alive", 1, ttl=600):
+            try:
+                started.set()
+                await asyncio.Event().wait()
+            finally:
+                await kv.update("saved", lambda count: count + 1, default=0)
+                observed.append((bool(lease.lost), await kv.exists("lock"), await kv.exists("alive")))
+
+    async def main():
+        kv = await kvclient.connect(served.nodes[0].address, lazy=lazy, consistency="strong", timeout=30)
+        workers.append(asyncio.create_task(work(kv, started := asyncio.Event())))
+        await started.wait()
+        if has_handler:
+            await cancel_others()
+            await kv.close()
+
+    run(main())
+    assert observed == [(False, True, True)]
+    assert remaining_keys(served) == {"saved"}
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+def test_open_clients_close_with_their_loop_after_the_programs_generators(served, run):
+    async def rows(kv):
+        try:
+            yield
+        finally:
+            for _ in range(5):
+                await kv.get("saved")
+            await kv.put("saved", 1)
+
+    async def main():
+        clients = [await kvclient.connect(served.nodes[0].address, timeout=30) for _ in range(2)]
+        await (lock := clients[0].lock("lock", ttl=600)).acquire()
+        await anext(generator := rows(clients[1]))
+        return clients, lock, generator
+
+    clients, *_ = run(main())
+    assert [kv._pool.is_closed for kv in clients] == [True, True]
+    assert remaining_keys(served) == {"saved"}
+
+
+def test_closing_the_generators_alone_does_not_end_a_client(served):
+    async def main():
+        async with kvclient.connect(served.nodes[0].address, timeout=30) as kv:
+            await asyncio.get_running_loop().shutdown_asyncgens()
+            await kv.put("saved", 1)
+
+    asyncio.run(main())
+    assert remaining_keys(served) == {"saved"}
+
+
+@pytest.mark.parametrize("steps", [1, 3, 6])
+def test_a_lazy_client_that_was_connecting_can_still_be_used(served, steps):
+    async def main():
+        async with kvclient.connect(served.nodes[0].address, lazy=True, timeout=30) as kv:
+            first = asyncio.create_task(kv.get("saved"))
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            await cancel_others()
+            assert first.cancelled()
+            await kv.put("saved", 1)
+        assert asyncio.all_tasks() == {asyncio.current_task()}
+
+    asyncio.run(main())
+    assert remaining_keys(served) == {"saved"}
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
+def test_a_loop_that_is_closed_by_hand_drops_an_open_client_quietly(served, new_loop, caplog, monkeypatch):
+    async def main():
+        kv = await kvclient.connect(served.nodes[0].address, timeout=30)
+        await (lock := kv.lock("lock", ttl=600)).acquire()
+        await cancel_others()
+        return lock
+
+    gc.collect()
+    caplog.clear()
+    loop, unraisable = new_loop(), []
+    monkeypatch.setattr(sys, "unraisablehook", unraisable.append)
+    lock = loop.run_until_complete(main())
+    loop.close()
+    del lock, loop
+    gc.collect()
+    assert unraisable == []
+    assert caplog.messages == []
