@@ -369,7 +369,7 @@ def _new_loop() -> asyncio.AbstractEventLoop:
     loop: asyncio.AbstractEventLoop
     try:
         import uvloop  # faster, but optional
-    except ImportError:
+    except (ImportError, RuntimeError):  # it registers an exit hook, which fails once the main thread has returned
         loop = asyncio.new_event_loop()
     else:
         loop = uvloop.new_event_loop()

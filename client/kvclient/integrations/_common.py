@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
-import os
 from collections.abc import Callable, Coroutine, Iterable
-from concurrent.futures import ThreadPoolExecutor
-from contextvars import copy_context
 from datetime import timedelta
-from functools import cache, lru_cache, partial, wraps
+from functools import lru_cache, partial, wraps
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 from urllib.parse import quote
 
 from kvclient import sync
 from kvclient.client import CONNECT_TIMEOUT_S_MAX
 from kvclient.errors import InvalidRequest, KvError
+from kvclient.integrations._workers import to_thread
 from kvclient.item import Item
 from kvclient.net.url import DEFAULT_ADDRESS, FORM, from_environment, is_url, parse_url
 from kvclient.options import Ttl
@@ -24,8 +21,6 @@ from kvclient.wire.values import TTL_MS_MAX
 
 CLIENTS_MAX: Final = 64
 """The number of URLs whose clients are cached. An evicted client closes once no backend uses it."""
-THREADS_MAX: Final = 256
-"""Maximum number of threads that run the backends' async calls in one process. Further calls wait for a thread."""
 TIMEOUT_S: Final = 5.0
 """The call timeout that a backend assumes if its connection URL sets none.
 
@@ -146,19 +141,3 @@ def in_thread(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[
         return await to_thread(work)
 
     return call
-
-
-async def to_thread(function: Callable[P, T], /, *arguments: P.args, **options: P.kwargs) -> T:
-    """Run a blocking function in the backends' pool of threads."""
-    work = partial(function, *arguments, **options)
-    return await asyncio.get_running_loop().run_in_executor(_threads(os.getpid()), copy_context().run, work)
-
-
-@cache
-def _threads(process: int) -> ThreadPoolExecutor:
-    """Return the thread pool that runs the backends' async calls. There is one pool for each process id.
-
-    The event loop's default pool is not used, because it is so small that calls would queue behind others that are
-    timing out.
-    """
-    return ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="kvclient-backend")

@@ -18,7 +18,9 @@ from key_value.aio.stores.base import (
     ManagedEntry,
 )
 
-from kvclient.integrations._common import connect, fit_key, key_part, read_many, to_thread, to_ttl
+from kvclient import tasks
+from kvclient.integrations._common import connect, fit_key, key_part, read_many, to_ttl
+from kvclient.integrations._workers import to_thread
 from kvclient.item import Item
 from kvclient.options import Ttl
 
@@ -85,7 +87,8 @@ class KvnodeStore(
         return await to_thread(self._kv.pop, _key(collection, key)) is not None
 
     async def _delete_managed_entries(self, *, keys: Sequence[str], collection: str) -> int:
-        return sum(await asyncio.gather(*(self._delete_managed_entry(key=key, collection=collection) for key in keys)))
+        deletes = [tasks.start(self._delete_managed_entry(key=key, collection=collection)) for key in keys]
+        return sum(await asyncio.gather(*deletes))
 
     async def _get_collection_keys(self, *, collection: str, limit: int | None = None) -> list[str]:
         return await to_thread(

@@ -61,6 +61,22 @@ class Last:
         print("closed")
 last = Last()
 """
+AFTER_MAIN = """
+import asyncio, sys, threading
+def work():
+    threading.main_thread().join()
+    import kvclient.sync
+    from kvclient.integrations import _common
+    address = sys.argv[1].replace("127.0.0.1", "localhost")
+    for _ in range(2):
+        with kvclient.sync.connect(address, timeout=30) as kv:
+            print(kv.incr("n").value)
+    async def main():
+        print((await kvclient.connect(address, lazy=True, timeout=30).incr("n")).value)
+        print((await _common.to_thread(_common.connect(f"kvnode://{address}?timeout=30").incr, "n")).value)
+    asyncio.run(main())
+threading.Thread(target=work).start()
+"""
 
 
 def run(program, served):
@@ -86,10 +102,19 @@ def test_a_client_keeps_working_after_the_program_has_run_its_exit_handlers(serv
 
 
 @pytest.mark.slow
-def test_an_exit_handler_that_is_too_late_to_start_a_client_gets_not_connected(served):
-    """uvloop cannot be imported once the interpreter has joined its threads, and Python 3.12 starts no thread then."""
+def test_an_exit_handler_can_start_a_client_if_python_still_starts_threads(served):
     ended = run(f"import atexit, sys, threading; atexit.register(exec, {CONNECT!r}, globals())", served)
-    assert "NotConnected: cannot start the client's background thread" in ended.stderr
+    if (3, 12) <= sys.version_info < (3, 12, 3):
+        assert "NotConnected: cannot start the client's background thread" in ended.stderr
+    else:
+        assert ended.stderr == ""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif((3, 12) <= sys.version_info < (3, 12, 3), reason="these versions start no threads by then")
+def test_a_thread_can_import_and_use_the_client_after_the_main_thread_has_returned(served):
+    ended = run(AFTER_MAIN, served)
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "1\n2\n3\n4\n", "")
 
 
 def test_the_loop_of_a_closed_client_is_forgotten(served):

@@ -26,7 +26,8 @@ from langgraph.checkpoint.base import (
 )
 
 from kvclient.errors import EtagMismatch, InvalidRequest
-from kvclient.integrations._common import connect, in_thread, key_part, resolve, to_thread
+from kvclient.integrations._common import connect, in_thread, key_part, resolve
+from kvclient.integrations._workers import to_thread
 from kvclient.integrations.langgraph._history import delta_history, large_values, ordered_writes
 from kvclient.integrations.langgraph._pruning import delete_runs, keep_latest
 from kvclient.integrations.langgraph._records import (

@@ -1,0 +1,68 @@
+"""The pool of threads that runs the backends' async calls.
+
+The event loop's default pool is so small that calls would queue behind others that are timing out. No other
+`ThreadPoolExecutor` would do either: once the main thread has returned, that class accepts no work and cannot even be
+imported, although the program may go on in other threads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import queue
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextvars import copy_context
+from functools import cache, partial
+from typing import Any, Final, ParamSpec, TypeVar
+
+THREADS_MAX: Final = 256
+"""The number of async calls that run at once. Further calls wait for a thread."""
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+async def to_thread(function: Callable[P, T], /, *arguments: P.args, **options: P.kwargs) -> T:
+    """Run a blocking function in the backends' pool of threads."""
+    context = copy_context()
+    work = partial(function, *arguments, **options)
+    return await asyncio.wrap_future(_workers(os.getpid()).submit(lambda: context.run(work)))
+
+
+class _Workers:
+    """Daemon threads, which start on demand."""
+
+    def __init__(self) -> None:
+        self._jobs: queue.Queue[tuple[Future[Any], Callable[[], Any]]] = queue.Queue()
+        self._lock = threading.Lock()
+        self._threads = 0
+
+    def submit(self, work: Callable[[], T]) -> Future[T]:
+        future: Future[T] = Future()
+        with self._lock:
+            if self._threads <= self._jobs.unfinished_tasks and self._threads < THREADS_MAX:
+                threading.Thread(target=self._serve, name="kvclient-backend", daemon=True).start()
+                self._threads += 1
+            self._jobs.put((future, work))
+        return future
+
+    def _serve(self) -> None:
+        while True:
+            _run(*self._jobs.get())
+            self._jobs.task_done()
+
+
+def _run(future: Future[T], work: Callable[[], T]) -> None:
+    if future.set_running_or_notify_cancel():
+        try:
+            future.set_result(work())
+        except BaseException as error:  # including SystemExit, which belongs to the caller
+            future.set_exception(error)
+
+
+@cache
+def _workers(process: int) -> _Workers:
+    """Return the pool of a process. A forked child does not have its parent's threads."""
+    return _Workers()
