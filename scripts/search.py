@@ -2,7 +2,8 @@
 """Search many tiny scenarios on simulated nodes for a broken guarantee, and shrink each failure to a script.
 
 \b
-    scripts/search.py --scenarios 30000 --jobs 2   search with a fresh seed
+    scripts/search.py --scenarios 30000 --jobs 2   draw scenarios with a fresh seed
+    scripts/search.py --enumerated all             also play every enumerated scenario
     scripts/search.py --seed 1                     repeat a search exactly
     scripts/search.py FILE... [--trace]            play scripts
     scripts/search.py --mutant NAME                inject a known bug, which must be caught
@@ -20,6 +21,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
+from itertools import chain, zip_longest
 from pathlib import Path
 from typing import Final
 
@@ -33,8 +35,9 @@ else:
     sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "client"))
 
 from kvnode import is_compiled
+from scripts.harness.search.enumeration import FAMILIES, enumerate_scripts
 from scripts.harness.search.runner import EXCEPTION, Runner
-from scripts.harness.search.script import parse
+from scripts.harness.search.script import Script, parse
 from scripts.harness.simulator.mutants import find_mutant
 
 SCENARIOS_PER_SEED: Final = 2500
@@ -43,7 +46,9 @@ SCENARIOS_PER_SEED: Final = 2500
 
 @click.command(help=__doc__, context_settings={"help_option_names": ["-h", "--help"]})
 @click.argument("files", nargs=-1, type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option("--scenarios", type=click.IntRange(1), default=1000, show_default=True, help="How many to run.")
+@click.option("--scenarios", type=click.IntRange(0), default=1000, show_default=True, help="How many to draw.")
+@click.option("--enumerated", metavar="COUNT|all", help="How many to enumerate. By default none, or all with --family.")
+@click.option("--family", "families", multiple=True, type=click.Choice(list(FAMILIES)), help="Enumerate only these.")
 @click.option("--seed", type=int, help="The first seed. By default, a random one.")
 @click.option("--jobs", type=click.IntRange(1), default=1, help="How many seeds or mutants to run at once.")
 @click.option("--failures", type=click.IntRange(1), default=1, help="End a seed after this many failures.")
@@ -54,6 +59,8 @@ def main(
     *,
     files: tuple[Path, ...],
     scenarios: int,
+    enumerated: str | None,
+    families: tuple[str, ...],
     seed: int | None,
     jobs: int,
     failures: int,
@@ -77,15 +84,27 @@ def main(
     if files:
         checks = [(name, check) for name in names for check in play(name, files, shrink=bool(shrink), trace=trace)]
     else:
+        scripts = select(enumerated or ("all" if families else "0"), families)
+        if not (scenarios or scripts):
+            raise click.UsageError("there is nothing to play: raise --scenarios, or pass --enumerated")
         sizes = [min(SCENARIOS_PER_SEED, left) for left in range(scenarios, 0, -SCENARIOS_PER_SEED)]
-        tasks = [(name, *each) for name in names for each in enumerate(sizes, first)]
-        click.echo(f"Searching {scenarios:,} scenarios from seed {first}", err=True)
+        shares = [scripts[at : at + SCENARIOS_PER_SEED] for at in range(0, len(scripts), SCENARIOS_PER_SEED)]
+        parts = list(enumerate(zip_longest(sizes, shares), first))
+        tasks = [(name, number, size or 0, share or []) for name in names for number, (size, share) in parts]
+        click.echo(f"Searching {scenarios:,} scenarios from seed {first}, and {len(scripts):,} enumerated", err=True)
         with multiprocessing.get_context("fork").Pool(jobs) as pool:
             found = pool.starmap(partial(search, failures=failures, shrink=shrink is not False), tasks, 1)
         checks = [(task[0], check) for task, each in zip(tasks, found, strict=True) for check in each]
     if survivors := sorted(set(mutants) - {name for name, check in checks if check != EXCEPTION}):
         sys.exit(f"not caught: {', '.join(survivors)}")
     sys.exit(bool(checks) and not mutants)
+
+
+def select(count: str, families: tuple[str, ...]) -> list[Script]:
+    """Return the first `count` enumerated scripts."""
+    if count != "all" and not count.isdecimal():
+        raise click.UsageError(f'--enumerated takes a number or "all", not {count!r}')
+    return [] if count == "0" else enumerate_scripts(families or FAMILIES)[: None if count == "all" else int(count)]
 
 
 def play(mutant: str, files: tuple[Path, ...], *, shrink: bool, trace: bool) -> Iterator[str]:
@@ -99,11 +118,12 @@ def play(mutant: str, files: tuple[Path, ...], *, shrink: bool, trace: bool) -> 
                 yield outcome.check
 
 
-def search(mutant: str, seed: int, scenarios: int, *, failures: int, shrink: bool) -> list[str]:
-    """Search with one seed, print each failure and a summary, and return the failed checks."""
+def search(mutant: str, seed: int, scenarios: int, scripts: list[Script], *, failures: int, shrink: bool) -> list[str]:
+    """Play `scripts` and the draws of one seed in turns. Print the failures, and return the failed checks."""
     label, began_s, checks, count = f"{mutant} seed {seed}".lstrip(), cpu_s(), [], 0
     with closing(Runner(mutant)) as runner:
-        for count, outcome in enumerate(runner.search(seed, scenarios), 1):
+        turns = zip_longest(map(runner.run, scripts), runner.search(seed, scenarios))
+        for count, outcome in enumerate(filter(None, chain.from_iterable(turns)), 1):
             if outcome.failure:
                 heading = f"# {label}: scenario {count:,} fails after {cpu_s() - began_s:.0f} CPU s"
                 click.echo(f"{heading}\n{runner.shrink(outcome) if shrink else outcome}")

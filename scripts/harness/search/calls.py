@@ -1,4 +1,4 @@
-"""The table of the client's calls on values: how a scenario makes each, and records it for the checker."""
+"""The table of the client's calls: how a scenario makes each, and records it for the checker."""
 
 from __future__ import annotations
 
@@ -10,8 +10,13 @@ import kvclient
 from kvclient import Item, KvError
 from kvclient.transaction import Operation
 from kvnode.testing.checker.history import Recorder
-from kvnode.testing.checker.operation import KEEP_TTL, Function, Value
-from scripts.harness.search.script import Start, Step
+from kvnode.testing.checker.operation import ANY_ETAG, KEEP_TTL, Function, Value
+from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
+from scripts.harness.search.arguments import BOUND, MAX_AGE_S, parameters, split_arguments
+from scripts.harness.search.cluster import Cluster
+from scripts.harness.search.script import STORE_TYPES, Part, Step, StoreType
+from scripts.harness.search.values import recorded, stored
+from scripts.harness.simulator.violation import fail_check
 
 _LONG_TTL_S: Final = 3600
 _LISTING: Final[ContextVar[Call]] = ContextVar("listing")
@@ -28,15 +33,31 @@ def note_warning(record: object) -> bool:
 class Call:
     """One call in progress, which is one operation of the history for each of its keys."""
 
-    def __init__(self, step: Step, start: Start, client: kvclient.Session, recorder: Recorder) -> None:
-        self.step, self.key, self._start, self._recorder = step, step.keys[0], start, recorder
-        self.store = client.store("default", consistency=step.level, w=step.w, r=step.r, exactly_once=step.exactly_once)
+    def __init__(
+        self, step: Step, cluster: Cluster, client: kvclient.Session, session: str, recorder: Recorder
+    ) -> None:
+        self.step, self.key, self._session, self._recorder = step, step.keys[0], session, recorder
+        self._start, self.type = cluster.start, cluster.start.type
+        self.value = stored(self.type, step.value)
+        defaults, self._arguments = split_arguments(step)
+        self._store = client.store(cluster.store, **defaults)
+        self.operation_id: kvclient.OperationId | str | None = None
+        """The id that the call passes, or else the one that its error has reported."""
+        self.attempts = [self]
+        """The calls that share this id."""
+        self.expected = {key: self._expected(key) for key in step.keys}
         self.indexes: list[int] = []
         """The call's operations in the history."""
+        self.has_ended = False
         self.has_warned = False
         """Whether a listing has told its caller that it may miss writes (R215)."""
         self._open: dict[str, list[int]] = {key: [] for key in step.keys}
         """For each key, the operations without a result. A result belongs to the last of them."""
+
+    def retry(self, earlier: Call) -> None:
+        """Make this call another attempt of `earlier`, with the same id and conditions."""
+        self.operation_id, self.expected, self.attempts = str(earlier.operation_id), earlier.expected, earlier.attempts
+        self.attempts.append(self)
 
     async def run(self) -> None:
         """Make the call and record its outcome. Raises the errors that no fault explains."""
@@ -45,12 +66,23 @@ class Call:
         except KvError as error:
             for key in filter(self._open.get, self._open):
                 self.end(key, error)
+            if isinstance(error, kvclient.OutcomeUnknown) and "operation_id" in parameters(self.step.name):
+                self.operation_id = self.operation_id or error.operation_id
+        self.has_ended = True
 
-    def expected(self, key: str) -> tuple[Value, str | None]:
+    def send(self, *arguments: Any, **keywords: Any) -> Any:
+        """Call the step's method with these arguments and the step's optional ones."""
+        if self.operation_id:
+            keywords["operation_id"] = self.operation_id
+        return getattr(self._store, self.step.name)(*arguments, **self._arguments | keywords)
+
+    def _expected(self, key: str) -> tuple[Value, str | None]:
         """Return the value that the step expects, by default the last one seen, and its ETag; or None twice."""
         expected = self.step.expect if key == self.key else None
+        if expected == 0:
+            return None, None
         for each in reversed(self._recorder.operations):
-            value = each.value if each.may_change and each.f != "incr" else each.saw
+            value = each.value if each.may_change and each.f != "incr" and self.type == "value" else each.saw
             if each.key == key and each.saw_etag and expected in (None, value):
                 return value, each.saw_etag
         return None, None
@@ -59,7 +91,7 @@ class Call:
         """Record the start of an operation, which is strong unless `fields` say otherwise."""
         step = self.step
         ttl_ms = KEEP_TTL if step.ttl == "keep" else 1000 * (step.ttl or 0)
-        fields = {"client": step.by, "session": step.by if step.level == "session" else "", "ttl_ms": ttl_ms, **fields}
+        fields = {"client": step.by, "session": self._session, "ttl_ms": ttl_ms, **fields}
         self.indexes.append(self._recorder.invoke(f=f, key=key, value=value, **fields))
         self._open[key].append(self.indexes[-1])
 
@@ -67,13 +99,21 @@ class Call:
         """Record the start of a read at the step's level."""
         level = self.step.level or "eventual"
         copies = self.step.r or self._start.r if level == "eventual" else None
-        self.begin(f, key, mode="eventual" if level == "session" else level, copies=copies)
+        if "max_age" not in self.step.also:
+            self.begin(f, key, mode="eventual" if level == "session" else level, copies=copies)
+        elif level in ("strong", "session"):
+            self.begin(f, key, mode="eventual", max_age_ms=1000 * MAX_AGE_S)
+        else:  # the cached item may already have been stale when it was read
+            self.begin(f, key, mode="eventual", copies=0)
 
     def begin_write(self, f: Function, key: str, value: Value = None, etag: str | None = None) -> None:
-        """Record the start of a put or delete at the step's level."""
+        """Record the start of a write at the step's level."""
         step = self.step
-        level = "strong" if step.ttl == "keep" else step.level or "eventual"  # R215
-        copies = step.w or self._start.w if level == "eventual" else None
+        sets_counter = self.type == "counter" and f != "incr"
+        is_strong = step.ttl == "keep" or self.operation_id or sets_counter  # R87, R215
+        level = "strong" if is_strong else step.level or "eventual"
+        w = 0 if step.w == "any" else step.w or self._start.w
+        copies = w if level == "eventual" else None
         if (etag or f == "create") and (step.w or copies == 1):
             copies = None  # of the writes that need consensus, only conditions promise the store's W to readers
         self.begin(f, key, value, etag=etag, mode="strong" if level == "session" else level, copies=copies)
@@ -92,11 +132,16 @@ class Call:
         """Record the item that an operation read or wrote, or its error."""
         if isinstance(result, kvclient.InvalidRequest) or type(result) is KvError:  # the latter wraps a client's bug
             raise result
-        if isinstance(result, kvclient.EtagMismatch) and result.key == key:
+        is_partial = not CALLS[self.step.name].reports_outcome or "raise_errors" in self.step.also
+        if not isinstance(result, KvError):
+            index = self._open[key].pop()
+            is_read = self._recorder.operations[index].is_read
+            self._recorder.ok(index, *_value_and_etag(result), expires_ns=expiry_ns(result) if is_read else None)
+        elif isinstance(result, kvclient.OperationRefused) or (
+            isinstance(result, kvclient.EtagMismatch) and result.key == key
+        ):
             self.end_with(key, *_value_and_etag(result.current), result=False)
-        elif not isinstance(result, KvError):
-            self.end_with(key, *_value_and_etag(result))
-        elif result.outcome == "unknown" or not CALLS[self.step.name].reports_outcome:
+        elif result.outcome == "unknown" or is_partial:
             self._recorder.info(self._open[key].pop(), type(result).__name__)
         else:
             self.discard(key)
@@ -111,69 +156,91 @@ class Call:
 
 
 def _value_and_etag(item: Item | None) -> tuple[Value, str | None]:
-    return (None, None) if item is None else (item.value, item.etag or None)
+    return (None, None) if item is None else (recorded(item), item.etag or None)
+
+
+def expiry_ns(item: Item | None) -> int | None:
+    """Return when an item expires on the history's clock, or 0 for never."""
+    if item is None:
+        return None
+    return round(item.expires_at.timestamp() * 1000 - WALL_EPOCH_MS) * 10**6 if item.expires_at else 0
 
 
 async def _get(call: Call) -> None:
     call.begin_read("read", call.key)
-    call.end(call.key, await call.store.get(call.key))
+    call.end(call.key, await call.send(call.key))
 
 
 async def _exists(call: Call) -> None:
     call.begin_read("exists", call.key)
-    call.end_with(call.key, int(await call.store.exists(call.key)))
+    call.end_with(call.key, int(await call.send(call.key)))
 
 
 async def _get_many(call: Call) -> None:
     for key in call.step.keys:
         call.begin_read("read", key)
-    for key, result in (await call.store.get_many(call.step.keys)).items():
+    for key, result in (await call.send(call.step.keys)).items():
         call.end(key, result)
 
 
 async def _snapshot(call: Call) -> None:
     for key in call.step.keys:
         call.begin("read", key)
-    for key, item in (await call.store.snapshot(call.step.keys)).items():
+    for key, item in (await call.send(call.step.keys)).items():
         call.end(key, item)
 
 
 async def _scan(call: Call) -> None:
-    complete = call.begin_listing("read", complete=call.step.complete)
-    call.end(call.key, *[item async for item in call.store.scan(call.key, complete=complete)])
+    has_values = "values" not in call.step.also
+    complete = call.begin_listing("read" if has_values else "exists", complete=call.step.complete)
+    items = [item async for item in call.send(call.key, complete=complete)]
+    if has_values:
+        call.end(call.key, *items)
+    else:
+        call.end_with(call.key, len(items))
 
 
 async def _count(call: Call) -> None:
     complete = call.begin_listing("exists", complete=call.step.complete)
-    call.end_with(call.key, await call.store.count(call.key, complete=complete))
+    call.end_with(call.key, await call.send(call.key, complete=complete))
 
 
 async def _put(call: Call) -> None:
     step, key = call.step, call.key
-    etag = call.expected(key)[1] if step.expect else None
+    etag = call.expected[key][1] if step.expect else None
     create = step.expect is not None and etag is None
-    call.begin_write("create" if create else "cas" if etag else "write", key, step.value, etag)
-    call.end(key, await call.store.put(key, step.value, etag=etag, create=create, ttl=step.ttl))
+    if "beside" in step.also:
+        call.begin_write("incr", key, step.value)
+    else:
+        must_be_absent = create or "concurrency" in step.also
+        call.begin_write("cas" if etag else "create" if must_be_absent else "write", key, step.value, etag)
+    call.end(key, await call.send(key, call.value, etag=etag, create=create))
 
 
 async def _put_many(call: Call) -> None:
-    for key in call.step.keys:
-        call.begin_write("write", key, call.step.value)
-    for key, result in (await call.store.put_many(dict.fromkeys(call.step.keys, call.step.value))).items():
+    step, create = call.step, call.step.expect == 0
+    for key in step.keys:
+        call.begin_write("create" if create or "concurrency" in step.also else "write", key, step.value)
+    for key, result in (await call.send(dict.fromkeys(step.keys, call.value), create=create)).items():
         call.end(key, result)
 
 
 async def _delete(call: Call) -> None:
-    etag = call.expected(call.key)[1] if call.step.expect else None
+    etag = call.expected[call.key][1] if call.step.expect or "concurrency" in call.step.also else None
     call.begin_write("delete", call.key, etag=etag)
-    await call.store.delete(call.key, etag=etag)
+    await (call.send(call.key, etag=etag) if etag else call.send(call.key, concurrency=None))
     call.end(call.key)
+
+
+async def _remove(call: Call) -> None:
+    call.begin_write("delete", call.key, call.step.value)
+    call.end(call.key, await call.send(call.key, call.value))
 
 
 async def _delete_many(call: Call) -> None:
     for key in call.step.keys:
         call.begin_write("delete", key)
-    await call.store.delete_many(call.step.keys)
+    await call.send(call.step.keys)
     for key in call.step.keys:
         call.end(key)
 
@@ -181,7 +248,7 @@ async def _delete_many(call: Call) -> None:
 async def _delete_prefix(call: Call) -> None:
     call.begin_listing("exists", complete=call.step.level not in (None, "eventual"))
     call.begin_write("delete", call.key)
-    if await call.store.delete_prefix(call.key):
+    if await call.send(call.key):
         call.end(call.key)
     else:
         call.discard(call.key)
@@ -189,63 +256,81 @@ async def _delete_prefix(call: Call) -> None:
 
 
 async def _incr(call: Call) -> None:
-    call.begin("incr", call.key, call.step.value)
-    call.end(call.key, await getattr(call.store, call.step.name)(call.key, call.step.value))
+    step = call.step
+    if call.type == "value":
+        call.begin("incr", call.key, step.value, etag=ANY_ETAG if "create" in step.also else None)
+    else:
+        call.begin_write("incr", call.key, step.value)
+    item = await call.send(call.key, call.value)
+    call.end(call.key, item)
+    if ("max" in step.also and item.value > BOUND) or ({"min", "least"} & {*step.also} and item.value < BOUND):
+        fail_check("bound", f"{step.name} returns {item.value}, beyond its bound of {BOUND}")
 
 
 async def _touch(call: Call) -> None:
     ttl_s = call.step.ttl if isinstance(call.step.ttl, int) else _LONG_TTL_S
     call.begin("touch", call.key, ttl_ms=1000 * ttl_s)
-    call.end_with(call.key, None, result=await call.store.touch(call.key, ttl_s))
+    call.end_with(call.key, None, result=await call.send(call.key, ttl=ttl_s))
 
 
 async def _pop(call: Call) -> None:
     call.begin("pop", call.key)
-    item = await call.store.pop(call.key)
+    item = await call.send(call.key)
     call.end_with(call.key, _value_and_etag(item)[0], result=item is not None)
 
 
 async def _update(call: Call) -> None:
-    found: list[Value] = []
+    found: list[Any] = [None]
 
-    def replace(value: Value) -> int:
+    def replace(value: Any) -> Any:
         found.append(value)
-        return call.step.value
+        return call.value
 
-    call.begin("update", call.key, call.step.value)
-    item = await call.store.update(call.key, replace, ttl=call.step.ttl)
-    call.end_with(call.key, found[-1], item.etag)
+    (call.begin_write if call.type == "siblings" else call.begin)("update", call.key, call.step.value)
+    item = await call.send(call.key, replace)
+    if call.type == "value":
+        # With an id, the call returns the current item, which may be that of a later write.
+        call.end_with(call.key, int(found[-1] or 0) or None, None if call.operation_id else item.etag)
+    else:
+        call.end(call.key)
 
 
 async def _transact(call: Call) -> None:
-    value, parts = call.step.value, dict[str, Operation]()
-    for key, part in zip(call.step.keys, call.step.parts, strict=True):
-        etag = call.expected(key)[1] if part in ("check", "swap") else None
-        if part == "check":
-            parts[key] = kvclient.Check(etag)
-            call.begin("read", key)
-        elif part == "delete":
-            parts[key] = kvclient.Delete()
-            call.begin("delete", key)
+    parts = {key: _begin_part(call, key, part) for key, part in zip(call.step.keys, call.step.parts, strict=True)}
+    items = await call.send(parts) if len(parts) > 1 else {call.key: await call.send(call.key, parts[call.key])}
+    for key, part in parts.items():
+        if isinstance(part, kvclient.Check):
+            call.end_with(key, *call.expected[key])
         else:
-            parts[key] = kvclient.Put(value, etag, create=part == "swap" and not etag)
-            call.begin("write" if part == "put" else "cas" if etag else "create", key, value, etag=etag)
-    checked = {key: call.expected(key) for key, part in parts.items() if isinstance(part, kvclient.Check)}
-    items = await call.store.transact(parts)
-    for key in parts:
-        call.end_with(key, *checked.get(key) or _value_and_etag(items[key]))
+            call.end(key, items[key] if call.type == "value" else None)
+
+
+def _begin_part(call: Call, key: str, part: Part) -> Operation:
+    value, ttl = call.step.value, call.step.ttl
+    etag = call.expected[key][1] if part in ("check", "swap", "take") else None
+    if part == "check":
+        call.begin("read", key, ttl_ms=0)
+        return kvclient.Check(etag)
+    if part in ("delete", "take"):
+        call.begin("delete", key, etag=etag, ttl_ms=0)
+        return kvclient.Delete(etag)
+    if part == "add":
+        call.begin("incr", key, value)
+        return kvclient.Add(value, least=0, ttl=None if ttl == "keep" else ttl)
+    call.begin("write" if part == "put" else "cas" if etag else "create", key, value, etag=etag)
+    return kvclient.Put(call.value, etag, create=part == "swap" and not etag, ttl=ttl)
 
 
 async def _atomically(call: Call) -> None:
     async def replace_first(tx: kvclient.Transaction) -> dict[str, Item | None]:
         items = await tx.get_many(call.step.keys)
-        tx.put(call.key, call.step.value)
+        tx.put(call.key, call.value)
         return items
 
     call.begin("update", call.key, call.step.value)
     for key in call.step.keys[1:]:
         call.begin("read", key)
-    for key, item in (await call.store.atomically(replace_first)).items():
+    for key, item in (await call.send(replace_first)).items():
         call.end_with(key, _value_and_etag(item)[0])
 
 
@@ -256,7 +341,7 @@ async def _get_or_compute(call: Call) -> None:
         return call.step.value
 
     call.begin_read("read", call.key)
-    item = await call.store.get_or_compute(call.key, compute, wait=2)
+    item = await call.send(call.key, compute, wait=2)
     if len(call.indexes) == 1 or (item.etag and item.value == call.step.value):
         call.end(call.key, item)
     else:
@@ -264,8 +349,8 @@ async def _get_or_compute(call: Call) -> None:
 
 
 async def _keep_alive(call: Call) -> None:
-    call.begin("write", call.key, call.step.value)
-    async with call.store.keep_alive(call.key, call.step.value, _LONG_TTL_S):
+    call.begin("write", call.key, call.step.value, ttl_ms=1000 * _LONG_TTL_S)
+    async with call.send(call.key, call.step.value, ttl=_LONG_TTL_S):
         call.end(call.key)
         call.begin("pop", call.key)  # the block does not report the outcome of its delete
 
@@ -277,10 +362,11 @@ class Kind(NamedTuple):
     weight: int
     """How often the search draws the call."""
     fields: tuple[str, ...] = ()
-    """The fields of `Step` that the call uses. "amount" is a small `value`."""
+    """The fields of `Step` that the call uses. "amount" is a small `value`, and "element" an earlier one."""
     keys: int = 1
     reports_outcome: bool = True
     """False if an error may concern only a part of the call."""
+    types: tuple[StoreType, ...] = STORE_TYPES
 
 
 CALLS: Final = {
@@ -291,18 +377,23 @@ CALLS: Final = {
     "scan": Kind(_scan, 1, ("level", "r", "complete")),
     "count": Kind(_count, 1, ("level", "r", "complete")),
     "put": Kind(_put, 28, ("value", "level", "w", "expect", "ttl", "exactly_once")),
-    "put_many": Kind(_put_many, 2, ("value", "level", "w", "exactly_once"), keys=2),
+    "put_many": Kind(_put_many, 5, ("value", "level", "w", "expect", "ttl", "exactly_once"), keys=2),
     "delete": Kind(_delete, 7, ("level", "w", "expect", "exactly_once")),
     "delete_many": Kind(_delete_many, 1, ("level", "w"), keys=2, reports_outcome=False),
-    "delete_prefix": Kind(_delete_prefix, 1, ("level",), reports_outcome=False),
-    "incr": Kind(_incr, 3, ("amount",)),
-    "add": Kind(_incr, 1, ("amount",)),
-    "touch": Kind(_touch, 3, ("ttl",)),
-    "pop": Kind(_pop, 2),
-    "update": Kind(_update, 2, ("value", "ttl")),
-    "transact": Kind(_transact, 10, ("value", "parts", "expect"), keys=2),
+    "delete_prefix": Kind(_delete_prefix, 1, ("level", "w"), reports_outcome=False),
+    "incr": Kind(_incr, 3, ("amount", "level", "ttl"), types=("value", "counter")),
+    "add": Kind(_incr, 1, ("amount", "level", "w", "ttl"), types=("value", "counter", "set")),
+    "remove": Kind(_remove, 15, ("element", "level", "w"), types=("set",)),
+    "touch": Kind(_touch, 3, ("ttl",), types=("value",)),
+    "pop": Kind(_pop, 2, types=("value",)),
+    "update": Kind(_update, 2, ("value", "level", "ttl")),
+    "transact": Kind(_transact, 10, ("value", "parts", "expect", "ttl"), keys=2),
     "atomically": Kind(_atomically, 2, ("value",), keys=2),
-    "get_or_compute": Kind(_get_or_compute, 5, ("value",), reports_outcome=False),
-    "keep_alive": Kind(_keep_alive, 1, ("value",)),
+    "get_or_compute": Kind(_get_or_compute, 5, ("value", "ttl"), reports_outcome=False, types=("value",)),
+    "keep_alive": Kind(_keep_alive, 1, ("value",), types=("value",)),
 }
-"""Every method of `kvclient.Store` that reads or writes plain values, by its name."""
+"""Every method of `kvclient.Store` that reads or writes values, by its name."""
+KEEPS_TTL: Final = ("put", "put_many", "update", "transact")
+"""The calls that accept `ttl="keep"` on plain values."""
+LISTINGS: Final = ("scan", "count", "delete_prefix")
+"""The calls in which the client itself contacts the replicas, so that it must reach several nodes."""

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 import kvclient
-from kvclient.wire.values import body_content, body_is_absent
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig
 from kvnode.core.model.record import KeyState
 from kvnode.server.cluster.timings import TICK_S
@@ -15,7 +15,8 @@ from kvnode.testing.simulation.clocks import SimTimers
 from kvnode.testing.simulation.loop import STEP_S
 from kvnode.testing.simulation.network import SOCKET_BYTES
 from kvnode.testing.simulation.world import SimHost, SimWorld
-from scripts.harness.search.script import KEYS, Start
+from scripts.harness.search.script import Start
+from scripts.harness.search.values import stored
 from scripts.harness.simulator.patching import Patcher
 
 CLIENT_KINDS: Final = ("zone", "only", "reader")
@@ -25,10 +26,11 @@ CLIENT_KINDS: Final = ("zone", "only", "reader")
 """
 PLAIN_CLIENT: Final = "plain"
 """A client with the default routing."""
-FIRST_VALUES: Final = {"a": 10_000, "b": 20_000}
-_PARTITION: Final = b"\0\0"
-_STORE: Final = b"default\0"
-ROWS: Final = {key: _PARTITION + _STORE + key.encode() for key in (*KEYS, "neighbour")}
+FIRST_VALUES: Final = {"a": 10_000, "b": 20_000, "B": 20_000}
+_LARGE_BYTES: Final = 1024
+_BUDGET_BYTES: Final = 6 * _LARGE_BYTES
+_PARTITIONS_APART: Final = 3
+"""With this number, the keys happen to have different replicas in every cluster of the search."""
 _STARTUP_S: Final = 11
 """Time after which the nodes no longer treat themselves as newly started."""
 _CONNECTED_S: Final = 3
@@ -38,51 +40,76 @@ _LEAD_S: Final = 0.02
 _SLOW_TICK_S: Final = 0.5
 
 
-def value_of(body: bytes) -> int | None:
-    """Return the integer in a stored body, or None for an absent key."""
-    return None if not body or body_is_absent(body) else int(body_content(body)[1:])
-
-
 class Cluster:
     """The nodes and clients of a start state. Each scenario runs in a forked copy."""
 
     def __init__(self, start: Start) -> None:
         self.start = start
-        store = StoreConfig(replicas=start.n, q1=start.q1, q2=start.q2, w=start.w, r=start.r, gc_grace_s=60)
+        self.store = "default" if start.type == "value" else "crdt"
         self.names = [f"n{number + 1}" for number in range(start.nodes + start.spares)]
         nodes = [NodeConfig(name, "127.0.0.1", 7401 + at, zone=name) for at, name in enumerate(self.names)]
-        config = Config("sim", tuple(nodes[: start.nodes]), Path(), 1, {"default": store}, Limits(tree_leaves_max=4096))
+        limits = Limits(tree_leaves_max=4096)
+        if not start.cached:
+            limits = replace(limits, registers_max=1, cached_promises_max=0)
+        partitions = _PARTITIONS_APART if start.apart else 1
+        config = Config("sim", tuple(nodes[: start.nodes]), Path(), partitions, self._stores(), limits)
         self.world = world = SimWorld(1, config, spares=start.spares, fifo=True)
         world.loop.step_s, world.network.jitter_s, world.network.socket_bytes = STEP_S, 0.0, SOCKET_BYTES
         self.clients: dict[str, kvclient.Kv] = {}
         self.items: dict[str, kvclient.Item] = {}
         """The keys that exist at the start."""
+        self.row_keys: dict[str, bytes] = {}
+        self.saved_id: kvclient.OperationId
+        """An id from the cluster's first moments, as a resumable job would save it."""
         world.run(self._warm_up())
 
-    def owners(self) -> list[SimHost]:
-        """Return the replicas in the newest ring. All keys share one partition."""
-        return self.world.owners(_STORE + b"a")
+    def owners(self, key: str = "a") -> list[SimHost]:
+        """Return the replicas of `key` in the newest ring."""
+        return self.world.owners(self._name(key))
 
     def rows(self, key: str) -> dict[str, KeyState]:
-        """Return the durable state of `key` on each running replica."""
-        return {host.name: host.node.registers.durable(ROWS[key]) for host in self.owners() if host.is_up}
+        """Return the durable state of `key` on each running replica that can read its disk."""
+        hosts = [host for host in self.owners(key) if host.is_up and not host.disk.is_unreadable]
+        return {host.name: host.node.registers.durable(self.row_keys[key]) for host in hosts}
+
+    def _name(self, key: str) -> bytes:
+        return f"{self.store}\0{key}".encode()
+
+    def _stores(self) -> dict[str, StoreConfig]:
+        start = self.start
+        default = StoreConfig(replicas=start.n, q1=start.q1, q2=start.q2, w=start.w, r=start.r, gc_grace_s=60)
+        store = replace(default, name=self.store, type=start.type)
+        if start.evicts:
+            store = replace(store, bytes_max=_BUDGET_BYTES, when_full="evict")
+        return {"default": default, self.store: store}
+
+    def _first_value(self, key: str) -> object:
+        number = FIRST_VALUES[key]
+        return str(number).ljust(_LARGE_BYTES) if self.start.large else stored(self.start.type, number)
 
     async def _warm_up(self) -> None:
         world, start = self.world, self.start
         for host in world.members:
             world.start(host.index)
         await world.serving()
+        for key in (*start.keys, "neighbour"):
+            self.row_keys[key] = world.hosts[0].node.view.of(self._name(key)).prefix + self._name(key)
+        async with kvclient.connect(world.addresses) as kv:
+            self.saved_id = kv.new_operation_id(timeout=3000)
         await _idle(_STARTUP_S)
         for host in world.hosts[start.nodes :]:
             world.start(host.index)
         until_s = world.loop.now_s + _CONNECTED_S
         async with kvclient.connect(world.addresses) as kv:
-            self.items["b"] = await kv.put("b", FIRST_VALUES["b"], consistency="strong")
+            store = kv.store(self.store, consistency=start.level)
+            self.items[start.other] = await store.put(
+                start.other, self._first_value(start.other), consistency="strong", ttl=start.ttl
+            )
             if start.state != "absent":
-                ttl = _CONNECTED_S if start.state == "expiring" else None
-                self.items[start.key] = await kv.put(start.key, FIRST_VALUES["a"], consistency=start.level, ttl=ttl)
+                ttl = _CONNECTED_S if start.state == "expiring" else start.ttl
+                self.items[start.key] = await store.put(start.key, self._first_value("a"), ttl=ttl)
             if start.state not in ("absent", "value", "expiring"):
-                await kv.delete(self.items.pop(start.key).key, consistency=start.level)
+                await store.delete(self.items.pop(start.key).key)
         if start.state in ("anchoring", "settling", "purged"):
             until_s = await self._approach_purge()
         names = [PLAIN_CLIENT, *(f"{kind}-{node.id}" for node in world.config.nodes for kind in CLIENT_KINDS)]
@@ -91,10 +118,10 @@ class Cluster:
 
     async def _approach_purge(self) -> float:
         """Wait until shortly before the start state, and return its time."""
-        primary, loop, state = self.owners()[0].node, self.world.loop, self.start.state
+        primary, loop, state = self.owners(self.start.key)[0].node, self.world.loop, self.start.state
         due = primary.background.purge._due
         await asyncio.sleep(3)
-        while state != "anchoring" and not primary.registers.known(ROWS[self.start.key]).anchored_ms:
+        while state != "anchoring" and not primary.registers.known(self.row_keys[self.start.key]).anchored_ms:
             await _idle(due[0][0] + 1 - loop.now_s)
         until_s = due[0][0] + (state == "purged")
         await _idle(until_s - _CONNECTED_S - loop.now_s)

@@ -6,6 +6,7 @@ whose rows look outdated. Rows only guide the search: the checker sees nothing b
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import cache
 from itertools import combinations, count
 from random import Random
@@ -15,50 +16,76 @@ from msgspec.structs import replace
 
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.paxos.register import exposed_body
-from kvnode.testing.checker.events import Events
-from kvnode.testing.checker.guarantees import STEPS_MAX
-from kvnode.testing.checker.keyed import by_key
-from kvnode.testing.checker.ordering import Ordering, Verdict
-from kvnode.testing.checker.rules import RULES
-from scripts.harness.search.calls import CALLS
-from scripts.harness.search.cluster import PLAIN_CLIENT, value_of
+from scripts.harness.search.arguments import extras, parameters
+from scripts.harness.search.calls import CALLS, KEEPS_TTL, LISTINGS
+from scripts.harness.search.cluster import PLAIN_CLIENT
 from scripts.harness.search.holds import Chooser
 from scripts.harness.search.scenario import CLOCK_OFFSET_MS, Scenario
-from scripts.harness.search.script import KEYS, Start, Step
+from scripts.harness.search.script import STORE_TYPES, Start, Step
+from scripts.harness.search.values import numbers, value_of
 
 STARTS: Final = (
     Start("absent"),
+    Start("absent", other="B"),
     Start("value"),
-    Start("value", level="eventual"),
+    Start("value", other="B"),
+    Start("value", level="eventual", other="B"),
     Start("expiring"),
     Start("expiring", level="eventual"),
     Start("deleted"),
     Start("anchoring"),
-    *(Start("settling"), Start("settling", level="eventual")) * 3,
+    *(Start("settling"), Start("settling", other="B"), Start("settling", level="eventual")) * 2,
     Start("settling", key="neighbour"),
     Start("purged", level="eventual"),
+    Start("value", large=True, evicts=True),
+    Start("value", cached=False),
+    *(Start("value", type=store_type) for store_type in STORE_TYPES[1:]),
 )
-"""The start states, on three nodes with the default settings. "settling" precedes two steps of the purge."""
-_SHAPES: Final = ((3, 0, 3), (3, 0, 3), (3, 0, 2), (3, 1, 3), (4, 0, 3), (4, 0, 3), (4, 0, 4), (5, 0, 5))
+"""The start states, on three nodes with the default quorums. "settling" precedes two steps of the purge."""
+_SHAPES: Final = (
+    (3, 0, 3),
+    (3, 0, 3),
+    (3, 0, 2),
+    (3, 1, 3),
+    (4, 0, 3),
+    (4, 0, 3),
+    (4, 0, 4),
+    (5, 0, 5),
+    (3, 0, 1),
+    (5, 0, 3),
+)
 """The numbers of nodes, spare nodes and replicas."""
 _LEVELS: Final = (None, None, None, "quorum", "quorum", "quorum", "quorum", "strong", "strong", "session")
-_FAULTS: Final = ("kill", "restart", "power_off", "power_cycle", "power_cycle", "isolate", "fill_disk", "set_clock")
+_FAULTS: Final = (
+    "kill",
+    "restart",
+    "power_off",
+    "power_cycle",
+    "power_cycle",
+    "isolate",
+    "fill_disk",
+    "break_disk",
+    "set_clock",
+)
 _PROBES: Final = {name: min(kind.weight, 8) for name, kind in CALLS.items() if "r" not in kind.fields}
 """The calls other than plain reads that an outdated replica coordinates, with flatter weights."""
-_LISTINGS: Final = ("scan", "count", "delete_prefix")
-"""The calls in which the client itself contacts the replicas, so that it must reach several nodes."""
 _WAITS_MS: Final = {5: 20, 30: 20, 100: 30, 300: 15, 1300: 12, 6000: 1}
 _CALLS_MS: Final = {20: 3, 150: 12, 400: 3, 1500: 1}
 """The durations of steps, with their weights. Virtual time is most of the cost of a scenario."""
+_OUTAGES_MS: Final = {1300: 8, 6000: 8, 12_000: 3, 70_000: 1}
+"""These outlast the timeout of a round, those of a call and a link, the bound on staleness, and `gc_grace`."""
 
 
 def draw_start(rng: Random) -> Start:
-    """Draw a start state with another cluster size, N, W, R or Paxos quorums."""
+    """Draw a start state with another cluster size, N, W, R, Paxos quorums or placement."""
     nodes, spares, n = rng.choice(_SHAPES)
     w = rng.randint(1, n)
     w, r = (1, 1) if nodes > n and rng.random() < 0.7 else (w, rng.choice((n + 1 - w, n + 1 - w, rng.randint(1, n))))
     q2 = rng.randint(2, n) if nodes + spares == n and rng.random() < 0.3 else 0
-    return replace(rng.choice(STARTS), nodes=nodes, spares=spares, n=n, w=w, r=r, q1=q2 and n + 1 - q2, q2=q2)
+    start = replace(rng.choice(STARTS), nodes=nodes, spares=spares, n=n, w=w, r=r, q1=q2 and n + 1 - q2, q2=q2)
+    if not start.large and rng.random() < 0.2:
+        start = replace(start, type=rng.choice(STORE_TYPES))
+    return replace(start, apart=start.key == "a" and rng.random() < 0.4, cached=rng.random() < 0.7)
 
 
 class Draw:
@@ -73,7 +100,10 @@ class Draw:
         self._levels = (*_LEVELS, *([None] * 30 if has_own_sizes else [rng.choice(_LEVELS)] * len(_LEVELS)))
         self._prefix_steps = len(scenario.steps)
         self._condition_chance = rng.choice((0.1, 0.1, 0.6))
-        self._calls = {name: kind.weight for name, kind in CALLS.items()}
+        self._calls = {name: kind.weight for name, kind in CALLS.items() if self._start.type in kind.types}
+        if self._start.type in ("counter", "set"):
+            self._calls["add"] = self._calls["put"]
+        self._extra_chance, self._overlap_chance = rng.choice((0, 0.1, 0.6)), rng.choice((0, 0, 0.1, 0.6))
         self._calls[self._weighted(self._calls)] += 20
         self._event_chance, self._hold_chance = rng.choice(((0.05, 0.1), (0.05, 0.7), (0.15, 0.5), (0.35, 0.3)))
 
@@ -85,6 +115,73 @@ class Draw:
 
     def _is_background_due(self) -> bool:
         return not self._scenario.steps and self._start.state.endswith("ing")
+
+    def opening(self) -> Iterator[Step]:
+        """Sometimes yield the first steps of a situation that single draws hardly reach. Play each before the next."""
+        openings = [self._competing_rounds, self._outage, self._burst, self._skewed_clocks]
+        if self._may_change_ring:
+            openings += [self._lagging_source] * 4
+        if self._chance(0.5):
+            yield from self._rng.choice(openings)()
+
+    def _competing_rounds(self) -> Iterator[Step]:
+        """A round stops at one of its phases, an acceptor may restart, and another node begins a round."""
+        rng = self._rng
+        one, other, acceptor = rng.sample(self._nodes, 3)
+        if self._chance(0.5):
+            yield self._write_at(other, level="strong")  # the node then has a cached promise
+        phases = ("",), (":Accept", ":AcceptBatch", ":Prewrite")
+        held = [f"{one}>{other}{each}" for each in rng.choice(phases)] + [
+            f"{one}>{acceptor}{each}" for each in phases[1]
+        ]
+        yield self._write_at(one, level="strong", hold=tuple(held), ms=20)
+        if self._chance(0.8):
+            yield Step(rng.choice(("restart", "power_cycle")), acceptor, ms=rng.choice((30, 150, 300)))
+        yield self._write_at(other, level="strong", hold=(f"{other}>{one}",))
+        yield Step("release", f"{one}>{other}", ms=30)
+
+    def _outage(self) -> Iterator[Step]:
+        """A node misses a write, during a fault that outlasts the timeouts."""
+        node, writer = self._rng.sample(self._nodes, 2)
+        fault = self._rng.choice(("kill", "power_off", "isolate", "isolate", "fill_disk"))
+        yield Step(fault, node, ms=5)
+        if fault == "isolate" and self._chance(0.5):
+            yield self._write_at(node, level=None)
+        yield self._write_at(writer)
+        yield Step("wait", ms=self._weighted(_OUTAGES_MS))
+        if self._chance(0.3):
+            yield Step("power_cycle", writer, ms=300)
+        for name in list(self._faults):
+            yield Step("release", name, ms=self._weighted(_WAITS_MS))
+
+    def _burst(self) -> Iterator[Step]:
+        """One client makes several calls at once, so that they share frames, batches and syncs."""
+        by = self._client()
+        for _ in range(self._rng.randint(1, 3)):
+            yield replace(self._call(self._weighted(self._calls), by), us=self._rng.choice((0, 0, 200)))
+        yield self._with_lag(self._call(self._weighted(self._calls), by))
+
+    def _skewed_clocks(self) -> Iterator[Step]:
+        """A node whose clock is ahead coordinates a write, and one whose clock is behind coordinates the next."""
+        ahead, behind = self._rng.sample(self._nodes, 2)
+        yield Step("set_clock", ahead, CLOCK_OFFSET_MS, ms=0)
+        yield Step("set_clock", behind, -CLOCK_OFFSET_MS, ms=self._weighted(_WAITS_MS))
+        yield self._with_lag(self._write_at(ahead))
+        yield self._write_at(behind)
+
+    def _lagging_source(self) -> Iterator[Step]:
+        """A replica misses a write, and is then a source of the data that a ring change moves."""
+        writer = self._rng.choice(self._cluster.owners()).name
+        peers = self._peers(writer)
+        links = tuple(f"{writer}>{peer}" for peer in self._rng.sample(peers, len(peers) // 2))
+        yield self._write_at(writer, hold=links)
+        if links and self._chance(0.5):
+            yield Step("power_cycle", writer, ms=300)  # the held write is lost, so only repair can deliver it
+        yield replace(self._ring_change(), ms=self._rng.choice((5, 30, 600, 1300)))
+
+    def _write_at(self, node: str, **fields: Any) -> Step:
+        writes = {name: weight for name, weight in self._calls.items() if name in _PROBES}
+        return replace(self._call(self._weighted(writes), f"only-{node}", self._condition_chance), **fields)
 
     def step(self) -> Step:
         """Draw the next step."""
@@ -99,10 +196,16 @@ class Draw:
             fault = rng.choice(list(self._faults))
             is_reset = (">" in fault or "~" in fault) and self._chance(0.35)
             step = Step("reset" if is_reset else "release", fault, ms=self._weighted(_WAITS_MS))
+        elif self._scenario.retryable and self._chance(0.3):
+            step = Step(
+                "retry", ",".join(rng.sample(self._start.keys, 2)), by=self._client(), ms=self._weighted(_CALLS_MS)
+            )
         elif self._chance(self._event_chance):
             step = replace(self._event(), ms=self._weighted(_WAITS_MS))
         else:
             step = self._with_lag(self._call(self._weighted(self._calls), self._client(), self._condition_chance))
+            if self._chance(self._overlap_chance):
+                step = replace(step, us=rng.randrange(0, 2000, 100))
         return replace(step, jitter=rng.randrange(100))
 
     def _event(self) -> Step:
@@ -135,24 +238,36 @@ class Draw:
 
     def _call(self, name: str, by: str, condition_chance: float = 0) -> Step:
         rng, kind, number = self._rng, CALLS[name], len(self._scenario.steps) + 1
-        keys = rng.sample(KEYS, 2) if kind.keys == 2 else ["b" if self._chance(0.03) else "a"]
+        keys = rng.sample(self._start.keys, 2) if kind.keys == 2 else [self._start.other if self._chance(0.03) else "a"]
         row, level = self._cluster.rows(keys[0]).get(self._node_of(by)), rng.choice(self._levels)
-        copies = rng.randint(1, 2 if self._may_change_ring else self._start.n)
+        copies = rng.randint(1, min(2, self._start.n) if self._may_change_ring else self._start.n)
+        found = numbers(value_of(exposed_body(row))) if row is not None else []
+        is_plain = self._start.type == "value"
         is_conditional = "parts" in kind.fields or self._chance(condition_chance)
         drawn: dict[str, Any] = {
             "value": 100 * number,
             "amount": number,
+            "element": rng.choice([*found, *(step.value for step in self._scenario.steps if step.value), 1]),
             "level": level,
             **dict.fromkeys("wr", copies if level is None and self._chance(0.25) else None),
-            "expect": (value_of(exposed_body(row)) or 0) if row is not None and is_conditional else None,
-            "parts": tuple(rng.choice(("put", "put", "check", "check", "swap", "delete")) for _ in keys),
-            "ttl": rng.choice((1, 1, "keep")) if self._chance(0.1) else None,
+            "expect": sum(found) if row is not None and is_conditional else None,
+            "parts": tuple(rng.choice(("put", "put", "check", "check", "swap", "delete", "take")) for _ in keys),
+            "ttl": rng.choice((1, 1, 1000, "keep" if is_plain and name in KEEPS_TTL else 1))
+            if self._chance(0.1)
+            else None,
             "exactly_once": self._chance(0.8),
             "complete": self._chance(0.4),
         }
-        if name in _LISTINGS and by != PLAIN_CLIENT and self._chance(0.8):
+        if name in LISTINGS and by != PLAIN_CLIENT and self._chance(0.8):
             by = f"zone-{self._node_of(by)}"
-        fields = {"value" if field == "amount" else field: drawn[field] for field in kind.fields}
+        fields = {"value" if field in ("amount", "element") else field: drawn[field] for field in kind.fields}
+        if self._chance(self._extra_chance) and (names := extras(name, self._start.type)):
+            fields["also"] = (rng.choice(names),)
+        if self._chance(self._extra_chance) and "operation_id" in parameters(name):
+            fields["id"] = rng.choice(("new", "old"))
+        if self._chance(self._extra_chance / 2):
+            fields["timeout"] = 0.1
+        fields |= {"on_handle": self._chance(0.3), "token": level == "session" and self._chance(0.5)}
         return Step(name, ",".join(keys), by=by, ms=self._weighted(_CALLS_MS), **fields)
 
     def _with_lag(self, step: Step) -> Step:
@@ -161,7 +276,11 @@ class Draw:
         peers = self._peers(node)
         peers.sort(key=lambda peer: self._rng.random() - 0.4 * any(fault.endswith(peer) for fault in self._faults))
         needs_one = "w" in CALLS[step.name].fields and step.level is None and step.expect is None
-        needed = (step.w or self._start.w) - 1 if needs_one else len(self._cluster.owners()) // 2
+        needed = (
+            (step.w if isinstance(step.w, int) else self._start.w) - 1
+            if needs_one
+            else len(self._cluster.owners()) // 2
+        )
         needed -= self._chance(0.08)  # the call must then wait
         links = tuple(f"{node}>{peer}" for peer in peers[: max(0, len(peers) - needed)])
         return self._rng.choices((step, replace(step, hold=links), replace(step, delay=links)), (3, 3, 1))[0]
@@ -229,7 +348,8 @@ class Draw:
         return ""
 
     def _call_at(self, node: str) -> Step:
-        return self._with_lag(self._call(self._weighted(_PROBES), f"only-{node}", condition_chance=0.7))
+        calls = {name: weight for name, weight in _PROBES.items() if name in self._calls}
+        return self._with_lag(self._call(self._weighted(calls), f"only-{node}", condition_chance=0.7))
 
     def _read(self, node: str) -> Step:
         return self._call(self._rng.choice(("get", "get", "get", "get_many", "scan", "count")), f"reader-{node}")
@@ -237,7 +357,7 @@ class Draw:
     def seems_lost(self) -> bool:
         """Return whether the replicas are about to agree on an outdated value."""
         rows = self._cluster.rows("a").values()
-        if len(rows) < len(self._cluster.owners()) or any(map(has_write_intent, rows)):
+        if len(rows) < len(self._cluster.owners()) or any(map(has_write_intent, rows)) or self._start.type != "value":
             return False
         return self._is_outdated(max(max(exposed_body(row), row.accepted.body) for row in rows), is_final=True)
 
@@ -245,8 +365,7 @@ class Draw:
         """Return whether a read of a majority or of `r` replicas, or a final one, must not return `body` now."""
         scenario = self._scenario
         read = scenario.read_of("a", value_of(body), mode="quorum", copies=r, is_final=is_final)
-        (history,) = by_key([*(each for each in scenario.history() if each.key == "a"), read])
-        return Ordering(Events(history, scenario.setup), RULES).search(STEPS_MAX) is Verdict.CONTRADICTED
+        return scenario.contradicts(read)
 
     def _node_of(self, client: str) -> str:
         return client.partition("-")[2] or self._cluster.owners()[0].name

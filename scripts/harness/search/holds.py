@@ -20,8 +20,7 @@ from kvnode.server import messages as m
 from kvnode.server.storage.group_commit import Group
 from kvnode.testing.simulation.disks import SimDisk
 from kvnode.testing.simulation.transport import Flow
-from kvnode.testing.simulation.world import SimWorld
-from scripts.harness.search.cluster import ROWS
+from scripts.harness.search.cluster import Cluster
 from scripts.harness.search.script import Step
 from scripts.harness.simulator.patching import Patcher
 
@@ -46,8 +45,10 @@ Chooser = Callable[[str, str], bool]
 class Holds:
     """The faults of one scenario that last until a step releases them."""
 
-    def __init__(self, world: SimWorld, patch: Patcher) -> None:
-        self._world = world
+    def __init__(self, cluster: Cluster, patch: Patcher) -> None:
+        self._cluster, self._world = cluster, cluster.world
+        self.coordinators: set[str] = set()
+        """The nodes to which clients have sent requests."""
         self.active: dict[str, Callable[[], object]] = {}
         """Maps the name of each fault to the function that ends it."""
         self.reached: list[str] = []
@@ -109,6 +110,8 @@ class Holds:
         if messages := [fields for fields in messages if fields[0] in _KINDS]:
             wire, step = flow.wire, self._step
             link = f"{wire.source}{'>' if getattr(flow.sender._protocol, 'is_dialled', True) else '~'}{wire.target}"
+            if wire.source in self._cluster.clients:
+                self.coordinators.add(wire.target)
             if link in step.delay or self._is_held(link, _kind(messages[0])):
                 self._frames[flow] = (link, [data])
                 if link not in step.delay:
@@ -122,7 +125,11 @@ class Holds:
 
     def _on_write(self, disk: SimDisk, group: Group) -> None:
         name = f"disk-{self._world.hosts[disk.index].name}"
-        if group.sync and any(row in group.rows for row in ROWS.values()) and self._is_held(name, "sync"):
+        if (
+            group.sync
+            and any(row in group.rows for row in self._cluster.row_keys.values())
+            and self._is_held(name, "sync")
+        ):
             disk.is_stalled = True
             self.active[name] = partial(setattr, disk, "is_stalled", False)
         _write(disk, group)

@@ -29,7 +29,7 @@ from scripts.harness.simulator.violation import Violation
 EXCEPTION: Final = "exception"
 """The name of the failed check if a node, a client or the harness has raised an exception."""
 _CPU_S_MAX: Final = 60
-_SCENARIOS_PER_SHAPE: Final = 100
+_SCENARIOS_PER_SHAPE: Final = 50
 """How often the search draws another cluster. Warming one up costs as much as several scenarios."""
 
 
@@ -101,7 +101,7 @@ class Runner:
         for number in range(scenarios):
             if number % _SCENARIOS_PER_SHAPE == 0:
                 shape = draw_start(rng)
-            script = archive.choose(rng) if rng.random() < min(0.65, number / 100) else None
+            script = archive.choose(rng) if rng.random() < min(0.5, number / 100) else None
             start = shape if rng.random() < 0.4 else rng.choice(STARTS)
             outcome = self.run(script or Script(start), rng.getrandbits(48))
             if not outcome.failure:
@@ -129,7 +129,8 @@ def _simpler(script: Script, at: int) -> Iterator[Script]:
     start, steps = script
     if at < 0:
         plain = replace(start, state="absent" if start.state == "absent" else "value", key="a", level="strong")
-        starts = (replace(plain, state="absent"), plain, replace(start, w=1, r=1), replace(start, q1=0, q2=0))
+        starts = [replace(plain, state="absent"), plain, replace(start, w=1, r=1), replace(start, q1=0, q2=0)]
+        starts += [replace(start, ttl=None), replace(start, large=False, evicts=False), replace(start, cached=True)]
         yield from (Script(other, steps) for other in starts if other != start)
     elif at < len(steps):
         yield Script(start, steps[:at] + steps[at + 1 :])
@@ -139,7 +140,24 @@ def _simpler(script: Script, at: int) -> Iterator[Script]:
 def _simpler_steps(step: Step) -> Iterator[Step]:
     for point in step.hold:
         yield replace(step, hold=tuple(other for other in step.hold if other != point))
-    for name in ("jitter", "delay", "times", "ms", "exactly_once", "complete", "ttl", "expect", "w", "r"):
+    for name in (
+        "jitter",
+        "delay",
+        "times",
+        "ms",
+        "exactly_once",
+        "complete",
+        "ttl",
+        "expect",
+        "w",
+        "r",
+        "timeout",
+        "id",
+        "also",
+        "on_handle",
+        "token",
+        "us",
+    ):
         if getattr(step, name) != STEP_DEFAULTS[name]:
             yield replace(step, **{name: STEP_DEFAULTS[name]})
 
@@ -149,7 +167,7 @@ def _run(cluster: Cluster, script: Script, seed: int | None, *, is_traced: bool)
     listings = logging.getLogger("kvclient.ops.scan")
     listings.setLevel(logging.WARNING)
     listings.addFilter(note_warning)
-    scenario, failure = Scenario(cluster, Holds(cluster.world, Patcher())), ""
+    scenario, failure = Scenario(cluster, Holds(cluster, Patcher())), ""
     situations: list[Situation] = []
     if is_traced:
         trace(scenario)
@@ -173,12 +191,17 @@ async def _play(scenario: Scenario, script: Script, seed: int | None, situations
     if seed is not None:
         rng = Random(seed)
         draw = Draw(scenario, rng)
-        for left in reversed(range(rng.randint(1, 4 if script.steps else 8))):
+        if not script.steps:
+            for step in draw.opening():
+                await scenario.play(step)
+            if scenario.steps and (probe := draw.probe(is_last=False)) is not None:
+                await scenario.play(probe)
+        for left in reversed(range(rng.randint(1, 4 if scenario.steps else 8))):
+            if draw.seems_lost():  # another write would hide the loss
+                break
             step = draw.step()
             await scenario.play(step, draw.chooser(step))
             situations += observe(scenario, (scenario.now_ns() - began_ns) / 1e9)
             if (probe := draw.probe(is_last=not left)) is not None:
                 await scenario.play(probe)
-            if draw.seems_lost():  # another write would hide the loss
-                break
     await scenario.finish()

@@ -4,26 +4,35 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
 from msgspec import structs
 
+import kvclient
 from kvnode.core.membership import pack_ring
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.paxos.register import exposed_body
 from kvnode.core.quorum import Quorums
 from kvnode.server import messages as m
-from kvnode.testing.checker.guarantees import first_violation
+from kvnode.testing.checker.events import Events
+from kvnode.testing.checker.guarantees import STEPS_MAX, first_violation
 from kvnode.testing.checker.history import Recorder
-from kvnode.testing.checker.operation import Operation
-from kvnode.testing.checker.rules import ExtraRule, Setup
+from kvnode.testing.checker.keyed import by_key
+from kvnode.testing.checker.operation import Operation, Value
+from kvnode.testing.checker.ordering import Ordering, Verdict
+from kvnode.testing.checker.report import Finding
+from kvnode.testing.checker.rules import RULES, ExtraRule, Setup
 from kvnode.testing.simulation.world import SimHost
-from scripts.harness.search.calls import CALLS, Call
-from scripts.harness.search.cluster import ROWS, Cluster, value_of
+from scripts.harness.search.attempts import join_attempts
+from scripts.harness.search.calls import CALLS, Call, expiry_ns
+from scripts.harness.search.cluster import PLAIN_CLIENT, Cluster
+from scripts.harness.search.crdt_rules import CrdtCheck
 from scripts.harness.search.holds import Chooser, Holds
-from scripts.harness.search.script import KEYS, Start, Step
+from scripts.harness.search.script import Start, Step
+from scripts.harness.search.values import recorded, value_of
 from scripts.harness.simulator.membership import REPLY_TIMEOUT_S
 from scripts.harness.simulator.violation import fail_check
 
@@ -42,13 +51,20 @@ def _overlaps(start: Start, a: Operation, b: Operation) -> bool:
     return is_earlier_write and b.is_checked and b.mode != "strong" and start.r > max(1, start.n - (a.copies or 0))
 
 
+def _as_strong(operation: Operation) -> Operation:
+    """Return a write as a strong one, so that the checker lets no other call hide it. Sessions need not see it."""
+    if operation.is_read or operation.is_strong:
+        return operation
+    return replace(operation, mode="strong", copies=None, client="")
+
+
 class Scenario:
     """One scenario in progress. It uses up its cluster."""
 
     def __init__(self, cluster: Cluster, holds: Holds) -> None:
         self.cluster, self.holds, self._world = cluster, holds, cluster.world
         self._played: list[tuple[Step, list[str]]] = []
-        start = cluster.start
+        start, self._keys = cluster.start, cluster.start.keys
         rules = _START, ExtraRule("condition", "A condition follows a write if W + R > N.", partial(_overlaps, start))
         self.setup = Setup(start.n, start.q1, start.q2, clock_error_s=_CLOCK_ERROR_S, extra_rules=rules)
         self.on_step: Callable[[Step], None] | None = None
@@ -56,9 +72,13 @@ class Scenario:
         self._sessions = {name: client.session() for name, client in cluster.clients.items()}
         self._calls: dict[int, Call] = {}
         self._tasks: list[asyncio.Task[None]] = []
+        self._moving = "token", cluster.clients[PLAIN_CLIENT].session()
+        """The name and the latest object of the session that moves between clients."""
         for key, item in cluster.items.items():
-            ttl_ms = int(key == "a" and start.state == "expiring")
-            self._recorder.ok(self._recorder.invoke("start", "write", key, item.value, ttl_ms=ttl_ms), etag=item.etag)
+            expires_ns = expiry_ns(item)
+            ttl_ms = max(1, (expires_ns - self.now_ns()) // 10**6) if expires_ns else 0
+            index = self._recorder.invoke("start", "write", key, recorded(item), ttl_ms=ttl_ms)
+            self._recorder.ok(index, recorded(item), item.etag)
 
     def now_ns(self) -> int:
         """Return the time of the history's clock."""
@@ -88,8 +108,14 @@ class Scenario:
         for call in self._calls.values():
             if call.has_warned:
                 operations[call.indexes[0]] = replace(operations[call.indexes[0]], mode="eventual", copies=0)
-            if call.step.parts and (
-                seen := [each.return_ns or 0 for each in operations if each.saw == call.step.value]
+            if len(call.attempts) > 1 and call is call.attempts[0]:
+                for history in by_key(operations[at] for attempt in call.attempts for at in attempt.indexes):
+                    for each in join_attempts(list(history.operations), has_one_sum=call.type == "value"):
+                        operations[each.index] = each
+            if (
+                len(call.step.parts) > 1
+                and call.type != "counter"
+                and (seen := [each.return_ns or 0 for each in operations if each.saw == call.step.value])
             ):
                 for at in call.indexes:
                     if operations[at].status == "info" and operations[at].may_change:
@@ -106,19 +132,61 @@ class Scenario:
         self._played.append((step, self.holds.reached))
         if step.name in CALLS:
             self._calls[len(self._played) - 1] = await self._call(step)
+        elif step.name == "retry":
+            await self._retry(step)
         elif step.name in EVENTS:
             EVENTS[step.name](self, step)
             await asyncio.sleep(step.ms / 1000)
         else:
-            raise ValueError(f"there is no step {step.name!r}: use one of {', '.join([*CALLS, *EVENTS])}")
+            raise ValueError(f"there is no step {step.name!r}: use one of {', '.join([*CALLS, 'retry', *EVENTS])}")
 
-    async def _call(self, step: Step) -> Call:
-        client = (self._sessions if step.level == "session" else self.cluster.clients)[step.by]
-        calls = [Call(step, self.cluster.start, client, self._recorder) for _ in range(step.times)]
+    @property
+    def retryable(self) -> Call | None:
+        """The last call with an operation id. The client forbids a retry while the first attempt is running."""
+        calls = (call for call in reversed(self._calls.values()) if call.operation_id)
+        return next((call for call in calls if call.attempts[0].has_ended), None)
+
+    async def _retry(self, step: Step) -> None:
+        if (earlier := self.retryable) is None:
+            return
+        first = earlier.attempts[0].step
+        again = structs.replace(first, by=step.by, timeout=step.timeout, ms=step.ms, us=step.us)
+        if step.keys == first.keys[::-1]:
+            again = structs.replace(again, on=step.on, parts=first.parts[::-1])
+        self._calls[len(self._played) - 1] = await self._call(again, earlier)
+
+    async def _call(self, step: Step, earlier: Call | None = None) -> Call:
+        session, client = self._session(step)
+        calls = [Call(step, self.cluster, client, session, self._recorder) for _ in range(step.times)]
+        if earlier is not None:
+            calls[0].retry(earlier)
+        elif step.id:
+            calls[0].operation_id = self._operation_id(step)
         self._tasks += [self._world.loop.start_task(self._world.clients[step.by], call.run()) for call in calls]
-        await asyncio.wait(self._tasks[-step.times :], timeout=step.ms / 1000)
-        await asyncio.sleep(_AFTER_CALL_S)
+        if step.us is None:
+            await asyncio.wait(self._tasks[-step.times :], timeout=step.ms / 1000)
+            await asyncio.sleep(_AFTER_CALL_S)
+        elif step.us:  # without any pause, two calls of one client share a frame
+            await asyncio.sleep(step.us / 1e6)
         return calls[-1]
+
+    def _session(self, step: Step) -> tuple[str, kvclient.Session]:
+        """Return the name of the step's session, if it has one, and the object through which it calls."""
+        if step.level != "session":
+            return "", self.cluster.clients[step.by]
+        if not step.token:
+            return step.by, self._sessions[step.by]
+        name, session = self._moving
+        if any(call.step.token and not call.has_ended for call in self._calls.values()):
+            name += "'"  # the token lacks the result of that call, so another session begins
+        self._moving = name, self.cluster.clients[step.by].session(session.token)
+        return self._moving
+
+    def _operation_id(self, step: Step) -> kvclient.OperationId:
+        if step.id == "new":
+            with suppress(kvclient.NotConnected):  # a client without a node has only the saved id
+                return self.cluster.clients[step.by].new_operation_id()
+        return self.cluster.saved_id.with_sequence(len(self._played))
 
     # -- the end
 
@@ -133,40 +201,67 @@ class Scenario:
             pause_s *= 1.2
             if not self._unfinished():
                 # The replicas may agree before a former replica or a hint has delivered the last write.
-                finals = [self.read_of(key, self._values(key)[0], is_final=True) for key in KEYS]
-                if first_violation([*self.history(), *finals], self.setup) is None:
+                finals = [self.read_of(key, self._values(key)[0], is_final=True) for key in self._keys]
+                if not any(map(self.contradicts, finals)):
                     break
                 self._check(self.history())
         else:
             self._check(self.history())
         if reason := self._unfinished():
             fail_check("convergence", f"{reason}, {CONVERGENCE_S} s after the last fault")
-        read = await self._call(Step("get_many", ",".join(KEYS), by="zone-n2", level="strong", ms=6000))
+        has_one_order = self._has_one_order()
+        read = await self._call(Step("get_many", ",".join(self._keys), by="zone-n2", level="strong", ms=6000))
         history = [replace(each, is_final=True) if each.index in read.indexes else each for each in self.history()]
         self._check(history)
         if not all(history[at].is_ok for at in read.indexes):
             fail_check("liveness", "a strong read fails after the last fault")
+        if has_one_order and (finding := self.violation([_as_strong(each) for each in history])):
+            fail_check("order", f"the calls on key {finding.key} had one healthy coordinator, but fit no single order")
 
-    def read_of(self, key: str, value: int | None, **fields: Any) -> Operation:
+    def _has_one_order(self) -> bool:
+        """Return whether nothing has failed, and one replica has coordinated all calls on plain values (R224)."""
+        is_healthy = all(step.name in (*CALLS, "wait") and not (step.hold or step.delay) for step in self.steps)
+        coordinators = set(self.holds.coordinators)
+        if any(step.name in ("transact", "atomically") for step in self.steps):
+            coordinators |= {self.cluster.owners(key)[0].name for key in self._keys}  # these run the prewrites
+        is_replica = all(coordinators <= self.cluster.rows(key).keys() for key in self._keys)
+        return is_healthy and is_replica and len(coordinators) == 1 and self.cluster.start.type == "value"
+
+    def violation(self, history: list[Operation]) -> Finding | None:
+        """Return the first violation of the rules for the store's type."""
+        if (store_type := self.cluster.start.type) == "value":
+            return first_violation(history, self.setup)
+        checks = (CrdtCheck(each, self.setup, store_type) for each in by_key(history))
+        return next((finding for check in checks for finding in check.findings()), None)
+
+    def contradicts(self, read: Operation) -> bool:
+        """Return whether `read` would break a rule. This is faster than `violation`, which also explains why."""
+        operations = [*(each for each in self.history() if each.key == read.key), read]
+        if self.cluster.start.type != "value":
+            return self.violation(operations) is not None
+        return Ordering(Events(by_key(operations)[0], self.setup), RULES).search(STEPS_MAX) is Verdict.CONTRADICTED
+
+    def read_of(self, key: str, value: Value, **fields: Any) -> Operation:
         """Return the operation of a read that would return `value` now."""
         now_ns = self.now_ns() + 1000  # after the operations of this instant
         return Operation(-2, -2, "read", key, call_ns=now_ns, return_ns=now_ns, status="ok", saw=value, **fields)
 
     def _check(self, history: list[Operation]) -> None:
-        if finding := first_violation(history, self.setup):
+        if finding := self.violation(history):
             fail_check(finding.checker, f"key {finding.key}, {finding.message}")
 
-    def _values(self, key: str) -> list[int | None]:
+    def _values(self, key: str) -> list[Value]:
         return [value_of(exposed_body(row)) for row in self.cluster.rows(key).values()]
 
     def _unfinished(self) -> str:
         if self.is_calling:
             return "a call has not returned"
-        if not all(host.is_serving and not host.node.view.membership.is_joint for host in self.cluster.owners()):
-            return "a replica does not serve, or its ring is still joint"
-        if any(host.node.view.of_key(ROWS["a"]).members & ~host.node.peers.up for host in self.cluster.owners()):
-            return "a replica has no link to another"
-        for key in KEYS:
+        for key in self._keys:
+            owners, row_key = self.cluster.owners(key), self.cluster.row_keys[key]
+            if not all(host.is_serving and not host.node.view.membership.is_joint for host in owners):
+                return "a replica does not serve, or its ring is still joint"
+            if any(host.node.view.of_key(row_key).members & ~host.node.peers.up for host in owners):
+                return "a replica has no link to another"
             if len(set(values := self._values(key))) > 1:
                 return f"the replicas of {key} have the values {values}"
             rows = self.cluster.rows(key).values()
@@ -188,7 +283,7 @@ class Scenario:
                 self.holds.release(f"down-{host.name}")
 
     def _start(self, host: SimHost) -> None:
-        if not host.has_left:
+        if not (host.has_left or host.is_up):
             self._world.start(host.index)
 
     def _isolate(self, step: Step) -> None:
@@ -205,6 +300,16 @@ class Scenario:
         disk = self._world.host(step.on).disk
         disk.is_full = True
         self.holds.active[f"full-{step.on}"] = partial(setattr, disk, "is_full", False)
+
+    def _break_disk(self, step: Step) -> None:
+        host = self._world.host(step.on)
+
+        def repair() -> None:
+            host.disk.is_unreadable = False
+            self._start(host)  # a node stops when a read fails (R46)
+
+        host.disk.is_unreadable = True
+        self.holds.active[f"broken-{step.on}"] = repair
 
     def _set_clock(self, step: Step) -> None:
         self._world.host(step.on).clock.offset_ms = step.value
@@ -239,6 +344,7 @@ EVENTS: Final[dict[str, Callable[[Scenario, Step], None]]] = {
     "power_cycle": partial(Scenario._crash, keep_unsynced=0, restarts=True),
     "isolate": Scenario._isolate,
     "fill_disk": Scenario._fill_disk,
+    "break_disk": Scenario._break_disk,
     "set_clock": Scenario._set_clock,
     "repair": lambda scenario, step: scenario._request(step, m.AntiEntropyRequest(0, 1, "")),
     "join": Scenario._change_ring,

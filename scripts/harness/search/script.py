@@ -10,18 +10,20 @@ A line has a name, a subject, and the fields that differ from their defaults.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, get_args
 
 from msgspec import Meta, Struct, ValidationError, convert, structs, to_builtins
 
 from kvclient import Consistency
 
-KEYS: Final = ("a", "b")
 State = Literal["absent", "value", "expiring", "deleted", "anchoring", "settling", "purged"]
+StoreType = Literal["value", "counter", "set", "siblings"]
+STORE_TYPES: Final[tuple[StoreType, ...]] = get_args(StoreType)
+Part = Literal["put", "delete", "check", "swap", "take", "add"]
 
 
 class Start(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """The cluster in which a scenario begins. The key "b" always has a value."""
+    """The cluster in which a scenario begins. Its keys are "a" and `other`, which always has a value."""
 
     state: State
     """The state of `key`. One that ends in "ing" is the moment before the expiry, or before that step of the purge."""
@@ -37,29 +39,59 @@ class Start(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
     q1: int = 0
     q2: int = 0
     """0 stands for a majority."""
+    type: StoreType = "value"
+    ttl: int | None = None
+    """The TTL of the first values."""
+    large: bool = False
+    """Whether the first values are texts of a kilobyte, which the nodes store and send in other ways."""
+    apart: bool = False
+    """Whether the keys have different primaries, and different replicas if there are more than N nodes."""
+    cached: bool = True
+    """Whether the nodes keep idle rows and promises in memory."""
+    evicts: bool = False
+    """Whether the store is set to evict. It stays below its budget, so it must lose nothing."""
+    other: Literal["b", "B"] = "b"
+    """The least key of a transaction is its primary, so "B" makes "a" a secondary key."""
+
+    @property
+    def keys(self) -> tuple[str, str]:
+        """The keys on which the calls work."""
+        return "a", self.other
 
 
 class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A call from `calls.CALLS`, or an event from `scenario.EVENTS`."""
+    """A call from `calls.CALLS`, a "retry" of the last call that has an id, or an event from `scenario.EVENTS`."""
 
     name: str
     on: str = ""
-    """The keys of a call or the nodes of a crash, separated by commas; or the node or fault of another event."""
+    """The keys of a call or the nodes of a crash, separated by commas; or the node or fault of another event.
+
+    A retry may give the keys in another order.
+    """
     value: int = 0
     """The value to write, the amount to add, a clock's offset in milliseconds, or a new N."""
     by: str = ""
     """The client; see `cluster.CLIENT_KINDS`."""
     level: Consistency | None = None
-    w: int | None = None
+    w: int | Literal["any"] | None = None
     r: int | None = None
     expect: int | None = None
     """Makes a write of the first key conditional on the ETag of this value, or with 0 on the key's absence."""
-    parts: tuple[Literal["put", "delete", "check", "swap"], ...] = ()
-    """What a transaction does with each key."""
+    parts: tuple[Part, ...] = ()
+    """What a transaction does with each key. "swap" is a conditional put, and "take" a conditional delete."""
     ttl: int | Literal["keep"] | None = None
     exactly_once: bool = True
     complete: bool = False
     """Whether a scan or count passes `complete=True`, instead of the default."""
+    timeout: float | None = None
+    id: Literal["new", "old"] | None = None
+    """Passes an operation id: a new one, or one of a series that another client saved before the start."""
+    also: tuple[str, ...] = ()
+    """Further parameters to pass; see `arguments.EXTRAS`."""
+    on_handle: bool = False
+    """Whether the level and similar options are defaults of the store's handle, even if the method takes them."""
+    token: bool = False
+    """Whether a session call continues the one session that moves between clients, instead of its client's own."""
     times: Annotated[int, Meta(ge=1)] = 1
     """How many copies of a get run at once. A session then spreads them over the replicas, as a busy one does.
 
@@ -73,6 +105,8 @@ class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """The seed of the latencies. With 0, all links are equally fast."""
     ms: int = 150
     """The time until the next step. A call that returns earlier ends its step, and a slower one keeps running."""
+    us: int | None = None
+    """Replaces `ms` with an exact time in microseconds, so that the next call overlaps this one."""
 
     def __post_init__(self) -> None:
         if self.times > 1 and self.name != "get":

@@ -50,6 +50,8 @@ def observe(scenario: Scenario, elapsed_s: float) -> Iterator[Situation]:
         coarse: object = ("joint", len(epochs)) if is_joint else (kinds, inversions)
         if any(above_majority):  # such a store promises more about the same rows
             coarse = (above_majority, exposed_body(old) == exposed_body(new))
+        if cluster.start.type != "value":  # states are joined, so the order of their versions means nothing
+            coarse = cluster.start.type
         yield Situation(str(coarse), str((kinds, pending, order, scenario.is_calling, epochs)), steps, cost)
 
 

@@ -1,0 +1,175 @@
+"""Enumerate the small scenarios, in families. Each family is a product of the forms of calls and a few schedules."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import product, zip_longest
+from random import Random
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from scripts.harness.search.arguments import parameters
+from scripts.harness.search.calls import CALLS, LISTINGS
+from scripts.harness.search.cluster import FIRST_VALUES
+from scripts.harness.search.forms import (
+    all_calls,
+    all_writes,
+    basic_writes,
+    is_write,
+    later_calls,
+    needs_absence,
+    with_each_argument,
+)
+from scripts.harness.search.script import STORE_TYPES, Script, Start, Step, StoreType
+
+_SIZES: Final = (1, 3, 5)
+_FIRST, _SECOND, _THIRD = 100, 300, 900
+"""The values of the writes. No sum of some of them equals a sum with one of them twice."""
+_OFFSETS_US: Final = (0, 200, 500, 900, 1400, 2000)
+"""The delays between overlapping calls. A message takes 100 microseconds, and a sync about 500."""
+_REPLIES: Final = ("Applied", "Conflict", "Committed", "ConflictAt")
+_SHORT_TIMEOUT_S: Final = 0.1
+
+
+def _start(store_type: StoreType, first: Step, n: int = 3, **fields: Any) -> Start:
+    """Return a start in which `first` takes effect. With N = 1, each key has a node of its own."""
+    state: Any = "absent" if needs_absence(first) else "value"
+    return Start(state, nodes=max(2, n), n=n, type=store_type, ttl=1000, apart=n == 1, **fields)
+
+
+def _first(form: Step, node: str, **fields: Any) -> Step:
+    """Return the first call of a scenario. It changes the TTL if it can, so that a stale expiry shows too."""
+    ttl = 2000 if "ttl" in CALLS[form.name].fields else None
+    value = FIRST_VALUES["a"] if form.name == "remove" else _FIRST
+    return replace(form, **{"by": f"only-{node}", "value": value, "ttl": ttl, **fields})
+
+
+def _second(form: Step, node: str, **fields: Any) -> Step:
+    """Return a later call. Its condition expects the start state, and it removes what the first call added."""
+    expect = FIRST_VALUES["a"] if len(form.parts) > 1 else form.expect
+    by = f"zone-{node}" if form.name in LISTINGS else f"only-{node}"
+    value = _FIRST if form.name == "remove" else _SECOND
+    return replace(form, **{"by": by, "value": value, "expect": expect, **fields})
+
+
+def _lags(n: int) -> Iterator[tuple[str, str, tuple[str, ...]]]:
+    """Yield a node that writes, one that lags, and the links that keep a whole minority behind.
+
+    The primary, n1, has the cached promise. It lags, writes or does neither; further replicas only repeat these roles.
+    """
+    nodes = [f"n{number + 1}" for number in range(max(2, n))]
+    for at, node in enumerate(nodes[:3]):
+        writer = nodes[at - 1]
+        yield writer, node, tuple(f"{writer}>{each}" for each in (nodes * 2)[at : at + n // 2])
+
+
+def _in_both_roles(start: Start, *steps: Step) -> Iterator[Script]:
+    """Yield the script and, if it has a transaction, also the one in which "a" is not the primary key."""
+    yield Script(start, steps)
+    if any(len(step.parts) > 1 for step in steps):
+        yield Script(replace(start, other="B"), tuple(replace(step, on=step.on.replace("b", "B")) for step in steps))
+
+
+def pairs(store_type: StoreType) -> Iterator[Script]:
+    """A replica misses a write, and then coordinates another client's call."""
+    for n, write, call in product(_SIZES, basic_writes(store_type), later_calls(store_type)):
+        for writer, node, links in _lags(n):
+            steps = _first(write, writer, hold=links), _second(call, node)
+            yield from _in_both_roles(_start(store_type, write, n), *steps)
+
+
+def outcomes(store_type: StoreType) -> Iterator[Script]:
+    """A strong write returns, and its coordinator dies before the other nodes learn the outcome."""
+    writes = [form for form in basic_writes(store_type) if form.level == "strong" or form.parts == ("put", "put")]
+    for n, write, call in product((1, 3), writes, later_calls(store_type)):
+        if n == 1 and not write.parts:
+            continue  # no other node takes part
+        for writer, node, _ in list(_lags(n))[: 2 if n == 1 else 1]:
+            held = tuple(f"{writer}>{peer}:ResolveIntent" for _, peer, _ in _lags(n) if peer != writer)
+            steps = _first(write, writer, hold=held), Step("kill", writer, ms=5), _second(call, node, ms=1500)
+            yield from _in_both_roles(_start(store_type, write, n), *steps)
+
+
+def overlaps(store_type: StoreType) -> Iterator[Script]:
+    """Two writes overlap at one coordinator of a healthy cluster, in either order and at each offset."""
+    # CRDTs promise no order of overlapping calls, so it is enough that the two share a sync or do not.
+    sizes, offsets = (_SIZES, _OFFSETS_US) if store_type == "value" else ((3,), _OFFSETS_US[1:2])
+    plain = [form for form in basic_writes(store_type) if form.name in ("put", "delete", "add") and form.expect is None]
+    others = [form for form in later_calls(store_type) if is_write(form) and not form.name.startswith("delete_")]
+    for n, one, other, us in product(sizes, plain, others, offsets):
+        start = replace(_start(store_type, other, n), apart=False)
+        for first, second in ((one, other), (other, one))[: 1 if other in plain else 2]:
+            yield from _in_both_roles(start, _first(first, "n1", us=us), _second(second, "n1", by="zone-n1"))
+
+
+def retries(store_type: StoreType) -> Iterator[Script]:
+    """A write loses its request or reply, or neither, and other clients retry it once or twice under its id.
+
+    Another write precedes each retry, so that a second effect shows. One before the first attempt fails its condition.
+    """
+    losses = (), ("only-n1>n1:Mutate",), tuple(f"n1~only-n1:{kind}" for kind in _REPLIES)
+    between = Step("put" if store_type == "siblings" else "add", "a", by="plain", level="strong")
+    writes = [form for form in all_writes(store_type) if "operation_id" in parameters(form.name)]
+    for write, held, origin in product(writes, losses, (None, "new", "old")):
+        if write.level == "quorum" or (origin and write.level) or not (origin or held):
+            continue  # an id makes every level strong; without one, only an error supplies an id
+        first = _first(write, "n1", id=origin, hold=held, timeout=_SHORT_TIMEOUT_S)
+        lost = [Step("reset", held[0].partition(":")[0], ms=5)] if held else []
+        preludes: list[list[Step]] = [[]]
+        if write.expect or {"take", "check"} & {*write.parts}:
+            first = replace(first, expect=FIRST_VALUES["a"])
+            preludes.append([replace(between, value=1)])
+        for prelude, keys in product(preludes, dict.fromkeys((write.on, write.on[::-1]))):
+            once = (*prelude, first, *lost, Step("retry", keys, by="only-n2", ms=3000))
+            again = (
+                Step("get", "a", by="plain", level="strong"),
+                replace(between, name="put", value=_THIRD),
+                Step("retry", by="only-n3", ms=3000),
+            )
+            for steps in (once, (*once[:-1], replace(between, value=_SECOND), once[-1]), (*once, *again)):
+                yield Script(_start(store_type, write), steps)
+
+
+def arguments(store_type: StoreType) -> Iterator[Script]:
+    """A replica misses a quorum put or delete, and then coordinates a call with one more argument."""
+    for name, form in product(("put", "delete"), all_calls(store_type)):
+        write = _first(Step(name, "a", level="quorum"), "n1", delay=("n1>n2",))
+        for call in with_each_argument(form, store_type):
+            yield Script(_start(store_type, write), (write, _second(call, "n2", delay=write.delay)))
+
+
+def sessions(store_type: StoreType) -> Iterator[Script]:
+    """A session writes both keys, and its token moves to a client of the replica that has missed one of the writes."""
+    writes = [form for form in all_writes(store_type) if form.level is None]
+    reads = [form for form in all_calls(store_type) if form.level == "session" and form.name not in LISTINGS]
+    for write, read in product(writes, reads):
+        first = _first(write, "n1", level="session", token=True, hold=("n1>n2",))
+        other = Step("put", "b", _THIRD, "only-n3", "session", token=True)
+        yield Script(_start(store_type, write), (first, other, Step("wait", ms=30), _second(read, "n2", token=True)))
+
+
+def faults(store_type: StoreType) -> Iterator[Script]:
+    """A write meets a fault of its coordinator or of both other replicas. After a power cut, those two are read."""
+    cut = Step("power_off", "n1", ms=0), Step("power_cycle", "n2,n3", ms=400)
+    read = Step("get_many", "a,b", by="zone-n2", level="strong", ms=1500)
+    for write in all_writes(store_type):
+        start, first = _start(store_type, write), _first(write, "n1")
+        yield Script(replace(start, large=store_type == "value"), (first, *cut, read))
+        for nodes in (("n1",), ("n2", "n3")):
+            yield Script(start, (replace(first, hold=tuple(f"disk-{node}" for node in nodes)), *cut, read))
+            yield Script(start, (*(Step("fill_disk", node, ms=5) for node in nodes), first, *cut, read))
+
+
+FAMILIES: Final[dict[str, Callable[[StoreType], Iterator[Script]]]] = {
+    family.__name__: family for family in (pairs, outcomes, overlaps, retries, arguments, sessions, faults)
+}
+
+
+def enumerate_scripts(families: Iterable[str] = FAMILIES) -> list[Script]:
+    """Return all scripts in a fixed order. The families take turns, and so do plain values and CRDTs."""
+    groups = []
+    for name, types in product(families, (STORE_TYPES[:1], STORE_TYPES[1:])):
+        groups.append([script for store_type in types for script in FAMILIES[name](store_type)])
+        Random(name).shuffle(groups[-1])
+    return [script for turn in zip_longest(*groups) for script in turn if script is not None]
