@@ -20,7 +20,7 @@ from kvclient.ops import write
 from kvclient.ops.context import ClientContext
 from kvclient.ops.update_queue import UpdateQueue
 from kvclient.ops.write import Mutation
-from kvclient.options import Concurrency, Consistency, Copies, Options, PutTtl, Seconds, Ttl
+from kvclient.options import Concurrency, Consistency, Copies, Options, PutTtl, Seconds, Ttl, runs_strongly
 from kvclient.state.session import SessionVersions
 from kvclient.store import Store
 from kvclient.store.base import name_class_after
@@ -72,6 +72,9 @@ class MergingStore(Store):
     | counter | an integer | any replica accepts `add` | strong; concurrent adds count on top of the new value |
     | set | sorted strings | any replica | any replica; replaces the elements that this replica has |
     | siblings | see `Item.siblings` | not supported | any replica; replaces the siblings that this replica has |
+
+    With `consistency="quorum"`, the replica first reads a majority, so the operation follows every "quorum" or strong
+    write that was acknowledged before it began.
 
     Operations on both sides of a network partition are all preserved. An eventual operation is sent only once: if its
     reply is lost, the call raises `OutcomeUnknown`, and the operation is applied at most once. With
@@ -248,7 +251,9 @@ class MergingStore(Store):
             OutcomeUnknown: The write may or may not have been applied.
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
-        if self._is_strong("update", {"operation_id": operation_id}):
+        self._defaults.follow_settings()
+        level = self._as_merge(self._defaults.plans.level())  # only a `Merge` can say which siblings were read
+        if self._is_strong("update", {"consistency": level, "operation_id": operation_id}):
             return await super().update(
                 key, function, default=default, r=r, ttl=ttl, timeout=timeout, operation_id=operation_id
             )
@@ -262,7 +267,7 @@ class MergingStore(Store):
             )
         state = State(TAG_SIBLINGS, {}, {}) if item is None else decode(item.state)._replace(dots={})
         timeout = min(left_s, self._defaults.timeout(timeout))
-        return await self._operate(key, PUT, value, ttl=ttl, timeout=timeout, read=encode(state))
+        return await self._operate(key, PUT, value, consistency=level, ttl=ttl, timeout=timeout, read=encode(state))
 
     # -- helpers
 
@@ -323,8 +328,12 @@ class MergingStore(Store):
         self._defaults.follow_settings()
         level = self._defaults.plans.level(options.get("consistency"))
         if level != "eventual" and self._router.version < MIN_VERSION_BESIDE:
-            level = "quorum"  # an older node cannot add a sibling strongly
+            level = self._as_merge("quorum")  # an older node cannot add a sibling strongly
         return {**options, "consistency": level, "concurrency": "last-write", "etag": None, "create": False}
+
+    def _as_merge(self, level: Any) -> Any:
+        """Return the level for a write that must stay a `Merge` at "quorum", which is strong with one replica."""
+        return "eventual" if level == "quorum" and runs_strongly(self._defaults.settings, level) else level
 
     def _update_w(self, r: int | None) -> int:
         return self._defaults.plans.for_write(None, None, None, r=r).checked_w

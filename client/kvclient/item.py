@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from kvclient import content as contents
 from kvclient.base_errors import KvError
-from kvclient.wire.crdt import TAG_SIBLINGS, decode
+from kvclient.wire.crdt import TAG_SIBLINGS, decode, written_ms
 from kvclient.wire.values import (
     BODY_HEADER_BYTES,
     EMPTY_CRDT,
@@ -248,7 +248,9 @@ def item_from_body(key: str, body: bytes, explain: Mapping[str, Any] | None = No
 def merged_item(key: str, body: bytes, explain: Mapping[str, Any] | None = None) -> Item:
     """Build an item from a CRDT's `body` (version, times and state). An empty CRDT gives 0 or no elements."""
     state = body[BODY_HEADER_BYTES:]
-    value = decode(state).value
+    decoded, version = decode(state), Version(body[:VERSION_BYTES])
+    value = decoded.value
     is_one_of_many = state[0] & ~EMPTY_CRDT == TAG_SIBLINGS
     content = b"".join(value[-1:]) if is_one_of_many else contents.encode(value)
-    return Item(key, Version(body[:VERSION_BYTES]), content, *body_times(body), explain, state)
+    expires_ms, expiry_set_ms = body_times(body)
+    return Item(key, version, content, expires_ms, written_ms(decoded, version, expiry_set_ms), explain, state)

@@ -198,10 +198,16 @@ def quorum_sizes(settings: StoreSettings, options: Options) -> QuorumSizes:
     return QuorumSizes(w, r, max(w, r, settings.majority) if max(w, r) > 1 else 0)
 
 
+def runs_strongly(settings: StoreSettings, level: str) -> bool:
+    """Return whether a plain read or write at `level` is sent as a strong request."""
+    # With one replica, a node cannot tell a majority from the default, which may skip an unfinished transaction (R56).
+    return level in _STRONG_LEVELS or (level == "quorum" and settings.replicas == 1)
+
+
 def plan_read(settings: StoreSettings, options: Options) -> ReadPlan:
     """Resolve `options` against the store's settings into the parameters of a read. Raises InvalidRequest."""
     level, r = consistency_level(settings, options), quorum_sizes(settings, options).r
-    return SESSION_READ if level == "session" and not r else ReadPlan(int(level in _STRONG_LEVELS), r)
+    return SESSION_READ if level == "session" and not r else ReadPlan(int(runs_strongly(settings, level)), r)
 
 
 def plan_listing(level: str, read: ReadPlan, complete: bool | None) -> ReadPlan:
@@ -210,7 +216,7 @@ def plan_listing(level: str, read: ReadPlan, complete: bool | None) -> ReadPlan:
     A strong listing is complete: it reads at least a read quorum (R71).
     """
     if complete is None and level != "strong":
-        return read if read.r > 1 else ONE_REPLICA
+        return read if read.r > 1 or level == "quorum" else ONE_REPLICA
     return ReadPlan(1, max(read.r, 0)) if complete or complete is None else ONE_REPLICA
 
 
@@ -228,7 +234,7 @@ def plan_write(settings: StoreSettings, options: Options, check: int | None = No
     once = options.exactly_once is None or options.exactly_once
     if not isinstance(once, bool):
         raise InvalidRequest(f"exactly_once must be True or False, not {once!r:.80}")
-    is_strong = check is not None or consistency_level(settings, options) in _STRONG_LEVELS
+    is_strong = check is not None or runs_strongly(settings, consistency_level(settings, options))
     return WritePlan(is_strong, CHECK_NONE if check is None else check, sizes.w, sizes.both, once)
 
 

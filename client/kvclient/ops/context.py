@@ -43,6 +43,8 @@ class ClientContext:
         self.locks = Locks()
         self.store_names = StoreNames()
         self.batch_warnings = BatchWarnings()
+        self.warned_counters: set[str] = set()
+        """The counter stores in which `incr` has warned that its sums can repeat."""
         self._owner = pool.new_owner()
         """Closes the connections once no store, call or lease uses this context. The pool must not refer to it."""
         pool.on_new_cluster = partial(_forget_cluster, self.seen, self.cache, self.locks)

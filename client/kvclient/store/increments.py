@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 
 from kvclient.errors import InvalidRequest
@@ -26,6 +27,9 @@ from kvclient.wire.client_messages import (
     Conflict,
 )
 
+_WARNED_STORES_MAX = 1024
+_log = logging.getLogger(__name__)
+
 
 class IncrementCalls(StoreBase[V]):
     """The part of `Store` that changes a number or a set in place: `add`, `incr` and `remove`."""
@@ -44,7 +48,8 @@ class IncrementCalls(StoreBase[V]):
     ) -> Item[int]:
         """Atomically add `amount` to the integer stored under `key`. This is `add`, with more conditions.
 
-        In a counter store it is `MergingStore.add`, which supports none of the conditions.
+        In a counter store it is `MergingStore.add`, which supports none of the conditions. Unless it is strong, two
+        callers can then get the same sum, so the client logs a warning, once for each store.
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
@@ -71,6 +76,8 @@ class IncrementCalls(StoreBase[V]):
         if self.type != "value":
             if min is not None or max is not None or not create or self.type != "counter":
                 self._require_values("incr with min, max or create=False" if self.type == "counter" else "incr")
+            if not self._is_strong("incr", {"operation_id": operation_id}):
+                self._warn_of_repeated_sums()
             return await self.add(key, amount, ttl=ttl, timeout=timeout, operation_id=operation_id)
         ttl_ms = self._defaults.ttl_ms if ttl is None else parse_ttl_ms(ttl)
         check = CHECK_NONE if create else CHECK_PRESENT
@@ -81,6 +88,16 @@ class IncrementCalls(StoreBase[V]):
             raise add.make_error(amount, min, results.current_item(self._seen, key, change, reply), max, create=create)
         note_write(self._context, name)
         return results.item_applied(self._seen, key, change, reply, issued_at_ms)
+
+    def _warn_of_repeated_sums(self) -> None:
+        warned = self._context.warned_counters
+        if self._name not in warned and len(warned) < _WARNED_STORES_MAX:
+            warned.add(self._name)
+            _log.warning(
+                "store %r holds CRDT counters, so incr can return the same sum to two callers. To count, call add"
+                " instead. For unique sums, use a store of type 'value', or consistency='strong' for every write",
+                self._name,
+            )
 
     async def add(
         self,

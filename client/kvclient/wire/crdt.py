@@ -29,7 +29,7 @@ from typing import Annotated, Any, Final, NamedTuple, NewType
 
 import msgspec
 
-from kvclient.wire.values import EMPTY_CRDT, TAG_JSON
+from kvclient.wire.values import BALLOT_BYTES, EMPTY_CRDT, TAG_JSON, Version, version_stamp_ms
 
 Actor = NewType("Actor", bytes)
 DotValue = tuple[str, Any]
@@ -103,6 +103,15 @@ def decode(content: bytes) -> State:
         dict(seen),  # type: ignore[arg-type]
         {(actors[place], number): (element, value) for element, place, number, value in dots},
     )
+
+
+def written_ms(state: State, version: Version, expiry_set_ms: int) -> int:
+    """Return the time of a CRDT's latest operation. `expiry_set_ms` is the second time in its body's header (R86)."""
+    timestamp = version[BALLOT_BYTES : BALLOT_BYTES + 8]
+    # The header dates a value's first operation. If that was a restore, only the header has the original time.
+    if all(actor.startswith(timestamp) for actor in state.seen):
+        return expiry_set_ms
+    return max(expiry_set_ms, version_stamp_ms(version))
 
 
 # -- operands

@@ -147,7 +147,9 @@ def apply_op(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
     number = state.seen.get(actor, 0) + 1
     kept, new = _KINDS[op.tag](state, op, actor, origin.timestamp)
     dots = kept | {(actor, number + at): dot_value for at, dot_value in enumerate(new)}
-    if dots == state.dots and not op.read:
+    # The put of a counter's current sum may need no new subtotal, but still replaces the expiry.
+    sets_expiry = op.action == PUT and op.operand
+    if dots == state.dots and not (op.read or sets_expiry):
         return body
     seen = _union(state.seen, op.read or {})
     seen[actor] = number + max(0, len(new) - 1)
@@ -174,6 +176,11 @@ def restored_body(tag: int, operands: list[Any], timestamp: int, times: tuple[in
     seen = {actor: max(1, len(values))}
     content = encode(State(tag, seen, {(actor, 1 + at): value for at, value in enumerate(values)}))
     return _pack(seen, content, timestamp, times)
+
+
+def counter_sum(body: bytes) -> int:
+    """Return the value of the counter `body`, which may be a tombstone."""
+    return int(_state(body, TAG_COUNTER).value)
 
 
 def _actor(seen: dict[Actor, int], origin: Origin) -> Actor:
@@ -226,18 +233,19 @@ _KINDS: Final = {TAG_COUNTER: _apply_counter, TAG_SET: _apply_set, TAG_SIBLINGS:
 
 
 def _times(body: bytes, content: bytes, op: CrdtOp, origin: Origin) -> tuple[int, int]:
-    """Return a tuple of a CRDT value's expiry time and creation time after the operation `op`.
+    """Return a tuple of a CRDT value's expiry time after the operation `op`, and the time at which that was set.
 
-    An operation that leaves the value empty changes neither time, because a merge takes both times from the later
-    operation. Otherwise, if an add arrived just as the value expired, the merged value could lose its expiry.
+    The two form a last-writer-wins register: a join keeps the expiry that was set later (R86).
     """
-    expires_ms, created_ms = body_times(body) if body else (0, 0)
+    expires_ms, set_ms = body_times(body) if body else (0, 0)
+    # If a delete or an expiry wrote the register, an add that it had not seen would never expire.
     if content_tag(content) >= EMPTY_CRDT:
-        return expires_ms, created_ms
-    sets = op.action in (PUT, PUT_BESIDE) or body_is_absent(body)
-    after_ms = op.expires_at_ms if sets else expires_ms
+        return expires_ms, set_ms
+    # If an add or a remove wrote it, the old expiry would win over a put that this replica has not received yet.
+    if op.action in (ADD, REMOVE) and not body_is_absent(body):
+        return expires_ms, set_ms
     written_ms = max(timestamp_to_ms(origin.timestamp), origin.issued_ms)
-    return after_ms, max(written_ms, created_ms + (after_ms != expires_ms))
+    return op.expires_at_ms, max(written_ms, set_ms + (op.expires_at_ms != expires_ms))
 
 
 # -- Joins

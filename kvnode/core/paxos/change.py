@@ -13,7 +13,9 @@ from __future__ import annotations
 from typing import ClassVar
 
 from kvclient.wire import codes
-from kvclient.wire.client_messages import CHECK_STILL_ABSENT, PUT
+from kvclient.wire.client_messages import ADD, CHECK_STILL_ABSENT, PUT
+from kvclient.wire.crdt import TAG_COUNTER
+from kvclient.wire.integers import INTEGER_MAX, split_sum, with_sum
 from kvclient.wire.values import (
     TOMBSTONE,
     Ballot,
@@ -185,6 +187,8 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
     known = key.dedup_table.find(operation.series, operation.sequence)
     if known is not None and known.result != dedup.FENCED:
         result, op = _repeat(key, known), operation.steps[0].crdt_op
+        if op is not None and known.result == dedup.ADDED:
+            return Result(APPLIED, _counter_at(key, split_sum(known.version)[1], operation.created_at_ms))
         if op is not None and result.kind == APPLIED and (op.action != PUT or _is_current(key, result.version)):
             return Result(APPLIED, merged_version(key, op))
         if known.result == dedup.APPLIED and operation.steps[0].check == CHECK_STILL_ABSENT:
@@ -272,6 +276,16 @@ def _is_current(key: WorkingState, known: Version) -> bool:
     return version_origin(key.version) == version_origin(known)
 
 
+def _counter_at(key: WorkingState, total: int, created_at_ms: int) -> bytes:
+    """Return the CRDT counter for the reply to a retried add, whose sum was `total` (R87).
+
+    If the counter has changed since, its current sum may be another caller's. The reply then gets an outdated version.
+    """
+    if key.content and crdt.counter_sum(key.body) == total:
+        return key.body
+    return crdt.restored_body(TAG_COUNTER, [total], 0, (expiry_ms(key.body), created_at_ms))
+
+
 def _execute(key: WorkingState, operation: Operation) -> Result:
     steps = operation.steps
     if not (operation.may_add_row or key.body or operation.was_proposed):
@@ -316,5 +330,9 @@ def _remember(key: WorkingState, operation: Operation, result: int, version: Ver
     if operation.steps[0].keeps_content and result == dedup.APPLIED:
         # The table has no space for the timestamp of a successor version, so a retry gets the current version (R109).
         result, version = dedup.UNCHANGED, dedup.NO_VERSION_PADDED
+    op = operation.steps[0].crdt_op
+    adds_to_counter = op is not None and op.tag == TAG_COUNTER and op.action == ADD and operation.part is None
+    if adds_to_counter and result == dedup.APPLIED and abs(total := crdt.counter_sum(key.body)) <= INTEGER_MAX:
+        result, version = dedup.ADDED, with_sum(dedup.NO_VERSION_PADDED, total)
     outcome = dedup.completed(result, operation.created_at_ms, operation.deadline_ms, version)
     key.dedup_table.record(operation.series, operation.first_incomplete, operation.sequence, outcome)

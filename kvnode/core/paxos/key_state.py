@@ -7,7 +7,7 @@ operation's steps are applied all or nothing. Deduplication, deadlines and locks
 
 from __future__ import annotations
 
-from kvclient.wire.client_messages import CHECK_STILL_ABSENT, PUT
+from kvclient.wire.client_messages import ADD, CHECK_STILL_ABSENT, PUT, REMOVE
 from kvclient.wire.integers import integer_content, parse_integer, with_sum
 from kvclient.wire.values import (
     NO_VERSION,
@@ -20,6 +20,7 @@ from kvclient.wire.values import (
 )
 from kvnode.core.model import crdt, dedup
 from kvnode.core.model.dedup import NO_VERSION_PADDED, DedupTable
+from kvnode.core.model.hlc import timestamp_from_ms
 from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT, Edit
 from kvnode.core.model.record import Record, expiry_ms
 from kvnode.core.model.version import (
@@ -86,6 +87,9 @@ class WorkingState:
         actor id.
         """
         timestamp = max(ballot_timestamp(self.ballot), version_timestamp(self.version) + 1)
+        if op.action in (ADD, REMOVE):
+            # Only the version dates these operations (R86), and a cached ballot may be old.
+            timestamp = max(timestamp, timestamp_from_ms(min(created_at_ms, self.now_ms)))
         body = crdt.apply_op(self.body, op, crdt.Origin(0, 0, timestamp, created_at_ms))
         if body == self.body:
             return False

@@ -274,7 +274,9 @@ class Node:
         )  # fmt: skip
 
         since = writer_id(identity.node_id, since or identity.incarnation)
-        self.crdts = crdts = CrdtWrites(rpcs, registers, disk, hlc, since, strong, recovery, replication, runtime)
+        self.crdts = crdts = CrdtWrites(
+            rpcs, registers, disk, hlc, since, strong, recovery, self.reads, replication, runtime
+        )
         backlog = Backlog(runtime, rpcs.errors, self._begin_request, strong, registers.loads)
         scans = Scans(rpcs, registers, recovery, backlog, runtime, limits, self.clients.send_ring, eventual)
         self.snapshots = Snapshots(view, engine, backlog, runtime)

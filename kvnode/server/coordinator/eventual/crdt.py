@@ -1,6 +1,7 @@
 """Eventual operations on CRDTs. Any replica can apply one, even when isolated, and no operation is lost (R88).
 
-The coordinator applies the operation to its own replica, and then sends the resulting state to the others.
+The coordinator applies the operation to its own replica, and then sends the resulting state to the others. An
+operation for a majority first reads that majority, so that it follows every earlier strong or majority write (R220).
 `core.model.crdt` implements the operations; strong CRDT operations go through `strong.rounds`.
 
 Neither the client nor the node retries an operation, because it would be applied twice. A caller that needs a definite
@@ -9,18 +10,21 @@ outcome uses a strong operation.
 
 from __future__ import annotations
 
+from functools import partial
+
 from kvclient.wire import codes
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import body_content, body_expires_ms, body_is_absent, body_version
-from kvnode.core.model.crdt import CrdtOp, LimitExceeded, Origin, apply_op, make_overlay_entry
+from kvnode.core.model.crdt import CrdtOp, LimitExceeded, Origin, apply_op, is_crdt, join, make_overlay_entry
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.hlc import HybridClock
-from kvnode.core.model.record import entry_body, entry_version
+from kvnode.core.model.record import KeyState, entry_body, entry_version
 from kvnode.core.model.version import version_timestamp
 from kvnode.core.paxos.register import visible_body
 from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps
 from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.eventual.quorum_reads import QuorumReads
 from kvnode.server.coordinator.eventual.replication import Batch, PendingWrite, Replication
 from kvnode.server.coordinator.request import Request, error_text
 from kvnode.server.coordinator.strong.recovery import Recovery
@@ -57,6 +61,7 @@ class CrdtWrites:
         since: int,
         strong: Strong,
         recovery: Recovery,
+        reads: QuorumReads,
         replication: Replication,
         runtime: Runtime,
     ) -> None:
@@ -73,6 +78,7 @@ class CrdtWrites:
         self._since = since
         self._strong = strong
         self._recovery = recovery
+        self._reads = reads
         self._replication = replication
         self._clock = runtime.clock
         self.bytes_max = 0
@@ -88,64 +94,66 @@ class CrdtWrites:
         self, request: Request, key: bytes, placement: Placement, w: int, deadline_s: float, crdt_op: CrdtOp
     ) -> None:
         """Apply `crdt_op` locally, and reply with the new item once `w` replicas have it (R29)."""
-        rpc = self._rpcs.begin(request)
-        rpc.run(self._merge(rpc, request, key, placement, w, deadline_s, crdt_op))
-
-    def _merge(
-        self,
-        rpc: Rpc,
-        request: Request,
-        key: bytes,
-        placement: Placement,
-        w: int,
-        deadline_s: float,
-        crdt_op: CrdtOp,
-    ) -> Steps:
+        write = _CrdtWrite(request, key, placement, deadline_s, w)
         if not placement.voters.includes_at_least(self._peers.up, w):
             request.fail_no_quorum(self._peers, placement, w, is_write=True)
-            return
+        elif w > 1 and placement.voters.is_majority(w):
+            # A removal affects only what it has seen. An add must know whether the key exists, and when it expires.
+            self._reads.read_for_write(request, key, placement, w, deadline_s, partial(self._begin, write, crdt_op))
+        else:
+            self._begin(write, crdt_op, b"")
+
+    def _begin(self, write: _CrdtWrite, crdt_op: CrdtOp, found: bytes) -> None:
+        rpc = self._rpcs.begin(write.request)
+        rpc.run(self._merge(rpc, write, crdt_op, found if is_crdt(found) else b""))
+
+    def _merge(self, rpc: Rpc, write: _CrdtWrite, crdt_op: CrdtOp, found: bytes) -> Steps:
+        """Apply `crdt_op` to the join of the local state and the one that was `found` at a majority, if any."""
+        request, key, deadline_s = write.request, write.key, write.deadline_s
         # Without these waits, a removal could miss elements that this node served before a restart (R65), or that a
         # committed transaction added.
         if self._registers.get(key).needs_recovery:
             # mark: merge-waits-for-recovery
             yield from self._recovery.until_learned(rpc, key, deadline_s)
+        elif crdt_op.action == m.ADD and _is_existence_undecided(self._registers.get(key).latest):
+            # A strong put or delete is acknowledged before its commit arrives, and decides whose TTL applies (R86).
+            yield from self._recovery.until_learned(rpc, key, deadline_s)
         if has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, deadline_s)
         # only a Paxos round can expire the value on all replicas; operations that it missed then count towards a new
         # value
-        if self._has_expired(key):
+        if self._has_expired(key, found):
             # mark: merge-finds-expired-value
             left_s = deadline_s - self._clock.monotonic_s()
-            result = yield from self._strong.read(rpc, key, placement, max(0, int(left_s * 1000)))
+            result = yield from self._strong.read(rpc, key, write.placement, max(0, int(left_s * 1000)))
             # the expired value may not be durable yet, so the round may have missed it
-            if result.code or self._has_expired(key):
+            if result.code or self._has_expired(key, found):
                 # mark: merge-cannot-expire-value
                 request.fail(result.code or codes.OVERLOADED, error_text(result, is_write=True) if result.code else "")
                 return
 
-        if placement.epoch != self._peers.view.epoch:
-            placement = rpc.place(key)
-            w = self._peers.view.copies(placement, w)
+        if write.placement.epoch != self._peers.view.epoch:
+            placement = write.placement = rpc.place(key)
+            write.w = self._peers.view.copies(placement, write.w)
             if not placement.is_local:
                 # mark: merge-at-former-replica
-                request.fail_no_quorum(self._peers, placement, w, is_write=True)
+                request.fail_no_quorum(self._peers, placement, write.w, is_write=True)
                 return
         # No other operation may run between this read and the write below, or both would get the same operation number.
         # For the same reason, start from the latest state, even if it is not durable yet.
         register = self._registers.get(key)
-        before = visible_body(register.latest)
+        before = join(visible_body(register.latest), found)
         timestamp = self._hlc.issue(self._clock.wall_ms(), version_timestamp(body_version(before)))
         try:
             body = apply_op(before, crdt_op, Origin(self._hlc.writer, self._since, timestamp))
         except LimitExceeded:
-            request.reply(m.Conflict(request.number, visible_body(register.durable)))
+            request.reply(m.Conflict(request.number, join(visible_body(register.durable), found)))
             return
-        # with an overlay, the current value may not be durable, or only on this node
-        if body == before and not register.latest.overlay:
+        # Any value but the committed one is replicated even if unchanged: it may not be durable, or only on one node.
+        if body == register.latest.committed.body and not register.latest.overlay:
             request.reply(m.ItemReply(request.number, visible_body(register.durable), {}))
             return
         self._measure(body_content(body), crdt_op)
-        write = _CrdtWrite(request, key, placement, deadline_s, w)
         write.entry = make_overlay_entry(body)
         batch = Batch(write, self._peers.view.local_bit, may_be_kept=True)
         self._replication.store_locally(rpc, batch)
@@ -165,6 +173,11 @@ class CrdtWrites:
         if crdt_op.tag == TAG_SIBLINGS:
             self.siblings_max = max(self.siblings_max, len(decode(content).dots))
 
-    def _has_expired(self, key: bytes) -> bool:
-        body = visible_body(self._registers.get(key).latest)
+    def _has_expired(self, key: bytes, found: bytes) -> bool:
+        body = join(visible_body(self._registers.get(key).latest), found)
         return not body_is_absent(body) and 0 < body_expires_ms(body) <= self._clock.wall_ms()
+
+
+def _is_existence_undecided(state: KeyState) -> bool:
+    """Return whether an undecided proposal creates or deletes the key."""
+    return bool(state.accepted_ballot) and body_is_absent(state.accepted.body) != body_is_absent(visible_body(state))

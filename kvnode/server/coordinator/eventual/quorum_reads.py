@@ -9,6 +9,7 @@ Strong reads are in `strong.reads`.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -90,6 +91,20 @@ class QuorumReads:
             self.fanout.begin(EventualRead(request, key, r, asked, deadline_s), placement)
         else:
             request.fail_no_quorum(self._peers, placement, r, is_write=False)
+
+    def read_for_write(
+        self,
+        request: Request,
+        key: bytes,
+        placement: Placement,
+        r: int,
+        deadline_s: float,
+        then: Callable[[bytes], None],
+    ) -> None:
+        """Call `then` with the result of `r` replicas, even if it has expired, or fail `request` as not applied."""
+        read = EventualRead(request, key, r, r, deadline_s)
+        read.on_body = then
+        self.fanout.begin(read, placement)
 
     def tick(self, now_s: float) -> None:
         """Fail the reads that still lack replies at their deadline."""
@@ -184,12 +199,15 @@ class QuorumReads:
 
     def _on_result(self, read: EventualRead, result: Result) -> None:
         if result.code:
-            read.request.fail(result.code, error_text(result, is_write=False))
+            read.request.fail(result.code, error_text(result, is_write=read.on_body is not None))
         else:
             self._reply(read.request, result.body, read)
 
     def _reply(self, request: Request, body: bytes, read: EventualRead | None = None) -> None:
         """Send `body` to the client. `read` is None if the local replica has answered alone."""
+        if read is not None and read.on_body is not None:
+            read.on_body(body)
+            return
         if body and 0 < expiry_ms(body) <= self._batcher.now_ms():
             # expired: the key is absent, but the reader still gets its version as a token
             body = body_header(body)

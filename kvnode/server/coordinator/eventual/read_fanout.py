@@ -51,6 +51,8 @@ class EventualRead:
         self.responders = 0
         """Bitmask of the replicas whose replies formed the quorum."""
         self.repaired: list[int] = []
+        self.on_body: Callable[[bytes], None] | None = None
+        """Receives the result instead of the client, if the read is the first step of a write (R220)."""
 
 
 OnQuorum = Callable[[EventualRead, Placement, list[KeyState], bytes], None]
@@ -238,7 +240,7 @@ class ReadFanout:
             self.request_states(read)  # a batch of digests also fails because of another key
         else:
             # mark: eventual-read-loses-quorum
-            read.request.fail_no_quorum(self._peers, attempt.placement, read.r, is_write=False)
+            read.request.fail_no_quorum(self._peers, attempt.placement, read.r, is_write=read.on_body is not None)
 
     def end(self, attempt: _Attempt) -> None:
         """Drop further replies to `attempt`, and release its states."""

@@ -5,18 +5,21 @@ from __future__ import annotations
 from copy import copy
 from typing import Any
 
+from kvclient import options
 from kvclient.net.replies import UNSENT
 from kvclient.ops import retry, write
 from kvclient.wire.crdt import Actor, decode, encode
 from kvclient.wire.values import ENTRY_CRDT, body_content, body_times, body_version
 from kvnode.core.model import crdt
+from kvnode.core.model.hlc import timestamp_to_ms
 from kvnode.core.model.record import NO_ENTRY, entry_version
 from kvnode.core.model.version import version_timestamp
 from kvnode.core.paxos import change, proposer
 from kvnode.core.paxos.register import Register
 from kvnode.server.coordinator.eventual import crdt as crdt_writes
 from kvnode.server.coordinator.eventual.crdt import CrdtWrites
-from kvnode.server.messages import PUT_BESIDE, REMOVE, Conflict, ItemReply
+from kvnode.server.coordinator.eventual.quorum_reads import QuorumReads
+from kvnode.server.messages import ADD, PUT_BESIDE, REMOVE, Conflict, ItemReply
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -78,6 +81,16 @@ def crdt_version_omits_content_hash(patch: Patcher) -> None:
     patch.setattr(crdt, "xxh3_64_intdigest", lambda content: 0)
 
 
+def add_writes_the_expiry_again(patch: Patcher) -> None:
+    times = crdt._times
+
+    def dated(body: Any, content: Any, op: Any, origin: Any) -> Any:
+        expires_ms, set_ms = times(body, content, op, origin)
+        return expires_ms, max(set_ms, timestamp_to_ms(origin.timestamp)) if op.action == ADD else set_ms
+
+    patch.setattr(crdt, "_times", dated)
+
+
 # -- coordinator and client mutants, used only by the simulator
 
 
@@ -113,6 +126,18 @@ def crdt_op_ignores_unsynced_state(patch: Patcher) -> None:
         return merge(behind, *arguments)
 
     patch.setattr(CrdtWrites, "_merge", stale)
+
+
+def majority_crdt_op_reads_only_its_replica(patch: Patcher) -> None:
+    patch.setattr(QuorumReads, "read_for_write", lambda reads, request, key, placement, r, deadline_s, then: then(b""))
+
+
+def add_ignores_undecided_creation(patch: Patcher) -> None:
+    patch.setattr(crdt_writes, "_is_existence_undecided", lambda state: False)
+
+
+def quorum_of_one_replica_is_eventual(patch: Patcher) -> None:
+    patch.setattr(options, "runs_strongly", lambda settings, level: level in ("strong", "session"))
 
 
 class _NeverUnequal:

@@ -108,11 +108,12 @@ def read_after_two_replicas_have_more() -> Any:
     """Read at a coordinator with a cached promise, while the others hold an add from a slow clock."""
     world = a_world(commit_delay_s=5.0)
     world.set_clock(1, -400)
+    add(world, 0, 100, w=3)
     strong_add(world, 1)
     world.cut(0, 1)
     world.run(0.2)
     strong_add(world, 2)
-    add(world, 1, 10, w=2)
+    add(world, 1, 10)
     world.reconnect(0, 1)
     world.cut(0, 2)  # the remaining replica also lacks the last record, so its entry has the lower version
     call = world.get("k", 0)
@@ -127,16 +128,16 @@ def strong_add(world: World, amount: int) -> None:
 
 def test_a_strong_read_with_a_cached_promise_includes_an_add_on_two_replicas() -> None:
     """R87, R10."""
-    assert read_after_two_replicas_have_more() == 13
+    assert read_after_two_replicas_have_more() == 113
 
 
 @pytest.mark.patches
 def test_the_read_misses_that_add_if_acceptors_compare_crdts_by_version(monkeypatch: pytest.MonkeyPatch) -> None:
     accept_ignores_unmerged_crdt_overlay(monkeypatch)
-    assert read_after_two_replicas_have_more() == 3
+    assert read_after_two_replicas_have_more() == 103
 
 
-def test_a_retried_strong_add_is_applied_once_and_returns_the_current_value() -> None:
+def test_a_retried_strong_add_is_applied_once() -> None:
     """R23."""
     world = a_world()
     for attempt in (1, 2):
