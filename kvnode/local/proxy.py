@@ -21,9 +21,11 @@ import struct
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, cast
 
-from kvclient.net.resolver import connect_to_any, resolve
+from kvclient.net.happy_eyeballs import connect_to_any
+from kvclient.net.resolver import resolve
 
 BUFFER_BYTES_MAX: Final = 4 << 20
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -271,7 +273,7 @@ class Connection:
             loop, (host, port) = asyncio.get_running_loop(), proxy.target
             addresses = await resolve(host, CONNECT_TIMEOUT_S)
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                await connect_to_any(addresses, lambda ip: loop.create_connection(lambda: self.far, ip, port))
+                await connect_to_any(addresses, port, partial(loop.create_connection, lambda: self.far))
         except OSError:  # the target is not listening (TimeoutError is an OSError too)
             self.near.reset()
 

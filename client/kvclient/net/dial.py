@@ -1,26 +1,17 @@
-"""Connecting to one address and performing the handshake, with a specific error for each kind of failure.
-
-If a host name has several IP addresses and one does not respond, the next is tried in parallel (RFC 8305, "happy
-eyeballs").
-"""
+"""Connecting to one address and performing the handshake, with a specific error for each kind of failure."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections import deque
-from collections.abc import Callable, Coroutine
-from typing import Any
+from collections.abc import Callable
 
-from kvclient import tasks
 from kvclient.errors import ConfigError, NotConnected
 from kvclient.net.addresses import Address
 from kvclient.net.connection import NodeConnection
 from kvclient.net.credentials import Credentials
+from kvclient.net.happy_eyeballs import race
 from kvclient.net.resolver import ResolveError, resolve
-
-STAGGER_S = 0.25
-"""Delay before the host's next IP address is tried in parallel."""
 
 
 async def dial(
@@ -37,40 +28,17 @@ async def dial(
         raise NotConnected(f"the host of {address} {error}") from error
     deadline_s = asyncio.get_running_loop().time() + timeout_s
 
-    async def attempt(host: str) -> NodeConnection | NotConnected:
+    async def attempt(host: str) -> NodeConnection:
         left_s = max(0.0, deadline_s - asyncio.get_running_loop().time())
-        try:
-            link = NodeConnection(address, cluster, on_change, credentials.hello_fields)
-            return await handshake(link, credentials, host, left_s, timeout_s)
-        except NotConnected as error:
-            return error
+        link = NodeConnection(address, cluster, on_change, credentials.hello_fields)
+        return await handshake(link, credentials, host, left_s, timeout_s)
 
-    outcome = await (attempt(hosts[0]) if len(hosts) == 1 else _race(attempt, hosts))
-    if isinstance(outcome, NodeConnection):
-        return outcome
-    raise outcome
-
-
-async def _race(
-    attempt: Callable[[str], Coroutine[Any, Any, NodeConnection | NotConnected]], hosts: list[str]
-) -> NodeConnection | NotConnected:
-    """Try the hosts in order with staggered starts. Return the first connection, or the last error."""
-    waiting, trying = deque(hosts), set[asyncio.Task[NodeConnection | NotConnected]]()
-    outcomes: list[NodeConnection | NotConnected] = []
-    async with asyncio.TaskGroup() as group:
-        while (waiting or trying) and not any(isinstance(outcome, NodeConnection) for outcome in outcomes):
-            if waiting:
-                trying.add(tasks.start(attempt(waiting.popleft()), group))
-            ended, trying = await asyncio.wait(
-                trying, timeout=STAGGER_S if waiting else None, return_when=asyncio.FIRST_COMPLETED
-            )
-            outcomes += [task.result() for task in ended]
-        for task in trying:
-            task.cancel()
-    links = [outcome for outcome in outcomes if isinstance(outcome, NodeConnection)]
-    for late in links[1:]:
-        late.close("another address of the host connected first")
-    return links[0] if links else outcomes[-1]
+    if len(hosts) == 1:
+        return await attempt(hosts[0])
+    outcome = await race(hosts, attempt, lambda late: late.close("another address of the host connected first"))
+    if isinstance(outcome, list):
+        raise outcome[-1]  # a failed handshake says more than another address's immediate refusal
+    return outcome
 
 
 async def handshake(

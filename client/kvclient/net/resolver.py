@@ -13,9 +13,8 @@ import asyncio
 import ipaddress
 import os
 import socket
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvclient import runtime
 from kvclient.net import threads
@@ -25,8 +24,6 @@ KEEP_S_MAX: Final = 10.0
 
 A slow result may arrive between two attempts, and must last until the second. A fast one expires almost at once.
 """
-
-T = TypeVar("T")
 
 
 class ResolveError(OSError):
@@ -101,20 +98,6 @@ async def resolve(host: str, timeout_s: float) -> list[str]:
     if (lookup := _lookups.setdefault(new.key, new)) is new:
         lookup.start()
     return await lookup.wait(timeout_s)
-
-
-async def connect_to_any(addresses: list[str], connect: Callable[[str], Awaitable[T]]) -> T:
-    """Call `connect` with each IP address in turn, and return the first result.
-
-    If all calls raise OSError, this raises the error of the first address, which is the preferred one.
-    """
-    errors = []
-    for address in addresses:
-        try:
-            return await connect(address)
-        except OSError as error:
-            errors.append(error)
-    raise errors[0]
 
 
 def _ip_address(socket_address: tuple[Any, ...]) -> str:

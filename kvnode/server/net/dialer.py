@@ -27,10 +27,12 @@ import math
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
+from functools import partial
 from statistics import median
 from typing import Any, Final, NamedTuple
 
-from kvclient.net.resolver import ResolveError, connect_to_any, resolve
+from kvclient.net.happy_eyeballs import connect_to_any
+from kvclient.net.resolver import ResolveError, resolve
 from kvclient.wire import codes
 from kvnode.config import Limits
 from kvnode.server.messages import WELCOME_FIELDS, HeartbeatReply, Hello, Message, MessageError, Ping, Pong
@@ -428,7 +430,7 @@ class Dialer:
             addresses = await resolve(host, timeout_s)
             async with asyncio.timeout(timeout_s):
                 try:
-                    await connect_to_any(addresses, lambda ip: create_connection(lambda: self._wrap(link), ip, port))
+                    await connect_to_any(addresses, port, partial(create_connection, lambda: self._wrap(link)))
                 except BaseException:
                     if link in self._ticker.links:  # it had just connected, and uvloop closes it without a callback
                         link.connection_lost(None)

@@ -16,7 +16,8 @@ from typing import Any, NamedTuple, cast
 from kvclient import AccessDenied
 from kvclient.internal import Table
 from kvclient.net import credentials
-from kvclient.net.resolver import ResolveError, connect_to_any, resolve
+from kvclient.net.happy_eyeballs import connect_to_any
+from kvclient.net.resolver import ResolveError, resolve
 from kvclient.net.tls import certificate_uri, describe_error
 from kvclient.wire import client_messages as m
 from kvclient.wire import codes
@@ -167,7 +168,7 @@ async def request(host: str, port: int, cluster: str, query: m.Message | None, t
         addresses = await resolve(host, max(timeout_s, LOOKUP_TIMEOUT_S))
         async with asyncio.timeout(timeout_s):
             context = (identity := credentials.find()).context()
-            reader, writer = await connect_to_any(addresses, lambda ip: asyncio.open_connection(ip, port))
+            reader, writer = await connect_to_any(addresses, port, asyncio.open_connection)
             try:
                 if context:
                     await writer.start_tls(context, server_hostname=host)
