@@ -53,6 +53,9 @@ class OperationRefused(KvError):
 class LockNotAcquired(KvError):
     """Another client held the lock for the whole time that `Store.lock` was allowed to wait.
 
+    A transaction with `lease=` raises this error if the lock was lost or released. The transaction was not applied, and
+    `retryable` is False.
+
     Attributes:
         current: The lock's item, whose value identifies the holder, or None if the holder is not known.
     """

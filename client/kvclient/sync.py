@@ -534,6 +534,7 @@ class Store(StoreHandle[V]):
         *,
         timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
+        lease: Lease | None = None,
     ) -> Item[V] | None: ...
 
     @overload
@@ -543,6 +544,7 @@ class Store(StoreHandle[V]):
         *,
         timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
+        lease: Lease | None = None,
     ) -> dict[Key, Item | None]: ...
 
     def transact(
@@ -552,6 +554,7 @@ class Store(StoreHandle[V]):
         *,
         timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
+        lease: Lease | None = None,
     ) -> Item | dict[Any, Item | None] | None:
         """Apply operations to one or more keys atomically, with strong consistency.
 
@@ -571,6 +574,8 @@ class Store(StoreHandle[V]):
             timeout: Seconds until the call gives up. None uses the store's default.
             operation_id: Idempotency key, as for `put`. If a retry comes so late that the nodes no longer know the
                 versions, the returned items have no ETag.
+            lease: A lease from `lock`. The transaction commits only while that lock is held. The lock's key counts as
+                one more key of the transaction.
 
         Returns:
             For a single key, the resulting item, or None after a `Delete`. For a mapping, a dictionary that maps
@@ -579,15 +584,18 @@ class Store(StoreHandle[V]):
 
         Raises:
             EtagMismatch: A condition failed or an `Add` was rejected, and nothing was changed. `error.key` is the key.
+            LockNotAcquired: The lock of `lease` was lost or released. Nothing was changed.
             InvalidRequest: An argument is invalid.
             OutcomeUnknown: The write may or may not have been applied.
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
         thread, store, timeout = self._start(timeout)
-        work = store.transact(cast(Any, key), operations, timeout=timeout, operation_id=operation_id)
+        work = store.transact(cast(Any, key), operations, timeout=timeout, operation_id=operation_id, lease=lease)
         return thread.run(work, timeout, has_effect=CALLS["transact"].writes)
 
-    def atomically(self, function: Callable[[Transaction[V]], T], *, timeout: Seconds | None = None) -> T:
+    def atomically(
+        self, function: Callable[[Transaction[V]], T], *, timeout: Seconds | None = None, lease: Lease | None = None
+    ) -> T:
         """Run `function(tx)` as a serializable transaction, and return its result.
 
         The transaction is optimistic. Its writes are committed atomically if nothing that it read has changed;
@@ -598,12 +606,14 @@ class Store(StoreHandle[V]):
             function: A plain (not async) function that reads and writes through the `Transaction` passed to it. It runs
                 on the caller's thread, possibly several times, so it must have no other side effects.
             timeout: Seconds allowed for all runs together. None uses the store's default.
+            lease: A lease from `lock`. The transaction commits only while that lock is held.
 
         Returns:
             The result of the run of `function` that committed.
 
         Raises:
             DeadlineExceeded: No run committed within `timeout`. Nothing was changed.
+            LockNotAcquired: The lock of `lease` was lost or released. Nothing was changed.
             InvalidRequest: The result of `function` is a coroutine or a generator, whose code has not run. Also raised
                 if `function` keeps invalidating its own reads, by writing through the client instead of the
                 transaction.
@@ -615,12 +625,17 @@ class Store(StoreHandle[V]):
             raise InvalidRequest("atomically() of kvclient.sync takes a plain function, not an async one")
         thread, store, timeout = self._start(timeout)
         with store._span("atomically"):
-            return self._run_transaction(thread, store, function, timeout)
+            return self._run_transaction(thread, store, function, timeout, lease)
 
     def _run_transaction(
-        self, thread: Thread, store: AsyncStore, function: Callable[[Transaction], T], timeout: Seconds | None
+        self,
+        thread: Thread,
+        store: AsyncStore,
+        function: Callable[[Transaction], T],
+        timeout: Seconds | None,
+        lease: Lease | None,
     ) -> T:
-        retry_loop = thread.call(lambda: store._txn_retry_loop(timeout))
+        retry_loop = thread.call(lambda: store._txn_retry_loop(timeout, lease))
         try:
             while True:
                 transaction: Transaction = Transaction(thread, thread.call(retry_loop.begin))
@@ -669,7 +684,7 @@ class Store(StoreHandle[V]):
         """Acquire a distributed lock: `with kv.lock("leader", ttl=5) as lease`.
 
         The lock is a lease that the client renews in the background. Check `lease.lost` before each step that requires
-        the lock, and use `lease.token` as a fencing token for what you write; see `kvclient.Lease`. Waiters are served
+        the lock, and pass `lease=` to `transact` or `atomically` to write only while it is held. Waiters are served
         in order of arrival, and keep waiting during an outage of the cluster. The lock is not reentrant: if
         `wait` is None and this thread already holds it, the client warns once, and waits.
 

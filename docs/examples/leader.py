@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Leader election with a lock and a fencing token: one process leads, and a standby takes over if it dies.
+"""Leader election with a lock: one process leads, and a standby takes over if it dies.
 
 Start a cluster with `kvnode up`.  Run `leader.py ada` and `leader.py bob` in two terminals, and `leader.py` in a third,
 which prints the current leader. Then stop the leader with `kill -9`.
@@ -7,7 +7,7 @@ which prints the current leader. Then stop the leader with `kill -9`.
 
 import asyncio
 import sys
-from typing import Any
+from functools import partial
 
 import kvclient
 
@@ -17,7 +17,8 @@ async def lead(kv: kvclient.Kv, me: str) -> None:
     async with kv.lock("leader", ttl=3, value=me) as lease:
         print(me, "leads", flush=True)
         while not lease.lost:
-            await kv.update("report", lambda old: next_report(old, lease.token, me), default={"token": 0, "steps": 0})
+            # A leader that stalls here and is replaced writes nothing, and gets LockNotAcquired.
+            await kv.atomically(partial(count_step, me), lease=lease)
             await asyncio.sleep(0.2)
 
 
@@ -30,11 +31,9 @@ async def follow(kv: kvclient.Kv) -> None:
         previous = leader
 
 
-def next_report(report: Any, token: int, me: str) -> Any:
-    """Return the next report.  The fencing token rejects a leader that stalled and has since been replaced."""
-    if report["token"] > token:
-        raise PermissionError(f"{me} was replaced")
-    return {"token": token, "steps": report["steps"] + 1, "by": me}
+async def count_step(me: str, tx: kvclient.Transaction) -> None:
+    report = await tx.get("report")
+    tx.put("report", {"steps": report.value["steps"] + 1 if report else 1, "by": me})
 
 
 async def main() -> None:
@@ -42,7 +41,7 @@ async def main() -> None:
         while True:
             try:
                 await (lead(kv, sys.argv[1]) if len(sys.argv) > 1 else follow(kv))
-            except (kvclient.KvError, PermissionError) as error:  # without a quorum there is no leader
+            except kvclient.KvError as error:  # without a quorum there is no leader
                 print(error, file=sys.stderr)
                 await asyncio.sleep(1)
 

@@ -29,6 +29,7 @@ from kvclient.ops import retry, transact
 from kvclient.ops.batch import each, unique_keys
 from kvclient.ops.context import ClientContext
 from kvclient.ops.transact import KeySteps, Step
+from kvclient.ops.txn_lease import LeaseCondition
 from kvclient.ops.update import RACE_PAUSE_S
 from kvclient.options import PutTtl
 from kvclient.state.session import SessionVersions
@@ -234,7 +235,15 @@ class TxnRetryLoop:
     and otherwise `check_result` and `commit`.
     """
 
-    def __init__(self, context: ClientContext, seen: SessionVersions, make_steps: MakeSteps, timeout_s: float) -> None:
+    def __init__(
+        self,
+        context: ClientContext,
+        seen: SessionVersions,
+        make_steps: MakeSteps,
+        timeout_s: float,
+        lease: LeaseCondition | None,
+    ) -> None:
+        self._lease = lease
         self._context = context
         self._seen = seen
         self._make_steps = make_steps
@@ -269,8 +278,9 @@ class TxnRetryLoop:
     def begin(self) -> Transaction:
         """Start one try of the transaction, and return the handle to pass to the transaction function.
 
-        Raises DeadlineExceeded or InvalidRequest.
+        Raises DeadlineExceeded, InvalidRequest or LockNotAcquired.
         """
+        self._check_lease()
         self._self_conflicts = 0 if self._run.overwritten is None else self._self_conflicts + 1
         if self._self_conflicts >= SELF_CONFLICTS_MAX:
             raise InvalidRequest(
@@ -281,6 +291,10 @@ class TxnRetryLoop:
             raise self._deadline_error() from self._last_conflict
         self._run = _Run()
         return Transaction(self._run, self._make_steps, self._read)
+
+    def _check_lease(self) -> None:
+        if self._lease is not None:
+            self._lease.check()
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -324,15 +338,19 @@ class TxnRetryLoop:
 
         Return False after a conflict; the function must then run again. Raises the same errors as a strong write.
         """
+        self._run.is_over = True
+        self._check_lease()
         if not any(touched.part.steps for touched in self._run.values()):
             return await self._validate_reads()
-        self._run.is_over = True
         parts = [touched.sent for touched in self._run.values() if touched.is_checked or touched.part.steps]
         left_s = self._left_s()
         if left_s <= self._took_s:
             raise self._deadline_error() from self._last_conflict
         try:
-            await transact.run(self._context, self._seen, parts, left_s, since_s=self._began_s)
+            if self._lease is None:
+                await transact.run(self._context, self._seen, parts, left_s, since_s=self._began_s)
+            else:
+                await self._lease.run(parts, left_s, None, self._began_s)
         except EtagMismatch as lost:
             self._last_conflict, self._conflicts, self._took_s = lost, self._conflicts + 1, left_s - self._left_s()
             name = next(part.name for part in parts if part.label == lost.key)
@@ -425,6 +443,7 @@ class TxnRetryLoop:
         try:
             body = (await retry.get(self._context, message, self._began_s + self._timeout_s)).body
         except DeadlineExceeded as error:
+            self._check_lease()  # a pause that has cost the lock has often used up the timeout too
             if self._conflicts:
                 raise self._deadline_error() from error
             raise

@@ -15,6 +15,7 @@ from kvclient.ops import read, refusal, transact
 from kvclient.ops.context import ClientContext
 from kvclient.ops.mutation import Mutation
 from kvclient.ops.transact import KeySteps
+from kvclient.ops.txn_lease import LeaseCondition
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import CHECK_NONE
 
@@ -25,17 +26,22 @@ async def run(
     parts: list[KeySteps],
     timeout_s: float,
     operation_id: str | OperationId | None,
+    lease: LeaseCondition | None,
 ) -> dict[Any, Item | None]:
     """Run a transaction, and return the resulting item of each key that it changes. Raises EtagMismatch."""
     deadline_s = context.loop.time() + timeout_s
     by_name = sorted(parts, key=lambda part: part.name)
     try:
-        made = await transact.run(context, seen, by_name, timeout_s, operation_id)
+        if lease is None:
+            made = await transact.run(context, seen, by_name, timeout_s, operation_id)
+        else:
+            made = await lease.run(by_name, timeout_s, operation_id)
     except EtagMismatch as mismatch:
         # If several conditions fail, a program expects to hear of the one that it put first, such as the marker key
         # that says that its work is already done. The nodes check their primary first, which may be another key.
         first = _primary(parts)
-        if first is not _primary(by_name) and first.label != mismatch.key:
+        was_checked_first = lease is None and first is _primary(by_name)
+        if not was_checked_first and first.label != mismatch.key:
             raise (await _mismatch_of(context, seen, first, deadline_s) or mismatch) from None
         raise
     return {part.label: made[part.label] for part in parts if part.label in made}

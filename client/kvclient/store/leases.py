@@ -35,7 +35,7 @@ class LeaseCalls(StoreBase[V]):
         """Acquire a distributed lock: `async with kv.lock("leader", ttl=5) as lease`.
 
         The lock is a lease that the client renews in the background. Check `lease.lost` before each step that requires
-        the lock, and use `lease.token` as a fencing token for what you write; see `kvclient.Lease`. Waiters are served
+        the lock, and pass `lease=` to `transact` or `atomically` to write only while it is held. Waiters are served
         in order of arrival, and keep waiting during an outage of the cluster. The lock is not reentrant: if
         `wait` is None and this task already holds it, the client warns once, and waits.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from inspect import isawaitable
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar, cast, overload
 
 from kvclient.errors import InvalidRequest
 from kvclient.handle import StoreHandle
@@ -13,7 +13,9 @@ from kvclient.operation_ids import OperationId
 from kvclient.ops import txn_request, update
 from kvclient.ops.atomically import Transaction, TxnRetryLoop, note_write, note_writes
 from kvclient.ops.batch import unique_keys
+from kvclient.ops.lock import Lease
 from kvclient.ops.transact import KeySteps
+from kvclient.ops.txn_lease import LeaseCondition
 from kvclient.ops.txn_steps import make_steps
 from kvclient.ops.update import Update
 from kvclient.options import (
@@ -113,6 +115,7 @@ class TransactionCalls(KeyCalls[V]):
         *,
         timeout: Seconds | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
+        lease: Lease | None = None,
     ) -> Item[V] | None: ...
 
     @overload
@@ -122,6 +125,7 @@ class TransactionCalls(KeyCalls[V]):
         *,
         timeout: Seconds | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
+        lease: Lease | None = None,
     ) -> dict[Key, Item | None]: ...
 
     async def transact(
@@ -131,6 +135,7 @@ class TransactionCalls(KeyCalls[V]):
         *,
         timeout: Seconds | None = None,  # noqa: ASYNC109
         operation_id: str | OperationId | None = None,
+        lease: Lease | None = None,
     ) -> Item | dict[Any, Item | None] | None:
         """Apply operations to one or more keys atomically, with strong consistency.
 
@@ -150,6 +155,8 @@ class TransactionCalls(KeyCalls[V]):
             timeout: Seconds until the call gives up. None uses the store's default.
             operation_id: Idempotency key, as for `put`. If a retry comes so late that the nodes no longer know the
                 versions, the returned items have no ETag.
+            lease: A lease from `lock`. The transaction commits only while that lock is held. The lock's key counts as
+                one more key of the transaction.
 
         Returns:
             For a single key, the resulting item, or None after a `Delete`. For a mapping, a dictionary that maps
@@ -158,6 +165,7 @@ class TransactionCalls(KeyCalls[V]):
 
         Raises:
             EtagMismatch: A condition failed or an `Add` was rejected, and nothing was changed. `error.key` is the key.
+            LockNotAcquired: The lock of `lease` was lost or released. Nothing was changed.
             InvalidRequest: An argument is invalid.
             OutcomeUnknown: The write may or may not have been applied.
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
@@ -168,7 +176,7 @@ class TransactionCalls(KeyCalls[V]):
             )
         parts = [self._part(*each) for each in ([(key, operations)] if isinstance(key, str) else key.items())]
         timeout_s = self._defaults.timeout(timeout)
-        made = await txn_request.run(self._context, self._seen, parts, timeout_s, operation_id)
+        made = await txn_request.run(self._context, self._seen, parts, timeout_s, operation_id, self._condition(lease))
         note_writes(self._context, parts)
         return made.get(key) if isinstance(key, str) else made
 
@@ -177,6 +185,7 @@ class TransactionCalls(KeyCalls[V]):
         function: Callable[[Transaction[V]], Awaitable[T]],
         *,
         timeout: Seconds | None = None,  # noqa: ASYNC109
+        lease: Lease | None = None,
     ) -> T:
         """Run `await function(tx)` as a serializable transaction, and return its result.
 
@@ -188,12 +197,14 @@ class TransactionCalls(KeyCalls[V]):
             function: An async function that reads and writes through the `Transaction` passed to it. It may run several
                 times, so it must have no other side effects.
             timeout: Seconds allowed for all runs together. None uses the store's default.
+            lease: A lease from `lock`. The transaction commits only while that lock is held.
 
         Returns:
             The result of the run of `function` that committed.
 
         Raises:
             DeadlineExceeded: No run committed within `timeout`. Nothing was changed.
+            LockNotAcquired: The lock of `lease` was lost or released. Nothing was changed.
             InvalidRequest: The result of `function` is a coroutine or a generator, whose code has not run. Also raised
                 if `function` keeps invalidating its own reads, by writing through the client instead of the
                 transaction.
@@ -201,7 +212,7 @@ class TransactionCalls(KeyCalls[V]):
                 able to check the outcome later, have `function` also write a marker key.
             KvError: A read or the commit failed. Nothing was changed.
         """
-        retry_loop = self._txn_retry_loop(timeout)
+        retry_loop = self._txn_retry_loop(timeout, lease)
         try:
             while True:
                 transaction = retry_loop.begin()
@@ -244,9 +255,20 @@ class TransactionCalls(KeyCalls[V]):
         listed = unique_keys(keys)
         return await self.atomically(lambda transaction: transaction.get_many(listed), timeout=timeout)
 
-    def _txn_retry_loop(self, timeout: Seconds | None) -> TxnRetryLoop:
+    def _txn_retry_loop(self, timeout: Seconds | None, lease: Lease | None) -> TxnRetryLoop:
         timeout_s = self._defaults.timeout(timeout)
-        return TxnRetryLoop(self._context, self._seen, self._part, timeout_s)
+        return TxnRetryLoop(self._context, self._seen, self._part, timeout_s, self._condition(lease))
+
+    def _condition(self, lease: Lease | None) -> LeaseCondition | None:
+        """Validate the argument `lease`. It may come from any client of this cluster. Raises InvalidRequest."""
+        if lease is None:
+            return None
+        if not isinstance(lease, Lease):
+            raise InvalidRequest(f"lease must come from `with kv.lock(...) as lease` or `acquire()`, not {lease!r:.80}")
+        store = cast("TransactionCalls[Any]", lease._store)
+        if (cluster := store._context.router.table.cluster) != self._context.router.table.cluster:
+            raise InvalidRequest(f"the lease belongs to the cluster {cluster!r:.80}: fence with `lease.token`")
+        return LeaseCondition(self._context, self._seen, lease, self._part((store.name, lease._key)).name)
 
     def _part(self, label: Any, operations: Operations = ()) -> KeySteps:
         """Build a transaction's steps for one key, given as a string or as `(store, key)`. Raises InvalidRequest."""

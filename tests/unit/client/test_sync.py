@@ -193,6 +193,19 @@ def test_calling_the_client_from_an_update_function_is_rejected_at_once(served: 
 
 
 @pytest.mark.slow
+def test_a_released_lease_fails_both_kinds_of_transaction(served: Any) -> None:
+    with kvclient.sync.connect(served.nodes[0].address, timeout=30) as kv:
+        with kv.lock("l", ttl=60) as lease:
+            kv.transact("k", kvclient.Put(1), lease=lease)
+            kv.atomically(lambda tx: tx.put("k", tx.get("k").value + 1), lease=lease)
+        with pytest.raises(kvclient.LockNotAcquired, match="was lost"):
+            kv.transact("k", kvclient.Put(0), lease=lease)
+        with pytest.raises(kvclient.LockNotAcquired, match="was lost"):
+            kv.atomically(lambda tx: tx.delete("k"), lease=lease)
+        assert kv.get("k", consistency="strong").value == 2
+
+
+@pytest.mark.slow
 def test_a_blocking_update_function_does_not_hang_other_callers(served: Any) -> None:
     blocked, release = threading.Event(), threading.Event()
 

@@ -1,10 +1,11 @@
-"""Mutants of the calls that take an operation id from their caller (R70, R217)."""
+"""Mutants of the calls that take an operation id or a lease from their caller (R70, R217, R218)."""
 
 from __future__ import annotations
 
 from kvclient import runtime
 from kvclient.operation_ids import SERIES_BYTES, BackdatedId, OperationId
 from kvclient.ops import id_chain, ttls
+from kvclient.ops.txn_lease import LeaseCondition
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -21,3 +22,16 @@ def each_retry_has_its_own_chain(patch: Patcher) -> None:
 def ttl_counts_from_the_issue_time(patch: Patcher) -> None:
     fields = ttls.content_and_ttl
     patch.setattr(ttls, "content_and_ttl", lambda change, name, *rest: fields(change, BackdatedId(*name), *rest))
+
+
+def refusal_of_one_id_ends_the_chain(patch: Patcher) -> None:
+    """A call reports "not applied" without asking whether an earlier call has committed under one of its ids."""
+
+    async def mutated(*arguments: object) -> None:
+        return None
+
+    patch.setattr(id_chain, "cancel", mutated)
+
+
+def takeover_is_taken_for_a_renewal(patch: Patcher) -> None:
+    patch.setattr(LeaseCondition, "_is_own", lambda condition, lock: True)
