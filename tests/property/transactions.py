@@ -162,7 +162,8 @@ class Coordinator:
                     "a definite outcome was reported although the outcome is unknown"
                 )  # Here NOT_APPLIED covers only one attempt.
             # A twin of this attempt can restart above any lower fence.
-            if step is Next.APPLIED or not schedule.reorders or core.refused_up_to == RUN_MAX:
+            is_final = core.refused_up_to == RUN_MAX or (core.failure is not None and core.failure[1].is_final)
+            if step is Next.APPLIED or not schedule.reorders or is_final:
                 schedule.report(txn, self.attempt, step)
             if step is not Next.UNKNOWN:
                 self.finish(step)

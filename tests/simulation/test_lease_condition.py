@@ -149,7 +149,7 @@ async def retry_after_a_renewal(world, kv):
         assert await asyncio.gather(call, return_exceptions=True) == [made], "wrong result"
 
     for key, put in (("plain", Put(1)), ("conditional", Put(1, create=True))):
-        name = kv.new_operation_id(timeout=60)
+        name = kv.new_operation_id(timeout=1)
         async with kv.lock("leader", ttl=60) as lease:
             await kv.touch("leader", 60)  # like a renewal whose reply has not arrived yet
             first = str(name) if put.create else name
@@ -157,6 +157,8 @@ async def retry_after_a_renewal(world, kv):
             await retry(lease)
         await retry(lease)
         async with kv.lock("leader", ttl=60) as successor:
+            await retry(successor)
+            await asyncio.sleep(1.5)  # past the id's deadline
             await retry(successor)
 
 

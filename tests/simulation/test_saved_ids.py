@@ -152,6 +152,22 @@ def test_a_later_transaction_with_an_equal_mapping_sends_the_same_steps(monkeypa
     assert len(contents) == 1
 
 
+def test_a_transaction_that_is_retried_after_its_deadline_has_a_definite_outcome():
+    async def scenario(sim, kv):
+        job = {"a": Put(1, create=True), "b": Put(1, create=True)}
+        applied, refused, unsent = (str(kv.new_operation_id()) for _ in range(3))
+        made = await kv.transact(job, operation_id=applied)
+        with pytest.raises(kvclient.EtagMismatch):
+            await kv.transact(job, operation_id=refused)
+        await asyncio.sleep(2)
+        assert await kv.transact(job, operation_id=applied) == made
+        for saved in (refused, unsent):
+            with pytest.raises(kvclient.DeadlineExceeded):
+                await kv.transact(job, operation_id=saved)
+
+    play(scenario)
+
+
 def test_a_mismatch_names_the_first_key_of_the_caller_if_its_condition_fails():
     async def scenario(sim, kv):
         await kv.put_many({"a": 1, "b": 1}, raise_errors=True)

@@ -96,6 +96,8 @@ class LeaseCondition:
                 etag = outcome
         except EtagMismatch as mismatch:
             failure = mismatch
+        except DeadlineExceeded as late:  # it speaks only for one id
+            failure = late
         # An earlier call may have committed under a later id, before the loss. Its own writes then fail the conditions.
         applied = await id_chain.cancel(self._context, self._name, chain, 0, self._left_s(deadline_s))
         if applied is None:

@@ -144,6 +144,9 @@ class TxnStateMachine:
             return Next.UNKNOWN  # A NOT_APPLIED failure covers only this attempt; others may have taken effect.
         assert result.run >= self.run, "the current run is not fenced, and could still commit"
         self.refused_up_to = result.run
+        # Without a final reply, a client that retries after the deadline could never learn the outcome.
+        if result.code == codes.DEADLINE_EXCEEDED and (self.failure is None or self.failure[1].kind is not CONFLICT):
+            self.failure = (0, Result(NOT_APPLIED, code=result.code, is_final=True))
         return self._restart(result.run) if self.failure is None else Next.REFUSED
 
     def _on_applied(self, result: Result) -> Next:

@@ -299,9 +299,11 @@ class CheckTxnStatus(ValueObject):
         if known is None and self._is_forgotten(key, operation):
             # mark: status-check-finds-no-outcome
             return Result(FENCED, run=RUN_MAX)
+        # Every later round of this key is past the deadline too, so not even a run above the fence can commit (R24).
+        code = codes.DEADLINE_EXCEEDED if key.ballot_ms > self.deadline_ms else ""
         if known is not None and known.result == dedup.REFUSED:
             # mark: status-check-finds-conflict
-            return Result(FENCED, run=RUN_MAX, is_final=True)
+            return Result(FENCED, run=RUN_MAX, code=code, is_final=True)
         assert known is None or known.result == dedup.FENCED, "a fence would replace an outcome"
         may_commit_elsewhere = _is_secondary(table, name)
         if may_commit_elsewhere and self.run == RUN_MAX:  # a recorded refusal would speak for every attempt (R216)
@@ -318,7 +320,7 @@ class CheckTxnStatus(ValueObject):
         if may_commit_elsewhere:
             return Result(FENCED, run=run, code=codes.IN_DOUBT)
         # mark: status-check-fences
-        return Result(FENCED, run=run, is_final=True)
+        return Result(FENCED, run=run, code=code, is_final=True)
 
     def _is_forgotten(self, key: WorkingState, operation: Operation) -> bool:
         """Return whether the deduplication table may have dropped the transaction's outcome.
