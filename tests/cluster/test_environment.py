@@ -1,20 +1,27 @@
 """`scripts/_environment` prepares its own environment, and changes no other. A stub replaces pip."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
+import tomllib
 import venv
+from importlib import metadata
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 from processes import ROOT
+
+PACKAGES = "scripts/walkthrough/packages.txt"
 
 
 @pytest.fixture
 def clone(tmp_path):
     folder = tmp_path / "my clone"
-    (folder / "scripts").mkdir(parents=True)
-    for name in ("scripts/_environment", "requirements.lock", "pyproject.toml"):
+    (folder / PACKAGES).parent.mkdir(parents=True)
+    for name in ("scripts/_environment", "requirements.lock", "pyproject.toml", PACKAGES):
         shutil.copy(ROOT / name, folder / name)
     (stubs := tmp_path / "stubs").mkdir()
     (stubs / "pip.py").write_text("import os; exec(os.environ.get('IN_PIP', ''))")
@@ -59,7 +66,7 @@ def test_another_directory_with_its_name_is_refused(clone):
 @pytest.mark.slow
 def test_an_interrupted_installation_is_repeated(clone):
     assert prepare(clone, IN_PIP="os.kill(os.getppid(), 9)").returncode == -9
-    assert prepare(clone, IN_PIP="print('pip')").stdout == "pip\npip\n42\n"
+    assert prepare(clone, IN_PIP="os.write(2, b'<pip>')").stderr.count("<pip>") == 2
 
 
 @pytest.mark.slow
@@ -82,3 +89,35 @@ def test_a_python_without_a_storage_engine_is_passed_over_or_explained(clone):
 
 def test_an_unusable_kvnode_python_is_refused(clone):
     assert "KVNODE_PYTHON is 'pyhton'" in prepare(clone, KVNODE_PYTHON="pyhton").stderr
+
+
+def package_names(path):
+    return set(re.findall(r"^[a-z][\w.-]*", path.read_text(), re.MULTILINE))
+
+
+@pytest.mark.slow
+def test_the_demo_installs_only_its_packages_and_the_tests_add_the_rest(clone):
+    requested = clone / ".venv-dev/requirements.txt"
+    prepare(clone, "_packages=demo")
+    assert package_names(requested) == package_names(ROOT / PACKAGES)
+    assert prepare(clone, "_packages=demo").stderr == ""
+    (clone / ".venv-dev/kept").touch()
+    prepare(clone)
+    assert package_names(requested) == package_names(ROOT / "requirements.lock")
+    assert (clone / ".venv-dev/kept").exists()
+    assert prepare(clone, "_packages=demo").stderr == prepare(clone).stderr == ""
+
+
+def test_the_demos_packages_include_their_dependencies_and_those_of_kvnode():
+    listed = package_names(ROOT / PACKAGES)
+    needed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    needed += [text for name in listed for each in metadata.distributions(name=name) for text in each.requires or ()]
+    applicable = [each for each in map(Requirement, needed) if not each.marker or each.marker.evaluate({"extra": ""})]
+    assert {canonicalize_name(each.name) for each in applicable} - listed == set(), f"add them to {PACKAGES}"
+
+
+@pytest.mark.slow
+def test_a_failed_installation_shows_its_output(clone):
+    done = prepare(clone, IN_PIP="print('no such version'); raise SystemExit(1)")
+    assert done.returncode == 1
+    assert "no such version" in done.stderr
