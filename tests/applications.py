@@ -98,7 +98,7 @@ def redis_server(directory: Path, *options: str, port_option: str = "--port") ->
 @contextmanager
 def gunicorn(directory: Path, *arguments: str, **environment: str) -> Iterator[str]:
     """Serve an application with three preloaded workers, and yield its URL. Requests wait until it has started."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
+    with socket.create_server(("127.0.0.1", free_ports(1)[0])) as listener:
         options = ("--bind", f"fd://{listener.fileno()}", "--workers", "3", "--preload", "--no-control-socket")
         with run_module(
             "gunicorn", *options, *arguments, cwd=directory, environment=environment, pass_fds=[listener.fileno()]

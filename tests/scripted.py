@@ -22,6 +22,7 @@ import kvclient
 from kvclient.wire import frames
 from kvclient.wire.values import Version, body_version
 from kvnode.config import Limits
+from kvnode.local.plan import free_ports
 from kvnode.server import messages as m
 
 HOLD = "hold"
@@ -54,8 +55,8 @@ class Node:
 
     async def start(self) -> None:
         loop = asyncio.get_running_loop()
+        self.port = self.port or free_ports(1)[0]  # with port 0, another socket could take it while the node is down
         self._server = await loop.create_server(lambda: Peer(self), "127.0.0.1", self.port)
-        self.port = self._server.sockets[0].getsockname()[1]
 
     async def stop(self) -> None:
         if self._server is not None:

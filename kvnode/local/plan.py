@@ -14,6 +14,7 @@ data to the data directory.
 
 from __future__ import annotations
 
+import atexit
 import errno
 import logging
 import os
@@ -48,8 +49,12 @@ METRICS_PORT = 9401
 FREE_PORTS = range(12_000, 32_000)
 """The range from which free ports are picked.
 
-It is below the kernel's ephemeral port range, so that a free port stays free until its node starts.
+It is below the kernel's ephemeral port range, so that no outgoing connection takes the port of a node that is down.
 """
+CLAIMS_MAX = 64
+"""Number of ports from `free_ports` that a process keeps reserved. Each takes a file descriptor."""
+_claims: dict[int, socket.socket] = {}
+"""The reservations by port, oldest first."""
 
 _REPLACE_COPY = "correct that saved copy, or delete it and start with your own cluster file"
 
@@ -364,40 +369,71 @@ def on_free_ports(config: Config) -> Config:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return `count` distinct ports on 127.0.0.1 that are currently unused."""
+    """Return `count` distinct unused ports on 127.0.0.1, and reserve them against other callers in any process."""
     ports: list[int] = []
-    # Avoid the global generator: test runners seed it identically in all workers, which would then pick the same ports.
-    for port in random.Random().sample(FREE_PORTS, len(FREE_PORTS)):
-        try:
-            listen_once("127.0.0.1", port)
-        except OSError:
+    # Avoid the global generator: test runners seed it identically in all workers, which would then try the same ports.
+    generator = random.SystemRandom()
+    for _ in FREE_PORTS:
+        if (port := generator.choice(FREE_PORTS)) in ports:
             continue
-        ports.append(port)
+        _release_claims(keep=CLAIMS_MAX - 1)
+        with suppress(OSError):
+            _claims[port] = _claim("127.0.0.1", port)
+            ports.append(port)
         if len(ports) == count:
             return ports
     raise LocalError(f"cannot find {count} free ports between {FREE_PORTS.start} and {FREE_PORTS.stop}")
 
 
-def claim_metrics_port(config: Config, host: str) -> socket.socket:
-    """Reserve the first free metrics port, and return a socket that holds the reservation until it is closed.
+def _release_claims(*, keep: int) -> None:
+    while len(ports := list(_claims)) > keep:
+        # A port with a listener goes last, because a long-running cluster needs it again after each restart.
+        oldest = next(filter(_is_unused, ports), ports[0])
+        if claim := _claims.pop(oldest, None):  # another thread may have released it
+            claim.close()
 
-    The reservation is a UDP socket with the same port number, so the TCP port stays free for the node. Other
-    supervisors on this machine fail to bind that UDP port, so they skip the number even while the node is down. Raises
-    LocalError if no port can be used.
+
+@atexit.register
+def _close_claims() -> None:
+    """Prevent a ResourceWarning for each reservation at exit."""
+    for claim in list(_claims.values()):
+        claim.close()
+
+
+def _is_unused(port: int) -> bool:
+    try:
+        listen_once("127.0.0.1", port)
+    except OSError:
+        return False
+    return True
+
+
+def _claim(host: str, port: int) -> socket.socket:
+    """Reserve a port until the returned socket is closed. Raises OSError if it is reserved or in use.
+
+    The reservation is a UDP socket with the same port number, so the TCP port stays free for the node. Other processes
+    fail to bind that UDP port, so they skip the number even while the node is down.
     """
+    claim = socket.socket(type=socket.SOCK_DGRAM)
+    try:
+        claim.bind(("127.0.0.1", port))
+        listen_once(host, port)
+    except OSError:
+        claim.close()
+        raise
+    return claim
+
+
+def claim_metrics_port(config: Config, host: str) -> socket.socket:
+    """Reserve the first free metrics port until the returned socket is closed. Raises LocalError if there is none."""
     first = config.metrics.port if config.metrics.port > 0 else METRICS_PORT
     planned = {config.gateway.http_port, config.gateway.grpc_port, *(node.port for node in config.nodes)}
     for port in (port for port in range(first, 65536) if port not in planned):
-        claim = socket.socket(type=socket.SOCK_DGRAM)
         try:
-            claim.bind(("127.0.0.1", port))
-            listen_once(host, port)
+            return _claim(host, port)
         except OSError as error:
-            claim.close()
             if error.errno != errno.EADDRINUSE:
                 raise LocalError(f"cannot listen on {host}:{port}: {error.strerror}; change [metrics]") from error
-        else:
-            return claim
     raise LocalError(f"no free metrics port at or above {first}; lower [metrics] port")
 
 
@@ -474,8 +510,11 @@ def _other_cluster(host: str, port: int) -> str:
 
 def listen_once(host: str, port: int) -> None:
     """Check that an address is available by listening on it briefly. Raises OSError if it is not."""
-    family, kind, protocol, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-    with socket.socket(family, kind, protocol) as listener:
+    address: Any
+    family, address = socket.AF_INET, (host, port)
+    if host != "127.0.0.1":  # a test that asks for free ports may have replaced the resolver
+        family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    with socket.socket(family) as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind(address)
         listener.listen(1)

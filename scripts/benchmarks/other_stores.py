@@ -166,7 +166,7 @@ async def kvnode(directory: Path, consistency: Consistency = "strong") -> AsyncI
             yield calls
 
 
-def _consecutive_free_ports() -> int:
+def consecutive_free_ports() -> int:
     """Return the first of `COPIES` consecutive free ports. The nodes of `floor.py` find each other by port offset."""
     while True:
         first = plan.free_ports(1)[0]
@@ -182,7 +182,7 @@ async def floor(directory: Path) -> AsyncIterator[Calls]:
     import scripts.floor
 
     baseline: Any = scripts.floor
-    port = _consecutive_free_ports()
+    port = consecutive_free_ports()
     commands = [[sys.executable, str(FLOOR), "--node", str(number), str(directory)] for number in range(COPIES)]
 
     async def check_ready() -> None:

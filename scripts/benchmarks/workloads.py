@@ -51,11 +51,11 @@ import uvloop
 import kvclient
 from kvclient.errors import KvError
 from kvnode import is_compiled
-from kvnode.local import plan
 from scripts.benchmarks.cluster import BenchCluster, running
 from scripts.benchmarks.command import LOAD, Report, flag, options, some_of
 from scripts.benchmarks.common import cpu_s, machine, progress, quantile_ms
 from scripts.benchmarks.load import WARM_UP_S, Operation, closed_loop, fill
+from scripts.benchmarks.other_stores import consecutive_free_ports
 
 FLOOR = Path(__file__).parents[1] / "floor.py"
 NO_TLS_DIR = Path(__file__).resolve().parent / "no_tls"
@@ -220,10 +220,9 @@ def median(results: list[Result]) -> Result:
 
 def run_floor(arguments: argparse.Namespace, concurrency: int) -> dict[str, Result]:
     """Run the baseline `floor.py` with the same settings, and return its "put" and "get" results."""
-    ports = plan.free_ports(1)[0]
     command = [sys.executable, str(FLOOR), "--concurrency", str(concurrency), "--seconds", str(arguments.seconds)]
     command += ["--value-bytes", str(arguments.value_bytes), "--keys", str(arguments.keys)]
-    environment = {**os.environ, "FLOOR_PORT": str(ports)}
+    environment = {**os.environ, "FLOOR_PORT": str(consecutive_free_ports())}
     stdout = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
     return {name: Result(float(ops), float(p50), float(p99)) for name, ops, p50, p99 in FLOOR_LINE.findall(stdout)}
 

@@ -23,6 +23,7 @@ from kvnode.dapr import gateway as process
 from kvnode.dapr.listen import AddressError, listen
 from kvnode.dapr.metadata import CAPABILITIES
 from kvnode.dapr.settings import GatewaySettings
+from kvnode.local.plan import free_ports
 
 # -- health and metadata
 
@@ -86,8 +87,7 @@ def test_a_shutdown_request_is_forbidden_unless_enabled(http: Any, new_gateway: 
 
 
 def test_the_gateway_is_not_ready_until_it_connects_to_the_cluster(settings: Any) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as placeholder:
-        port = placeholder.getsockname()[1]
+    (port,) = free_ports(1)
     stopped = asyncio.Event()
     changed = {"seeds": ("127.0.0.1:1",), "http_port": port}
 

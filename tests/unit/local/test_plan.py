@@ -322,3 +322,19 @@ def test_a_script_may_run_init_and_append_its_store_again(table: str) -> None:
 
     served(first := provision())
     assert provision() == first
+
+
+def test_a_port_is_not_given_out_again_while_nothing_listens_on_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    (port,) = plan.free_ports(1)
+    monkeypatch.setattr(plan, "FREE_PORTS", range(port, port + 1))
+    monkeypatch.setattr(plan, "_claims", {})  # as in another process
+    with pytest.raises(LocalError, match="cannot find 1 free ports"):
+        plan.free_ports(1)
+
+
+def test_reservations_are_bounded_and_that_of_a_running_node_lasts_longest() -> None:
+    (running,) = plan.free_ports(1)
+    with socket.create_server(("127.0.0.1", running)):
+        assert len(set(plan.free_ports(2 * plan.CLAIMS_MAX))) == 2 * plan.CLAIMS_MAX
+    assert running in plan._claims
+    assert len(plan._claims) == plan.CLAIMS_MAX

@@ -15,6 +15,7 @@ from kvclient.net import connection, liveness
 from kvclient.net.addresses import Address
 from kvclient.ops import watch
 from kvclient.wire import codes, frames
+from kvnode.local.plan import free_ports
 from kvnode.server import messages as m
 
 
@@ -27,7 +28,7 @@ async def fake_server(greeting: bytes) -> asyncio.Server:
         await reader.read()
         writer.close()
 
-    return await asyncio.start_server(serve, "127.0.0.1", 0)
+    return await asyncio.start_server(serve, "127.0.0.1", free_ports(1)[0])
 
 
 def get_port(server: asyncio.Server) -> int:

@@ -14,6 +14,7 @@ from unit.fakes import ManualClock, ManualTimers, manual_runtime
 from kvclient.net.tls import Channel
 from kvclient.wire.frames import Decoder, encode
 from kvnode.config import Limits, local
+from kvnode.local.plan import free_ports
 from kvnode.server import messages as m
 from kvnode.server.coordinator.scheduling.fair_queue import FairQueue
 from kvnode.server.messages import PROTOCOL_VERSION, Hello, MessageError, Welcome
@@ -235,7 +236,9 @@ async def open_listener(**limits: Any) -> AsyncIterator[ListenerFixture]:
     runtime, clock, timers = manual_runtime()
     handler = RecordingHandler()
     queue = FairQueue(handler.on_requests, asyncio.get_running_loop().call_soon)
-    listener = Listener("127.0.0.1", 0, handler, queue, Limits(**limits), runtime, mode.accepted, lambda link: None)
+    listener = Listener(
+        "127.0.0.1", free_ports(1)[0], handler, queue, Limits(**limits), runtime, mode.accepted, lambda link: None
+    )
     await listener.start()
     server = ListenerFixture(listener, handler, clock, timers)
     try:

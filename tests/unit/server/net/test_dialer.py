@@ -27,6 +27,7 @@ from unit.server.net.harness import (
 )
 
 from kvnode.config import Limits
+from kvnode.local.plan import free_ports
 from kvnode.server.messages import (
     PROTOCOL_VERSION,
     Accepted,
@@ -145,7 +146,9 @@ async def open_dialer(*, listen: bool = True, host: str = "127.0.0.1", **limits:
         calls.put_nowait(remote)
 
     loop = asyncio.get_running_loop()
-    tcp_server = await loop.create_server(lambda: raw_peer_protocol(on_call, is_server=True), "127.0.0.1", 0)
+    tcp_server = await loop.create_server(
+        lambda: raw_peer_protocol(on_call, is_server=True), "127.0.0.1", free_ports(1)[0]
+    )
     port = tcp_server.sockets[0].getsockname()[1]
     if not listen:
         tcp_server.close()
