@@ -91,23 +91,11 @@ def evaluate(
     With `strong_only`, the stores' default W and R are ignored. `stall` describes a stall of this client during the
     check, which makes healthy nodes appear unreachable.
     """
-    nodes = {name: str(stats.get(name, {}).get("state", UNREACHABLE)) for name in table.names}
-    gone = {index for index, name in enumerate(table.names) if nodes[name] not in (SERVING, UNREACHABLE)}
-    views = [
-        _view(table, stats[name], index) - gone for index, name in enumerate(table.names) if nodes[name] == SERVING
-    ]
+    nodes = _states(table, stats)
     needs = {
         (each.replicas, each.quorum if strong_only else replicas_needed(each)) for each in map(table.settings, stores)
     }
-    verdicts: dict[tuple[int, ...], bool] = {}
-    without_quorum = 0
-    for preference in table.preference:
-        order = tuple(preference)
-        if order not in verdicts:
-            verdicts[order] = all(
-                any(len(view.intersection(order[:replicas])) >= quorum for view in views) for replicas, quorum in needs
-            )
-        without_quorum += not verdicts[order]
+    without_quorum = partitions_lacking(table, stats, needs)
     reason = _reason(table, nodes, without_quorum)
     lacks_only_defaults = bool(reason) and not strong_only and evaluate(table, stores, stats, strong_only=True).ok
     if lacks_only_defaults:
@@ -118,6 +106,29 @@ def evaluate(
     health._degraded = degraded_nodes(stats)
     health._lacks_only_defaults = lacks_only_defaults
     return health
+
+
+def _states(table: Table, stats: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:
+    return {name: str(stats.get(name, {}).get("state", UNREACHABLE)) for name in table.names}
+
+
+def partitions_lacking(table: Table, stats: Mapping[str, Mapping[str, Any]], needs: set[tuple[int, int]]) -> int:
+    """Count the partitions of which no node reaches enough replicas. Each need is an N and a quorum size."""
+    nodes = _states(table, stats)
+    gone = {index for index, name in enumerate(table.names) if nodes[name] not in (SERVING, UNREACHABLE)}
+    views = [
+        _view(table, stats[name], index) - gone for index, name in enumerate(table.names) if nodes[name] == SERVING
+    ]
+    verdicts: dict[tuple[int, ...], bool] = {}
+    lacking = 0
+    for preference in table.preference:
+        order = tuple(preference)
+        if order not in verdicts:
+            verdicts[order] = all(
+                any(len(view.intersection(order[:replicas])) >= quorum for view in views) for replicas, quorum in needs
+            )
+        lacking += not verdicts[order]
+    return lacking
 
 
 def serves_strong_calls(health: Health) -> bool:

@@ -30,7 +30,8 @@ def start(cluster: Any, name: str, *arguments: str) -> subprocess.Popen[str]:
     """Start an example with only its cluster address changed."""
     program, count = re.subn("127.0.0.1:7401", ",".join(cluster.addresses), (EXAMPLES / f"{name}.py").read_text())
     assert count == 1
-    return subprocess.Popen([sys.executable, "-c", program, *arguments], stdout=subprocess.PIPE, text=True)
+    command = [sys.executable, "-c", program, *arguments]
+    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
 @contextmanager
@@ -46,6 +47,7 @@ def running(cluster: Any, name: str, *arguments: str) -> Iterator[tuple[subproce
             yield process, wait_for
         finally:
             process.kill()
+            assert process.stderr.read() == ""
 
 
 def load_example(name: str) -> SimpleNamespace:
@@ -57,7 +59,8 @@ def load_example(name: str) -> SimpleNamespace:
 def test_a_recipe_prints_the_expected_output_on_two_runs(shared_cluster: Any, name: str) -> None:
     for _ in range(2):
         with start(shared_cluster, name) as program:
-            output, _ = program.communicate(timeout=60)
+            output, errors = program.communicate(timeout=60)
+        assert errors == ""
         assert (program.returncode, output.strip()) == (0, OUTPUTS[name])
 
 

@@ -37,6 +37,8 @@ def run(gateway: Gateway, *command: str, cwd: Path | None = None) -> str:
     }
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, env=environment, cwd=cwd, check=False)
     assert done.returncode == 0, done.stderr + done.stdout
+    if command[0] != "node":  # Node.js prints warnings that depend on its version
+        assert done.stderr == ""
     return done.stdout
 
 
@@ -62,12 +64,14 @@ def test_one_command_starts_a_cluster_for_the_stateful_service(tmp_path: Path, m
         up = kvnode("up", "-d", "--store", "redis-store")
         assert up.returncode == 0, up.stderr
         assert max(map(len, up.stdout.splitlines())) <= 80
-        output = subprocess.check_output([sys.executable, EXAMPLES / "stateful_service.py"], text=True, timeout=120)
+        command = [sys.executable, EXAMPLES / "stateful_service.py"]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
         undeclared = httpx.get(f"{config.gateway.url}/v1.0/state/other/k", timeout=30)
     finally:
         kvnode("down")
+    assert (done.returncode, done.stderr) == (0, "")
     for result in ("returns 40", "returns nothing", "[True, False]", "[409, 204]", "leave 30"):
-        assert result in output
+        assert result in done.stdout
     assert undeclared.json()["errorCode"] == "ERR_STATE_STORE_NOT_FOUND"
 
 

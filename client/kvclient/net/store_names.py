@@ -17,6 +17,8 @@ NAMES_MAX = 1024
 A program that uses more names than this is assumed to generate them.
 """
 _SIMILARITY_MIN = 0.75
+_PREDECLARED = ("default", "statestore", "counters", "sets", "siblings")
+"""The stores of a default local cluster. The user may not know them, so "accounts" is no mistake for "counters"."""
 _log = logging.getLogger(__name__)
 
 
@@ -27,8 +29,19 @@ def closest(name: str, declared: Iterable[str]) -> str | None:
     """
     pattern = re.sub(r"\d+", "0", name)
     candidates = {each.casefold(): each for each in declared if re.sub(r"\d+", "0", each) != pattern}
-    near = difflib.get_close_matches(name.casefold(), candidates, 1, _SIMILARITY_MIN)
+    typed = name.casefold()
+    plausible = [each for each in candidates if each not in _PREDECLARED or _is_slip(typed, each)]
+    near = difflib.get_close_matches(typed, plausible, 1, _SIMILARITY_MIN)
     return candidates[near[0]] if near else None
+
+
+def _is_slip(typed: str, meant: str) -> bool:
+    """Return whether `typed` is `meant` with at most one letter omitted, doubled, or swapped with the next."""
+    for at, letter in enumerate(meant):
+        before, after = meant[:at], meant[at + 1 :]
+        if typed in (before + after, before + 2 * letter + after, before + after[:1] + letter + after[1:]):
+            return True
+    return False
 
 
 class StoreNames:
@@ -44,7 +57,7 @@ class StoreNames:
         self._checked.add(name)
         if (meant := closest(name, declared)) is not None:
             _log.warning(
-                "store %r is not declared in the cluster file, so it has the settings of 'default'; did you mean %r?",
+                "store %r is not declared in the cluster, so it has the settings of 'default'; did you mean %r?",
                 name,
                 meant,
             )

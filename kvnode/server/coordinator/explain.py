@@ -22,9 +22,9 @@ from kvclient.wire.values import (
     TAG_JSON,
     Ballot,
     body_content,
-    body_expires_ms,
     body_header,
     body_preview,
+    body_times,
     body_version,
     content_pack,
     content_payload,
@@ -168,7 +168,9 @@ def _part(ballot: bytes, body: bytes) -> dict[str, Any] | None:
     if size >= 0:  # the prefix may end in the middle of a character
         begin = _UTF8("backslashreplace").decode(prefix, final=size <= _PREFIX_BYTES)
         fields["begins"] = begin + ("..." if size > _PREFIX_BYTES else "")
-    expires_ms = body_expires_ms(body)
+    expires_ms, created_ms = body_times(body)
+    if created_ms:
+        fields["created_ms"] = created_ms
     if size >= 0 and expires_ms:
         fields["expires_ms"] = expires_ms
     return {"ballot": ballot_text(ballot), **fields} if ballot else fields  # type: ignore[arg-type]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 from typing import TYPE_CHECKING
 
 from kvclient import KvError
@@ -32,8 +31,8 @@ async def warn_if_unknown_store(kv: Kv, store: str, *, writes: bool = False) -> 
         return False
     if closest(store, (name for name in known if kv.store(name).is_configured)):
         return True  # the client has logged a warning
-    near = difflib.get_close_matches(store, known, 1)
+    near = closest(store, known)
     what = f"creating new store {store!r}" if writes else f"store {store!r} does not exist"
-    meant = f"did you mean {near[0]!r}?" if near else "list the stores with `kvnode stores`"
+    meant = f"did you mean {near!r}?" if near else "list the stores with `kvnode stores`"
     output.notice(f"{what}{'' if writes and not near else f'; {meant}'}")
     return True

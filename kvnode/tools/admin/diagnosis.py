@@ -6,6 +6,7 @@ The most severe problems come first. The functions do no I/O; `probe` fetches th
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import cache
 from itertools import islice
 
 from kvclient import Health
@@ -18,6 +19,7 @@ from kvclient.internal import (
     degraded_nodes,
     describe_cause,
     evaluate,
+    partitions_lacking,
 )
 from kvclient.wire.status import (
     CATCHING_UP,
@@ -149,16 +151,34 @@ def _quorums(table: Table, nodes: Sequence[NodeStatus]) -> Iterator[str]:
     if not health.ok:
         which = "all keys" if health.without_quorum == health.partitions else "their keys"
         until = f"while {unavailable} cannot be reached" if unavailable else "until the nodes reconnect"
-        yield (
+        strong = (
             f"no quorum for {health.without_quorum:,} of {counted(health.partitions, 'partition')}: strong operations"
             f" on {which} are rejected {until}"
         )
+        yield "; ".join([strong, *_failing_defaults(table, nodes)])
         silent = [name for name, state in health.nodes.items() if state == "unreachable"]
         if 2 * len(silent) > len(table.names):
             yield (
                 f"whether {' and '.join(silent)} have a quorum among themselves is unknown: run `kvnode status` on one"
                 " of their machines"
             )
+
+
+def _failing_defaults(table: Table, nodes: Sequence[NodeStatus]) -> Iterator[str]:
+    """Yield a clause for each group of stores whose default writes or reads lack their replicas."""
+    stats = {str(node["node"]): node for node in nodes}
+    lacking = cache(lambda replicas, needed: partitions_lacking(table, stats, {(replicas, needed)}))
+    groups: dict[tuple[str, int], list[str]] = {}
+    for name in table.stores:
+        settings = table.settings(name)
+        writes, reads = (lacking(settings.replicas, needed) for needed in default_quorums(settings))
+        for calls, count in [("calls", writes)] if writes == reads else [("writes", writes), ("reads", reads)]:
+            if count:
+                groups.setdefault((calls, count), []).append(name)
+    for (calls, count), names in islice(groups.items(), _NAMED_MAX):
+        where = "" if count == len(table.preference) else f" in {counted(count, 'partition')}"
+        stores = ", ".join(map(repr, names)) if len(names) <= _NAMED_MAX else counted(len(names), "store")
+        yield f"default {calls}{'' if names == list(table.stores) else f' to {stores}'} fail too{where}"
 
 
 def _lost_majority(table: Table, nodes: Sequence[NodeStatus]) -> list[str]:
@@ -207,6 +227,9 @@ def _fault_tolerance(table: Table, nodes: Sequence[NodeStatus]) -> Iterator[str]
     if unavailable and health.ok and (needed := list(_critical_nodes(table, nodes, strong_only=False))):
         is_strong = needed == list(_critical_nodes(table, nodes, strong_only=True))
         calls = "strong operations" if is_strong else "default calls"
+        settings = table.settings("default")
+        if is_strong and max(default_quorums(settings)) >= settings.quorum > 1:
+            calls = "default and strong calls"
         subject = " and ".join(needed) if len(needed) <= _NAMED_MAX else f"each of {len(needed)} other nodes"
         yield f"without {unavailable}, no further failure can be tolerated: {calls} now need {subject}"
 

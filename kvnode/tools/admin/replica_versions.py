@@ -14,8 +14,6 @@ from typing import Any
 from kvclient.wire.values import Version, format_etag, parse_etag, version_stamp_ms
 from kvnode.core.model.version import (
     ABSENT_VERSION,
-    ballot_ms,
-    version_base_ballot,
     version_supersedes_nothing,
     version_timestamp,
 )
@@ -33,7 +31,12 @@ class ReplicaVersions:
         # A tombstone that is ready for removal counts as no key, and later writes may have lower versions (R38).
         self._settled = {each["committed"]["etag"] for each in replied if each.get("settled") and each["committed"]}
         self.are_most_down = 2 * len(replied) < len(replicas)
-        self._names = _short_names(sorted(set(map(self.version, self._shown.values())) - {ABSENT_VERSION}))
+        written_ms: dict[Version, int] = {}
+        for copy in self._shown.values():
+            if (version := self.version(copy)) != ABSENT_VERSION:
+                # Nodes before release 0.8 do not report the time of a write.
+                written_ms[version] = copy.get("created_ms") or written_ms.get(version) or _time_in(version)
+        self._names = _short_names(written_ms)
         self._operations = Counter[str]()
         for copy in self._shown.values():
             self._operations |= operations(copy)
@@ -77,20 +80,25 @@ def operations(copy: Stats | None) -> Counter[str]:
 
 def format_time(at_ms: int) -> str:
     """Format Unix milliseconds as a date and a time in UTC."""
-    return f"{datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%d %H:%M:%S}.{at_ms % 1000:03}"
+    return f"{datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%d %H:%M:%S}.{at_ms % 1000:03} UTC"
 
 
-def _short_names(ascending: Sequence[Version]) -> dict[Version, str]:
+def _short_names(written_ms: Mapping[Version, int]) -> dict[Version, str]:
     """Name each version by its time. Add the date, or the rank, only where the times do not show the order."""
-    names = [format_time(_written_ms(version)) for version in ascending]
-    if len({name.split()[0] for name in names}) == 1:
-        names = [name.split()[1] for name in names]
-    if any(older >= newer for older, newer in pairwise(names)):
-        names = [f"#{rank} {name}" for rank, name in enumerate(names, 1)]
+    ascending = sorted(written_ms)
+    names = [format_time(written_ms[version]) if written_ms[version] else "" for version in ascending]
+    if len({name.partition(" ")[0] for name in names if name}) == 1:
+        names = [name.partition(" ")[2] for name in names]
+    if not all(names) or any(older >= newer for older, newer in pairwise(names)):
+        names = [f"#{rank} {name}".rstrip() for rank, name in enumerate(names, 1)]
     return dict(zip(ascending, names, strict=True))
 
 
-def _written_ms(version: Version) -> int:
+def _time_in(version: Version) -> int:
+    """Return the time that a version holds, or 0 for a strong write.
+
+    Its ballot does not date it, because a coordinator reuses the timestamp of the key's previous round (R19).
+    """
     if version_supersedes_nothing(version):
         return version_timestamp(version)  # it holds plain milliseconds
-    return version_stamp_ms(version) or ballot_ms(version_base_ballot(version))
+    return version_stamp_ms(version)

@@ -72,7 +72,7 @@ class _BallotNames:
         return _BALLOT.sub(lambda match: self._short.get(match[0], match[0]), text)
 
     def legend(self) -> Iterator[str]:
-        """Yield one line per short name, with the ballot's time and proposer."""
+        """Yield one line per short name, with the ballot's proposer and timestamp, which later rounds may reuse."""
         for ballot, short in self._short.items():
             match = _BALLOT.fullmatch(ballot)
             assert match is not None
@@ -80,7 +80,7 @@ class _BallotNames:
             if match[1]:
                 yield f"{short}: all ballots up to {at}, promised at node startup"
             else:
-                yield f"{short}: {at} by {self._nodes.get(match[4], f'node {match[4]}')}"
+                yield f"{short}: by {self._nodes.get(match[4], f'node {match[4]}')}, in a series begun at {at}"
 
 
 def _ballots_in(stats: Stats) -> Iterator[str]:

@@ -32,9 +32,9 @@ def page() -> Iterator[str]:
     names = sorted(set(filter(is_error, kvclient.__all__)) - {"KvError"})
     yield "# Errors"
     yield (
-        "Every error of the client is a [`KvError`](#kverror). **After every error except `OutcomeUnknown`, the "
-        "operation was not applied.** A batch has an operation for each key, and its error's `outcome` covers them "
-        "all. The client has already retried where that is safe, until the call's timeout."
+        "Every error of the client is a [`KvError`](#kverror). **After every error except `OutcomeUnknown`, a "
+        "single write or a transaction was not applied.** A batch may have changed some keys; see its error's "
+        "`outcome`. The client has already retried where that is safe, until the call's timeout."
     )
     yield table(("Error", "Remedy"), ((f"[`{name}`](#{name.lower()})", REMEDIES[name]) for name in names))
     for name in ("KvError", *names):

@@ -74,3 +74,13 @@ async def test_a_program_that_has_not_configured_logging_sees_warnings(
         patch.setattr("logging.root.handlers", [])
         kv.store("defualt")
     assert "did you mean 'default'?" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", ["accounts", "assets", "seats", "countries", "faults", "teststore", "billings"])
+def test_an_everyday_name_is_no_mistake_for_a_store_that_the_user_did_not_declare(name: str) -> None:
+    assert closest(name, config.local(3).stores) is None
+
+
+@pytest.mark.parametrize("name", ["counter", "Counters", "coutners", "countters"])
+def test_a_slip_in_the_name_of_such_a_store_is_a_mistake(name: str) -> None:
+    assert closest(name, config.local(3).stores) == "counters"

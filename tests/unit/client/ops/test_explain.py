@@ -68,3 +68,9 @@ async def test_a_node_lost_while_awaiting_another_gets_its_own_error(cluster: An
 def test_transaction_details_from_a_node_are_included() -> None:
     details = {"held_by": {"decided_at": "users/ada"}, "owes": ["users/bob"]}
     assert explain._reads(["n2"], {"n2": CUT["n2"] | details}).items() >= details.items()
+
+
+async def test_a_copy_has_the_time_of_its_write(kv: Any) -> None:
+    item = await kv.put("k", 1, consistency="strong")
+    copies = [replica["shows"] for replica in (await kv.explain("k"))["replicas"] if replica["shows"]]
+    assert {copy["created_ms"] for copy in copies} == {round(item.created_at.timestamp() * 1000)}

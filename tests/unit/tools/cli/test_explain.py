@@ -55,8 +55,8 @@ def test_each_replica_has_a_state_a_version_and_a_value() -> None:
     assert explain_lines(written("n1", 0, "3"), written("n2", 2000, "4"), {"node": "n3", "error": "no connection"}) == [
         "key \"k\" of store 's' is in partition 7: n1 (primary), n2, n3",
         "replica state version value",
-        "n1 stale 06:11:33.439 3",
-        "n2 current 06:11:35.439 4",
+        "n1 stale 06:11:33.439 UTC 3",
+        "n2 current 06:11:35.439 UTC 4",
         "n3 down - (no connection)",
         "n3 did not reply; the others differ: n1 is stale",
         "get (R=1) asks n1, and returns 3",
@@ -66,12 +66,20 @@ def test_each_replica_has_a_state_a_version_and_a_value() -> None:
 @pytest.mark.parametrize(
     ("older", "newer", "names"),
     [
-        (written("n1", 0, "a"), written("n2", 86_400_000, "b"), ("2026-11-22 06:11:33.439", "2026-11-23 06:11:33.439")),
-        (written("n1", 500, "a"), replica("n2", record(OLD, "b")), ("#1 06:11:33.939", "#2 06:11:33.439")),
+        (
+            written("n1", 0, "a"),
+            written("n2", 86_400_000, "b"),
+            ("2026-11-22 06:11:33.439 UTC", "2026-11-23 06:11:33.439 UTC"),
+        ),
+        (
+            written("n1", 500, "a"),
+            replica("n2", record(OLD, "b", created_ms=AT_MS)),
+            ("#1 06:11:33.939 UTC", "#2 06:11:33.439 UTC"),
+        ),
         (
             replica("n1", None, shows=copy(v.version_initial(AT_MS), "a")),
             written("n2", 0, "b"),
-            ("#1 06:11:33.439", "#2 06:11:33.439"),
+            ("#1 06:11:33.439 UTC", "#2 06:11:33.439 UTC"),
         ),
     ],
 )
@@ -81,7 +89,10 @@ def test_short_versions_always_show_their_order(older, newer, names) -> None:
 
 def test_no_replica_is_called_current_while_most_are_down() -> None:
     lines = explain_lines(written("n1", 0, "3"), *({"node": name, "error": "no reply"} for name in ("n2", "n3")))
-    assert (lines[2], lines[5]) == ("n1 unknown 06:11:33.439 3", "n2, n3 did not reply, so a newer version may exist")
+    assert (lines[2], lines[5]) == (
+        "n1 unknown 06:11:33.439 UTC 3",
+        "n2, n3 did not reply, so a newer version may exist",
+    )
 
 
 def test_a_tombstone_that_is_being_purged_is_not_the_newest_version() -> None:
@@ -97,9 +108,9 @@ def test_the_paxos_state_follows_with_short_ballots() -> None:
     assert explain_lines(first, *others)[-6:] == [
         "Paxos on n1: committed b1 = old, an eventual write based on b1, promised b3",
         "Paxos on n2, n3: committed b1, accepted b2 = new",
-        "b1: 2026-11-22 06:11:33.439 by n1",
-        "b2: 2026-11-22 06:11:33.500 by node 00000000000000bb",
-        "b3: all ballots up to 2026-11-22 06:11:33.600, promised at node startup",
+        "b1: by n1, in a series begun at 2026-11-22 06:11:33.439 UTC",
+        "b2: by node 00000000000000bb, in a series begun at 2026-11-22 06:11:33.500 UTC",
+        "b3: all ballots up to 2026-11-22 06:11:33.600 UTC, promised at node startup",
         "get --consistency strong: n2 answers at once with ballot b2",
     ]
 
@@ -137,3 +148,8 @@ def test_a_locked_key_shows_the_transaction_its_age_and_its_primary() -> None:
     assert (
         "this is the primary key of a committed transaction that may still have intents on users/bob, users/cy" in lines
     )
+
+
+@pytest.mark.parametrize(("reported", "name"), [({"created_ms": AT_MS + 5000}, "06:11:38.439 UTC"), ({}, "#1")])
+def test_a_strong_write_is_never_dated_by_its_ballot(reported: dict[str, int], name: str) -> None:
+    assert explain_lines(replica("n1", record(OLD, "x", **reported)))[2] == f"n1 current {name} x"

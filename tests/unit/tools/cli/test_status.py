@@ -18,9 +18,9 @@ from kvnode.tools.cli.status import ClusterStatus
 MIB = 1 << 20
 
 
-def table(nodes: int = 3, replicas: int = 3) -> Table:
+def table(nodes: int = 3, replicas: int = 3, **settings: Any) -> Table:
     majority = replicas // 2 + 1
-    store = {"replicas": replicas, "q1": majority, "q2": majority}
+    store = {"replicas": replicas, "q1": majority, "q2": majority, **settings}
     return Table(
         {
             "cluster": "c",
@@ -299,3 +299,16 @@ def test_a_restart_is_not_advised_if_the_other_nodes_know_better(known: dict[str
     text = "\n".join(problems(nodes))
     assert expected in text
     assert "kvnode restart" not in text
+
+
+@pytest.mark.parametrize(
+    ("settings", "calls"),
+    [({"w": 2, "r": 2}, "calls"), ({"w": 2}, "writes"), ({"r": 2}, "reads"), ({"consistency": "strong"}, "calls")],
+)
+def test_default_calls_are_named_if_they_need_a_majority(settings: dict[str, Any], calls: str) -> None:
+    assert problems(cluster(n2="down", n3="down"), table(**settings))[0].endswith(f"; default {calls} fail too")
+    assert "default and strong calls now need" in problems(cluster(n2="down"), table(**settings))[-1]
+
+
+def test_default_calls_fail_only_in_the_partitions_that_lack_their_replicas() -> None:
+    assert problems(cluster(5, n1="down", n2="down", n3="down"))[0].endswith("default calls fail too in 1 partition")
