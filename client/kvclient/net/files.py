@@ -136,7 +136,7 @@ def _without_overridden(text: str) -> str:
             key = next(iter(parsed))
             if marked.get((table, "")) == heading_at:  # a marked table that has settings must keep its heading
                 del marked[table, ""]
-        if line.endswith(OVERRIDABLE):
+        if line.rstrip().endswith(OVERRIDABLE):
             marked[table, key] = number
         else:
             stated.add((table, key))

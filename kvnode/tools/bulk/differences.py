@@ -22,6 +22,10 @@ _CELL_CHARACTERS = 60
 _VALUE_FIELDS = (*jsonl.CONTENTS, "siblings")
 _Side = dict[str, str]
 """The JSON text of a value and of its expiry time, by their fields in an export."""
+_FIELD_STARTS = {"store": ('"',), "key": ('"',), "etag": ('"', "n"), "backup": ("{",), jsonl.INCOMPLETE: ('"',)}
+"""The fields that are read from a saved preview, and the characters with which their JSON text may start."""
+_FIELDS_MAX = 1000
+"""An object with more members is no entry of a preview, whatever a filter has added."""
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
@@ -115,9 +119,9 @@ def select(name: str, file: IO[bytes], part: SortedPart, store: str) -> None:
     try:
         stream = JsonStream(streams.open_text(file).stream, 4 * jsonl.VALUE_BYTES_MAX)  # two values, perhaps escaped
         for _ in stream.records():
-            number, text = stream.line, stream.value()
+            number, fields = stream.line, _read_entry(stream)
             try:
-                _select(number, _parsed(text.encode(streams.VIEW).decode()), part, store)
+                _select(number, fields, part, store)
             except UnicodeDecodeError as error:
                 raise InvalidRequest(f"line {number}: not UTF-8; save the file as UTF-8") from error
             except ValueError as error:
@@ -131,19 +135,38 @@ def select(name: str, file: IO[bytes], part: SortedPart, store: str) -> None:
         output.notice(f"warning: {name} lists no keys")
 
 
-def _select(number: int, entry: object, part: SortedPart, store: str) -> None:
+def _read_entry(stream: JsonStream) -> dict[str, bytes]:
+    """Return the JSON text of the fields that `_select` needs, or no fields if the value is certainly no entry.
+
+    The file may be an unrelated dump, which would take many times its size in memory if it were parsed.
+    """
+    if stream.peek() != "{":
+        return {}
+    fields = {}
+    for count, quoted in enumerate(stream.members()):
+        if count == _FIELDS_MAX:
+            return {}
+        if stream.peek() in _FIELD_STARTS.get(name := quoted[1:-1], ()):
+            fields[name] = stream.value(is_record=True).encode(streams.VIEW)
+        else:
+            stream.skip()
+    return fields
+
+
+def _select(number: int, fields: dict[str, bytes], part: SortedPart, store: str) -> None:
+    entry = {name: raw if name == "backup" else _parsed(raw.decode()) for name, raw in fields.items()}
     match entry:
         case {jsonl.INCOMPLETE: _}:
             raise ValueError("the preview failed or was interrupted, so it may lack keys")
         case {"store": other} if other != store:
             raise ValueError(f"it is for store {other!r:.80}, not {store!r}")
-        case {"store": _, "key": str(key), "backup": dict(backup), "etag": str() | None as etag}:
+        case {"store": _, "key": str(key), "backup": bytes(backup), "etag": str() | None as etag}:
             pass
         case _:
             raise ValueError('an entry needs the fields "store", "key", "backup" and "etag" of a preview')
     if not (saved := part.line(key)):
         raise ValueError(f"the restored part of the backup has no key {key!r:.80}")
-    if _normalized(backup) != _normalized(_parsed(_object(_side(saved)))):
+    if _normalized(_parsed(backup.decode())) != _normalized(_parsed(_object(_side(saved)))):
         raise ValueError(f"the backup has another value or expiry time for key {key!r:.80}")
     if etag is not None and parse_etag(etag) is None:
         raise ValueError("its ETag is malformed")

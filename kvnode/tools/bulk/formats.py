@@ -6,19 +6,17 @@ choose with --format.
 
 from __future__ import annotations
 
-import io
 import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import suppress
 from functools import cache, partial
 from pathlib import PurePath
 from typing import IO, NamedTuple
 
 from kvclient import InvalidRequest
-from kvnode.tools.bulk import jsonl, streams, tables
+from kvnode.tools.bulk import dynamodb, jsonl, streams, tables
 from kvnode.tools.bulk.json_formats import JsonReader
 from kvnode.tools.bulk.json_records import RecordParser
-from kvnode.tools.bulk.json_stream import JsonStream
+from kvnode.tools.bulk.json_stream import first_object
 from kvnode.tools.bulk.streams import Entry
 from kvnode.tools.bulk.tables import Columns, TableReader
 
@@ -102,7 +100,13 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
     suffix = PurePath(name.lower().removesuffix(".gz")).suffix
     found = options.format or _detect(text.head, suffix, options.columns)
     gaps: Sequence[str] = ()
-    if found in _JSON_FORMATS:
+    if found == "dynamodb":
+        _check_dynamodb_options(options)
+        reader = JsonReader(text.stream, value_bytes_max, None, note)
+        records = RecordParser(options.columns, value_bytes_max)
+        description, gaps = f"DynamoDB's {records.describe()}", reader.gaps
+        entries = reader.dynamodb(records.parse, is_wrapped=not dynamodb.starts_with_item(text.head))
+    elif found in _JSON_FORMATS:
         description, method = _JSON_FORMATS[found]
         has_records = options.columns != Columns()
         if has_records and found not in ("jsonl", "json-array"):
@@ -114,7 +118,8 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
         elif options.kind:
             raise InvalidRequest(f"the file is {description}, whose values have their own types; omit --as")
         reader = JsonReader(text.stream, value_bytes_max, options.kind, note)
-        if (start := text.head.lstrip()).startswith("{") and not _members(start)[2]:  # the file is a single object
+        reader.is_detected = options.format is None
+        if (start := text.head.lstrip()).startswith("{") and not first_object(start)[2]:  # the file is a single object
             reader.advice = "; if each member is a key, pass --format json-object"
         if has_records:
             records = RecordParser(options.columns, value_bytes_max)
@@ -136,18 +141,31 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
     return Input(entries, found, description, not text.layers, gaps=gaps)
 
 
+def _check_dynamodb_options(options: ReadOptions) -> None:
+    if not options.columns.keys:
+        raise InvalidRequest(
+            "the file holds DynamoDB items, but does not say which attributes are their key; pass --key-column NAME"
+            " for the partition key, and again for a sort key (--format json-object would store each member as it is)"
+        )
+    if options.kind:
+        raise InvalidRequest("the file holds DynamoDB items, whose values have their own types; omit --as")
+
+
 def _detect(head: str, suffix: str, columns: Columns) -> str:
     start = head.lstrip(" \t\r\n")
     if not start:
         return "jsonl"
+    # Without --key-column, an item that has no wrapper is an ordinary object of keys and values.
+    if dynamodb.starts_with_wrapper(start) or (columns.keys and dynamodb.starts_with_item(start)):
+        return "dynamodb"
     if re.match(r'\[\s*(?:[\[\]{"]|$)', start):
         if columns != Columns():
             return "json-array"
-        names = _members(start[1:])[0].keys()
+        names = first_object(start[1:])[0].keys()
         return "consul" if {"key", "flags", "value"} <= names or {"Key", "Flags", "Value"} <= names else "json-array"
     if re.match(r'\{\s*(?:["}]|$)', start):
         if columns != Columns():
-            return "jsonl" if _members(start)[1] == 1 else "json-array"
+            return "jsonl" if first_object(start)[1] == 1 else "json-array"
         return _detect_object(start, suffix)
     if suffix in (".csv", ".tsv") or columns != Columns():
         return "csv"
@@ -164,7 +182,7 @@ def _detect_object(start: str, suffix: str) -> str:
     `start` is the beginning of the file's text, and `suffix` is its extension. Raises InvalidRequest if the format is
     ambiguous.
     """
-    members, lines, is_followed = _members(start)
+    members, lines, is_followed = first_object(start)
     if members.keys() <= {"header", "kvs", "count", "more"} and re.search(
         r'"(?:cluster_id|raft_term|revision|mod_revision)"', members.get("header", "") + members.get("kvs", "")
     ):
@@ -194,19 +212,3 @@ def _detect_object(start: str, suffix: str) -> str:
                 " (jq can extract it), or pass --format json-object to store it under one key"
             )
     return "json-object"
-
-
-def _members(start: str) -> tuple[dict[str, str], int, bool]:
-    """Inspect the JSON object at the beginning of `start`, which may be cut off or invalid.
-
-    Return a tuple of three things: a dictionary from each member's name to its JSON text, the number of lines that were
-    read, and whether another object follows this one.
-    """
-    json, members = JsonStream(io.StringIO(start, newline=""), len(start)), {}
-    with suppress(InvalidRequest):
-        for name in json.members():
-            members[name[1:-1]] = json.upcoming(1024)  # kept if the value is cut off
-            members[name[1:-1]] = json.value()
-        lines = json.line
-        return members, lines, json.peek() == "{"
-    return members, json.line, False

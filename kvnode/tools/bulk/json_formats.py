@@ -1,16 +1,20 @@
-"""Readers for the JSON formats of `kvnode import`: JSON Lines, arrays, objects, and the exports of Consul and etcd."""
+"""Readers for the JSON formats of `kvnode import`: JSON Lines, arrays, objects, and the exports of other stores."""
 
 from __future__ import annotations
 
 import base64
+import io
 import json
+import re
+import shlex
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import IO, Any
 
 from kvclient import InvalidRequest
 from kvclient.content import raw_json_at
-from kvnode.tools.bulk import json_stream, jsonl, streams
+from kvnode.tools.bulk import dynamodb, json_stream, jsonl, streams
 from kvnode.tools.bulk.json_stream import JsonStream
 from kvnode.tools.bulk.jsonl import Line
 from kvnode.tools.bulk.streams import Entry
@@ -19,6 +23,10 @@ _BACKUP_BEGIN, _BACKUP_END = (f'{{"{name}":'.encode() for name in (jsonl.BEGIN, 
 _CONSUL_FIELDS = {"key", "flags", "value", "namespace", "partition"}
 _CONSUL_API_FIELDS = {*map(str.title, _CONSUL_FIELDS), "CreateIndex", "ModifyIndex", "LockIndex", "Session"}
 _ETCD_FIELDS = {"key", "create_revision", "mod_revision", "version", "value", "lease"}
+_RECORDS = re.compile(r"\[\s*\{")
+_WRAPPED_FRACTION = 0.75
+"""If one array of objects is this much of a file's values, the rest is probably only its wrapper."""
+_WRAPPERS_MAX = 4
 
 
 class JsonReader:
@@ -44,15 +52,19 @@ class JsonReader:
 
         The list is complete once the file has been read.
         """
+        self.is_detected = False
+        """Whether the format was detected. A user who has named it needs no notice about another reading."""
         self.advice = "; to import records with other fields, pass --key-column NAME"
         """A hint that is appended to the error for a JSON object that lacks the expected key and value fields."""
 
     def lines(self, parse: Callable[[bytes], Line] | None = None) -> Iterator[Entry]:
         """Yield an entry for each line of JSON Lines. `parse`, if given, replaces the default parser of a line."""
-        is_backup, raw = False, b""
+        is_backup, number, raw = False, 0, b""
         for number, raw in streams.lines(self._stream, json_stream.entry_bytes_max(self._value_bytes_max)):
             is_backup = is_backup or (number == 1 and parse is None and raw.startswith(_BACKUP_BEGIN))
             yield Entry(number, number, partial(parse or self._parse_line, raw))
+        if parse and number == 1:
+            self._note_if_wrapper([], raw.decode(streams.VIEW), len(raw))
         if is_backup and not raw.startswith(_BACKUP_END):
             self.gaps.append("the file starts like a backup, but lacks a backup's last line; copy it again")
 
@@ -62,9 +74,20 @@ class JsonReader:
 
     def mapping(self) -> Iterator[Entry]:
         """Read one object whose members are the keys and values."""
+        largest_name, largest, total = "", "", 0
         for number, name in enumerate(self._json.members(), 1):
-            yield Entry(number, self._json.line, partial(self._parse_member, name, self._json.value()))
+            line, value = self._json.line, self._member_value(name)
+            total += len(value)
+            if len(value) > len(largest):
+                largest_name, largest = name, value
+            yield Entry(number, line, partial(self._parse_member, name, value))
         self._json.end()
+        self._note_if_wrapper([largest_name], largest, total)
+
+    def dynamodb(self, parse: Callable[[bytes], Line], *, is_wrapped: bool) -> Iterator[Entry]:
+        """Read DynamoDB's items. `parse` gets each as a plain JSON record."""
+        stops = dynamodb.Wrappers(self._json, self.gaps).items() if is_wrapped else self._json.records()
+        return self._entries(stops, lambda raw: parse(dynamodb.plain_record(raw, self._note)))
 
     def consul(self) -> Iterator[Entry]:
         """Read the output of `consul kv export`: an array of objects with "key", "flags" and a base64 "value".
@@ -80,10 +103,47 @@ class JsonReader:
     def _entries(
         self, stops: Iterator[None], parse: Callable[[bytes], Line | None], *, is_record: bool = False
     ) -> Iterator[Entry]:
+        number, raw = 0, b""
         for number, _ in enumerate(stops, 1):
             line = self._json.line
             raw = json_stream.unindent(self._json.value(is_record=is_record)).encode(streams.VIEW)
             yield Entry(number, line, partial(parse, raw))
+        if is_record and number == 1:
+            self._note_if_wrapper([], raw.decode(streams.VIEW), len(raw))
+
+    def _member_value(self, name: str) -> str:
+        """Consume a member's value. One that is too large ends the import, so its notice cannot wait for the end."""
+        has_records = _RECORDS.match(self._json.upcoming(100))
+        try:
+            value = json_stream.unindent(self._json.value())
+        except InvalidRequest:
+            if has_records:
+                self._note_records([name])
+            raise
+        if has_records and len(value) > self._value_bytes_max:
+            self._note_records([name])
+        return value
+
+    def _note_if_wrapper(self, path: list[str], value: str, total: int) -> None:
+        """Give a notice if an array of objects in `value`, at the quoted names `path`, is most of `total` bytes."""
+        if not _WRAPPED_FRACTION * total <= len(value) <= self._value_bytes_max:
+            return
+        if path and _RECORDS.match(value):
+            self._note_records(path)
+        elif value.startswith("{") and len(path) < _WRAPPERS_MAX:
+            with suppress(ValueError):  # the object is empty, or its entry has been reported as invalid
+                inner = JsonStream(io.StringIO(value, newline=""), self._value_bytes_max)
+                members = ((name, inner.value()) for name in inner.members())
+                name, largest = max(members, key=lambda member: len(member[1]))
+                self._note_if_wrapper([*path, name], largest, total)
+
+    def _note_records(self, path: list[str]) -> None:
+        if self.is_detected:
+            query = "".join(f".{name:.200}" for name in path).encode(streams.VIEW).decode(errors="replace")
+            self._note(
+                "an array of records is read as one value; to give each record its own key, run"
+                f" `jq {shlex.quote(query)} FILE | kvnode import - --key-column NAME`"
+            )
 
     def _etcd_elements(self) -> Iterator[None]:
         has_keys, count = False, "0"
@@ -113,7 +173,7 @@ class JsonReader:
         return line
 
     def _parse_member(self, name: str, value: str) -> Line:
-        if len(value := json_stream.unindent(value)) > self._value_bytes_max:
+        if len(value) > self._value_bytes_max:
             raise InvalidRequest(f"the value is too large: {len(value):,} bytes, limit {self._value_bytes_max:,}")
         key = streams.decode(name)
         return Line(json.loads(key) if "\\" in key else key[1:-1], raw_json_at(streams.decode(value), 0)[0])

@@ -6,10 +6,12 @@ token. `JsonStream` therefore handles the outer punctuation itself, and leaves e
 
 from __future__ import annotations
 
+import io
 import json
 import re
 from bisect import bisect_left
 from collections.abc import Iterator
+from contextlib import suppress
 from copy import copy
 from typing import IO
 
@@ -236,11 +238,32 @@ class JsonStream:
         self._advance(end)
         return text
 
+    def skip(self) -> None:
+        """Consume the value at the cursor. An array or object may have any size, and is not checked or kept."""
+        if self.peek() not in ("[", "{"):
+            self.value()
+        elif end := self._end_in_buffer():
+            self._advance(end)
+        else:
+            self._skip_chunks()
+
+    def _skip_chunks(self) -> None:
+        outline, before_last = _Outline(), _Outline()
+        self._text, self._at = self._text[self._at + 1 :], 0
+        while not outline.feed(self._text):
+            self._advance(len(self._text))
+            self._text, self._at, before_last = self._stream.read(streams.CHUNK_BYTES), 0, copy(outline)
+            if not self._text:
+                raise self._unexpected("a closing bracket")
+        self._advance(before_last.end_in(self._text))
+
     def _end_in_buffer(self) -> int | None:
         try:
             _, end = _decoder.raw_decode(self._text, self._at)
         except json.JSONDecodeError:
             return None
+        except RecursionError as error:
+            raise InvalidRequest(f"line {self.line}: {_too_deep()}") from error
         is_number = self._text[end - 1].isdigit()  # it may continue in the next chunk
         return None if is_number and not _SCALAR_END.search(self._text, end) else end
 
@@ -303,3 +326,19 @@ class JsonStream:
     def _advance(self, to: int) -> None:
         self.line += self._text.count("\n", self._at, to)
         self._at = to
+
+
+def first_object(start: str) -> tuple[dict[str, str], int, bool]:
+    """Inspect the JSON object at the beginning of `start`, which may be cut off or invalid.
+
+    Return a tuple of three things: a dictionary from each member's name to its JSON text, the number of lines that were
+    read, and whether another object follows this one.
+    """
+    stream, members = JsonStream(io.StringIO(start, newline=""), len(start)), {}
+    with suppress(InvalidRequest):
+        for name in stream.members():
+            members[name[1:-1]] = stream.upcoming(1024)  # kept if the value is cut off
+            members[name[1:-1]] = stream.value()
+        lines = stream.line
+        return members, lines, stream.peek() == "{"
+    return members, stream.line, False

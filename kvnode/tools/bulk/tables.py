@@ -33,7 +33,12 @@ ROW_LINES_MAX = 100_000
 _ATTRIBUTES = ("store", "expires_at")
 _ESCAPED_QUOTE = re.compile(r'\\"(?:"")*+(?!")')
 """Matches a quote after a backslash, unless CSV's own doubling explains it."""
-_BACKSLASH_ADVICE = 'if \\" stands for a quote, as in an export of Cassandra, pass --quoting backslash'
+_BACKSLASH_ADVICE = "if they are escapes, pass --quoting backslash, or --quoting cqlsh for an export of Cassandra"
+_ESCAPE = re.compile(r"\\([\\nrt]|x[0-9a-f]{2})?")
+"""Matches a backslash, and the rest of the escape if it is one with which cqlsh displays text."""
+_ESCAPED = {"\\": "\\", "n": "\n", "r": "\r", "t": "\t"}
+_TSV_ESCAPE = re.compile(r"\\[Nnrt]")
+"""Matches how PostgreSQL and MySQL write a null, a line break or a tab."""
 _EXCEL_HINT = re.compile(r'"?sep=(.)"?[\r\n]')
 
 
@@ -46,6 +51,7 @@ class Columns(NamedTuple):
     quoting: str | None = None
     """How to read quotes: "csv" or "backslash" if they may enclose cells, or "none" if they are ordinary characters.
 
+    "cqlsh" is "backslash" for cells that were escaped once more before they were written.
     The default, None, acts like "csv", but the user is told if another choice would give a different result.
     """
 
@@ -53,7 +59,7 @@ class Columns(NamedTuple):
         """Return a `csv.reader` of `lines` with this quoting."""
         if self.quoting == "none":
             dialect["quoting"] = csv.QUOTE_NONE
-        elif self.quoting == "backslash":
+        elif self.quoting in ("backslash", "cqlsh"):
             dialect["escapechar"] = "\\"
             # The csv module would drop the backslash of any other escape, and so turn "\n" into "n".
             escapes = re.compile(rf'(\\["\\\r\n{re.escape(delimiter)}])|\\')
@@ -238,7 +244,9 @@ class TableReader:
                     yield Entry(self._row_line, self._row_line, partial(self._parse, row))
         except csv.Error as error:
             remedy = (
-                _BACKSLASH_ADVICE if self._has_escapes else "if quotes are ordinary characters, pass --quoting none"
+                f"some quotes follow backslashes; {_BACKSLASH_ADVICE}"
+                if self._has_escapes
+                else "if quotes are ordinary characters, pass --quoting none"
             )
             raise InvalidRequest(
                 f"line {self._row_line}: not valid CSV ({error}); a cell that starts with a quote must end with one,"
@@ -278,7 +286,7 @@ class TableReader:
             yield line
 
     def _check_width(self, line: str) -> None:
-        if self._columns.quoting == "backslash":
+        if self._columns.quoting in ("backslash", "cqlsh"):
             line = re.sub(r"\\.", "", line)
         line = line.replace('"', "") if self._columns.quoting == "none" else line
         if _count_unquoted(line, self._header.delimiter, is_quoted=self._row_bytes > 0) >= COLUMNS_MAX:
@@ -333,6 +341,7 @@ class TableReader:
             return None
         if len(row) <= self._last_needed:
             raise InvalidRequest(f"the row has only {len(row)} of {len(names)} columns")
+        row = [self._unescaped(cell) if "\\" in cell else cell for cell in row]
         if (size := sum(len(row[at]) for at in self._values)) > self._value_bytes_max * 4 // 3 + 4:  # allows base64
             raise InvalidRequest(f"the value is too large: {size:,} bytes, limit {self._value_bytes_max:,}")
         if (size := sum(len(row[at]) for at in self._keys)) > KEY_BYTES_MAX:
@@ -347,6 +356,26 @@ class TableReader:
             self._note("some keys start or end with whitespace, which is kept")
         fields = {name: cells[at].strip() for name, at in self._attributes.items() if cells[at].strip()}
         return Line(key, self._value(cells), fields.get("store", ""), jsonl.parse_expiry(fields))
+
+    def _unescaped(self, cell: str) -> str:
+        """Undo cqlsh's escapes if the user asked for that, and otherwise give a notice if some seem to remain.
+
+        The file cannot decide this, because cqlsh escapes once or twice, depending on its version and its Python.
+        """
+        quoting = self._columns.quoting
+        if quoting == "cqlsh":
+            return _ESCAPE.sub(_escaped_character, cell)
+        if quoting == "backslash" and any(found[1] for found in _ESCAPE.finditer(cell)):
+            self._note(
+                r"some cells have escapes such as \\ or \n, which are kept; if the file is from Cassandra's cqlsh,"
+                " which escapes twice, pass --quoting cqlsh"
+            )
+        elif quoting is None and self._kind != "json":  # JSON has escapes of its own
+            if "\\\\" in cell:
+                self._note(f"the doubled backslashes in some cells are kept; {_BACKSLASH_ADVICE}")
+            if self._header.delimiter == "\t" and _TSV_ESCAPE.search(cell):
+                self._note(r"\N, \n, \r and \t are kept as text; if a database wrote them as escapes, export CSV")
+        return cell
 
     def _value(self, cells: list[str]) -> Any:
         if self._kind == "base64":
@@ -373,6 +402,12 @@ class TableReader:
 
     def _names(self, indexes: list[int]) -> str:
         return jsonl.field_names([self._header.names[at] for at in indexes])
+
+
+def _escaped_character(escape: re.Match[str]) -> str:
+    if not (code := escape[1]):
+        raise InvalidRequest("a backslash in the row is not escaped twice; import the file with --quoting backslash")
+    return _ESCAPED.get(code) or chr(int(code[1:], 16)).encode().decode(streams.VIEW)
 
 
 def _count_unquoted(line: str, delimiter: str, *, is_quoted: bool) -> int:

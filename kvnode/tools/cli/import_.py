@@ -40,7 +40,7 @@ def _checked_serializer(context: click.Context, parameter: click.Parameter, name
 @click.option(
     "--format",
     "format_",
-    type=click.Choice(["jsonl", "json-array", "json-object", "csv", "tsv", "consul", "etcd"]),
+    type=click.Choice(["jsonl", "json-array", "json-object", "csv", "tsv", "consul", "etcd", "dynamodb"]),
     help="Format of FILE. Default: detected.",
 )
 @click.option(
@@ -70,8 +70,9 @@ def _checked_serializer(context: click.Context, parameter: click.Parameter, name
 @click.option("--no-header", is_flag=True, help="The CSV or TSV file has no header; its columns are named 1, 2, ...")
 @click.option(
     "--quoting",
-    type=click.Choice(["csv", "backslash", "none"]),
-    help="How a CSV or TSV cell in quotes writes a quote: doubled (csv), or after a backslash, as from Cassandra. With"
+    type=click.Choice(["csv", "backslash", "cqlsh", "none"]),
+    help="How a CSV or TSV cell in quotes writes a quote: doubled (csv), or after a backslash. Cassandra's"
+    " cqlsh also escapes backslashes twice. With"
     " none, quotes are ordinary characters. Default: csv, unless that would join rows of a TSV file.",
 )
 @click.option(
@@ -126,8 +127,8 @@ def import_(
     FILE may be JSON Lines {"key": ..., "value": ...}, a JSON array of such objects, a JSON object of keys and values,
     CSV, TSV, or the output of `kvnode scan --json`, `consul kv export` or `etcdctl get --prefix -w json`. It may be
     compressed with gzip. The command prints the format that it detects, and asks for an option if FILE is ambiguous.
-    With --key-column, FILE may be an array or lines of any JSON records. The last line of the output says whether the
-    import is complete.
+    With --key-column, FILE may be an array or lines of any JSON records, or DynamoDB's JSON. The last line of the
+    output says whether the import is complete.
 
     A Redis URL is redis://USER:PASSWORD@HOST:PORT/DB, or rediss://... for TLS, and needs the package redis. The
     password may be in REDISCLI_AUTH instead. Keys keep their expiry times. Strings keep their bytes; hashes, lists,

@@ -115,3 +115,8 @@ def test_the_search_for_overridden_lines_parses_no_deeply_nested_line(before: st
 def test_a_line_of_a_string_overrides_no_setting() -> None:
     text = f"w = 2  # {files.OVERRIDABLE}\nr = 2  # {files.OVERRIDABLE}\ntext = '''\nw = 1\n'''\nr = 3"
     assert files.parse_toml(text) == {"w": 2, "r": 3, "text": "w = 1\n"}
+
+
+@pytest.mark.parametrize("space", [" ", "\t"])
+def test_a_marked_line_may_end_with_whitespace(space: str) -> None:
+    assert files.parse_toml(f"w = 2  # {files.OVERRIDABLE}{space}\nw = 3") == {"w": 3}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bz2
+import csv
 import gzip
 import io
 import json
@@ -17,7 +18,7 @@ from hypothesis import strategies as st
 
 from kvclient.content import decode, encode
 from kvclient.errors import InvalidRequest
-from kvnode.tools.bulk import formats, jsonl, streams, tables
+from kvnode.tools.bulk import differences, formats, jsonl, streams, tables
 from kvnode.tools.bulk.formats import ReadOptions
 from kvnode.tools.bulk.json_stream import JsonStream, check_line_size, check_size
 from kvnode.tools.bulk.tables import Columns
@@ -502,3 +503,128 @@ def test_quotes_after_a_backslash_are_read_with_the_option_that_the_default_advi
 
 def test_other_escapes_keep_their_backslash():
     assert values('key,value\nk,"a\\nb \\\\"\n', columns=Columns(quoting="backslash")) == {"k": "a\\nb \\"}
+
+
+@given(st.text('\\"nx0,é\n\r\t\0\xa0', max_size=8))
+@example("CORP\\ada\n")
+def test_text_that_cqlsh_has_escaped_twice_is_restored_or_causes_a_notice(text):
+    file, displayed = io.StringIO(), repr(text)[1:-1]
+    csv.writer(file, escapechar="\\", doublequote=False).writerows([("key", "value"), (f"k{displayed}k", displayed)])
+    assert values(file.getvalue(), columns=Columns(quoting="cqlsh")) == {f"k{text}k": text}
+    notes = read(file.getvalue(), columns=Columns(quoting="backslash"))[2]
+    assert ("--quoting cqlsh" in "".join(notes)) == (displayed != text)
+
+
+def test_text_that_is_escaped_once_is_refused_as_that_of_cqlsh():
+    with pytest.raises(InvalidRequest, match=r"line 2: .*--quoting backslash"):
+        read("key,value\n" + r"CORP\\ada,1", columns=Columns(quoting="cqlsh"))
+
+
+@pytest.mark.parametrize(("table", "advice"), [("key,value\nk,a\\\\nb", "cqlsh"), ("key\tvalue\nk\t\\N", "export CSV")])
+def test_escapes_that_the_default_keeps_cause_a_notice(table, advice):
+    assert advice in read(table)[2][0]
+
+
+BY_ID = Columns(("id",))
+ITEMS = [{"Item": {"S": "é"}, "id": {"N": str(number)}} for number in (1, 2)]
+PUTS = [{"PutRequest": {"Item": item}} for item in ITEMS]
+
+
+@pytest.mark.parametrize("indent", [None, 4])
+@pytest.mark.parametrize(
+    "documents",
+    [
+        [{"Items": ITEMS, "Count": 2, "ScannedCount": 2, "ConsumedCapacity": None}],
+        [{"Count": 0, "Items": [], "NextToken": "a"}, {"Items": ITEMS}],
+        [{"Item": item} for item in ITEMS],
+        [{"UnprocessedKeys": {}, "Responses": {"shop": ITEMS}, "ConsumedCapacity": [{"CapacityUnits": 1}]}],
+        [{"Responses": [{}, *({"Item": item} for item in ITEMS)]}],
+        [{"shop": PUTS}],
+        [{"RequestItems": {"shop": PUTS}}],
+        [PUTS],
+        [ITEMS],
+        ITEMS,
+    ],
+)
+def test_each_dynamodb_item_becomes_a_key_whatever_its_wrapper(documents, indent):
+    text = "\n".join(json.dumps(each, indent=indent) for each in documents)
+    assert values(text, columns=BY_ID) == {"1": {"Item": "é"}, "2": {"Item": "é"}}
+    with pytest.raises(InvalidRequest, match="--key-column"):
+        read(text)
+
+
+def test_an_empty_dynamodb_table_has_no_keys():
+    assert values('{"Items": [], "Count": 0, "ScannedCount": 0}', columns=BY_ID) == {}
+
+
+def test_dynamodb_attributes_become_plain_json_with_all_their_digits():
+    digits = "1234567890" * 3 + ".50"
+    typed = [{"N": digits}, {"NS": ["+.5"]}, {"M": {"S": {"NULL": True}}}, {"BOOL": False}, {"BS": ["AA=="]}]
+    _, (line,), notes = read(json.dumps({"Item": {"id": {"S": "k"}, "v": {"L": typed}}}), columns=BY_ID)
+    assert line.value == '{"v":[' + digits + ',[0.5],{"S":null},false,["AA=="]]}'
+    assert len(notes) == 2
+
+
+@pytest.mark.parametrize(
+    ("document", "message"),
+    [
+        ({"a": PUTS, "b": PUTS}, "could collide"),
+        ({"a": [*PUTS, {"DeleteRequest": {}}]}, "DeleteRequest"),
+        ({"a": [{"DeleteRequest": {"Key": ITEMS[0]}}, *PUTS]}, "DeleteRequest"),
+        ({"Items": [*ITEMS, {"id": {"N": '1,"x":2'}}]}, "number must look like"),
+        ({"Items": [*ITEMS, {"id": 3}]}, "attribute must look like"),
+    ],
+)
+def test_a_dynamodb_file_that_cannot_be_copied_exactly_is_refused(document, message):
+    with pytest.raises(InvalidRequest, match=message):
+        read(json.dumps(document), columns=BY_ID)
+
+
+@pytest.mark.parametrize(("last_page", "gaps"), [("", 1), ('{"Items": [], "NextToken": null}', 0)])
+def test_a_dynamodb_scan_without_its_last_page_may_be_incomplete(last_page, gaps):
+    text = json.dumps({"Items": ITEMS, "LastEvaluatedKey": ITEMS[1]}) + last_page
+    found = formats.read(io.BytesIO(text.encode()), "-", ReadOptions(columns=BY_ID), LIMIT, print)
+    assert len(list(found.entries)) == 2
+    assert len(found.gaps) == gaps
+
+
+def test_json_that_only_resembles_dynamodbs_is_unchanged():
+    assert values('{"shirt": {"S": "small"}}') == {"shirt": {"S": "small"}}
+    assert values('[{"shirt": {"S": "small"}, "id": 1}]', columns=BY_ID) == {"1": {"shirt": {"S": "small"}}}
+
+
+USERS = [{"id": number} for number in range(20)]
+
+
+@pytest.mark.parametrize(
+    ("document", "query"), [({"Items": USERS, "id": 1}, '."Items"'), ({"id": 1, "a": {"b c": USERS}}, '."a"."b c"')]
+)
+def test_a_file_that_is_nearly_one_array_keeps_its_keys_with_a_notice(document, query):
+    text = json.dumps(document)
+    assert values(text) == document
+    assert f"jq '{query}' FILE" in read(text)[2][0]
+    assert read(text, columns=BY_ID)[2] == read(text)[2]
+    assert read(text, format="json-object")[2] == []
+
+
+def test_an_object_of_several_arrays_causes_no_notice():
+    assert read(json.dumps({"a": USERS, "b": USERS}))[2] == []
+
+
+def test_a_skipped_value_may_span_chunks():
+    stream = JsonStream(io.StringIO(json.dumps(['\\"]'] * 20_000, indent=0) + " 7"), LIMIT)
+    stream.skip()
+    assert (stream.value(), stream.line) == ("7", 20_002)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wrapper", [b'{"orders":[%b{}]}', b'{"key":[%b{}]}', b"[[%b{}]]"])
+def test_a_dump_is_refused_as_a_preview_without_being_held_in_memory(wrapper):
+    dump = wrapper % (b'{"state":"%b"},' % (b"x" * 100) * 30_000)
+    tracemalloc.start()
+    try:
+        with pytest.raises(InvalidRequest, match="line 1: an entry needs the fields"):
+            differences.select("dump", io.BytesIO(dump), None, "default")
+        assert tracemalloc.get_traced_memory()[1] < len(dump)
+    finally:
+        tracemalloc.stop()
