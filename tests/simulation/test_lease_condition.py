@@ -166,6 +166,18 @@ def test_a_retry_finds_its_commit_after_a_renewal_a_loss_and_a_takeover():
     play(retry_after_a_renewal)
 
 
+def test_a_holder_knows_its_own_renewal_although_its_value_has_changed():
+    async def scenario(world, kv):
+        status = {"step": 1}
+        async with kv.lock("leader", ttl=1, value=status) as lease:
+            status["step"] = 2
+            await kv.touch("leader", 1)  # like a renewal whose reply was lost
+            await asyncio.sleep(0.5)
+            assert not lease.lost
+
+    play(scenario)
+
+
 def test_a_failed_condition_is_not_a_lost_lock():
     async def scenario(world, kv):
         async with kv.lock("leader", ttl=60) as lease:

@@ -81,7 +81,7 @@ class Loss:
 
 
 class Lease:
-    """A held lock, provided by `Store.lock`.
+    """A held lock, provided by `Store.lock`. Pass it to `transact` or `atomically` to write only while it is held.
 
     Attributes:
         token: A fencing token, greater than that of every earlier holder. Store it with the data that you write, and
@@ -166,13 +166,17 @@ class Lease:
     def _record(self) -> dict[str, Any]:
         return {"token": self.token, "holder": self._value}
 
+    def _owns(self, item: Item) -> bool:
+        """Return whether this lease wrote `item`. Only the token counts, because the program may mutate its value."""
+        return bool(self.token) and is_lock(item) and item.value["token"] == self.token
+
     def _adopts(self, mismatch: EtagMismatch) -> bool:
         """Return whether this lease's own earlier write caused `mismatch`, and if so, adopt the key's current ETag.
 
         That happens when a write was applied but its reply was lost.
         """
         current = mismatch.current
-        if not self.token or current is None or current.value != self._record():
+        if current is None or not self._owns(current):
             return False
         self._etag = current.etag
         return True

@@ -14,7 +14,7 @@ from kvclient.item import Item
 from kvclient.operation_ids import OperationId, parse_operation_id
 from kvclient.ops import id_chain, transact
 from kvclient.ops.context import ClientContext
-from kvclient.ops.lock import Lease, is_lock
+from kvclient.ops.lock import Lease
 from kvclient.ops.transact import KeySteps
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import CHECK_ETAG, KEEP
@@ -73,9 +73,10 @@ class LeaseCondition:
             if not isinstance(outcome, str):
                 return outcome
             etag, took_s = outcome, self._context.loop.time() - began_s
-        raise DeadlineExceeded(
+        late = DeadlineExceeded(
             f"the transaction did not commit between two renewals of {self._lock}: increase its ttl, or the timeout"
         )
+        raise self._context.pool.stalls.explain(late)
 
     async def _run_named(self, parts: list[KeySteps], deadline_s: float, operation_id: str | OperationId) -> Items:
         first = parse_operation_id(operation_id)
@@ -114,14 +115,11 @@ class LeaseCondition:
             if any(part.label == mismatch.key for part in parts):
                 raise
             current = mismatch.current
-        if current is not None and self._is_own(current):
+        if current is not None and self._lease._owns(current):
             return current.etag
         # The key was deleted, or expired early because of a clock step. The next renewal would find the same.
         self._successor, self._lease.lost.at_s = current, 0.0
         return etag
-
-    def _is_own(self, lock: Item) -> bool:
-        return is_lock(lock) and lock.value["token"] == self._lease.token
 
     async def _send(
         self, parts: list[KeySteps], etag: str, deadline_s: float, name: str | OperationId | None, since_s: float = 0.0

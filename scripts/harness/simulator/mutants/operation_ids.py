@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvclient import runtime
 from kvclient.operation_ids import SERIES_BYTES, BackdatedId, OperationId
 from kvclient.ops import id_chain, ttls
-from kvclient.ops.txn_lease import LeaseCondition
+from kvclient.ops.lock import Lease
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -34,4 +34,4 @@ def refusal_of_one_id_ends_the_chain(patch: Patcher) -> None:
 
 
 def takeover_is_taken_for_a_renewal(patch: Patcher) -> None:
-    patch.setattr(LeaseCondition, "_is_own", lambda condition, lock: True)
+    patch.setattr(Lease, "_owns", lambda lease, item: True)
