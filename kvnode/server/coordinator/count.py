@@ -20,6 +20,8 @@ STEPS: Final = 2048
 """Work limit for one reply to a key count. Each row costs one step, plus one for every `_STEP_BYTES` of its size."""
 _STEP_BYTES: Final = 16 * 1024
 _SEEK_STEPS: Final = 16
+_NAMES_MIN: Final = 32
+"""The fewest keys to read from the name index, which is enough for it to notice a run of purged keys."""
 _UNDECIDED_STEPS: Final = 4
 """Extra steps charged against a count's work limit for each key that has a write in progress.
 
@@ -46,7 +48,7 @@ def count_keys(
     prefix, after = scan.prefix.encode(), scan.after.encode()
     keys, steps, with_marks = 0, 0, scan.options & m.SCAN_MARKS
     undecided: list[tuple[str, bytes]] = []
-    occupied = _occupied(registers, scan)
+    occupied = _occupied(registers, reading, scan)
     for finished, partition in enumerate(scan.partitions):
         if occupied is not None and partition not in occupied:
             continue
@@ -78,12 +80,14 @@ def count_keys(
     return keys, len(scan.partitions), "", undecided
 
 
-def _occupied(registers: Registers, scan: m.Scan) -> set[int] | None:
+def _occupied(registers: Registers, reading: LiveRows, scan: m.Scan) -> set[int] | None:
     """Return the partitions that have rows with the scan's prefix, or None if the name index does not tell cheaply."""
-    if len(scan.partitions) < 2 or scan.after:
+    if scan.after or (len(scan.partitions) < 2 and not scan.prefix):
         return None
     start = f"{scan.store}\0{scan.prefix}".encode()
-    found = registers.scans.keys_by_name(start, start + b"\xff", False, min(4 * len(scan.partitions), STEPS // 2))
+    count = min(max(_NAMES_MIN, 4 * len(scan.partitions)), STEPS // 2)
+    found = registers.scans.keys_by_name(start, start + b"\xff", False, count)
+    reading.expects_removals = found is None
     if found is None or found[1] < found[2]:
         return None
     return {int.from_bytes(key[:2], "big") for key in found[0]}

@@ -23,7 +23,7 @@ from kvclient.wire.values import body_without_payload
 from kvnode.core.merkle import FRAMING_BYTES
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState
 from kvnode.server import messages as m
-from kvnode.server.replica.live_rows import LiveRows
+from kvnode.server.replica.live_rows import RUN_MIN, LiveRows
 from kvnode.server.replica.load_meter import COUNTED_BYTES_MIN
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.row_traits import held_bytes
@@ -74,6 +74,7 @@ class PageReader:
         self.rows: list[tuple[str, bytes]] = []
         self._size_bytes = self._steps = self._heads_bytes = self._tested = self._occupied = 0
         self._reached = b""
+        self._expects_removals = False
         self.unrecovered: list[bytes] = []
         """The examined keys that this node must check with the other replicas before use, as after a restart (R65)."""
 
@@ -106,9 +107,11 @@ class PageReader:
         start, end = self._registers.gaps.narrow(partitions, start, end, self._reverse)
         while start < end:
             if allowance + 4 * _ROW_COST * len(self.rows) < 0:
+                self._expects_removals = examined >= RUN_MIN + 2 * len(self.rows)
                 return None
             found = self._scans.keys_by_name(start, end, self._reverse, count)
             if found is None:
+                self._expects_removals = True
                 return None
             keys, start, end = found
             if is_single and start < end:
@@ -132,6 +135,7 @@ class PageReader:
     def _read_by_partition(self, start: bytes, end: bytes) -> int:
         prefixes = [number.to_bytes(2, "big") for number in sorted(set(self._scan.partitions))] if start < end else []
         reading = LiveRows(self._registers)
+        reading.expects_removals = self._expects_removals
         read = reading.rows_reversed if self._reverse else reading.rows
         streams: list[_Heads] = [
             self._heads(reading, each + start, each + end) if len(prefixes) > 1 else read(each + start, each + end)
@@ -166,7 +170,8 @@ class PageReader:
         if first >= last:
             return
         yield start[:2] + (last if reverse else first), None
-        if self._is_empty(start, end):
+        # Only a read records the range as a gap, which saves later pages from passing its removals.
+        if not self._expects_removals and self._is_empty(start[:2] + first, start[:2] + last):
             return
         while start < end:
             rows, large = reading.rows_reversed(start, end) if reverse else reading.rows(start, end), b""

@@ -1,6 +1,9 @@
 """Scan a replica's rows, skipping the key ranges that are known to hold only tombstones (R96).
 
 A scan also records any such range that it finds, so that later scans can skip it.
+
+A purged key has no row, but the engine still passes its removal, in the log or as a deletion marker of RocksDB. A scan
+cannot see those. If the name index has met many, it therefore records the empty ranges around its first rows too.
 """
 
 from __future__ import annotations
@@ -15,6 +18,8 @@ from kvnode.server.replica.register_cache import Registers
 
 RUN_MIN: Final = 8
 """Minimum number of consecutive tombstones for which seeking past them is cheaper than reading them."""
+_ROWS_AMID_REMOVALS: Final = 16
+"""A scan expects removals after this many live rows, such as stuck jobs at the head of a queue. Each costs a seek."""
 _NO_GAPS: Final = RangeSet()
 
 
@@ -28,6 +33,9 @@ class LiveRows:
     def __init__(self, registers: Registers) -> None:
         self._registers = registers
         self._found: list[tuple[bytes, bytes]] = []
+        self.expects_removals = False
+        """Whether the range probably has many purged keys. Set it before reading."""
+        self._live_rows = 0
 
     def rows(self, start: bytes, end: bytes) -> Generator[tuple[bytes, KeyState], None, None]:
         """Yield the rows of one partition with start <= key < end, skipping known runs of consecutive tombstones.
@@ -38,7 +46,7 @@ class LiveRows:
         gaps = self._registers.gaps.partitions.get(start[:2], _NO_GAPS)
         at = gaps.end_of(start) or start
         # A skipped gap counts as a row, so that it grows up to the next key. The name index then skips as far (R198).
-        run_start, run_end, run_rows = start, start, int(at != start)
+        run_start, run_end, run_rows = start, start, RUN_MIN if self.expects_removals else int(at != start)
         rows = None
         try:
             while at < end:
@@ -50,6 +58,9 @@ class LiveRows:
                             self._end_run(gaps, run_start, key, run_rows)
                         run_start, run_rows = key + b"\0", 0
                         yield key, stored
+                        if self._may_precede_removals():
+                            run_rows, at = RUN_MIN, gaps.end_of(run_start) or run_start
+                            break
                         continue
                     run_end, run_rows = key + b"\0", run_rows + 1
                     yield key, stored
@@ -69,7 +80,7 @@ class LiveRows:
         """Yield one partition's rows with start <= key < end in descending order, skipping known tombstone runs."""
         gaps = self._registers.gaps.partitions.get(start[:2], _NO_GAPS)
         at = gaps.start_below(end) or end
-        run_start, run_end, run_rows = end, end, int(at != end)
+        run_start, run_end, run_rows = end, end, RUN_MIN if self.expects_removals else int(at != end)
         rows = None
         try:
             while start < at:
@@ -80,6 +91,9 @@ class LiveRows:
                         self._end_run(gaps, key + b"\0", run_end, run_rows)
                         run_end, run_rows = key, 0
                         yield key, stored
+                        if self._may_precede_removals():
+                            run_rows, at = RUN_MIN, gaps.start_below(key) or key
+                            break
                         continue
                     run_start, run_rows = key, run_rows + 1
                     yield key, stored
@@ -137,6 +151,11 @@ class LiveRows:
             register = registers.peek(key)
             if register is None or not (is_deleted(register.latest) and is_deleted(register.durable)):
                 registers.gaps.exclude(key)
+
+    def _may_precede_removals(self) -> bool:
+        """Count a live row, and return whether to treat the empty range after it as a run of tombstones."""
+        self._live_rows += 1
+        return self.expects_removals and self._live_rows <= _ROWS_AMID_REMOVALS
 
     def _end_run(self, gaps: RangeSet, start: bytes, end: bytes, rows: int) -> None:
         if rows >= RUN_MIN or (rows and gaps.end_of(start) < end and gaps.touches(start, end)):

@@ -129,7 +129,7 @@ class Engine(Protocol):
         """Return the first `count` row keys of all partitions with start <= name < end, by name or in reverse (R198).
 
         A name is a row key without its partition. The keys of recently removed rows may be included. The result is None
-        if the name index is being built, or cannot answer with bounded work.
+        if the name index is being built, meets many removed keys, or cannot answer with bounded work.
         """
 
     def may_have_rows(self, start: bytes, end: bytes) -> bool:

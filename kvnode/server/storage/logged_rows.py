@@ -46,6 +46,8 @@ keys pauses the event loop for up to 8 ms.
 SLICE_ROWS: Final = 256
 _SLICE_BYTES: Final = 512 * 1024
 """Maximum bytes that a checkpoint writes per event-loop iteration, which takes about half a millisecond."""
+_REMOVED_MIN: Final = 16
+"""Fewer removed keys than this are cheaper to look up than to remember as gaps (R96)."""
 _OVERFLOW: Final = 1.5
 _RETRY_S: Final = 0.02
 _BEHIND_S: Final = 1.0
@@ -222,13 +224,24 @@ class LoggedRows:
         found = self._database.first_keys(start, end, reverse, count)
         if found is None:
             return None
+        has_pending = False
         for pending in (self._previous, self._current):
             newer = pending.first_entries(start, end, reverse, count) if pending.rows else []
             if newer is None:
                 return None
             if newer:
                 found = sorted(dict.fromkeys(found + newer), reverse=reverse)[:count]
-        return name_codec.row_keys(found)
+                has_pending = True
+        keys = name_codec.row_keys(found)
+        return None if has_pending and self._are_mostly_removed(keys) else keys
+
+    def _are_mostly_removed(self, keys: list[bytes]) -> bool:
+        removed = 0
+        for key in keys:
+            rows = self._pending(key)
+            if rows is not None and rows[key] is None:
+                removed += 1
+        return removed >= _REMOVED_MIN and 2 * removed > len(keys)
 
     def may_have_rows(self, start: bytes, end: bytes) -> bool:
         """Return whether any row may exist with start <= key < end.

@@ -72,7 +72,7 @@ def test_a_reverse_scan_records_and_skips_gaps(monkeypatch: pytest.MonkeyPatch) 
     read = count_rows(world, monkeypatch)
     assert (scanned(world, options=m.SCAN_REVERSE), len(read)) == (["job/next"], 401)
     read.clear()
-    assert (scanned(world, options=m.SCAN_REVERSE), len(read)) == (["job/next"], 2), "and the tombstone below it"
+    assert (scanned(world, options=m.SCAN_REVERSE), len(read)) == (["job/next"], 1)
     for key in JOBS[::50]:
         world.put(key, b"v")
     settle(world)
@@ -170,3 +170,25 @@ def test_the_number_of_gaps_is_bounded() -> None:
         start = b"\0\0" + number.to_bytes(4)
         held.add(start, start + b"a")
     assert (held.count, list(held.partitions)) == (1, [b"\0\1"])
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("options", [0, m.SCAN_REVERSE])
+@pytest.mark.parametrize("live", [[], ["job/0", "job/9"]])
+def test_a_range_of_purged_keys_is_passed_only_once(
+    live: list[str], options: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The name index gives up, as it does amid removals."""
+    world = World(3)
+    for key in live:
+        applied(world, world.put(key, b"v", 0))
+    settle(world)
+    engine, seeks = world.hosts[0].engine, []
+    scan, engine.has_index = engine.scan, False
+    assert sorted(scanned(world, options=options)) == live
+    monkeypatch.setattr(engine, "scan", lambda *bounds: seeks.append(bounds[bool(options)]) or scan(*bounds))
+    monkeypatch.setattr(engine, "may_have_rows", lambda start, end: seeks.append(start) or True)
+    assert sorted(scanned(world, options=options)) == live
+    assert sorted(seek.rstrip(b"\0") for seek in seeks) == sorted(map(world.row_key, live))
+    applied(world, world.put("job/5", b"v", 0))
+    assert "job/5" in scanned(world, options=options)

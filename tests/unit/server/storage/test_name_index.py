@@ -126,3 +126,11 @@ def test_many_logged_keys_are_sorted_in_several_calls():
     pending.update({key(number, number % 7): b"row" for number in range(20_000)})
     results = [pending.first_entries(name_codec.PREFIX, name_codec.END, False, 30_000) for _ in range(2)]
     assert results == [None, name_codec.entries(pending.rows)]
+
+
+async def test_the_index_gives_up_at_a_run_of_removals_in_the_log(engine):
+    """R96: the scan then records the range as a gap."""
+    for number in range(20):
+        engine.remove(key(number), sync=False, callback=None)
+    await written(engine, sync=False)
+    assert by_name(engine) == (None if isinstance(engine, RocksEngine) else [])
