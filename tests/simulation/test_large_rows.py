@@ -305,3 +305,29 @@ def test_the_mutants_are_caught(mutant, scenario, monkeypatch):
     mutant(monkeypatch)
     with pytest.raises(AssertionError):
         scenario()
+
+
+@pytest.mark.slow
+def test_a_stored_value_is_read_repaired_and_deleted_after_the_limit_is_lowered():
+    """R232"""
+    world, value = Cluster(Limits(hint_bytes_max=0)).world, bytes(MIB + 100_000)
+
+    async def main():
+        await world.stop(2)
+        async with kvclient.connect(world.addresses, consistency="strong") as kv:
+            await kv.put("k", value)
+        for index in (0, 1):
+            await world.stop(index)
+        for host in world.members:
+            host.config = replace(host.config, limits=Limits(value_bytes_max=1024))
+            world.start(host.index)
+        await world.serving()
+        await asyncio.sleep(30)
+        assert [host.node.stats()["keys"] for host in world.members] == [1, 1, 1]
+        async with kvclient.connect(world.addresses, consistency="strong") as kv:
+            assert (await kv.get("k")).value == value
+            with pytest.raises(kvclient.InvalidRequest):
+                await kv.put("k", value)
+            await kv.delete("k")
+
+    run(world, main())

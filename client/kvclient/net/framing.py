@@ -122,9 +122,9 @@ class FramedProtocol(asyncio.Protocol):
     # -- sending
 
     def _open(self, value_bytes_max: int) -> None:
-        """Complete the handshake: derive the frame size limits from `value_bytes_max`, and send queued requests."""
+        """Complete the handshake: set the limits of frames in both directions, and send queued requests."""
         self._frame_bytes_max = frames.client_frame_bytes_max(value_bytes_max)
-        self._decoder.frame_bytes_max = 4 * value_bytes_max + (1 << 20)
+        self._decoder.frame_bytes_max = frames.node_frame_bytes_max()
         self.is_open = True
         self._flush()
 

@@ -80,6 +80,8 @@ MIN_VERSION_BITMAPS: Final = 9
 """First version in which nodes accept `Scan.bitmap` (R200)."""
 MIN_VERSION_SHARED_LIMIT: Final = 10
 """First version in which nodes honour SCAN_SHARED_LIMIT (R200)."""
+MIN_VERSION_ANY_STORED_SIZE: Final = 11
+"""First version in which nodes and clients receive stored values above the current `value_bytes_max` (R232)."""
 MIN_VERSION_TAGS: Final = 8
 """First version in which nodes and clients place keys by their hash tags (R162)."""
 MIN_VERSION_STORES: Final = 7

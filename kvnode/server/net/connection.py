@@ -28,6 +28,7 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 
 from kvclient.net.tls import TlsError
 from kvclient.wire import codes
+from kvclient.wire.client_messages import MIN_VERSION_ANY_STORED_SIZE
 from kvclient.wire.frames import (
     BATCH_BYTES,
     HANDSHAKE_BYTES_MAX,
@@ -36,6 +37,7 @@ from kvclient.wire.frames import (
     FrameError,
     check_fits,
     join,
+    node_frame_bytes_max,
     pack,
 )
 from kvnode.config import Limits
@@ -315,8 +317,10 @@ class SocketLink(asyncio.Protocol):
         return True
 
     def _fits(self, packed: bytes) -> bool:
+        # An older peer would close the link at a stored value far above the current limit (R232).
+        takes_any = self.greeting.get("version", 1) >= MIN_VERSION_ANY_STORED_SIZE
         try:
-            check_fits(len(packed), self._limits.frame_bytes_max)
+            check_fits(len(packed), node_frame_bytes_max() if takes_any else self._limits.frame_bytes_max)
         except FrameError as error:
             _log.error("dropped a message to a %s: %s", self.kind or "peer", error)
             return False
@@ -474,7 +478,7 @@ class SocketLink(asyncio.Protocol):
             self._outbox_bytes_max //= 4
             self._decoder.read = _read_client
         else:
-            self._chunks_out, self._chunks_in = ChunkSender(), ChunkReceiver(frame_bytes_max)
+            self._chunks_out, self._chunks_in = ChunkSender(), ChunkReceiver(node_frame_bytes_max())
 
     @property
     def certificate(self) -> Mapping[str, Any]:
