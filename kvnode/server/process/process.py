@@ -40,6 +40,7 @@ from kvnode.server.node.node import Node
 from kvnode.server.process import bootstrap, systemd
 from kvnode.server.process.fatal import ExceptionHandler, die
 from kvnode.server.process.fd_limits import fit_limits
+from kvnode.server.process.memory_limit import warn_of_memory_limit
 from kvnode.server.runtime import RealClock, Runtime, real_runtime
 from kvnode.server.security.credentials import Credentials
 from kvnode.server.storage import row_delta
@@ -113,6 +114,7 @@ async def run(
     runtime = real_runtime(int(os.environ.get(CLOCK_OFFSET_VARIABLE, "0")))
     metrics_address = _metrics_address(config, node_id)
     file, config = config, replace(config, limits=fit_limits(config.limits, len(config.nodes)))
+    warn_of_memory_limit(config.limits)
     credentials = _credentials(config, node_id)
     open_engine = _engine_opener(node_id, runtime)
     directory, engine = bootstrap.open_storage(
