@@ -23,6 +23,8 @@ COMMANDS = {
     "workloads": ("workloads", "Measure the throughput and latency of each kind of request."),
     "large": ("large", "Time the operations that move or read a whole data set."),
     "memory": ("memory", "Measure the memory and speed of a full store."),
+    "peak-memory": ("peak_memory", "Measure the peak memory of a node under bursts."),
+    "steady-state": ("steady_state", "Check that tombstones, disk, memory and latency level off."),
     "backup": ("backup_cost", "Measure backup and restore, and the latency during a backup."),
     "restarts": ("restarts", "Compare restarts and gets with few and with many keys."),
     "overload": ("overload", "Offer ten times the sustainable load."),

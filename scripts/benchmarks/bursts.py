@@ -102,7 +102,7 @@ class Burst(NamedTuple):
         return self.callers, f"{self.best_per_s:,.1f}", f"{self.part_done:.2f}", *counts, f"{self.recovery_s:.2f}"
 
 
-async def _run(clients: list[Kv], call: Call, callers: int, seconds: float) -> tuple[float, Counter[str]]:
+async def repeat_calls(clients: list[Kv], call: Call, callers: int, seconds: float) -> tuple[float, Counter[str]]:
     """Return the successful calls per second, and the number of calls with each outcome."""
     outcomes: Counter[str] = Counter()
     began_s = time.perf_counter()
@@ -139,12 +139,12 @@ async def measure(cluster: BenchCluster, call: Call, seconds: float, times: int,
         rates: dict[int, float] = {}
         for some in CALLERS:
             before = max(rates.values(), default=0.0)
-            rates[some], _ = await _run(clients, call, some, seconds / 6)
+            rates[some], _ = await repeat_calls(clients, call, some, seconds / 6)
             if SATURATED * rates[some] <= before:
                 break
         best = max(rates.values())
         callers = callers or times * min(some for some, rate in rates.items() if rate >= SATURATED * best)
-        rate, outcomes = await _run(clients, call, callers, seconds)
+        rate, outcomes = await repeat_calls(clients, call, callers, seconds)
         return Burst(callers, best, rate / best if best else 0.0, dict(outcomes), await _recovery_s(observer))
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from kvnode import is_compiled
 from scripts import bench
-from scripts.benchmarks import load, many_keys
+from scripts.benchmarks import load, many_keys, steady_state
 
 ROOT = Path(__file__).resolve().parents[2]
 LOAD = "--seconds 0.5 --concurrency 4 --keys 20"
@@ -55,6 +55,8 @@ RUNS = {
     "cache": ("--mb 1 --seconds 2", ""),
     "snapshot": ("wait --keys 20 --rounds 1", ""),
     "memory": (f"{LOAD} --memory-keys 50", ""),
+    "peak-memory": ("--seconds 0.5 --sizes 60kB --states one-down --callers 4", ""),
+    "steady-state": ("--seconds 1 --concurrency 2", "steady_state.SAMPLES = 9"),
     "backup": ("--keys 20 --clients 2 --rounds 1 --seconds 0.2 --pace 90", ""),
     "restarts": ("--keys 40 --puts 5 --rounds 1", "restarts.FEW_KEYS, restarts.GET_S = 20, 0.2"),
     "live-page": ("--seconds 1 --pages 2", "live_page.WORKERS, live_page.STATUS_REQUESTS = 2, 20"),
@@ -72,6 +74,13 @@ from scripts.benchmarks import {module}
 {statements}
 bench.main()
 """
+
+
+@pytest.mark.parametrize(
+    ("growth", "sawtooth", "is_rising"), [(0, 0, False), (0, 20, False), (1, 0, True), (2, 9, True)]
+)
+def test_the_steady_state_tells_growth_from_a_sawtooth(growth, sawtooth, is_rising):
+    assert steady_state.trend([100 + growth * at + sawtooth * (at % 6) for at in range(30)])[1] is is_rising
 
 
 def test_every_command_has_a_brief_run():
@@ -94,7 +103,7 @@ def test_a_brief_run_prints_its_table(command):
     done = subprocess.run(
         [sys.executable, "-c", program, command, *arguments.split()], cwd=ROOT, capture_output=True, text=True
     )
-    may_miss_a_target = command in ("fairness", "budgets", "cache") and "Traceback" not in done.stderr
+    may_miss_a_target = command in ("fairness", "budgets", "cache", "steady-state") and "Traceback" not in done.stderr
     assert done.returncode in (0, may_miss_a_target), done.stderr
     *_, last = rows = done.stdout.splitlines() or [""]
     assert any(character.isdigit() for row in (*rows[1:], last) for character in row), done.stderr
