@@ -16,6 +16,7 @@ from typing import Any
 
 from kvclient.errors import ConfigError
 from kvclient.net.credentials import token_in_file
+from kvclient.wire.frames import VALUE_BYTES_CEILING, node_frame_bytes_max
 from kvclient.wire.values import TTL_MS_MAX
 from kvnode.config.schema import (
     choice,
@@ -71,8 +72,8 @@ class Limits:
     A request that would exceed a limit is rejected immediately, before anything is sent to a replica.
     """
 
-    value_bytes_max: int = integer(8 * MIB, KIB, 64 * MIB, "bytes")
-    """Maximum bytes of one value (a network frame may be four times this plus 1 MiB)."""
+    value_bytes_max: int = integer(8 * MIB, KIB, VALUE_BYTES_CEILING, "bytes")
+    """Maximum bytes of a value that is written (larger values that are already stored stay readable)."""
     merge_bytes_max: int = integer(64 * KIB, KIB, MIB, "bytes")
     """Bytes beyond which a counter, set or siblings value cannot grow, including its CRDT metadata."""
     connections_max: int = integer(20_000, 8, 65536)
@@ -146,7 +147,8 @@ class Limits:
     undecided_max: int = integer(65536, 64, 1 << 24)
     """Maximum number of undecided proposals tracked in memory (the row walk finds the rest)."""
     purge_keys_max: int = integer(16384, 64, 1 << 24)
-    """Maximum number of deleted or expiring keys tracked for purging (the rest are read from disk when they are due).
+    """Maximum number of deleted or expiring keys tracked for purging (the rest are read from disk when they are due),
+    and by which writers may outpace a purge that is behind.
     """
     scan_pause_s: float = number(600.0, 1, 7 * 86_400, "seconds")
     """Seconds between walks over all rows, which find untracked tombstones, proposals and transactions."""
@@ -183,12 +185,8 @@ class Limits:
 
     @cached_property
     def frame_bytes_max(self) -> int:
-        """Maximum size of one network frame in bytes.
-
-        The size is chosen so that a Paxos promise fits. A promise can carry three values and a deduplication table,
-        besides its other fields.
-        """
-        return 4 * self.value_bytes_max + MIB
+        """Maximum size of a network frame whose values are within `value_bytes_max`."""
+        return node_frame_bytes_max(self.value_bytes_max)
 
     @property
     def handshakes_max(self) -> int:

@@ -1,8 +1,8 @@
 """Rate limiter for repair traffic: a token bucket with AIMD control of its rate.
 
-One limiter per node covers read repair, hint delivery, anti-entropy, proposal resolution and tombstone purging. It
-limits both bytes and operations. Received repairs count too (`charge`), so a node that receives repairs from six peers
-has little capacity left for sending its own.
+One limiter per node covers read repair, hint delivery, anti-entropy and proposal resolution. It limits both bytes and
+operations. Received repairs count too (`charge`), so a node that receives repairs from six peers has little capacity
+left for sending its own.
 
 The *share* is the fraction of the configured rate that is currently allowed. It follows client latency by additive
 increase, multiplicative decrease: it is halved when p99 exceeds 1.5 times the baseline, and raised a little otherwise.

@@ -1,8 +1,8 @@
 """Limit the speed of repair on one node, with a shared rate limit and with pauses between batches (R144).
 
-The rate limit always applies to read repair, proposal resolution and purging. It applies to *transfers* (streaming,
-hinted handoff and anti-entropy) only if the operator has configured it. Otherwise transfers run at full speed on an
-idle node, and pause after each batch while the node has clients.
+The rate limit always applies to read repair and proposal resolution. It applies to *transfers* (streaming, hinted
+handoff and anti-entropy) only if the operator has configured it. Otherwise transfers run at full speed on an idle node,
+and pause after each batch while the node has clients. The purge has its own pace (R230).
 
 This module connects the algorithm in `core.rate_limiter` to the node's clock and to the latency of client requests.
 """

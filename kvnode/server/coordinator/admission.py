@@ -36,8 +36,9 @@ from kvnode.server.coordinator.eventual.crdt import CrdtWrites
 from kvnode.server.coordinator.eventual.lww import Eventual, EventualWrite
 from kvnode.server.coordinator.eventual.quorum_reads import QuorumReads
 from kvnode.server.coordinator.explain import Explanations
-from kvnode.server.coordinator.request import LARGE_BYTES, ForwardLink, Request, RequestHandlers
+from kvnode.server.coordinator.request import LARGE_BYTES, WEIGHED_BYTES, ForwardLink, Request, RequestHandlers
 from kvnode.server.coordinator.scheduling.backlog import TEXT, Backlog
+from kvnode.server.coordinator.scheduling.purge_gate import PurgeGate
 from kvnode.server.coordinator.scheduling.window import WEIGHT_BYTES, AnyWrite, Windows
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.coordinator.txn.two_phase_commit import Transactions
@@ -83,6 +84,7 @@ class Admission:
         explanations: Explanations,
         backlog: Backlog,
         windows: Windows,
+        purge_gate: PurgeGate,
         statistics: Statistics,
         runtime: Runtime,
         limits: Limits,
@@ -106,6 +108,7 @@ class Admission:
         self._explanations = explanations
         self._backlog = backlog
         self._windows = windows
+        self._purge_gate = purge_gate
         self._statistics = statistics
         self._clock, self._rng = runtime.clock, runtime.rng
         self._monotonic_s = runtime.clock.monotonic_s
@@ -171,9 +174,9 @@ class Admission:
                 codes.OVERLOADED,
                 f"connection limit of {self._link_requests_max} requests in flight reached; retry later",
             )
-        elif statistics.value_bytes_in_flight > self._value_bytes_in_flight_max and _has_large_value(message):
+        elif statistics.value_bytes_in_flight > self._value_bytes_in_flight_max and self._exceeds_bytes(message):
             request.fail(
-                codes.OVERLOADED, f"{statistics.value_bytes_in_flight} bytes of large values are in flight; retry later"
+                codes.OVERLOADED, f"{statistics.value_bytes_in_flight} bytes of values are in flight; retry later"
             )
         elif statistics.in_flight > self._in_flight_max and not self._backlog.make_room(link):
             request.fail(
@@ -187,13 +190,23 @@ class Admission:
         ):
             self.begin(request, message)
         else:
+            request.weigh(_content(message))
             self._backlog.take(request, message, _max_wait_s(message, self._batcher.now_ms()))
+
+    def _exceeds_bytes(self, message: Message) -> bool:
+        """Return whether to reject a request now that large values have reached their limit of bytes in flight (R231).
+
+        Smaller values have twice that limit, so that a few large ones cannot keep them out.
+        """
+        size_bytes = len(_content(message))
+        is_full = self._statistics.value_bytes_in_flight > 2 * self._value_bytes_in_flight_max
+        return size_bytes > (WEIGHED_BYTES if is_full else LARGE_BYTES)
 
     def begin(self, request: Request, message: Any) -> None:
         """Start an admitted request, or forward it if this node is not a replica of its key.
 
         This is called again for a request that had to wait: for room in its store, for a change of the store's
-        settings, or for a place in a window.
+        settings, for the purge, or for a place in a window.
         """
         path = _PATHS.get(type(message))
         try:
@@ -210,8 +223,8 @@ class Admission:
                 if self._health.is_stalled and self._pass_on(request, placement, message):
                     return
                 request.traffic = placement.traffic
-                has_budget = view.has_budgets and placement.store.bytes_max > 0
-                if has_budget and not self._fits_budget(request, placement, message):
+                has_gates = self._purge_gate.is_closed or view.has_budgets
+                if has_gates and not self._passes_gates(request, placement, message):
                     return
                 statistics = self._statistics
                 statistics.until_sample -= 1
@@ -231,6 +244,14 @@ class Admission:
         except Exception as unexpected:
             self._rpcs.errors.take(unexpected, request)
 
+    def _passes_gates(self, request: Request, placement: Placement, message: Any) -> bool:
+        """Return whether the purge and the store's budget let a request run now. If not, it waits or was rejected."""
+        gate = self._purge_gate
+        must_ask = gate.is_closed and type(message) in _WRITES and not self._windows.is_resumed(request)
+        if must_ask and not gate.admit(request, message, partial(self.begin, request, message)):
+            return False
+        return not placement.store.bytes_max or self._fits_budget(request, placement, message)
+
     def _fits_budget(self, request: Request, placement: Placement, message: Any) -> bool:
         """Return whether the store's size limit lets a request run now (R130).
 
@@ -242,14 +263,17 @@ class Admission:
         return self._budgets.admit(request, placement, message, timeout_s, self.begin)
 
     def _has_place(self, request: Request, write: AnyWrite) -> bool:
-        """Return whether the write of a large value may run now. If not, it waits or has been rejected (R209)."""
-        request.weigh(write.content)
+        """Count a write's bytes, and return whether it may run now. If not, it waits or has been rejected (R209)."""
+        content = write.content
+        request.weigh(content)
+        if len(content) <= LARGE_BYTES:
+            return True
         self._fence.check(write.name)  # a write that the fence holds must not occupy a place
         window = self._windows.values
         if not window.admits(request):
             window.wait(request, write, partial(self.begin, request, write))
             return False
-        request.on_end = partial(window.leave, window.enter(write, 1 + len(write.content) // WEIGHT_BYTES))
+        request.on_end = partial(window.leave, window.enter(write, 1 + len(content) // WEIGHT_BYTES))
         return True
 
     def _hold(self, request: Request, message: Any, reason: str) -> None:
@@ -263,6 +287,7 @@ class Admission:
         waited_s = self._clock.monotonic_s() - request.started_s
         if waited_s + _FENCE_POLL_S < min(_FENCE_WAIT_S, _timeout_s(message, self._clock.wall_ms()) / 2):
             # mark: write-waits-for-fence
+            request.weigh(_content(message))
             self._rpcs.pause(partial(self.begin, request, message), _FENCE_POLL_S)
         else:
             # mark: write-refused-by-fence
@@ -348,7 +373,7 @@ class Admission:
             request.weigh(content)
             self._transactions.begin(request, mutate, self.begin)
             return
-        if len(content) > LARGE_BYTES and not self._has_place(request, mutate):
+        if len(content) > WEIGHED_BYTES and not self._has_place(request, mutate):
             return
         request.open_writes = self._fence.admit(name)
         steps = self._edits.parse(placement, name, action, check, etag, content, ttl_ms, issued_at_ms)
@@ -372,7 +397,7 @@ class Admission:
 
     def _write(self, request: Request, placement: Placement, message: m.Write) -> None:
         name, content, ttl_ms, timestamp = message.name, message.content, message.ttl_ms, message.stamp
-        if len(content) > LARGE_BYTES and not self._has_place(request, message):
+        if len(content) > WEIGHED_BYTES and not self._has_place(request, message):
             return
         request.open_writes = self._fence.admit(name)
         write = self._eventual_write(request, placement, name, message.timeout_ms, message.w, message.token)
@@ -409,7 +434,7 @@ class Admission:
         self._strong.submit(placement.prefix + message.name, placement, operation)
 
     def _merge(self, request: Request, placement: Placement, merge: m.Merge) -> None:
-        if len(merge.content) > LARGE_BYTES and not self._has_place(request, merge):
+        if len(merge.content) > WEIGHED_BYTES and not self._has_place(request, merge):
             return
         request.open_writes = self._fence.admit(merge.name)
         deadline_s, w = self._check_eventual(request, placement, merge.timeout_ms, merge.w)
@@ -524,6 +549,7 @@ class Admission:
         """Forward a request to the first reachable replica, and relay the reply to the client."""
         timeout_s = _timeout_s(message, self._clock.wall_ms()) + _FORWARD_GRACE_S
         has_effect = isinstance(message, m.Mutate | m.Write | m.Merge)
+        request.weigh(_content(message))
         for target in owners:
             request.may_have_effect = has_effect
             known = _for_version(message, self._peers.nodes[target].version)
@@ -560,8 +586,10 @@ def _operation_label(message: Any) -> str:
     return "strong get" if isinstance(message, m.Get) and message.strong else _KINDS[type(message)]
 
 
-def _has_large_value(message: Message) -> bool:
-    return isinstance(message, m.Mutate | m.Write | m.Merge) and len(message.content) > LARGE_BYTES
+def _content(message: Any) -> bytes:
+    """Return the value that a request carries, which is empty unless it is a write."""
+    content: bytes = message.content if type(message) in _WRITES else b""
+    return content
 
 
 def _replicas_needed(placement: Placement, message: Message) -> int:
@@ -635,6 +663,7 @@ def _is_only_attempt(message: Any) -> bool:
 
 
 _MUTATE: Final = m.Mutate
+_WRITES: Final = frozenset((m.Mutate, m.Write, m.Merge))
 _EXPLAIN: Final = m.Explain
 _PLAIN_TYPE: Final = StoreConfig.type
 _RETRY_S: Final = 5.0

@@ -22,6 +22,7 @@ from kvnode.server.metrics import NO_STORE, STATUS, Statistics, StoreTraffic
 from kvnode.server.net.connection import SocketLink
 
 LARGE_BYTES: Final = 64 * 1024
+WEIGHED_BYTES: Final = 1024
 _SHORT_BYTES: Final = 512
 _APPLIED: Final = m.Applied
 _ITEM_REPLY: Final = m.ItemReply
@@ -114,11 +115,11 @@ class Request:
         self.omits_value = flags & m.GET_HEADER != 0
 
     def weigh(self, content: bytes) -> None:
-        """Add the size of `content` to the node's total of value bytes in flight, if it is above `LARGE_BYTES`.
+        """Add the size of `content` to the node's total of value bytes in flight, if it is above `WEIGHED_BYTES`.
 
-        Smaller values are not counted, because the limit on the number of requests already bounds their total.
+        Smaller values are not counted, because the limit on the number of requests bounds their total at 16 MiB.
         """
-        if len(content) > LARGE_BYTES:
+        if len(content) > WEIGHED_BYTES:
             self.statistics.value_bytes_in_flight += len(content) - self._value_bytes  # a held write is weighed again
             self._value_bytes = len(content)
 

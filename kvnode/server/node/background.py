@@ -18,6 +18,7 @@ from kvnode.server.cluster.repair_budget import RepairBudget
 from kvnode.server.cluster.rpc import RpcTable
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.request import Request, RequestHandlers
+from kvnode.server.coordinator.scheduling.purge_gate import PurgeGate
 from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.coordinator.txn.two_phase_commit import Transactions
@@ -61,6 +62,7 @@ class BackgroundTasks:
         recovery: Recovery,
         transactions: Transactions,
         budget: RepairBudget,
+        purge_gate: PurgeGate,
         runtime: Runtime,
         audit: Audit,
     ) -> None:
@@ -75,7 +77,7 @@ class BackgroundTasks:
         self.anti_entropy = AntiEntropy(rpcs, self.trees, self.responder, hints, clock, limits)
         self.resolver = Resolver(view, registers, strong, recovery, budget, runtime, limits)
         self.walker = RowWalker(registers, runtime.rng, limits.scan_pause_s, clock.monotonic_s())
-        self.purge = Purge(rpcs, engine, registers, self.walker, strong, budget, usage, runtime, limits)
+        self.purge = Purge(rpcs, engine, registers, self.walker, strong, budget, purge_gate, runtime, limits)
         self.streaming = Streaming(rpcs, engine, registers, acceptor, self.responder, strong, budget, clock)
         self.reconfiguration = Reconfiguration(rpcs, epochs, identities, self.streaming, strong, runtime)
         self.store_changes = StoreChanges(

@@ -55,6 +55,7 @@ from kvnode.server.coordinator.request import Request, RequestHandlers
 from kvnode.server.coordinator.scan import Scans
 from kvnode.server.coordinator.scheduling.backlog import Backlog
 from kvnode.server.coordinator.scheduling.fair_queue import FairQueue
+from kvnode.server.coordinator.scheduling.purge_gate import PurgeGate
 from kvnode.server.coordinator.scheduling.window import Windows
 from kvnode.server.coordinator.snapshots import Snapshots
 from kvnode.server.coordinator.status_reply import StatusReplies
@@ -262,10 +263,11 @@ class Node:
             rpcs, registers, replication, unsynced, hlc, strong, recovery, hints, runtime, limits
         )
         self.reads = QuorumReads(rpcs, registers, read_repair, strong, recovery, statistics, runtime)
-        self.tombstones = Tombstones(acceptor, registers, view, self.generation, budget, clock)
+        self.tombstones = Tombstones(acceptor, registers, view, self.generation, clock)
+        self.purge_gate = PurgeGate(rpcs, registers, strong, limits)
         self.background = BackgroundTasks(
             config, rpcs, self.epochs, self.identities, engine, registers, acceptor, self.tombstones, self.usage, hints,
-            strong, recovery, self.transactions, budget, runtime, self.audit,
+            strong, recovery, self.transactions, budget, self.purge_gate, runtime, self.audit,
         )  # fmt: skip
         registers.special_listeners.append(self.epochs.on_change)
         self.catch_up = CatchUp(
@@ -294,7 +296,8 @@ class Node:
         }
         self.admission = Admission(
             rpcs, strong, eventual, self.reads, crdts, self.transactions, Explanations(rpcs, clock), backlog,
-            self.windows, statistics, runtime, limits, self._authorizer, self.budgets, self.restore_time, keyless,
+            self.windows, self.purge_gate, statistics, runtime, limits, self._authorizer, self.budgets,
+            self.restore_time, keyless,
         )  # fmt: skip
 
     def _begin_request(self, request: Request, message: Message) -> None:
@@ -399,6 +402,7 @@ class Node:
         self.strong.tick(now_s)
         self.rpcs.tick(now_s)
         self.windows.tick(now_s)
+        self.purge_gate.tick(now_s)
         self.recovery.tick(now_s)
         self.reads.tick(now_s)
         self.eventual.tick(now_s)

@@ -3,7 +3,8 @@
 The first steps of a purge cost more CPU time than an eventual delete, so starting them at once would more than halve
 the rate of a `delete_prefix`. Those steps are not urgent, because the tombstone must stay for `gc_grace` anyway.
 
-Pauses draw on an allowance that is refilled only between bursts, so no pattern of deletes can starve the purge.
+Pauses draw on an allowance that is refilled only between bursts, and only while the purge is not behind. No pattern of
+deletes can therefore starve the purge.
 """
 
 from __future__ import annotations
@@ -32,12 +33,13 @@ class DeleteBursts:
         self._is_in_burst = False
         self._allowance_s = PAUSE_S_MAX
 
-    def should_pause(self, now_s: float) -> bool:
+    def should_pause(self, now_s: float, *, is_behind: bool = False) -> bool:
         """Return whether the purge should pause for a burst of deletes. Call it on every tick.
 
         Returns False once the allowance of time for pausing is used up, even during a burst.
         """
-        gained_s = (now_s - self._checked_s) * (-1.0 if self._is_in_burst else REFILL)
+        refill = 0.0 if is_behind else REFILL
+        gained_s = (now_s - self._checked_s) * (-1.0 if self._is_in_burst else refill)
         self._allowance_s, self._checked_s = min(PAUSE_S_MAX, max(0.0, self._allowance_s + gained_s)), now_s
         if self.deletes >= DELETES_MIN:
             self._is_in_burst = True

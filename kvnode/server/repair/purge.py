@@ -20,8 +20,9 @@ Expired values count against a store's size limit, if it has one (R130). In such
 while the primary is unavailable. Their removal also continues during a membership change.
 
 At most `purge_keys_max` keys are tracked, and at most half of them are tombstones. A background scan of the rows
-(`row_walker`) finds the untracked keys when they are due, and finds all keys again after a restart. A new purge starts
-whenever another finishes, so the rate is limited only by the repair budget and the replicas' disks and links.
+(`row_walker`) finds the untracked keys when they are due, and finds all keys again after a restart.
+
+`core.purge_pace` decides when the purge yields to clients, and when writers wait for it (R230).
 """
 
 from __future__ import annotations
@@ -41,13 +42,13 @@ from kvnode.core.paxos.register import visible_body
 from kvnode.server.cluster.repair_budget import RepairBudget
 from kvnode.server.cluster.rpc import RpcTable
 from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.scheduling.purge_gate import PurgeGate
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.repair.delete_bursts import DeleteBursts
 from kvnode.server.repair.purge_steps import Attempt, Ending, PurgeSteps
 from kvnode.server.repair.row_walker import INTERVAL_S, ROWS, RowWalker
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.row_traits import held_bytes, is_expiring
-from kvnode.server.replica.usage import StoreUsage
 from kvnode.server.runtime import Runtime
 from kvnode.server.storage.engine import Engine
 
@@ -57,8 +58,15 @@ _RETRY_S: Final = 10.0
 """Average delay before a purge is retried after it could not proceed, for example because a replica was down."""
 _GATHER_S: Final = 0.25
 """The granularity of tombstones' due times. They are rounded up so that purges share messages and disk syncs (R149)."""
-_RUNNING_MAX: Final = 64
-"""Maximum number of concurrent Paxos rounds for the purge, which bounds their work in one loop iteration."""
+_LATE_S: Final = 1.0
+"""A step that starts this long after it was due shows that the purge is behind."""
+_BATCH_ROUNDS: Final = 64
+"""The number of Paxos rounds that start together, which bounds their work in one loop iteration."""
+_BATCH_ATTEMPTS: Final = 128
+"""The number of tombstones that share their messages. Such a batch blocks a replica for a few milliseconds."""
+_BATCHES_MAX: Final = 16
+_TRIP_S_PER_BATCH: Final = 0.005
+"""One more batch runs at once for this much round-trip time, or distant replicas would slow the writers."""
 _RUNNING_BYTES_MAX: Final = 1 << 20
 """Limit on the total size of the expired or deleted values that Paxos rounds are removing at one time.
 
@@ -71,16 +79,23 @@ _NOTICED_MAX: Final = 512
 """Maximum number of newly deleted or expiring keys scheduled per tick, which takes about a millisecond."""
 _CHECKED_MAX: Final = 256
 """Maximum number of due keys that one pass examines, including those whose purge cannot start or is unnecessary."""
-_TOMBSTONE_BYTES: Final = 200
-"""Approximate disk space of one tombstone."""
 _INFINITE_MS: Final = 1 << 62
-_STEP_BYTES: Final = 600
-"""Estimated cost of one key's purge steps, charged to the repair budget."""
 
 
 def _holds_value(key_state: KeyState) -> bool:
     """Return whether a deleted or expiring key still stores a value that a Paxos round must remove before the purge."""
     return not (body_is_absent(key_state.committed.body) and body_is_absent(key_state.overlay, ENTRY_BODY_AT))
+
+
+def _steps_left(key_state: KeyState) -> int:
+    """Return about how many steps the purge needs to remove a key, or 0 if the key is not its concern."""
+    body = visible_body(key_state)
+    if not body or not is_expiring(body):
+        return 0
+    if key_state.overlay or not body_is_absent(body):
+        return 3
+    # A transaction that creates a key keeps its intent in a tombstone.
+    return 0 if dedup.has_txn_state(key_state.committed.dedup_table) else 2
 
 
 def _may_be_last_copy(placement: Placement, key_state: KeyState) -> bool:
@@ -103,7 +118,7 @@ class Purge:
         walker: RowWalker,
         strong: Strong,
         budget: RepairBudget,
-        usage: StoreUsage,
+        gate: PurgeGate,
         runtime: Runtime,
         limits: Limits,
     ) -> None:
@@ -115,7 +130,8 @@ class Purge:
         self._walker = walker
         self._strong = strong
         self._budget = budget
-        self._usage = usage
+        self._gate = gate
+        self._pace = gate.pace
         self._clock, self._timers, self._rng = runtime.clock, runtime.timers, runtime.rng
         self._keys_max = limits.purge_keys_max
         self._scan_pause_ms = limits.scan_pause_s * 1000
@@ -134,7 +150,7 @@ class Purge:
         self._running_bytes_max = min(_RUNNING_BYTES_MAX, registers.loads.bytes_max)
         self._running = 0
         """Number of keys for which the purge has a Paxos round in progress."""
-        self._is_armed = False
+        self._is_armed = self._defers_tombstones = False
         self._diverged: set[bytes] = set()
         """Keys whose tombstone differs on some replica, so that a full Paxos round must precede the purge.
 
@@ -169,12 +185,17 @@ class Purge:
             return
         if overlay and overlay != before.overlay and body_is_absent(overlay, ENTRY_BODY_AT):
             self._bursts.deletes += 1
-        if self._room > 0:
-            self._noticed[key] = _holds_value(after)
+        holds_value = _holds_value(after)
+        if not self._is_responsible(key, holds_value=holds_value):
+            return
+        if self._pace.is_behind and _steps_left(after) > _steps_left(before):
+            self._pace.on_new_key()
+        # Some room is left for the row walk, or a stream of new keys would keep the older ones on disk for ever.
+        if self._room > self._keys_max // 4:
+            self._noticed[key] = holds_value
         elif key not in self._known:
             self.overflowed += 1
-            if self._is_responsible(key, holds_value=_holds_value(after)):
-                self._leave(key, self._clock.monotonic_s() + max(_QUIET_S, self._idle_ms(key, after) / 1000))
+            self._leave(key, self._clock.monotonic_s() + max(_QUIET_S, self._idle_ms(key, after) / 1000))
 
     def _leave(self, key: bytes, due_s: float) -> None:
         """Ask the background scan of rows to revisit `key` at about `due_s`, so that it need not stay in memory."""
@@ -185,14 +206,20 @@ class Purge:
         return self._keys_max - len(self._known) - len(self._noticed)
 
     @property
+    def _is_full(self) -> bool:
+        """Whether due keys must wait on disk. Tombstones that are paused do not keep the row walk from the values."""
+        has_many_tombstones = len(self._due) >= max(1, self._keys_max // 2) and not self._defers_tombstones
+        return has_many_tombstones or self._room < min(ROWS, self._keys_max // 4)
+
+    @property
     def has_room(self) -> bool:
         """Whether the purge can take another batch from the background scan of rows: it has room and is not paused."""
-        return self._room >= min(ROWS, self._keys_max // 4) and not self._is_paused(self._clock.monotonic_s())
+        return not self._is_full and not self._is_paused(self._clock.monotonic_s())
 
     def on_row(self, key: bytes, key_state: KeyState) -> bool:
         """Schedule the purge of a scanned row if it is a tombstone or has a TTL.
 
-        Return whether the key is now tracked in memory and due soon.
+        Return whether the key is now tracked in memory, and can be worked on soon.
         """
         body = visible_body(key_state)
         if key in self._known or not body or not is_expiring(body):
@@ -204,7 +231,14 @@ class Purge:
         idle_ms = self._idle_ms(key, key_state)
         self._known.add(key)
         self._wait_ms(key, idle_ms, holds_value=holds_value)
-        return idle_ms <= _SOON_MS and key in self._known
+        # A fast walk would only find the same tombstones again and again while they cannot be purged.
+        can_proceed = holds_value or (self._may_purge and self._missing(self._view.of_key(key)) < 0)
+        return can_proceed and idle_ms <= _SOON_MS and key in self._known
+
+    @property
+    def _may_purge(self) -> bool:
+        # streamed data may predate the delete (R42), and a purge needs all N replicas (R35)
+        return not (self._view.membership.is_joint or self._view.membership.dead)
 
     def _is_responsible(self, key: bytes, *, holds_value: bool) -> bool:
         placement = self._view.of_key(key)
@@ -277,7 +311,7 @@ class Purge:
 
         The purge never pauses while the disk is full, because purging frees space.
         """
-        return self._bursts.should_pause(now_s) and self._engine.writable
+        return self._bursts.should_pause(now_s, is_behind=self._pace.is_behind) and self._engine.writable
 
     def _on_free(self) -> None:
         """Schedule the start of further purges, because a Paxos round or a purge attempt has ended.
@@ -294,9 +328,11 @@ class Purge:
         self._go_on(self._clock.monotonic_s())
 
     def _go_on(self, now_s: float) -> None:
-        """Start the purges that are due, as far as the concurrency limit and the repair budget allow."""
-        # streamed data may predate the delete (R42), and a purge needs all N replicas (R35)
-        may_purge = not (self._view.membership.is_joint or self._view.membership.dead)
+        """Start the purges that are due, as far as the concurrency limit and the pace allow."""
+        self._pace.advance(now_s)
+        may_purge = self._may_purge
+        if not may_purge:
+            self._pace.excuse()
         if not (may_purge or self._has_budgets):
             return
         self._rpcs.batcher.hold()  # the rounds share their messages (R97)
@@ -304,56 +340,65 @@ class Purge:
             self._begin_due(now_s, may_purge=may_purge)
         finally:
             self._rpcs.batcher.release()
+        self._gate.follow_pace()
 
     def _begin_due(self, now_s: float, *, may_purge: bool) -> None:
-        values, is_expiring_many = self._due_values, self._expiries.should_pause(now_s)
-        is_paused = self._is_paused(now_s) or is_expiring_many
-        for _ in range(_CHECKED_MAX):
+        pace, values = self._pace, self._due_values
+        is_paused, is_expiring_many = self._is_paused(now_s), self._expiries.should_pause(now_s)
+        if is_paused:
+            pace.excuse()
+        self._defers_tombstones = is_paused or (is_expiring_many and not pace.has_debt)
+        if not (values or self._due):
+            pace.batches = 0.0
+            return
+        batches = min(_BATCHES_MAX, 1 + int(self._peers.health_table.farthest_s / _TRIP_S_PER_BATCH))
+        rounds_max = min(batches * _BATCH_ROUNDS, self._running + _BATCH_ROUNDS)
+        attempts_max = min(batches * _BATCH_ATTEMPTS, self._steps.running + _BATCH_ATTEMPTS)
+        yields = not self._budget.is_idle and self._engine.writable
+        checked = 0
+        while checked < _CHECKED_MAX and self._running < rounds_max and not (yields and pace.needs_rest):
             is_value = bool(values) and values[0][0] <= now_s and self._running_bytes < self._running_bytes_max
             due = values if is_value else self._due
-            must_wait = not is_value and (is_paused or self._steps.is_full)
-            if not due or due[0][0] > now_s or self._running >= _RUNNING_MAX or must_wait:
+            must_wait = not is_value and (self._defers_tombstones or self._steps.running >= attempts_max)
+            if not due or due[0][0] > now_s or must_wait:
                 break
-            key = due[0][1]
-            placement = self._view.of_key(key)
-            if not placement.is_local:  # only a replica starts a round (R40)
-                heapq.heappop(due)
-                self._forget(key)
-                continue
-            missing = self._missing(placement)
-            is_left_to_primary = (
-                _has_budget(placement.store)
-                and not self._is_primary(placement)
-                and not _may_be_last_copy(placement, self._registers.known(key))
-            )
-            is_purgeable = may_purge and missing < 0 and not is_left_to_primary
-            may_begin = is_purgeable or _holds_value(self._registers.known(key))  # it may have been overwritten
-            if may_begin and not self._is_urgent(placement) and not self._budget.take(_STEP_BYTES):
-                break
-            heapq.heappop(due)
-            if may_begin:
-                self._begin(key, placement)
-            elif is_left_to_primary:
-                self._forget(key)
-            else:
-                if missing >= 0:
-                    self._blocked[key] = missing
-                # mark: purge-postponed
-                self._retry(key)
+            is_late = due[0][0] < now_s - _LATE_S or self._is_full
+            self._check(heapq.heappop(due)[1], may_purge=may_purge, is_late=is_late)
+            checked += 1
             if self._registers.loads.is_full:  # R192
                 break
+        if checked >= _BATCH_ROUNDS and not self._registers.loads.is_full:
+            self._on_free()  # the pass may have ended only to keep this loop iteration short
+        rounds = max(self._running / _BATCH_ROUNDS, min(1.0, self._running_bytes / self._running_bytes_max))
+        pace.batches = (rounds + self._steps.running / _BATCH_ATTEMPTS) / batches
 
-    def _is_urgent(self, placement: Placement) -> bool:
-        """Return whether the key's store evicts and its tombstones occupy more than half of its size limit (R132).
-
-        The purge then stops giving priority to client requests, because a steady stream of new keys could otherwise
-        fill the disk with tombstones.
-        """
-        store = placement.store
-        if store.when_full != "evict":
-            return False
-        size_bytes = _TOMBSTONE_BYTES * self._usage.of(store.name).tombstones
-        return size_bytes > store.bytes_max * self._usage.share(store.name) / 2
+    def _check(self, key: bytes, *, may_purge: bool, is_late: bool) -> None:
+        """Start the next step of a key that is due, or else postpone or forget the key."""
+        placement = self._view.of_key(key)
+        if not placement.is_local:  # only a replica starts a round (R40)
+            self._forget(key)
+            return
+        missing = self._missing(placement)
+        if missing >= 0:
+            self._pace.excuse()
+        is_left_to_primary = (
+            _has_budget(placement.store)
+            and not self._is_primary(placement)
+            and not _may_be_last_copy(placement, self._registers.known(key))
+        )
+        is_purgeable = may_purge and missing < 0 and not is_left_to_primary
+        if is_purgeable or _holds_value(self._registers.known(key)):  # it may have been overwritten
+            running = self._running + self._steps.running
+            self._begin(key, placement)
+            if self._running + self._steps.running > running:
+                self._pace.on_step(is_late=is_late)
+        elif is_left_to_primary:
+            self._forget(key)
+        else:
+            if missing >= 0:
+                self._blocked[key] = missing
+            # mark: purge-postponed
+            self._retry(key)
 
     def _missing(self, placement: Placement) -> int:
         """Return the index of a replica that is down or suspected, or -1 if there is none.
@@ -375,8 +420,8 @@ class Purge:
         """
         due_s, wait_ms = self._clock.monotonic_s() + wait_s, wait_s * 1000
         queued = len(self._due_values if holds_value else self._due)
-        if wait_ms > _SOON_MS:
-            is_kept = wait_ms <= self._scan_pause_ms and queued < self._keys_max // 4
+        if wait_s > _QUIET_S:  # keys that only wait must leave room for those that are due
+            is_kept = wait_ms <= max(_SOON_MS, self._scan_pause_ms) and queued < self._keys_max // 4
         else:
             is_kept = len(self._known) <= self._keys_max and (holds_value or queued < self._keys_max // 2)
         if not is_kept:

@@ -37,8 +37,6 @@ from kvnode.server.coordinator.strong.rounds import ACCEPTS, PREPARES, Strong
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.tombstones import ACK_BYTES, parse_ack
 
-ATTEMPTS_MAX: Final = 128
-"""Maximum number of keys purged at once. They travel as one batch, which blocks a replica for a few milliseconds."""
 _REPLY_TIMEOUT_S: Final = 5.0
 _ITEM_BYTES: Final = 200
 """Approximate size of one key's item in a purge message, excluding the key itself."""
@@ -142,9 +140,9 @@ class PurgeSteps:
         self._attempts: dict[bytes, Attempt] = {}
 
     @property
-    def is_full(self) -> bool:
-        """Whether the limit on concurrent purge attempts is reached."""
-        return len(self._attempts) >= ATTEMPTS_MAX
+    def running(self) -> int:
+        """The number of attempts in progress."""
+        return len(self._attempts)
 
     def start_round(self, key: bytes, placement: Placement, key_state: KeyState) -> bool:
         """Start a purge with a Paxos round, which asks all replicas to accept the key's tombstone at the same ballot.

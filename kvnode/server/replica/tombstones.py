@@ -24,9 +24,8 @@ from kvnode.core.paxos.register import Verdict
 from kvnode.server import messages as m
 from kvnode.server.cluster.generation import DirectoryGeneration
 from kvnode.server.cluster.peers import Link
-from kvnode.server.cluster.repair_budget import RepairBudget
 from kvnode.server.cluster.validation import check_ballot
-from kvnode.server.cluster.view import View, store_of
+from kvnode.server.cluster.view import View
 from kvnode.server.replica.acceptor import Acceptor
 from kvnode.server.replica.batch_acks import BatchAcks
 from kvnode.server.replica.cached_register import CachedRegister
@@ -41,8 +40,6 @@ _OUTCOMES: Final = {
     Verdict.GONE: m.PURGE_GONE,
 }
 
-_STEP_BYTES: Final = 200
-"""Bytes charged to the repair rate limit for one step of a tombstone's purge: about one small row."""
 _ACK: Final = struct.Struct(">BQ")
 """Layout of the reply for one key of a `PurgeBatch`: the outcome, and the milliseconds since its purge began."""
 ACK_BYTES: Final[int] = _ACK.size
@@ -63,14 +60,12 @@ class Tombstones:
         registers: Registers,
         view: View,
         generation: DirectoryGeneration,
-        budget: RepairBudget,
         clock: Clock,
     ) -> None:
         self._acceptor = acceptor
         self._registers = registers
         self._view = view
         self._generation = generation
-        self._budget = budget
         self._clock = clock
 
     def handlers(self) -> dict[type[m.Message], Any]:
@@ -154,15 +149,8 @@ class Tombstones:
     # -- helpers
 
     def _takes(self, link: Link, number: int, epoch: int, items: list[tuple[bytes, Ballot]]) -> bool:
-        charged, store, is_evicting = 0, b"", False
         for key, ballot in items:
             check_ballot(key, ballot)
-            if store_of(key) != store and self._view.is_row_key(key):
-                store, is_evicting = store_of(key), self._view.of_key(key).store.when_full == "evict"
-            if not is_evicting:  # the steps of a busy cache would starve all repair (R132)
-                charged += 1
-        if charged:
-            self._budget.charge(charged * _STEP_BYTES, charged)
         return self._acceptor.takes(link, number, epoch, frees_space=True)
 
     def _horizon(self, now_ms: int) -> Ballot:

@@ -75,12 +75,8 @@ class Window:
 
     def wait(self, request: Request, write: AnyWrite, resume: Callable[[], None]) -> None:
         """Call `resume` when it is the turn of `request`, or reject it once half of its timeout has passed."""
-        now_s, until_s = self._rpcs.batcher.now_s(), request.started_s + _half_timeout_s(write)
-        if isinstance(write, m.Mutate):
-            left_s = (write.deadline_ms - self._rpcs.batcher.now_ms()) / 1000
-            asks_outcome = write.attempt > 1 and left_s < 0  # R24
-            until_s = now_s + (self._limits.timeout_s / 2 if asks_outcome else left_s - _half_timeout_s(write))
-        if until_s > now_s:
+        until_s = wait_ends_s(self._rpcs, self._limits, request, write)
+        if until_s > self._rpcs.batcher.now_s():
             self._waiting.add(request, (until_s, resume))
         else:
             request.fail(codes.OVERLOADED, self._text)
@@ -168,6 +164,15 @@ class Windows:
         """Check the deadlines of all windows."""
         for window in self._all:
             window.tick(now_s)
+
+
+def wait_ends_s(rpcs: RpcTable, limits: Limits, request: Request, write: AnyWrite) -> float:
+    """Return the monotonic time until which `write` may wait, which leaves it half of its timeout to run."""
+    if not isinstance(write, m.Mutate):
+        return request.started_s + _half_timeout_s(write)
+    left_s = (write.deadline_ms - rpcs.batcher.now_ms()) / 1000
+    asks_outcome = write.attempt > 1 and left_s < 0  # R24
+    return rpcs.batcher.now_s() + (limits.timeout_s / 2 if asks_outcome else left_s - _half_timeout_s(write))
 
 
 def _half_timeout_s(write: AnyWrite) -> float:

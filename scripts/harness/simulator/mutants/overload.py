@@ -8,6 +8,7 @@ from __future__ import annotations
 from kvclient.ops import write
 from kvclient.ops.context import ClientContext
 from kvclient.ops.retry import WriteRetryLoop
+from kvnode.core.purge_pace import PurgePace
 from kvnode.server.cluster.peers import Peers
 from kvnode.server.cluster.rpc import EXPIRED, NoReply, Waiting
 from kvnode.server.coordinator.scheduling.window import Window, Windows
@@ -19,6 +20,11 @@ from scripts.harness.simulator.patching import Patcher
 
 def windows_admit_everything(patch: Patcher) -> None:
     patch.setattr(Window, "admits", lambda window, request: True)
+
+
+def writers_never_wait_for_the_purge(patch: Patcher) -> None:
+    """R230. tests/unit/server/repair/test_purge_pace.py catches this one."""
+    patch.setattr(PurgePace, "admits", lambda pace, keys: True)
 
 
 def limit_is_fixed(patch: Patcher) -> None:

@@ -455,6 +455,24 @@ def test_large_values_in_flight_are_limited_by_their_total_size() -> None:
     assert world.hosts[a].node.statistics.value_bytes_in_flight == 0
 
 
+@pytest.mark.parametrize("where", ["running", "queued", "forwarded"])
+@pytest.mark.parametrize("value_bytes", [20_000, 60_000, 100_000])
+def test_values_count_as_in_flight_at_any_size_wherever_they_wait(where: str, value_bytes: int) -> None:
+    """R231"""
+    world = World(4, limits=Limits(outbox_bytes_max=1 << 20))
+    at = next(index for index in range(4) if (index in world.owners("k")) is (where != "forwarded"))
+    node = world.hosts[at].node
+    if where == "queued":
+        node.admission._backlog._arm()
+    calls = [world.put("k", bytes(value_bytes), at) for _ in range(30)]
+    admitted = [call for call in calls if call.reply is None]
+    assert 0 < (len(admitted) - 1) * value_bytes <= 1 << 19
+    small = world.put("k", b"v", at)
+    world.run(1.0)
+    assert {call.kind for call in (*admitted, small)} == {m.Applied}
+    assert node.statistics.value_bytes_in_flight == 0
+
+
 @pytest.mark.patches
 def test_overload_rejections_are_flushed_before_other_work() -> None:
     world = World(3)

@@ -323,36 +323,15 @@ def test_purge_stops_below_half_of_the_disk_reserve() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.patches
-def test_nothing_is_purged_without_repair_budget() -> None:
-    world, a, _b, _c = purge_world()
-    world.hosts[a].node.budget.take = lambda cost: False
-    world.run(4 * GRACE_S)
-    assert tombstones(world, a)["waiting"] == 1
-    assert not any(world.register(index, "k").latest.anchored_ms for index in world.owners("k"))
-
-
-@pytest.mark.parametrize("operations_per_s", [1 << 20, 300])
-@pytest.mark.slow
-def test_purge_rate_follows_the_repair_budget(operations_per_s: int) -> None:
+def test_the_purge_neither_waits_for_the_repair_budget_nor_spends_it() -> None:
+    """R230"""
     store = StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)
-    world = World(3, store=store, limits=Limits(repair_operations_per_s=operations_per_s, repair_bytes_per_s=1 << 30))
-    for number in range(900):
+    world = World(3, store=store, limits=Limits(repair_operations_per_s=10))
+    for number in range(300):
         world.write(f"k{number}", None)
-        world.run()
-
-    def purged() -> int:
-        return sum(int(tombstones(world, index)["purged"]) for index in range(3))
-
-    while not purged():
-        world.run(0.05)
-    world.run(0.4)
-    if operations_per_s > 900:
-        assert purged() == 900
-    else:
-        assert purged() < 0.5 * operations_per_s
-        world.run(120.0)
-        assert purged() == 900
+    world.run(GRACE_S + 10.0)
+    assert sum(tombstones(world, index)["purged"] for index in range(3)) == 300
+    assert [host.node.budget.budget.used_operations for host in world.hosts] == [0, 0, 0]
 
 
 def test_full_purge_queue_does_not_block_the_resolver() -> None:

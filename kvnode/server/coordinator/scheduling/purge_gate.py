@@ -1,0 +1,135 @@
+"""Hold the writes that make work for the purge, while it cannot keep up with them (R230).
+
+These are deletes, writes with a TTL, and writes to a store that evicts. They wait in one queue for each tenant, and
+start as the purge advances. `core.purge_pace` decides when. Other writes and all reads pass.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from kvclient.wire import codes
+from kvclient.wire.values import body_expires_ms
+from kvnode.config import Limits
+from kvnode.core.paxos.register import visible_body
+from kvnode.core.purge_pace import PurgePace
+from kvnode.server import messages as m
+from kvnode.server.cluster.rpc import RpcTable
+from kvnode.server.coordinator.request import Request
+from kvnode.server.coordinator.scheduling.backlog import SHARE_MAX, Rounds
+from kvnode.server.coordinator.scheduling.tenant_queues import TenantQueues
+from kvnode.server.coordinator.scheduling.window import AnyWrite, wait_ends_s
+from kvnode.server.coordinator.validation import parse_steps, parse_transaction
+from kvnode.server.replica.register_cache import Registers
+
+_TEXT: Final = (
+    "keys expire or are deleted faster than this node can purge them; retry later, and write fewer such keys or add"
+    " nodes"
+)
+
+
+class PurgeGate:
+    """The writes that wait for this node's purge."""
+
+    def __init__(self, rpcs: RpcTable, registers: Registers, rounds: Rounds, limits: Limits) -> None:
+        self.pace = PurgePace(limits.purge_keys_max, rpcs.batcher.now_s())
+        self.is_closed = False
+        """Whether writes must ask `admit`."""
+        self._rpcs = rpcs
+        self._registers = registers
+        self._rounds = rounds
+        self._limits = limits
+        # Waiting writes count as requests in flight, and must leave room for the others.
+        self._waiting_max = max(1, limits.requests_in_flight_max // 8)
+        self._waiting: TenantQueues[tuple[float, int, Callable[[], None]]] = TenantQueues()
+        """Each request with the end of its wait, its number of keys for the purge, and the function that starts it."""
+        self._started_keys = 0
+        """The keys of the writes that have started since the last tick. The pace counts a key only at its commit."""
+        self._is_armed = self._is_resuming = False
+
+    def admit(self, request: Request, write: AnyWrite, resume: Callable[[], None]) -> bool:
+        """Return whether `write` may start. If not, it is rejected, or `resume` is called later.
+
+        Raises BadField or BadName.
+        """
+        if self._is_resuming:
+            return True
+        keys = len({name for name, is_expiring in _changes(write) if self._makes_work(name, is_expiring)})
+        if not keys:
+            return True
+        until_s = wait_ends_s(self._rpcs, self._limits, request, write)
+        if until_s > self._rpcs.batcher.now_s() and self._make_room(request):
+            request.weigh(write.content)
+            self._waiting.add(request, (until_s, keys, resume))
+        else:
+            request.fail(codes.OVERLOADED, _TEXT)
+        return False
+
+    def _makes_work(self, name: bytes, is_expiring: bool) -> bool:
+        placement = self._rpcs.peers.view.of(name)
+        if not is_expiring and placement.store.when_full != "evict":
+            return False
+        # The purge would get a value with a TTL anyway, so the renewal of a lock or a session never waits.
+        body = visible_body(self._registers.known(placement.prefix + name))
+        return not body or body_expires_ms(body) <= self._rpcs.batcher.now_ms()
+
+    def _make_room(self, request: Request) -> bool:
+        if self._waiting.count < self._waiting_max:
+            return True
+        displaced = self._waiting.displace(request.link)
+        if displaced is not None:
+            displaced.fail(codes.OVERLOADED, _TEXT)
+        return displaced is not None
+
+    def follow_pace(self) -> None:
+        """Open or close the gate, and schedule the start of the writes for which the purge has made room."""
+        has_room = self.pace.admits(self._started_keys)
+        self.is_closed = self._waiting.count > 0 or not has_room
+        if self._waiting.count and has_room and not self._is_armed:
+            self._is_armed = True
+            self._rpcs.pause(self._resume_together, 0.0)
+
+    def _resume_together(self) -> None:
+        self._is_armed = False
+        if not self._rpcs.is_stopped:
+            self._rounds.start_together(self._resume)
+            self.follow_pace()
+
+    def _resume(self) -> None:
+        self._is_resuming = True
+        for _ in range(int(SHARE_MAX)):
+            taken = self._waiting.take() if self.pace.admits(self._started_keys) else None
+            if taken is None:
+                break
+            _until_s, keys, resume = taken[1]
+            self._started_keys += keys
+            resume()
+        self._is_resuming = False
+
+    def tick(self, now_s: float) -> None:
+        """Reject the writes whose wait has ended, and start those that may."""
+        self._started_keys = 0
+        if self.is_closed:
+            for request in self._waiting.remove(lambda waiting: waiting[0] <= now_s):
+                request.fail(codes.OVERLOADED, _TEXT)
+            self.pace.advance(now_s)  # the purge does not do this while the node drains
+            self.follow_pace()
+
+
+def _changes(write: AnyWrite) -> list[tuple[bytes, bool]]:
+    """Return the name of each key that `write` changes, and whether it deletes the key or gives it a TTL."""
+    if isinstance(write, m.Write):
+        return [(write.name, write.ttl_ms > 0 or not write.content)]
+    if isinstance(write, m.Mutate) and write.action == m.ATOMIC:
+        parts = [(name, packed) for name, _, packed in parse_transaction(write)[1]]
+    elif isinstance(write, m.Mutate) and write.action == m.TRANSACT:
+        parts = [(write.name, write.content)]
+    else:
+        return [(write.name, write.ttl_ms > 0 or write.action == m.DELETE)]
+    return [
+        (name, ttl_ms > 0 or action == m.DELETE)
+        for name, packed in parts
+        for action, _check, _etag, _content, ttl_ms in parse_steps(packed)
+        if action != m.KEEP
+    ]
