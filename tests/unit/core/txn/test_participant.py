@@ -161,7 +161,7 @@ def test_a_check_or_locked_read_does_not_report_a_settled_tombstone(part, check)
 
 @pytest.mark.parametrize(("primary", "is_kept"), [(b"other", True), (b"own", False), (b"", False)])
 def test_an_abort_at_one_primary_spares_the_intent_of_another(primary: bytes, is_kept: bool) -> None:
-    """K17, R216."""
+    """R216: the fenced primary may hold a retry's intent, and that retry can still commit."""
     locked = run(NO_RECORD, Prewrite(first_run(2), MS, b"digested", b"own"), put()).record
     after = run(locked, ResolveIntent(False, first_run(2), primary), number=2).record
     assert (DedupTable.decode(after.dedup_table).intent is not None) == is_kept
