@@ -73,12 +73,14 @@ class WorldLink:
         self.index = target
         self.connection = world.connection(source, target)
         self.requests = 0
-        self.is_open = True
+
+    @property
+    def is_open(self) -> bool:
+        return self.connection == self.world.connection(self.source, self.index)
 
     def send(self, message: Any) -> bool:
         """Queue a message, unless this link's connection has closed. A message never moves to a later connection."""
-        is_open = self.connection == self.world.connection(self.source, self.index)
-        return is_open and self.world.post(self.source, self.index, message)
+        return self.is_open and self.world.post(self.source, self.index, message)
 
     send_short = send
 
@@ -249,6 +251,7 @@ class World:
             return
         link = WorldLink(self, source, target)
         self.hosts[source].node.peers.on_up(target, link)
+        self.hosts[target].node._readiness.on_linked(WorldLink(self, target, source))
 
     def crash(self, index: int, *, keep_unsynced: int = 0) -> None:
         """Crash a node.

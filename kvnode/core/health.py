@@ -144,6 +144,8 @@ class NodeHealth:
         A single slow write sets this flag, whereas `degraded` is set only after several slow samples.
         """
         self.sync_age_s = 0.0
+        self.unheard = 0
+        """Bitmask of the running peers whose writes cannot reach this node, because of a broken link (R226)."""
         self.is_stalled = False
         """Whether the disk is full or hangs, so that the node cannot keep its copies of keys up to date (R184)."""
         self._behind = ""

@@ -77,6 +77,9 @@ NOTICE_S: Final = 1.0
 
 assert 2 * LAG_S + NOTICE_S < 10, "a write may wait for two disk writes, and must be visible within the bound of R185"
 
+RECOMPARE_S: Final = 20.0
+"""The interval of anti-entropy while a link is broken, and the delay of the second session after a failure (R226)."""
+
 
 def freeze_s(limits: Limits) -> float:
     """Return how long this process must be paused before the node assumes that it has missed writes (R113).

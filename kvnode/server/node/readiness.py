@@ -6,7 +6,7 @@ another node's readiness, because either would block every restart.
 
 A peer counts as connected once it has sent `GenerationUpdate`, which is its first message on every connection that it
 uses. A node with no connection to this one may still be running. To find out, this node sends `Progress` to its other
-peers, which reply with the running nodes.
+peers, which reply with the running nodes. `CatchUp` is told of these too, because their writes cannot arrive (R226).
 """
 
 from __future__ import annotations
@@ -102,6 +102,7 @@ class Readiness:
             return
         self._next_check_s = now_s + SLOT_S
         self._inbound = {link for link in self._inbound if link.is_open}
+        self._catch_up.on_unlinked(self._unlinked() if is_serving else 0, now_s)
         if not is_serving:
             return
         if not self._why_unusable():
@@ -120,6 +121,8 @@ class Readiness:
         """Return why this node is not ready, or "" if it is ready. Call this only while the node is serving."""
         if short := self._peers.without_quorum():
             return f"{short} of this node's partitions have no quorum"
+        if unheard := self._peers.health.unheard:  # this says more than that the node is catching up
+            return self._describe_unlinked(unheard)
         cause = self._peers.health.degraded
         # `_why_unusable` decides about a full disk.
         if cause and cause != DISK_FULL and not (cause == CATCHING_UP and self._are_most_behind()):
@@ -166,7 +169,7 @@ class Readiness:
     def _why_unusable(self) -> str:
         """Return why some running node cannot count on this node's vote, or ""."""
         view, linked, absent = self._view, self._linked(), self._absent()
-        if unlinked := (self._running() | absent & self._survey.running) & ~linked:
+        if unlinked := self._unlinked():
             return self._describe_unlinked(unlinked)
         mutual = self._peers.responsive & (linked | view.local_bit)
         if any(each.members & view.local_bit and not each.can_complete_round(mutual) for each in view.voters):
@@ -193,6 +196,10 @@ class Readiness:
     def _linked(self) -> int:
         """Return the bitmask of the peers that have an open connection on which they send requests to this node."""
         return sum({1 << link.index for link in self._inbound if link.is_open})
+
+    def _unlinked(self) -> int:
+        """Return the bitmask of the peers that are running, but cannot send requests to this node."""
+        return (self._running() | self._absent() & self._survey.running) & ~self._linked()
 
     def _absent(self) -> int:
         """Return the bitmask of the peers that have no working link with this node in either direction."""

@@ -17,6 +17,9 @@ How long the node waits for a peer depends on why it missed writes:
 
 The hints of an unreachable peer never arrive, but other replicas may have those writes. A node that gives up on such a
 peer therefore waits for anti-entropy with the remaining ones.
+
+A peer that keeps running but has no link to this node is *unheard*. It keeps writing to the other replicas, so the node
+stays behind for as long as that lasts. It checks its keys again and again, and repeats anti-entropy (R226).
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from kvclient.wire.status import CATCHING_UP, DISK_FULL, SLOW_DISK
 from kvnode.config import Limits
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link, Peers
-from kvnode.server.cluster.timings import LAG_S, NOTICE_S, freeze_s, reconnection_s
+from kvnode.server.cluster.timings import LAG_S, NOTICE_S, RECOMPARE_S, freeze_s, reconnection_s
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.repair.anti_entropy.initiator import AntiEntropy
@@ -92,7 +95,11 @@ class CatchUp:
         """
         self._outage = 0
         """The number of this node's latest outage, or 0 before the first. Reports on older outages are ignored."""
-        self._doubted_s = self._notice_s = -inf
+        self._doubted_s = self._notice_s = self._compared_s = -inf
+        self._unlinked_s: dict[int, float] = {}
+        """For each running peer without a link to this node, the monotonic time at which that was first seen."""
+        self._recompare_s: dict[int, float] = {}
+        """For each peer that has recently failed, the monotonic time at which anti-entropy starts once more."""
         self._is_starting = is_restarted
         self._lacks_unhinted = False
         """Whether the stalled disk has rejected a write for which no peer has a hint."""
@@ -133,7 +140,7 @@ class CatchUp:
         if now_s >= self._notice_s:
             self._notice_s = now_s + NOTICE_S
             self._notify_overdue(now_s)
-            self._check_failures()
+            self._check_failures(now_s)
         if self._peers.is_cut_off():
             # A start covers the time before the first quorum, but only until the node gives up on unconnected peers.
             self._is_cut_off = self._had_quorum or (self._is_restarted and not self._recovery.is_starting)
@@ -148,6 +155,36 @@ class CatchUp:
             self._end_waits(now_s)
             self._publish()
             self._ask()
+
+    def on_unlinked(self, unlinked: int, now_s: float) -> None:
+        """Stay behind while a running peer cannot send this node its writes. `unlinked` is a bitmask of such peers."""
+        view = self._peers.view
+        if self._peers.is_cut_off() or view.is_repair_held:  # no quorum could confirm a key, or none is wanted (R182)
+            unlinked = 0
+        partners = [index for index in view.others if unlinked >> index & 1 and self._anti_entropy.is_partner(index)]
+        self._unlinked_s = {index: self._unlinked_s.get(index, now_s) for index in partners}
+        # Links open and close one at a time whenever a peer starts or stops.
+        unheard = [index for index in partners if now_s > self._unlinked_s[index] + self._reconnection_s]
+        self._peers.health.unheard = sum([1 << index for index in unheard])
+        if not unheard:
+            return
+        for index in unheard:
+            self._await_again(index, now_s).since_s = now_s  # earlier anti-entropy lacks the peer's latest writes
+        if now_s >= self._compared_s + RECOMPARE_S:  # scans and watches do not check their keys
+            self._compared_s = now_s
+            self._anti_entropy.catch_up()
+        self._stay_behind(now_s)
+
+    def _await_again(self, index: int, now_s: float) -> _Progress:
+        progress = self._after_outage.setdefault(index, _Progress(now_s))
+        progress.least, progress.progress_s = inf, now_s
+        return progress
+
+    def _stay_behind(self, now_s: float) -> None:
+        if now_s > self._doubted_s + LAG_S:  # the node may still be missing new writes
+            self._doubt_keys(now_s)
+        self._check_disk(now_s)
+        self._publish()
 
     def _end_waits(self, now_s: float) -> None:
         """Stop awaiting the peers that have nothing more to deliver, or that have had enough time."""
@@ -203,13 +240,19 @@ class CatchUp:
             if not peers.health_table.rows[index].is_slow:
                 peers.send((index,), m.BacklogOverdue(peers.view.epoch))
 
-    def _check_failures(self) -> None:
+    def _check_failures(self, now_s: float) -> None:
         """Start anti-entropy if a peer has been silent for two checks, or had lost its link at the first (R185)."""
         peers = self._peers
         failed, self._disconnected = self._silenced & ~peers.responsive | self._disconnected, self._find_disconnected()
         for index in peers.view.others:
             if failed >> index & 1 and self._anti_entropy.is_partner(index):
                 self._anti_entropy.on_peer_failed(index)
+                self._recompare_s[index] = now_s + RECOMPARE_S
+            elif now_s >= self._recompare_s.get(index, inf):
+                del self._recompare_s[index]
+                # Perhaps only the link failed at first, and the peer wrote more but died before it counted as unheard.
+                if not peers.responsive >> index & 1:
+                    self._anti_entropy.on_peer_failed(index)
         self._silenced, self._responsive = self._responsive & ~peers.responsive, peers.responsive
 
     def _find_disconnected(self) -> int:
@@ -245,6 +288,8 @@ class CatchUp:
         return self._recovery.is_starting or self._peers.up >> index & 1 == 1
 
     def _is_awaited_after_outage(self, index: int, progress: _Progress, now_s: float) -> bool:
+        if self._peers.health.unheard >> index & 1:
+            return True
         can_compare = self._peers.responsive >> index & 1 == 1
         is_comparing = progress.needs_comparison and not self._anti_entropy.has_compared(index, progress.since_s)
         rows, others = self._peers.health_table.rows, self._peers.view.others
@@ -295,12 +340,8 @@ class CatchUp:
         if overdue.epoch != self._peers.view.epoch or link.index not in self._peers.view.others or self._is_cut_off:
             return
         now_s = self._monotonic_s()
-        progress = self._after_outage.setdefault(link.index, _Progress(now_s))
-        progress.least, progress.progress_s = inf, now_s
-        if now_s > self._doubted_s + LAG_S:  # the node may still be missing new writes
-            self._doubt_keys(now_s)
-        self._check_disk(now_s)
-        self._publish()
+        self._await_again(link.index, now_s)
+        self._stay_behind(now_s)
 
     def _on_report(self, link: Link, report: m.BacklogReport) -> None:
         index = link.index

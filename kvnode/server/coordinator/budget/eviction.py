@@ -27,7 +27,7 @@ from kvnode.core.model.version import version_successor
 from kvnode.core.paxos.register import visible_body
 from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import RpcTable
-from kvnode.server.coordinator.budget.gauge import Gauge
+from kvnode.server.coordinator.budget.gauge import Gauge, awaits_backlog
 from kvnode.server.coordinator.budget.lock_records import is_lock_internal, is_lock_record
 from kvnode.server.coordinator.budget.recency import Recency, bytes_used_before, partition_of
 from kvnode.server.coordinator.strong.rounds import Strong
@@ -149,7 +149,7 @@ class Evictor:
 
         Evictions count as deletes.
         """
-        return self.gauge.state == m.BUDGET_BEHIND or bool(self._registers.awaited)
+        return self.gauge.state == m.BUDGET_BEHIND or awaits_backlog(self._registers, self._rpcs.peers)
 
     def evict(self) -> bool:
         """Start evicting keys if the store is over its size limit.

@@ -21,7 +21,7 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import Rpc, RpcTable, Steps
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.budget.eviction import Evictor
-from kvnode.server.coordinator.budget.gauge import Gauge
+from kvnode.server.coordinator.budget.gauge import Gauge, awaits_backlog
 from kvnode.server.coordinator.budget.growth import (
     Step,
     fetch_held_bytes,
@@ -113,7 +113,7 @@ class Budgets:
         """Apply changed store settings, report the stores' sizes, and evict from those that are over their budgets."""
         self._follow_settings()
         if self._budgets:
-            is_behind, is_cut_off = bool(self._registers.awaited), self._peers.is_cut_off()
+            is_behind, is_cut_off = awaits_backlog(self._registers, self._peers), self._peers.is_cut_off()
             for budget in self._budgets.values():
                 budget.tick(now_s, is_behind=is_behind, is_cut_off=is_cut_off)
 

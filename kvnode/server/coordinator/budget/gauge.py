@@ -13,6 +13,7 @@ from typing import Final
 from kvnode.config import StoreConfig
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Peers
+from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.usage import StoreUsage
 
 REFRESH_S: Final = 0.5
@@ -119,11 +120,11 @@ class Gauge:
         """Choose the replica that reports each partition's size to the cluster, and update the local partitions' sizes.
 
         `is_behind` is true if this node may have missed writes. It then reports no partition. A node with a stalled
-        disk reports only those without a current replica, so that eviction goes on when all disks are full.
+        disk or a broken link reports only those without a current replica, so that their eviction goes on.
         """
         peers, partitions = self._peers, self._usage.partitions
         self._has_counted = self._has_counted or all(partitions[at] is not None for at in self._local)
-        is_complete = self._has_counted and not peers.health.is_stalled
+        is_complete = self._has_counted and not (peers.health.is_stalled or peers.health.unheard)
         self.state = m.BUDGET_BEHIND if is_behind else m.BUDGET_READY if is_complete else m.BUDGET_COUNTING
         states = {peers.view.local: self.state}
         self.reports, self.awaits_reports = [], False
@@ -213,3 +214,8 @@ def _first(owners: tuple[int, ...], nodes: int) -> int:
         if nodes >> index & 1:
             return index
     return -1
+
+
+def awaits_backlog(registers: Registers, peers: Peers) -> bool:
+    """Return whether this node must receive missed writes before it leads a partition or evicts (R159)."""
+    return registers.awaited & ~peers.health.unheard != 0  # a link may stay broken for days

@@ -1,4 +1,4 @@
-"""Mutants in which a node that is behind counts as current (R184-R187)."""
+"""Mutants in which a node that is behind counts as current (R184-R187, R226)."""
 
 from __future__ import annotations
 
@@ -43,3 +43,15 @@ def stalled_node_uses_its_copy(patch: Patcher) -> None:
 
 def full_disk_takes_no_stream(patch: Patcher) -> None:
     patch.setattr(DiskSpace, "admit_streamed", lambda *arguments: False)
+
+
+def broken_link_counts_as_healthy(patch: Patcher) -> None:
+    patch.setattr(CatchUp, "on_unlinked", lambda *arguments: None)
+
+
+def survivors_compare_only_once(patch: Patcher) -> None:
+    patch.setattr("kvnode.server.repair.catch_up.RECOMPARE_S", 1e9)
+
+
+def broken_link_stops_eviction(patch: Patcher) -> None:
+    patch.setattr("kvnode.server.coordinator.budget.gate.awaits_backlog", lambda registers, _: bool(registers.awaited))
