@@ -6,11 +6,13 @@ absence. An ETag is only a name for the value that it was returned with.
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
 from typing import Final, NamedTuple
 
+from kvclient.wire.values import parse_etag
 from kvnode.testing.checker.keyed import ABSENT, KeyHistory, returned_ns, value_after
 from kvnode.testing.checker.operation import ANY_ETAG, Operation, Value
 from kvnode.testing.checker.rules import (
@@ -122,6 +124,20 @@ class Events(list[Event]):
     def where(self, holds: Callable[[Event], object]) -> int:
         """Return the set of the events for which `holds` is true."""
         return int("".join("1" if holds(event) else "0" for event in reversed(self)), 2)
+
+    @cached_property
+    def likely_sources(self) -> dict[int, int]:
+        """For some reads, the write that the versions suggest. The search tries it first, but does not trust it."""
+        written = {parse_etag(self[at].operation.saw_etag or ""): at for at in members(self.writes)}
+        versions, likely = sorted(filter(None, written)), {}
+        for read in members(self.acknowledged & ~self.writes):
+            operation = self[read].operation
+            if version := parse_etag(operation.saw_etag or ""):
+                # A call that writes returns its own version, so its source is the one before.
+                count = (bisect_left if operation.may_change else bisect_right)(versions, version)
+                if count and self[read].found.allows(value_after(self[written[versions[count - 1]]].operation)):
+                    likely[read] = written[versions[count - 1]]
+        return likely
 
     def is_subject_to(self, rule: Rule) -> bool:
         """Return whether `rule` says anything about these events."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from enum import Enum
+from itertools import chain
 from typing import Any, Final
 
 from kvnode.testing.checker.events import ANYTHING, PRESENT, Events, amount, before_incr, members
@@ -23,6 +24,9 @@ from kvnode.testing.checker.operation import KEEP_TTL, Operation, Value
 from kvnode.testing.checker.rules import CHOSEN, COMPUTED, COUNTERS, UNIQUE, ExtraRule, Rule
 
 _REMAINDERS_MAX: Final = 4096
+_CHANGES_PER_STEP: Final = 50
+_TRAIL_BITS_MAX: Final = 8 << 30
+"""The memory for undoing choices. An entry takes up to one bit for each event."""
 # The sets of events that change during the search:
 _OPEN: Final = 0  # reads that need a source
 _URGENT: Final = 1  # reads that a choice has added or narrowed
@@ -44,13 +48,13 @@ class Ordering:
     """One search. It treats the acknowledged events in `ignored` as if their outcome were unknown."""
 
     def __init__(self, events: Events, rules: Sequence[Rule | ExtraRule], ignored: int = 0) -> None:
-        self.steps = 0
+        self._tries = self._changes = 0
         self._events, self._rules, self._ignored = events, rules, ignored
         required, size = events.acknowledged & ~ignored, len(events)
         applied = required & events.writes
         self._sets = [required & ~applied, 0, applied, applied & events.strong, 0, events.sums]
         self._upto = [1 | 1 << number for number in range(size)]
-        """For each event, those at or before its position. This is the transitive closure of `_next`."""
+        """For each event, those at or before its position. Its writes are the transitive closure of `_next`."""
         self._next: list[list[int]] = [[] for _ in events]
         self._source: list[int | None] = [None] * size
         self._found = [event.found for event in events]
@@ -69,10 +73,16 @@ class Ordering:
         self._plain = sum(
             1 << at for at in members(exact) if events.writers[self._found[at].values[0]].bit_count() == 1
         )
+        self._plain |= sum(1 << at for at in events.likely_sources)
         self._phases = (exact, events.where(lambda event: event.found != ANYTHING), -1)
 
+    @property
+    def steps(self) -> int:
+        """The work so far. Trying a source is one step, or more if it reorders many events."""
+        return self._tries + self._changes // _CHANGES_PER_STEP
+
     def search(self, steps_max: int) -> Verdict:
-        """Search for an order, trying at most `steps_max` sources."""
+        """Search for an order, in about `steps_max` steps at most."""
         if not self._apply_rules():
             return Verdict.CONTRADICTED
         choices: list[Iterator[bool]] = []
@@ -82,7 +92,7 @@ class Ordering:
                 choices.pop()
                 if not choices:
                     return Verdict.CONTRADICTED
-            if self.steps > steps_max:
+            if self.steps > steps_max or len(self._trail) * len(self._events) > _TRAIL_BITS_MAX:
                 return Verdict.TOO_HARD
         return Verdict.EXPLAINED
 
@@ -100,7 +110,7 @@ class Ordering:
         """Yield once for each source that `read` can have, with that choice in effect."""
         mark, is_dead_end = len(self._trail), True
         for write, value in self._sources(read):
-            self.steps += 1
+            self._tries += 1
             if self._bind(read, write, value):
                 is_dead_end = False
                 yield True
@@ -145,15 +155,14 @@ class Ordering:
                 continue
             self._trail.append((self._next[first], slice(-1, None), ()))
             self._next[first].append(second)
-            before, later = upto[first], [second]
+            before, later = upto[first] & writes, [second]  # adding a read would change every later event
             while later:
                 event = later.pop()
                 if new := before & ~upto[event]:
-                    if (before & writes) >> event & 1 and any(
-                        upto[at] >> event & 1 for at in self._latest(new & writes)
-                    ):
+                    if before >> event & 1 and any(upto[at] >> event & 1 for at in self._latest(new)):
                         return False
                     self._set(upto, event, upto[event] | new)
+                    self._changes += 1
                     later += self._next[event]
                     edges += self._keep_atomic(event)
         return True
@@ -189,7 +198,9 @@ class Ordering:
         free = writes & self._sets[_UNSUMMED]
         named = writes if found.is_negated else sum(events.writers[value] for value in found.values) | events.sums
         may_be_removed = self._may_vanish and found.allows(ABSENT)
-        for write in self._begun(writes if may_be_removed else writes & named, read):
+        possible = writes if may_be_removed else writes & named
+        likely = possible & 1 << events.likely_sources[read] if read in events.likely_sources else 0
+        for write in chain(self._begun(likely, read), self._begun(possible & ~likely, read)):
             is_free = free >> write & 1
             if found.is_negated if is_free else found.allows(self._value[write]) and self._has_expiry(write, read):
                 yield write, PRESENT if is_free else self._value[write]
