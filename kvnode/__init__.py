@@ -11,6 +11,11 @@ from typing import TYPE_CHECKING
 
 _COMPILED_SAMPLE = "kvnode.core.paxos.register"
 """The name of one module that `hatch_build.py` compiles. It is inspected to tell whether this build is compiled."""
+_LAZY = {
+    "History": "kvnode.testing.history.history",
+    "HistoryReport": "kvnode.testing.history.report",
+    "LocalCluster": "kvnode.local.embedded",
+}
 
 
 def is_compiled() -> bool:
@@ -21,13 +26,15 @@ def is_compiled() -> bool:
 
 if TYPE_CHECKING:
     from kvnode.local.embedded import LocalCluster as LocalCluster
+    from kvnode.testing.history.history import History as History
+    from kvnode.testing.history.report import HistoryReport as HistoryReport
 else:
 
     def __getattr__(name: str) -> object:
-        """Import `LocalCluster` on first use, so that importing a part of this package does not load the supervisor."""
-        if name != "LocalCluster":
+        """Import a public class on first use, so that importing a part of this package stays fast."""
+        if name not in _LAZY:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return import_module("kvnode.local.embedded").LocalCluster
+        return getattr(import_module(_LAZY[name]), name)
 
 
 def _import_client() -> str:

@@ -19,6 +19,7 @@ from kvclient.errors import ConfigError
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.local import daemon, plan, saved_config, statefile
+from kvnode.local.fault_log import FaultLog
 from kvnode.local.faults import Faults
 from kvnode.local.process_faults import ProcessFaults
 from kvnode.local.replication import Replication
@@ -63,6 +64,7 @@ class LocalCluster:
         self._file = None if config is None else Path(config).absolute()
         self._options = ["--hold-repair"] if hold_repair else []
         self._faults: Faults | None = None
+        self._fault_log: FaultLog | None = None
         self._given = None if directory is None else Path(directory).absolute()
         self._running: ExitStack | None = None
         self.url: str = ""
@@ -92,9 +94,13 @@ class LocalCluster:
             is_proxied = len(config.nodes) <= PROXIED_NODES_MAX
             stack.enter_context(daemon.cluster(config, *self._options, *(["--proxied"] if is_proxied else [])))
             self._running = stack.pop_all()
+        if self._fault_log is None or self._given is None:  # with the same data, a history goes on after a restart
+            self._fault_log = FaultLog(node.address for node in config.nodes)
+        self._fault_log.end_all()
         self._faults = ProcessFaults(
             [node.id for node in config.nodes],
             partial(statefile.send_request, directory, daemon.START_TIMEOUT_S),
+            self._fault_log,
             why_no_proxies="" if is_proxied else f"network faults need a cluster of at most {PROXIED_NODES_MAX} nodes",
         )
         self.directory, self.url = directory, "kvnode://" + ",".join(node.address for node in config.nodes)

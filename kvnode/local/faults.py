@@ -8,6 +8,7 @@ from itertools import permutations
 from typing import Literal
 
 from kvclient import InvalidRequest
+from kvnode.local.fault_log import FaultLog
 from kvnode.local.partition import Pair, Sides, format_sides, links_to_cut, parse_sides
 
 Action = Literal["kill", "restart", "pause", "resume"]
@@ -21,8 +22,9 @@ class Faults(ABC):
     program under test could mistake a `KvError` for the effect of the fault.
     """
 
-    def __init__(self, nodes: Sequence[str]) -> None:
+    def __init__(self, nodes: Sequence[str], log: FaultLog | None = None) -> None:
         self._nodes = nodes
+        self._log = log or FaultLog()
 
     def kill(self, *nodes: str) -> None:
         """Kill the processes of the given nodes, as `kill -9` does. Their data is kept.
@@ -87,6 +89,7 @@ class Faults(ABC):
         except InvalidRequest as error:
             raise ValueError(str(error)) from error
         self._cut(links)
+        self._log.begin("partition", "", f"{'one-way ' if one_way else ''}partition {text}")
 
     def slow(self, *nodes: str, delay: float) -> None:
         """Add latency between the given nodes and all other nodes, replacing any previous delays.
@@ -102,6 +105,7 @@ class Faults(ABC):
             raise ValueError(f"delay must be 0 to {DELAY_S_MAX} seconds, not {delay!r}")
         slow = set(self._known(nodes))
         self._delay({link for link in permutations(self._nodes, 2) if slow.intersection(link)}, delay)
+        self._log.begin("slow", "", f"{','.join(nodes)} slowed by {delay:.3g} s")
 
     @abstractmethod
     def heal(self) -> None:
@@ -109,7 +113,17 @@ class Faults(ABC):
 
     def _each(self, action: Action, nodes: Sequence[str]) -> None:
         for node in self._known(nodes):
+            # Calls can feel a fault before its injection returns, and until its removal has returned.
+            if action == "kill":
+                self._log.end(node, "paused")
+                self._log.begin("down", node, f"{node} down")
+            elif action == "pause":
+                self._log.begin("paused", node, f"{node} paused")
             self._act(action, node)
+            if action == "restart":
+                self._log.end(node, "down", "power")
+            elif action == "resume":
+                self._log.end(node, "paused")
 
     def _known(self, nodes: Sequence[str]) -> Sequence[str]:
         unknown = [node for node in nodes if node not in self._nodes]

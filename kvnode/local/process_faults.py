@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from kvnode.local import statefile
+from kvnode.local.fault_log import FaultLog
 from kvnode.local.faults import Action, Faults
 from kvnode.local.partition import Pair
 
@@ -24,9 +25,11 @@ class ProcessFaults(Faults):
     Each call returns when the fault is in effect; `restart` and `heal` return when the nodes are serving.
     """
 
-    def __init__(self, nodes: Sequence[str], request: Request, *, why_no_proxies: str = "") -> None:
+    def __init__(
+        self, nodes: Sequence[str], request: Request, log: FaultLog | None = None, *, why_no_proxies: str = ""
+    ) -> None:
         """`why_no_proxies` is the error message for network faults, if the nodes are connected directly."""
-        super().__init__(nodes)
+        super().__init__(nodes, log)
         self._request = request
         self._why_no_proxies = why_no_proxies
 
@@ -41,6 +44,7 @@ class ProcessFaults(Faults):
         for node in self._nodes:
             if node not in states:
                 self.restart(node)
+        self._log.end_all()
 
     def _act(self, action: Action, node: str) -> None:
         if action == "restart" or node in running_nodes(self._request):

@@ -19,6 +19,7 @@ import uvloop
 import kvclient
 from kvnode.config import Config
 from kvnode.local import daemon, plan, statefile
+from kvnode.local.fault_log import FaultLog
 from kvnode.local.faults import Faults
 from kvnode.local.process_faults import ProcessFaults, running_nodes
 from kvnode.testing.simulated import SimulatedFaults
@@ -57,6 +58,7 @@ class Processes:
         self._starts = 0
         self.nodes = tuple(node.id for node in config.nodes)
         self.is_reusable = False
+        self.fault_log = FaultLog()
 
     def fresh(self) -> Cluster:
         """Return the cluster with all nodes serving and all stores empty. Raises LocalError if it cannot start."""
@@ -69,6 +71,7 @@ class Processes:
             self._running.enter_context(daemon.cluster(self._config, "--proxied"))
             self._running.callback(RealFaults(self).kill, *self.nodes)  # a graceful drain would only waste time
             self.is_reusable = True
+        self.fault_log = FaultLog(node.address for node in self._config.nodes)
         return Cluster(self._address, self.nodes, self._config.data_dir)
 
     def close(self) -> None:
@@ -111,7 +114,7 @@ class RealFaults(ProcessFaults):
     """The faults of the shared cluster, which no later test reuses once a fault was injected."""
 
     def __init__(self, processes: Processes) -> None:
-        super().__init__(processes.nodes, processes.request)
+        super().__init__(processes.nodes, processes.request, processes.fault_log)
         self._processes = processes
 
     if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute name

@@ -15,6 +15,7 @@ from itertools import permutations
 from typing import Any
 
 from kvnode.config import Config
+from kvnode.local.fault_log import FaultLog
 from kvnode.local.faults import Action, Faults
 from kvnode.local.partition import Pair, describe
 from kvnode.testing.simulation.world import MAIN, SimHost, SimWorld
@@ -48,7 +49,8 @@ class SimulatedFaults(Faults):
     """
 
     def __init__(self, world: SimWorld, note: Callable[[str], None]) -> None:
-        super().__init__([host.name for host in world.hosts])
+        log = FaultLog((node.address for node in world.config.nodes), lambda: world.loop.now_s)
+        super().__init__([host.name for host in world.hosts], log)
         self._world, self._note = world, note
 
     def disconnect(self, *nodes: str) -> None:
@@ -61,6 +63,7 @@ class SimulatedFaults(Faults):
             ValueError: No node is given, or a name is unknown.
         """
         for host in self._hosts("disconnect the program from", nodes):
+            self._log.begin("program", host.name, f"{host.name} cut off from the program")
             self._world.network.wire(MAIN, host.name).is_blocked = True
             self._world.network.wire(host.name, MAIN).is_blocked = True
 
@@ -74,6 +77,7 @@ class SimulatedFaults(Faults):
             ValueError: No node is given, or a name is unknown.
         """
         for host in self._hosts("block the replies of", nodes):
+            self._log.begin("program", host.name, f"{host.name} unable to reply")
             self._world.network.wire(host.name, MAIN).is_blocked = True
 
     def reset_connections(self, *nodes: str) -> None:
@@ -86,7 +90,9 @@ class SimulatedFaults(Faults):
             ValueError: No node is given, or a name is unknown.
         """
         for host in self._hosts("reset the connections to", nodes):
+            self._log.begin("reset", host.name, f"{host.name} resetting its connections")
             self._world.network.reset(MAIN, host.name)
+            self._log.end(host.name, "reset")
 
     def cut_power(self, *nodes: str) -> None:
         """Power off the machines of the given nodes. Unsynced writes are lost, and peers are not notified.
@@ -98,6 +104,7 @@ class SimulatedFaults(Faults):
             ValueError: No node is given, or a name is unknown.
         """
         for host in self._hosts("cut the power of", nodes):
+            self._log.begin("power", host.name, f"{host.name} without power")
             host.kill(0, silently=True)
 
     def fill_disk(self, *nodes: str) -> None:
@@ -110,6 +117,7 @@ class SimulatedFaults(Faults):
             ValueError: No node is given, or a name is unknown.
         """
         for host in self._hosts("fill the disk of", nodes):
+            self._log.begin("disk", host.name, f"{host.name} with a full disk")
             host.disk.is_full = True
 
     def fail_disk(self, *nodes: str) -> None:
@@ -122,6 +130,7 @@ class SimulatedFaults(Faults):
             ValueError: No node is given, or a name is unknown.
         """
         for host in self._hosts("fail the disk of", nodes):
+            self._log.begin("disk", host.name, f"{host.name} with a failing disk")
             host.disk.fails = True
 
     def skew_clock(self, *nodes: str, offset: float) -> None:
@@ -135,11 +144,13 @@ class SimulatedFaults(Faults):
             ValueError: No node is given, or a name is unknown.
         """
         for host in self._hosts(f"skew by {offset:+.3g} s the clock of", nodes):
+            self._log.begin("clock", host.name, f"{host.name} with a clock skew of {offset:+.3g} s")
             host.clock.offset_ms = offset * 1000
 
     def heal(self) -> None:
         """Remove all faults, including those of disks and clocks, and restart the nodes that are down."""
         self._note("heal")
+        self._log.end_all()
         network = self._world.network
         for link in permutations([*self._nodes, MAIN], 2):
             wire = network.wire(*link)

@@ -33,6 +33,8 @@ from kvnode.local.plan import free_ports
 MODULES_OF_0_1 = ("kvclient", "kvclient.sync")
 MODULES = (*MODULES_OF_0_1, "kvclient.testing", "kvclient.content", "kvnode.config")
 NAMES = (
+    "kvnode.History",
+    "kvnode.HistoryReport",
     "kvnode.LocalCluster",
     "kvnode.local.daemon.cluster",
     "kvnode.local.detached.cluster",

@@ -52,6 +52,7 @@ RUNS = {
         "client_crowd._LEAD_S = 0.2; client_crowd.OPTIONS['--seconds']['type'] = float",
     ),
     "budgets": ("--nodes 3 --profiles mixed --requests 100", ""),
+    "history": ("--calls 100 --keys 2", ""),
     "cache": ("--mb 1 --seconds 2", ""),
     "snapshot": ("wait --keys 20 --rounds 1", ""),
     "memory": (f"{LOAD} --memory-keys 50", ""),

@@ -10,12 +10,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 import kvclient.sync
+import kvnode
 from kvnode.config import MERGING_STORES, local
 from kvnode.local import plan, statefile
 from kvnode.testing.real import Processes, RealFaults
@@ -121,6 +123,33 @@ def test_fencing_tokens_do_not_carry_over_to_the_next_test(processes: Processes)
         with kvclient.sync.connect(processes.fresh().address) as kv, kv.lock("lock", ttl=30) as lease:
             tokens.append(lease.token)
     assert tokens == [1, 1]
+
+
+@pytest.mark.slow
+def test_a_history_records_the_threads_of_blocking_clients_and_the_faults(processes: Processes) -> None:
+    cluster, faults, history = processes.fresh(), RealFaults(processes), kvnode.History()
+
+    def work(_: int) -> None:
+        kv.incr("n")
+        other.update("n", lambda n: n + 1)
+        kv.atomically(lambda tx: tx.put("n", tx.get("n").value + 1))
+        other.store("cache").get_or_compute("page", lambda: "text")
+
+    with (
+        history.record(kvclient.sync.connect(cluster.address, timeout=30)) as kv,
+        history.record(kvclient.sync.connect(cluster.address, timeout=30, lazy=True)) as other,
+        ThreadPoolExecutor(4) as threads,
+    ):
+        faults.kill("n2")
+        kv.get("n", max_age=3600)
+        other.put("n", 0, create=True)
+        kv.get("n", max_age=3600)
+        list(threads.map(work, range(12)))
+        assert kv.get("n", consistency="strong").value == 36
+    report = history.check()
+    report.assert_passed()
+    assert "n2 down" in report.stale_reads[0]
+    assert report.lost_updates == []
 
 
 def test_a_simulation_only_fault_points_to_the_simulated_fixture(processes: Processes) -> None:

@@ -6,7 +6,7 @@ The search has a budget per key and a total budget. A key that exhausts it is re
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from time import perf_counter
 from typing import Final
 
@@ -26,21 +26,25 @@ STEPS_PER_OPERATION: Final = 20
 
 def check_history(
     operations: Iterable[Operation],
-    setup: Setup | None = None,
+    setup: Setup | Callable[[str], Setup] | None = None,
     *,
     steps_max: int = STEPS_MAX,
     steps_in_all_max: int = STEPS_IN_ALL_MAX,
 ) -> Report:
-    """Check a history. The rules share one search, whose time and unknown keys are reported under "linear"."""
+    """Check a history. If it covers several stores, `setup` is a function that returns the settings of a key.
+
+    The rules share one search, whose time and unknown keys are reported under "linear".
+    """
     history, setup = list(operations), setup or Setup()
-    results = {name: CheckerResult(name, promise) for name, promise, _ in (*RULES, *setup.extra_rules)}
+    results = {name: CheckerResult(name, promise) for name, promise, _ in RULES}
     keys, started_s = by_key(history), perf_counter()
     for key in keys:
-        check, allowance = KeyCheck(key, setup), STEPS_PER_OPERATION * len(key.operations)
+        check = KeyCheck(key, setup(key.key) if callable(setup) else setup)
+        allowance = STEPS_PER_OPERATION * len(key.operations)
         found = check.run(allowance + min(steps_max, steps_in_all_max))
         steps_in_all_max = max(0, steps_in_all_max - max(0, check.steps - allowance))
         for rule in check.rules:
-            results[rule.name].keys += 1
+            results.setdefault(rule.name, CheckerResult(rule.name, rule.promise)).keys += 1
         if isinstance(found, Finding):
             results[found.checker].findings.append(found)
         elif found is Verdict.TOO_HARD:

@@ -120,7 +120,7 @@ class Setup:
     """How far a value's expiry may be from the end of its TTL."""
     may_evict: Callable[[Operation, Operation], bool] | None = None
     """In a store that evicts, returns whether a write may have been evicted by the end of a read."""
-    extra_rules: tuple[ExtraRule, ...] = ()
+    extra_rules: tuple[Rule | ExtraRule, ...] = ()
 
     def access(self, operation: Operation, *, is_write: bool) -> Access:
         """Return the read or the write of `operation`."""

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from kvnode.local.fault_log import Fault
 from kvnode.testing.checker.keyed import NEVER_NS, returned_ns
 from kvnode.testing.checker.operation import RETURNS_VALUE, Operation, describe
 from kvnode.testing.checker.report import CheckerResult, Finding, Report
@@ -19,6 +20,8 @@ from kvnode.util.sanitize import sanitize
 
 CONTEXT_MAX: Final = 60
 """Maximum number of surrounding operations drawn with a finding."""
+_OWN_LANES_MAX: Final = 4
+"""Beyond this many lanes, processes that do not overlap share one."""
 _STEP: Final = 28
 _LANE: Final = 34
 _BAR: Final = 24
@@ -40,7 +43,7 @@ STYLE: Final = """
   --bad: #f0616d; --good: #35c08a; --unsure: #d9a422; } }
 * { box-sizing: border-box; }
 body { margin: 0 auto; max-width: 1100px; padding: 32px 24px; background: var(--ground); color: var(--ink);
-  font: 15px/1.5 system-ui, sans-serif; }
+  font: 15px/1.5 system-ui, sans-serif; overflow-wrap: break-word; }
 h1 { font-size: 24px; margin: 0 0 4px; } h2 { font-size: 18px; margin: 40px 0 4px; }
 p { margin: 4px 0 12px; } .faint { color: var(--faint); } code { font-size: 13px; }
 table { border-collapse: collapse; width: 100%; font-size: 14px; }
@@ -57,6 +60,7 @@ td.number, th.number { text-align: right; font-variant-numeric: tabular-nums; }
 .timeline .read { --kind: var(--read); } .timeline .write { --kind: var(--write); }
 .timeline .delete { --kind: var(--delete); } .timeline .refused { --kind: var(--refused); }
 .timeline .eventual .bar { stroke-dasharray: 5 3; } .timeline .open .bar { mask: url(#open); }
+.timeline .fault { --kind: var(--unsure); }
 .timeline .last .bar { stroke: var(--bad); stroke-width: 3; }
 .timeline .aside { opacity: .5; } .timeline .operation:hover { opacity: 1; }
 .timeline .operation:hover .bar { fill-opacity: .4; }
@@ -91,12 +95,10 @@ def escape(text: str) -> str:
 
 def page(report: Report, operations: Sequence[Operation], title: str) -> str:
     """Return the complete HTML page: the verdict table, and the timelines and operations of each finding."""
-    rows = "".join(map(_verdict_row, report.checkers))
     counts = ", ".join(f"{count:,} {outcome}" for outcome, count in sorted(report.counts.items(), key=lambda c: -c[1]))
     parts = [
-        f"<h1>{escape(title)}</h1>",
         f'<p class="faint">{report.operations:,} operations on {report.keys:,} keys: {counts}</p>',
-        f"<table>{HEADINGS}{rows}</table>",
+        verdicts(report.checkers),
     ]
     for number, finding in enumerate(report.findings, 1):
         parts.append(f"<h2>{number}. {escape(finding.checker)}: key <code>{escape(finding.key)}</code></h2>")
@@ -104,7 +106,17 @@ def page(report: Report, operations: Sequence[Operation], title: str) -> str:
         parts.append(figures(finding, [operation for operation in operations if operation.key == finding.key]))
     if report.findings:
         parts.append(LEGEND)
-    body = "\n".join(parts)
+    return document(title, parts)
+
+
+def verdicts(checkers: Iterable[CheckerResult]) -> str:
+    """Return a table with the verdict on each guarantee."""
+    return f"<table>{HEADINGS}{''.join(map(_verdict_row, checkers))}</table>"
+
+
+def document(title: str, parts: Iterable[str]) -> str:
+    """Return a page with the text `title` and the HTML `parts`."""
+    body = "\n".join([f"<h1>{escape(title)}</h1>", *parts])
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width, initial-scale=1">'
@@ -117,7 +129,7 @@ LEGEND: Final = (
     '<p class="faint">Each bar is an operation from call to response. Events are in order from left to right, but not '
     "to scale. Reads are blue, writes green, deletes orange and failed conditions grey; eventual operations are "
     "dashed. A fading bar has an unknown outcome: it may have taken effect at any time, or never. A red frame marks "
-    "the response that completes the violation.</p>"
+    "the response that completes the finding.</p>"
 )
 
 
@@ -127,7 +139,7 @@ def _verdict_row(checker: CheckerResult) -> str:
     if checker.findings:
         verdict = f"violated on {_keys(len(checker.findings))}"
     elif checker.unknown:
-        verdict = f"unknown on {_keys(len(checker.unknown))}: too many unknown outcomes"
+        verdict = f"unknown on {_keys(len(checker.unknown))}: the check ran out of budget"
     return (
         f"<tr><td>{escape(checker.name)}<td>{escape(checker.promise)}"
         f'<td class="number">{checker.keys:,}<td class="number">{checker.elapsed_s:.2f}'
@@ -139,19 +151,23 @@ def _keys(count: int) -> str:
     return f"{count:,} key" + "s" * (count != 1)
 
 
-def figures(finding: Finding, operations: Iterable[Operation]) -> str:
+def figures(
+    finding: Finding, operations: Iterable[Operation], faults: Sequence[Fault] = (), zero_ns: int | None = None
+) -> str:
     """Return the HTML for one finding: its timeline, a second one with surrounding operations, and a table.
+
+    Times count from `zero_ns`, or else from the first operation shown.
 
     The enclosing page must include STYLE. For tooltips it also needs SCRIPT and an element with the id `tip`.
     """
     evidence = sorted(finding.evidence, key=lambda operation: operation.call_ns)
     around = _around(evidence, operations)
-    text = f'<div class="timeline">{render_svg(evidence, evidence)}</div>'
+    text = f'<div class="timeline">{render_svg(evidence, evidence, faults, zero_ns)}</div>'
     if len(around) > len(evidence):
         others = len(around) - len(evidence)
-        text += f"<details><summary>with {others} surrounding operations on this key</summary>"
-        text += f'<div class="timeline">{render_svg(around, evidence)}</div></details>'
-    return text + _table(evidence)
+        text += f"<details><summary>with {others} surrounding operation{'s' * (others > 1)} on this key</summary>"
+        text += f'<div class="timeline">{render_svg(around, evidence, faults, zero_ns)}</div></details>'
+    return text + _table(evidence, zero_ns)
 
 
 def _around(evidence: Sequence[Operation], operations: Iterable[Operation]) -> list[Operation]:
@@ -181,12 +197,17 @@ class _Bar:
     is_open: bool
 
 
-def render_svg(operations: Sequence[Operation], evidence: Sequence[Operation]) -> str:
+def render_svg(
+    operations: Sequence[Operation],
+    evidence: Sequence[Operation],
+    faults: Sequence[Fault] = (),
+    zero_ns: int | None = None,
+) -> str:
     """Return an SVG timeline of `operations`. Those that are not in `evidence` are drawn faintly."""
-    bars, places = _laid_out(operations)
+    bars, places = _laid_out(operations, faults)
     lanes = 1 + max(bar.lane for bar in bars)
     width = round(max(bar.right for bar in bars)) + 3 * _STEP
-    height = _TOP + _LANE * lanes + 24
+    height = _TOP + _LANE * (lanes + len(faults)) + 24
     known = {operation.index for operation in evidence}
     last = max((operation for operation in evidence if operation.return_ns), key=returned_ns, default=None)
     drawn = [_lane_text(bars, lane, width) for lane in range(lanes)]
@@ -195,16 +216,17 @@ def render_svg(operations: Sequence[Operation], evidence: Sequence[Operation]) -
         kind += "" if bar.operation.index in known else " aside"
         kind += " last" if last is not None and bar.operation.index == last.index else ""
         drawn.append(_bar_text(bar, kind))
-    drawn += _scale(places, height)
+    drawn += [_fault_text(fault, lane, places, width) for lane, fault in enumerate(faults, lanes)]
+    drawn += _scale(places, height, min(places) if zero_ns is None else zero_ns)
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}"'
         f' role="img" aria-label="{len(operations)} operations on a timeline">{_FADE}{"".join(drawn)}</svg>'
     )
 
 
-def _laid_out(operations: Sequence[Operation]) -> tuple[list[_Bar], dict[int, float]]:
-    """Return a bar for each operation and the x coordinate of each time. Processes that do not overlap share a lane."""
-    places = _placed(operations)
+def _laid_out(operations: Sequence[Operation], faults: Sequence[Fault]) -> tuple[list[_Bar], dict[int, float]]:
+    """Return a bar for each operation and the x coordinate of each time."""
+    places = _placed(operations, faults)
     end = max(places.values()) + _STEP
     free: list[float] = []
     owner: dict[int, int] = {}
@@ -214,7 +236,8 @@ def _laid_out(operations: Sequence[Operation]) -> tuple[list[_Bar], dict[int, fl
         right = max(end, left + _width(operation)) if is_open else places[_end_ns(operation)]
         lane = owner.get(operation.process, -1)
         if lane < 0 or free[lane] > left:
-            lane = next((number for number, until in enumerate(free) if until <= left), len(free))
+            vacant = (number for number, until in enumerate(free) if until <= left)
+            lane = len(free) if len(free) < _OWN_LANES_MAX else next(vacant, len(free))
             if lane == len(free):
                 free.append(0)
             owner[operation.process] = lane
@@ -223,12 +246,15 @@ def _laid_out(operations: Sequence[Operation]) -> tuple[list[_Bar], dict[int, fl
     return bars, places
 
 
-def _placed(operations: Sequence[Operation]) -> dict[int, float]:
+def _placed(operations: Sequence[Operation], faults: Sequence[Fault]) -> dict[int, float]:
     """Return the x coordinate of each time, in order and spaced so that every bar fits its label."""
     ends: dict[int, list[Operation]] = {}
     for operation in operations:
         ends.setdefault(operation.call_ns, [])
         ends.setdefault(_end_ns(operation), []).append(operation)
+    first, last = min(ends), max(ends)
+    for fault in faults:
+        ends = {int(moment): [] for moment in (fault.began_ns, fault.ended_ns) if first < moment < last} | ends
     places: dict[int, float] = {}
     at = _LEFT + 0.0
     for moment in sorted(ends):
@@ -268,6 +294,19 @@ def _bar_text(bar: _Bar, kind: str) -> str:
     )
 
 
+def _fault_text(fault: Fault, lane: int, places: Mapping[int, float], width: float) -> str:
+    """Return a band for the time of a fault, as far as it is within the figure."""
+    left = places.get(fault.began_ns, _LEFT - _STEP / 4)
+    right = width if fault.ended_ns > max(places) else places[int(fault.ended_ns)]
+    top = _TOP + _LANE * lane + (_LANE - _BAR) / 2
+    text_x = max(_LEFT, min(left + 6, width - _GLYPH * len(fault.text)))
+    return (
+        f'<g class="fault"><text class="who" x="4" y="{top + 16:g}">fault</text>'
+        f'<rect class="bar" x="{left:g}" y="{top:g}" width="{right - left:g}" height="{_BAR}"/>'
+        f'<text class="say" x="{text_x:g}" y="{top + 16:g}">{escape(fault.text)}</text></g>'
+    )
+
+
 def _lane_text(bars: Sequence[_Bar], lane: int, width: float) -> str:
     y = _TOP + _LANE * (lane + 0.5)
     processes = list(dict.fromkeys(bar.operation.process for bar in bars if bar.lane == lane))
@@ -278,9 +317,9 @@ def _lane_text(bars: Sequence[_Bar], lane: int, width: float) -> str:
     )
 
 
-def _scale(places: Mapping[int, float], height: float) -> list[str]:
-    """Return as many time-axis labels as fit, in milliseconds since the first call."""
-    first, until, texts = min(places), 0.0, []
+def _scale(places: Mapping[int, float], height: float, first: int) -> list[str]:
+    """Return as many time-axis labels as fit, in milliseconds since the time `first`."""
+    until, texts = 0.0, []
     for moment, x in places.items():
         text = _ms(moment - first)
         if x >= until:
@@ -308,16 +347,19 @@ def _tip(operation: Operation) -> str:
     return "\n".join(lines)
 
 
-def _table(evidence: Sequence[Operation]) -> str:
-    begin = min(operation.call_ns for operation in evidence)
+def _table(evidence: Sequence[Operation], zero_ns: int | None) -> str:
+    begin = min(operation.call_ns for operation in evidence) if zero_ns is None else zero_ns
     rows = "".join(
-        f'<tr><td class="number">{operation.index}<td>p{operation.process}<td>{escape(operation.node)}'
+        f'<tr><td class="number">{operation.index}<td>p{operation.process}<td>{escape(operation.client)}'
+        f"<td>{escape(operation.node)}"
         f'<td class="number">{_ms(operation.call_ns - begin)}'
         f'<td class="number">{"never" if returned_ns(operation) == NEVER_NS else _ms(returned_ns(operation) - begin)}'
         f"<td>{escape(describe(operation))}</tr>"
         for operation in evidence
     )
+    node = "Node" if any(operation.node for operation in evidence) else ""
     head = (
-        '<tr><th class="number">#<th>Process<th>Node<th class="number">Call<th class="number">Return<th>Operation</tr>'
+        f'<tr><th class="number">#<th>Process<th>Client<th>{node}'
+        '<th class="number">Call<th class="number">Return<th>Operation</tr>'
     )
     return f"<table>{head}{rows}</table>"

@@ -47,7 +47,7 @@ def client_page() -> Iterator[str]:
     yield _BLOCKING_DIFFERENCES
     yield "## Classes and functions"
     yield _CONVENTIONS
-    yield from _module("kvclient", "kvnode.LocalCluster")
+    yield from _module("kvclient", "kvnode.LocalCluster", "kvnode.History", "kvnode.HistoryReport")
 
 
 def testing_page() -> Iterator[str]:
@@ -77,7 +77,7 @@ def is_error(name: str) -> bool:
 
 
 def _module(path: str, *others: str) -> Iterator[str]:
-    """Yield the public names of a module, followed by `others`, which are the paths of classes that users construct."""
+    """Yield the public names of a module, followed by `others`, which are the paths of further classes."""
     module = _loader().modules_collection[path]
     defined = [name for name, member in module.members.items() if not member.is_alias and not member.is_attribute]
     names = [name for name in map(str, module.exports or defined) if name[0] != "_" and not is_error(name)]
@@ -96,7 +96,8 @@ def _module(path: str, *others: str) -> Iterator[str]:
     for name in others:
         cls = _loader().modules_collection[name].final_target
         yield f"## {name}"
-        yield code(_signature(cls.name, cls.parameters, ""), "python")
+        if cls.name != "HistoryReport":  # only `History.check` constructs it
+            yield code(_signature(cls.name, cls.parameters, ""), "python")
         yield from _class(cls, [])
 
 

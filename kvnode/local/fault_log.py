@@ -1,0 +1,78 @@
+"""Remembers when each fault of a test cluster began and ended, so that a `kvnode.History` can name it.
+
+A history finds the log by its client's addresses, and takes its own times from the log's clock.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from math import inf
+from threading import RLock
+from typing import Final, Literal
+from weakref import WeakValueDictionary
+
+from kvclient.internal import runtime
+
+FAULTS_MAX: Final = 10_000
+"""The number of faults that a log keeps. It then drops the oldest."""
+
+Kind = Literal["down", "power", "paused", "partition", "slow", "program", "reset", "disk", "clock"]
+_by_address: Final[WeakValueDictionary[str, FaultLog]] = WeakValueDictionary()
+
+
+@dataclass
+class Fault:
+    """A fault, described as a state, such as "n2 down"."""
+
+    text: str
+    began_ns: int
+    ended_ns: float = inf
+
+
+class FaultLog:
+    """The faults of one cluster. Any thread may use it."""
+
+    def __init__(self, addresses: Iterable[str] = (), clock_s: Callable[[], float] = runtime.monotonic_s) -> None:
+        self._clock_s, self._last_ns = clock_s, 0
+        self._lock = RLock()
+        self._active: dict[tuple[Kind, str], Fault] = {}
+        self.faults: deque[Fault] = deque(maxlen=FAULTS_MAX)
+        self.kinds: set[Kind] = set()
+        """The kinds of fault that the cluster has ever had."""
+        _by_address.update(dict.fromkeys(addresses, self))
+
+    def now_ns(self) -> int:
+        """Return a time that always increases, although virtual time stands still between a fault and the next call."""
+        with self._lock:
+            self._last_ns = max(round(self._clock_s() * 1e9), self._last_ns + 1)
+            return self._last_ns
+
+    def begin(self, kind: Kind, node: str, text: str) -> None:
+        """Record a fault, which replaces another of its kind on `node`. A fault of the network has no node."""
+        with self._lock:
+            if (old := self._active.get((kind, node))) is not None and old.text == text:
+                return
+            self.end(node, kind)
+            self._active[kind, node] = fault = Fault(text, self.now_ns())
+            self.faults.append(fault)
+            self.kinds.add(kind)
+
+    def end(self, node: str, *kinds: Kind) -> None:
+        """Record that `node` no longer has these kinds of fault."""
+        with self._lock:
+            for kind in kinds:
+                if (fault := self._active.pop((kind, node), None)) is not None:
+                    fault.ended_ns = self.now_ns()
+
+    def end_all(self) -> None:
+        """Record that the cluster has no fault."""
+        with self._lock:
+            for kind, node in list(self._active):
+                self.end(node, kind)
+
+
+def find(addresses: Iterable[str]) -> FaultLog | None:
+    """Return the log of the test cluster that this process last started at one of `addresses`."""
+    return next(filter(None, map(_by_address.get, addresses)), None)

@@ -1,0 +1,200 @@
+"""Finds the stale reads and lost updates of one key, whether or not its calls' levels allow them.
+
+Each is reported only if the calls prove it, by their times or by their versions. Since a purge restarts a key's
+versions (R8), two versions are compared only if the lower one was not written after the higher.
+
+Source of the term "lost update": Berenson and others, "A Critique of ANSI SQL Isolation Levels" (1995), phenomenon P4.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from enum import Enum, auto
+from itertools import accumulate, pairwise
+from typing import Any, Final, NamedTuple
+
+from kvnode.testing.checker.events import amount
+from kvnode.testing.checker.keyed import ABSENT, NEVER_NS, returned_ns, value_after
+from kvnode.testing.checker.operation import KEEP_TTL, Value
+from kvnode.testing.checker.rules import Setup
+from kvnode.testing.history.log import Call
+from kvnode.testing.history.origins import has_exact_version, plain, shows_state
+
+_PRESENT: Final = "(any value)"
+_SUM: Final = "(any integer)"
+"""The result of an increment whose outcome is unknown."""
+
+
+class Kind(Enum):
+    """What happened to the state that the call `Anomaly.missed` wrote or saw."""
+
+    STALE = auto()
+    """A later read returned an older state."""
+    IGNORED = auto()
+    """A later increment, update or condition was applied to an older state."""
+    OUTRANKED = auto()
+    """A write that had ended before it has the greater version."""
+    OVERWRITTEN = auto()
+    """A caller read an older state, and then put a value without a condition."""
+
+
+class Anomaly(NamedTuple):
+    """The call `by` has missed or hidden the call `missed`. `basis` is the write that it read, or its caller's read."""
+
+    kind: Kind
+    missed: Call
+    by: Call
+    basis: Call | None = None
+
+
+class _Greatest:
+    """Finds the call with the greatest `rank` among those before a time."""
+
+    def __init__(self, timed: Iterable[tuple[float, Call]], rank: Callable[[Call], Any]) -> None:
+        ordered = sorted(timed, key=lambda each: each[0])
+        self._times = [at_ns for at_ns, _ in ordered]
+        self._best: list[Call] = list(accumulate((call for _, call in ordered), lambda a, b: max(a, b, key=rank)))
+
+    def before(self, at_ns: int) -> Call | None:
+        count = bisect_left(self._times, at_ns)
+        return self._best[count - 1] if count else None
+
+
+def _began(call: Call) -> int:
+    return call.operation.call_ns
+
+
+def _ended(call: Call) -> int:
+    return returned_ns(call.operation)
+
+
+def _version(call: Call) -> bytes:
+    """Return the exact version that a call left the key with, or nothing."""
+    return (call.wrote or call.found) if call.operation.saw_etag else b""
+
+
+def _value(call: Call) -> Value:
+    return value_after(call.operation) if call.operation.may_change else call.operation.saw
+
+
+class Anomalies:
+    """The search on one key. `calls` come from `origins.prepared`."""
+
+    def __init__(self, calls: Sequence[Call], setup: Setup) -> None:
+        self._calls = calls
+        self._writes = [call for call in calls if call.method and call.operation.may_change and call.operation.is_ok]
+        self._by_etag = {call.operation.saw_etag: call for call in calls if call.operation.saw_etag}
+        self._by_version = {call.wrote: call for call in self._writes if has_exact_version(call)}
+        self._last_write = _Greatest(((_ended(call), call) for call in self._writes), _began)
+        self._newest = _Greatest(((_ended(call), call) for call in calls if _version(call)), _version)
+        sources: dict[Value, list[tuple[float, Call]]] = defaultdict(list)
+        for value, since_ns, call in _sources(calls, setup):
+            sources[value].append((since_ns, call))
+        self._sources = {value: _Greatest(timed, _ended) for value, timed in sources.items()}
+
+    def find(self) -> list[Anomaly]:
+        """Return each stale read, and each lost write once."""
+        missing = {call: found for call in self._calls if (found := self._missed_by(call))}
+        lost = {each.missed: each for each in self._overwritten(missing)}
+        lost |= {each.missed: each for each in missing.values() if each.kind is not Kind.STALE}
+        lost |= {each.missed: each for each in self._outranked()}
+        return [*(each for each in missing.values() if each.kind is Kind.STALE), *lost.values()]
+
+    def _found(self, call: Call) -> tuple[list[Value], bytes]:
+        """Return the states that a call may have found, and the version if it is known."""
+        operation = call.operation
+        if not operation.is_ok:
+            return [], b""
+        if shows_state(operation):
+            return [operation.saw], call.found
+        if operation.f == "incr" and isinstance(operation.saw, int):
+            before = operation.saw - amount(operation)
+            return [before] if before else [0, ABSENT], b""
+        if named := self._by_etag.get(operation.etag or ""):
+            return [_value(named)], _version(named)
+        if operation.f in ("exists", "create"):
+            return [_PRESENT if operation.saw else ABSENT], b""
+        return [], b""
+
+    def _source(self, values: Iterable[Value], at_ns: int) -> Call | None:
+        """Return the write that ended last among those that may have left one of `values` by `at_ns`."""
+        found = (self._sources[value].before(at_ns) for value in values if value in self._sources)
+        return max(filter(None, found), key=_ended, default=None)
+
+    def _missed_by(self, call: Call) -> Anomaly | None:
+        values, version = self._found(call)
+        if not values:
+            return None
+        sums = [_SUM] if isinstance(values[0], int) else []
+        source = self._by_version.get(version) or self._source([*values, *sums], _ended(call))
+        missed = self._last_write.before(_began(call))
+        if missed is None or (source is not None and _ended(source) > _began(missed)):
+            # The times allow that the source is the last write, so only a greater version can show otherwise.
+            missed = self._newest.before(_began(call))
+            if missed is None or (source is not None and _began(source) > _ended(missed)):
+                return None
+            is_initial = values == [ABSENT] and source is None
+            if not (is_initial or b"" < version < _version(missed)):
+                return None
+        if plain(_value(missed)) in map(plain, values):  # the program cannot tell the two apart
+            return None
+        is_lost = call.operation.may_change and missed.operation.may_change
+        if source is not None and version and version == source.wrote and b"" < missed.wrote < version:
+            return Anomaly(Kind.OUTRANKED, missed, source, call)
+        return Anomaly(Kind.IGNORED if is_lost else Kind.STALE, missed, call, source)
+
+    def _outranked(self) -> Iterator[Anomaly]:
+        """Yield the writes that lost to an earlier one, also if no call has read the result."""
+        for write in self._writes:
+            newest = self._newest.before(_began(write))
+            if newest is None or not b"" < write.wrote < _version(newest):
+                continue
+            winner = self._by_version.get(_version(newest), newest)
+            removal = self._source([ABSENT], _ended(write))
+            may_be_purged = removal is not None and (_ended(removal) > _began(winner) or not winner.wrote)
+            if not may_be_purged and plain(_value(winner)) != plain(_value(write)):
+                yield Anomaly(Kind.OUTRANKED, write, winner)
+
+    def _overwritten(self, missing: dict[Call, Anomaly]) -> Iterator[Anomaly]:
+        """Yield the writes that came between a caller's get and its put."""
+        ordered = sorted(self._writes, key=lambda call: (call.wrote, has_exact_version(call)))
+        replaced = {later: earlier for earlier, later in pairwise(ordered) if earlier.wrote}
+        previous: dict[int, Call] = {}
+        for put in self._calls:
+            get, previous[put.operation.process] = previous.get(put.operation.process), put
+            lost = replaced.get(put)
+            if not (get and lost and get.method == "get" and get.operation.is_ok and put.operation.f == "write"):
+                continue
+            if get.found:
+                is_unseen = lost.wrote > get.found and plain(_value(lost)) != plain(get.operation.saw)
+            else:  # the write may have expired before the get
+                removal = self._source([ABSENT], _ended(get))
+                is_unseen = _value(lost) is not ABSENT and (removal is None or _ended(removal) < _began(lost))
+            if is_unseen and _began(lost) < _ended(put) and (_ended(lost) > _began(get) or get in missing):
+                yield Anomaly(Kind.OVERWRITTEN, lost, put, get)
+
+
+def _sources(calls: Sequence[Call], setup: Setup) -> Iterator[tuple[Value, float, Call]]:
+    """Yield each state that a call may have left the key in, the earliest time of that state, and the call."""
+    effective = [call for call in calls if call.operation.status != "fail" and call.operation.result]
+    expiries = {
+        call: _began(call) + call.operation.ttl_ms * 1e6 - setup.clock_error_s * 1e9
+        for call in effective
+        if call.operation.ttl_ms > 0
+    }
+    first_expiry_ns = min(expiries.values(), default=NEVER_NS)
+    touched_ns = min((at_ns for call, at_ns in expiries.items() if call.operation.f == "touch"), default=NEVER_NS)
+    for call in effective:
+        operation = call.operation
+        is_initial_absence = not call.method and operation.f == "delete"
+        if not operation.may_change or is_initial_absence:
+            continue
+        value = _SUM if operation.f == "incr" and not operation.is_ok else value_after(operation)
+        yield value, operation.call_ns, call
+        if value is not ABSENT:
+            yield _PRESENT, operation.call_ns, call
+            inherits = operation.f == "incr" or operation.ttl_ms == KEEP_TTL
+            expiry_ns = first_expiry_ns if inherits else min(expiries.get(call, NEVER_NS), touched_ns)
+            yield ABSENT, operation.call_ns if setup.may_evict else max(operation.call_ns, expiry_ns), call

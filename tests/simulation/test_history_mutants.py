@@ -1,0 +1,138 @@
+"""`kvnode.History` catches deliberate bugs with only the public interface, and raises no alarm without them."""
+
+import asyncio
+import os
+
+import pytest
+
+import kvclient
+import kvnode
+from kvnode.config import local
+from kvnode.testing.simulated import Simulator
+from scripts.harness.recorded_program import Program
+from scripts.harness.simulator.mutants.registry import BY_NAME
+from scripts.harness.simulator.patching import Patcher
+
+KEYS = "abcdef"
+"""Enough keys for different nodes to coordinate them."""
+
+
+async def each(call, *arguments, **options):
+    await asyncio.gather(*(call(key, *arguments, **options) for key in KEYS), return_exceptions=True)
+
+
+async def use_deleted_keys(sim, kv, other):
+    await each(kv.delete)
+    await each(kv.touch, 60)
+    await each(kv.incr, create=False)
+
+
+async def pop_together(sim, kv, other):
+    await asyncio.gather(each(kv.pop), each(other.pop))
+
+
+async def mix_levels(sim, kv, other):
+    await each(kv.put, 5, consistency="quorum")
+    await each(other.get)
+    await each(other.incr)
+    await each(kv.get, consistency="quorum")
+
+
+async def lose_replies(sim, kv, other):
+    sim.faults.hold_answers(*sim.nodes)
+    calls = asyncio.gather(each(kv.incr), each(other.incr))
+    await asyncio.sleep(0.05)
+    sim.faults.reset_connections(*sim.nodes)
+    sim.faults.heal()
+    await calls
+
+
+async def cut_the_power(sim, kv, other):
+    await kv.put("a", 1)
+    sim.faults.cut_power(*sim.nodes)
+
+
+async def lose_the_majority(sim, kv, other):
+    sim.faults.partition("n1/n2/n3")
+    await each(kv.put, 1)
+
+
+async def change_sides(sim, kv, other):
+    session = kv.session()
+    sim.faults.partition("n3")
+    sim.faults.disconnect("n3")
+    await each(session.put, 1)
+    sim.faults.heal()
+    sim.faults.partition("n3")
+    sim.faults.kill("n1", "n2")
+    await each(session.get)
+    await each(other.get)
+    await each(other.incr)
+
+
+SCHEDULES = {
+    "touch_succeeds_on_missing_key": use_deleted_keys,
+    "increment_creates_missing_key": use_deleted_keys,
+    "pop_deletes_unconditionally": pop_together,
+    "overlays_are_never_folded": mix_levels,
+    "fast_read_ignores_overlays": mix_levels,
+    "superseded_overlay_is_visible": mix_levels,
+    "dedup_lookup_always_misses": lose_replies,
+    "adds_are_not_deduplicated": lose_replies,
+    "retried_add_returns_current_value": lose_replies,
+    "write_drops_dedup_table": lose_replies,
+    "disk_never_syncs": cut_the_power,
+    "may_be_chosen_is_never_set": lose_the_majority,
+    "may_be_chosen_is_always_cleared": lose_the_majority,
+    "read_quorum_is_one": change_sides,
+    "read_quorum_is_too_small": change_sides,
+    "stale_replica_serves_session_read": change_sides,
+}
+
+
+def report_of(schedule, seed=0):
+    history = kvnode.History()
+
+    async def scenario(sim):
+        connecting = kvclient.connect(sim.address, consistency="strong")
+        async with history.record(await connecting) as kv, history.record(await connecting) as other:
+            await each(kv.put, 0)
+            await asyncio.sleep(0.1)
+            await schedule(sim, kv, other)
+            sim.faults.heal()
+            await asyncio.sleep(1)
+            await each(other.get)
+
+    Simulator(local(3))(scenario, seeds=[seed])
+    return history.check()
+
+
+@pytest.mark.slow
+@pytest.mark.patches
+@pytest.mark.parametrize("mutant", SCHEDULES)
+def test_a_mutant_is_reported_as_a_violation(mutant):
+    with Patcher() as patch:
+        BY_NAME[mutant].apply(patch)
+        report = report_of(SCHEDULES[mutant])
+    assert report.verdict == "violated"
+    with pytest.raises(AssertionError, match="These calls break the promise"):
+        report.assert_passed(allow_unchecked=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("schedule", dict.fromkeys(SCHEDULES.values()))
+def test_a_schedule_passes_without_a_mutant(schedule):
+    report_of(schedule).assert_passed()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(int(os.environ.get("KVNODE_HISTORY_SEEDS", "5"))))
+def test_a_random_program_under_chaos_raises_no_alarm(seed):
+    """`.ci/run-slow campaign` runs 200 seeds."""
+
+    async def scenario(sim):
+        report = (await Program.drawn().run(sim)).check()
+        report.assert_passed(allow_unchecked=True)
+        assert [text for text in report.unchecked if "no recorded call" in text] == []
+
+    Simulator(local(3))(scenario, seeds=[seed])
