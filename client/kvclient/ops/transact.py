@@ -38,7 +38,7 @@ from kvclient.wire.client_messages import (
     Conflict,
     ConflictAt,
 )
-from kvclient.wire.values import BODY_HEADER_BYTES, name_hash
+from kvclient.wire.values import BODY_HEADER_BYTES, Version, name_hash
 
 Step = tuple[int, int, str, bytes, int]
 _pack: Final = msgpack.Encoder(enc_hook=to_builtin).encode
@@ -122,7 +122,7 @@ async def run(
     versions = {part.name: version for part, version in zip(sent, outcome.versions, strict=True)}
     writes = {part.name: part.last_write for part in parts}
     if operation_id is not None:
-        writes.update(await ttls.as_stored(context, writes.values(), versions, issued_at_ms, deadline_s))
+        writes.update(await _as_stored(context, writes, versions, issued_at_ms, deadline_s))
     made: dict[Any, Item | None] = {}
     for part in parts:
         if (last_write := writes[part.name]) is not None:
@@ -132,6 +132,19 @@ async def run(
         elif checked := versions[part.name]:  # R50
             seen.record(name_hash(part.name), checked, True, "")
     return made
+
+
+async def _as_stored(
+    context: ClientContext,
+    writes: dict[bytes, Mutation | None],
+    versions: dict[bytes, Version],
+    issued_at_ms: int,
+    deadline_s: float,
+) -> dict[bytes, Mutation]:
+    """Return those of `writes` that expire, each with the TTL that the replicas have used (R217)."""
+    timed = {name: change for name, change in writes.items() if change is not None and change.ttl_ms}
+    stored = await each(timed, lambda key: ttls.as_stored(context, timed[key], versions[key], issued_at_ms, deadline_s))
+    return {name: result for name, result in stored.items() if isinstance(result, Mutation)}
 
 
 def mismatch(seen: SessionVersions, part: KeySteps, body: bytes) -> EtagMismatch:

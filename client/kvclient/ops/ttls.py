@@ -5,11 +5,9 @@ Replicas count a TTL from the id's issue time. If an id is 120 s old, `ttl=60` m
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-
+from kvclient.errors import KvError
 from kvclient.operation_ids import BackdatedId, OperationId
 from kvclient.ops import read
-from kvclient.ops.batch import each
 from kvclient.ops.context import ClientContext
 from kvclient.ops.mutation import Mutation, parts_packed
 from kvclient.wire.client_messages import ATOMIC, MIN_VERSION_ID_AGE, PUT, TRANSACT
@@ -33,25 +31,20 @@ def content_and_ttl(change: Mutation, operation: OperationId, now_ms: int, node_
 
 
 async def as_stored(
-    context: ClientContext,
-    writes: Iterable[Mutation | None],
-    versions: Mapping[bytes, Version],
-    issued_at_ms: int,
-    deadline_s: float,
-) -> dict[bytes, Mutation]:
-    """Return the applied puts among `writes` that expire, by key, each with the TTL that the replicas have used.
+    context: ClientContext, change: Mutation, version: Version, issued_at_ms: int, deadline_s: float
+) -> Mutation:
+    """Return `change`, which has produced `version`. If it is a put, give it the TTL that the replicas have used.
 
-    Any call with the id may have been the one that was applied, so only the key knows. A put is left out if its key
-    cannot be read or no longer has its version. Its own TTL then gives the earliest expiry that is possible.
+    Any call with the id may have been the one that was applied, so only the key knows. A put keeps its own TTL if the
+    key cannot be read or has another version. That gives the earliest expiry that is possible.
     """
-    puts = {put.name: put for put in writes if put is not None and put.action == PUT and put.ttl_ms}
-    if not puts:
-        return {}
-    bodies = await each(puts, lambda name: read.strong_body(context, name, deadline_s, value=False))
-    stored = {}
-    for name, body in bodies.items():
-        if isinstance(body, bytes) and body and body_version(body) == versions[name]:
-            put, expires_ms = puts[name], body_expires_ms(body)
-            ttl_ms = expires_ms - issued_at_ms if expires_ms else 0
-            stored[name] = Mutation(name, PUT, put.check, put.etag, put.content, ttl_ms)
-    return stored
+    if change.action != PUT or not change.ttl_ms:
+        return change
+    try:
+        body = await read.strong_body(context, change.name, deadline_s, value=False)
+    except KvError:
+        return change
+    if not body or body_version(body) != version:
+        return change
+    ttl_ms = max(0, body_expires_ms(body) - issued_at_ms)
+    return Mutation(change.name, PUT, change.check, change.etag, change.content, ttl_ms)

@@ -86,8 +86,7 @@ async def _run_named(call: StrongWrite[Any], expected: tuple[type[Any], ...]) ->
     call.issued_at_ms, is_text = operation.issued_at_ms, isinstance(call.operation_id, str)
     reply: Reply = await _mutate_named(context, change, deadline_s, operation, *expected, is_text=is_text)
     if isinstance(call, StrongKeyWrite) and isinstance(reply, Applied) and not isinstance(operation, BackdatedId):
-        stored = await ttls.as_stored(context, [change], {call.name: reply.version}, call.issued_at_ms, deadline_s)
-        call.change = stored.get(call.name, change)
+        call.change = await ttls.as_stored(context, change, reply.version, call.issued_at_ms, deadline_s)
     return reply
 
 
