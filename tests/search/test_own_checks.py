@@ -1,0 +1,73 @@
+"""The search's own checks: the rules of CRDTs, and the attempts of one operation id."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from kvnode.testing.checker.guarantees import first_violation
+from kvnode.testing.checker.keyed import by_key
+from kvnode.testing.checker.operation import Operation
+from kvnode.testing.checker.rules import Setup
+from scripts.harness.search.attempts import join_attempts
+from scripts.harness.search.crdt_rules import CrdtCheck
+from scripts.harness.simulator.violation import Violation
+
+
+def call(f, value=None, mode="quorum", status="ok", **fields) -> Operation:
+    return Operation(0, 0, f, "a", value, mode=mode, status=status, **fields)
+
+
+def in_sequence(*calls: Operation) -> list[Operation]:
+    return [
+        replace(each, index=at, call_ns=2 * at, return_ns=None if each.status == "info" else 2 * at + 1)
+        for at, each in enumerate(calls)
+    ]
+
+
+def allows(store_type, writes, **read) -> bool:
+    (history,) = by_key(in_sequence(*writes, call("read", is_final=True, **read)))
+    return not list(CrdtCheck(history, Setup(clock_error_s=1), store_type).findings())
+
+
+@pytest.mark.parametrize(
+    ("second", "allowed"),
+    [
+        (call("incr", 3), {"1+3"}),
+        (call("incr", 3, status="info"), {1, "1+3"}),
+        (call("incr", 3, status="fail"), {1}),
+        (call("write", 3), {3}),
+        (call("write", 3, "eventual"), {3, "1+3"}),
+        (call("delete"), {None}),
+        (call("delete", 1), {None}),
+        (call("delete", 3), {1}),
+        (call("delete", 1, "eventual"), {None, 1}),
+    ],
+    ids=str,
+)
+def test_a_set_ends_with_the_elements_that_no_call_has_removed(second, allowed) -> None:
+    values = None, 1, 3, "1+3", "1+3+3", 7
+    assert {value for value in values if allows("set", [call("incr", 1), second], saw=value)} == allowed
+
+
+def test_a_counter_counts_an_unknown_add_at_most_once() -> None:
+    writes = call("incr", 1), call("incr", 3, status="info")
+    assert [total for total in range(9) if allows("counter", writes, saw=total)] == [1, 4]
+
+
+def test_a_crdt_has_the_expiry_of_its_last_put() -> None:
+    writes = call("write", 1, client="start", ttl_ms=10_000), call("write", 3, ttl_ms=20_000), call("incr", 9)
+    assert [s for s in (0, 10, 20) if allows("counter", writes, saw=12, expires_ns=s * 10**9)] == [20]
+
+
+@pytest.mark.parametrize("retry", [call("incr", 1, saw=2), call("incr", 1, result=False), call("incr", status="fail")])
+def test_a_retry_must_repeat_a_success(retry) -> None:
+    with pytest.raises(Violation, match="retry"):
+        list(join_attempts(in_sequence(call("incr", 1, saw=1), retry), has_one_sum=True))
+
+
+def test_two_attempts_take_effect_only_once() -> None:
+    first, other, retry, read = history = in_sequence(*(call("write", n) for n in (1, 2, 1)), call("read", saw=1))
+    assert first_violation(history, Setup()) is None
+    assert first_violation([*join_attempts([first, retry], has_one_sum=True), other, read], Setup()) is not None
