@@ -6,16 +6,16 @@ docs/reference/fault-injection.md describes these calls, which later releases ke
 """
 
 import argparse
-import sys
 
 import kvnode  # isort: skip
 import kvclient.sync
 
 argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
 
+history = kvnode.History()
 cluster = kvnode.LocalCluster(nodes=3, replicas=3, w=2, r=2)
 with cluster as url:
-    with kvclient.sync.connect(url) as kv:
+    with history.record(kvclient.sync.connect(url)) as kv:
         for number in range(1000):
             if number == 300:
                 cluster.faults.kill("n2")
@@ -24,9 +24,10 @@ with cluster as url:
                 cluster.faults.restart("n2")
                 print("n2: restart")
             kv.put(f"key-{number}", number)  # raises unless W replicas have stored the write
-    with kvclient.sync.connect(url) as kv:  # a new client, which remembers none of the writes
-        items = [kv.get(f"key-{number}") for number in range(1000)]
+    with history.record(kvclient.sync.connect(url)) as kv:  # a new client, which remembers none of the writes
+        for number in range(1000):
+            kv.get(f"key-{number}")
 
-lost = sum(item is None or item.value != number for number, item in enumerate(items))
-print(f"1000 writes were acknowledged, {lost} were lost")
-sys.exit(lost > 0)
+report = history.check()
+print(report)
+report.assert_passed(allow_anomalies=False)  # a lost write would be a violation, or with smaller quorums a stale read

@@ -95,12 +95,13 @@ def test_the_fault_script_of_a_release_uses_only_promised_names(version):
 
 
 @pytest.mark.slow
-def test_a_copy_of_the_first_fault_script_still_runs(tmp_path):
-    """The script of 0.2 makes the same calls, and `test_scripts.py` runs those of 0.3."""
-    (tmp_path / "copy.py").write_text(released_file("0.1.0", SCRIPT))
+@pytest.mark.parametrize(("version", "verb"), [("0.1.0", "are"), ("0.7.0", "were")])
+def test_a_copy_of_a_released_fault_script_still_runs(tmp_path, version, verb):
+    """The scripts of the other releases make the calls of one of these."""
+    (tmp_path / "copy.py").write_text(released_file(version, SCRIPT))
     done = subprocess.run([sys.executable, "-P", "copy.py"], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout.splitlines() == ["n2: kill", "n2: restart", "1000 writes were acknowledged, 0 are lost"]
+    assert done.stdout.splitlines() == ["n2: kill", "n2: restart", f"1000 writes were acknowledged, 0 {verb} lost"]
 
 
 @pytest.mark.slow

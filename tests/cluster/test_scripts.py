@@ -18,8 +18,24 @@ SCRIPTS = Path(__file__).parents[2] / "scripts"
 @pytest.mark.slow
 def test_kill_node_script_loses_no_acknowledged_write() -> None:
     done = subprocess.run([sys.executable, SCRIPTS / "kill_node.py"], capture_output=True, text=True, check=False)
-    assert done.stdout.splitlines() == ["n2: kill", "n2: restart", "1000 writes were acknowledged, 0 were lost"]
+    assert done.stdout.splitlines() == [
+        "n2: kill",
+        "n2: restart",
+        "Passed: kvnode kept the promise of each call's level.",
+        "Checked 2,000 calls on 1,000 keys.",
+        "The chosen levels let through 0 stale reads and 0 lost updates.",
+    ]
     assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.slow
+def test_the_fault_script_of_the_readme_has_no_stale_read_with_majorities() -> None:
+    """`test_examples.py` runs it as it stands, and requires one."""
+    [script] = [block for block in (SCRIPTS.parent / "README.md").read_text().split("```") if "History()" in block]
+    script = script.removeprefix("python").replace("w=1, r=1", "w=2, r=2")
+    output = subprocess.check_output([sys.executable, "-c", script], text=True)
+    assert output.startswith("Passed")
+    assert "0 stale reads and 0 lost updates" in output
 
 
 def test_demo_rejects_arguments() -> None:
