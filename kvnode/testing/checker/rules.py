@@ -28,6 +28,8 @@ class Access(NamedTuple):
     is_strong: bool
     is_majority: bool
     """Whether the access is strong or waits for a majority."""
+    awaits_outcome: bool
+    """False for a default call on one replica, which gives up on an unfinished transaction even if N is 1 (R215)."""
     copies: int
     """The number of replicas that a read is sure to consult, or on which a write is sure to be."""
     spare: int
@@ -40,6 +42,10 @@ class Access(NamedTuple):
     client: str
     session: str
     node: str
+
+    def meets(self, earlier: Access) -> bool:
+        """Return whether this access consults a majority that is sure to show `earlier`."""
+        return self.is_majority and earlier.copies > self.spare and (self.awaits_outcome or not earlier.is_strong)
 
 
 class Rule(NamedTuple):
@@ -66,7 +72,7 @@ RULES: Final = (
     Rule("superseded", "The final state is the last write.",
          lambda a, b: a.is_write and b.is_final),
     Rule("quorum", "A quorum or strong call follows every quorum or strong write, and every strong read.",
-         lambda a, b: _is_settled(a) and b.is_majority and a.copies > b.spare),
+         lambda a, b: _is_settled(a) and b.meets(a)),
     Rule("overlap", "A read follows a write if W + R > N.",
          lambda a, b: a.is_exposed and not (b.is_write or b.is_strong) and a.copies > b.spare),
     Rule("mixed", "A strong write follows every call, at any level.",
@@ -137,6 +143,7 @@ class Setup:
             is_write=is_write,
             is_strong=is_strong,
             is_majority=is_strong or (copies >= majority and copies + q2 > self.replicas),
+            awaits_outcome=is_strong or copies > 1 or operation.mode == "quorum",
             copies=copies,
             spare=self.replicas - copies,
             is_exposed=is_write and (not is_strong or operation.copies is not None),

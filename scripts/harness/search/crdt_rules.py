@@ -110,7 +110,7 @@ class CrdtCheck:
 
 
 def _majorities_meet(a: Access, b: Access) -> bool:
-    return a.is_majority and b.is_majority and a.copies > b.spare
+    return a.is_majority and b.meets(a)
 
 
 def _may_precede(a: Operation, b: Operation) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import product, zip_longest
+from itertools import combinations_with_replacement, product, zip_longest
 from random import Random
 from typing import Any, Final
 
@@ -13,6 +13,7 @@ from scripts.harness.search.arguments import parameters
 from scripts.harness.search.calls import CALLS, LISTINGS
 from scripts.harness.search.cluster import FIRST_VALUES
 from scripts.harness.search.forms import (
+    LEVELS,
     all_calls,
     all_writes,
     basic_writes,
@@ -21,7 +22,7 @@ from scripts.harness.search.forms import (
     needs_absence,
     with_each_argument,
 )
-from scripts.harness.search.script import STORE_TYPES, Script, Start, Step, StoreType
+from scripts.harness.search.script import STORE_TYPES, Script, Start, State, Step, StoreType
 
 _SIZES: Final = (1, 3, 5)
 _FIRST, _SECOND, _THIRD = 100, 300, 900
@@ -30,11 +31,17 @@ _OFFSETS_US: Final = (0, 200, 500, 900, 1400, 2000)
 """The delays between overlapping calls. A message takes 100 microseconds, and a sync about 500."""
 _REPLIES: Final = ("Applied", "Conflict", "Committed", "ConflictAt")
 _SHORT_TIMEOUT_S: Final = 0.1
+_STORING: Final = ("Accept", "AcceptBatch", "Entry", "Entries")
+_CUT_AND_READ: Final = (
+    Step("power_off", "n1", ms=0),
+    Step("power_cycle", "n2,n3", ms=400),
+    Step("get_many", "a,b", by="zone-n2", level="strong", ms=1500),
+)
 
 
 def _start(store_type: StoreType, first: Step, n: int = 3, **fields: Any) -> Start:
     """Return a start in which `first` takes effect. With N = 1, each key has a node of its own."""
-    state: Any = "absent" if needs_absence(first) else "value"
+    state: State = "absent" if needs_absence(first) else "value"
     return Start(state, nodes=max(2, n), n=n, type=store_type, ttl=1000, apart=n == 1, **fields)
 
 
@@ -73,10 +80,22 @@ def _in_both_roles(start: Start, *steps: Step) -> Iterator[Script]:
 
 def pairs(store_type: StoreType) -> Iterator[Script]:
     """A replica misses a write, and then coordinates another client's call."""
-    for n, write, call in product(_SIZES, basic_writes(store_type), later_calls(store_type)):
+    calls = later_calls(store_type)
+    calls += [replace(form, expect=_FIRST) for form in calls if form.expect]
+    for n, write, call in product(_SIZES, basic_writes(store_type), calls):
         for writer, node, links in _lags(n):
             steps = _first(write, writer, hold=links), _second(call, node)
             yield from _in_both_roles(_start(store_type, write, n), *steps)
+
+
+def minorities(store_type: StoreType) -> Iterator[Script]:
+    """A put reaches only the replicas that it needs, and the next call hears nothing from its coordinator."""
+    states: tuple[State, ...] = "absent", "value"
+    for state, level, call in product(states, LEVELS[:3], later_calls(store_type)):
+        needs_one = level is None and store_type != "counter"
+        put = _first(Step("put", "a", level=level), "n3", hold=("n3>n2", "n3>n1") if needs_one else ("n3>n2",))
+        start = replace(_start(store_type, put), state=state)
+        yield from _in_both_roles(start, put, _second(call, "n2", delay=("n2>n3",)))
 
 
 def outcomes(store_type: StoreType) -> Iterator[Script]:
@@ -149,20 +168,44 @@ def sessions(store_type: StoreType) -> Iterator[Script]:
         yield Script(_start(store_type, write), (first, other, Step("wait", ms=30), _second(read, "n2", token=True)))
 
 
+def _unreached(node: str) -> tuple[str, ...]:
+    """Return the points at which n1 asks `node` to store a write. Earlier phases pass."""
+    return tuple(f"n1>{node}:{kind}" for kind in _STORING)
+
+
 def faults(store_type: StoreType) -> Iterator[Script]:
     """A write meets a fault of its coordinator or of both other replicas. After a power cut, those two are read."""
-    cut = Step("power_off", "n1", ms=0), Step("power_cycle", "n2,n3", ms=400)
-    read = Step("get_many", "a,b", by="zone-n2", level="strong", ms=1500)
-    for write in all_writes(store_type):
-        start, first = _start(store_type, write), _first(write, "n1")
-        yield Script(replace(start, large=store_type == "value"), (first, *cut, read))
-        for nodes in (("n1",), ("n2", "n3")):
-            yield Script(start, (replace(first, hold=tuple(f"disk-{node}" for node in nodes)), *cut, read))
-            yield Script(start, (*(Step("fill_disk", node, ms=5) for node in nodes), first, *cut, read))
+    kinds = "stalled", "fill_disk", "kill", "unreached"
+    plans = [{}, {"n1": "stalled"}, {"n1": "fill_disk"}]
+    plans += [{"n2": one, "n3": other} for one, other in combinations_with_replacement(kinds, 2)]
+    for write, plan in product(filter(is_write, later_calls(store_type)), plans):
+        before, held = list[Step](), list[str]()
+        for node, kind in plan.items():
+            if kind in ("stalled", "unreached"):
+                held += [f"disk-{node}"] if kind == "stalled" else _unreached(node)
+            else:
+                before.append(Step(kind, node, ms=5))
+        calls = [_first(write, "n1", hold=tuple(held))]
+        if "n1" in plan:
+            calls.append(_second(write, "n1"))  # it must follow a write that the coordinator's own disk lacks
+        start, steps = _start(store_type, write), (*before, *calls, *_CUT_AND_READ)
+        yield Script(start, steps)
+        if store_type == "value":
+            yield Script(replace(start, large=True, cached=False), steps)
+
+
+def bursts(store_type: StoreType) -> Iterator[Script]:
+    """A client's writes of two keys share their frames. A replica misses them, and is read."""
+    writes = [form for form in basic_writes(store_type) if len(form.keys) == 1 and form.expect is None]
+    writes.append(Step("put", "a", w=3))
+    for one, other in product(writes, repeat=2):
+        calls = _first(one, "n1", us=0), _second(other, "n1", on="b", hold=_unreached("n3"), ms=30)
+        yield Script(_start(store_type, one), (*calls, Step("get_many", "a,b", by="reader-n3")))
 
 
 FAMILIES: Final[dict[str, Callable[[StoreType], Iterator[Script]]]] = {
-    family.__name__: family for family in (pairs, outcomes, overlaps, retries, arguments, sessions, faults)
+    family.__name__: family
+    for family in (pairs, minorities, outcomes, overlaps, retries, arguments, sessions, faults, bursts)
 }
 
 

@@ -110,7 +110,7 @@ class Scenario:
                 operations[call.indexes[0]] = replace(operations[call.indexes[0]], mode="eventual", copies=0)
             if len(call.attempts) > 1 and call is call.attempts[0]:
                 for history in by_key(operations[at] for attempt in call.attempts for at in attempt.indexes):
-                    for each in join_attempts(list(history.operations), has_one_sum=call.type == "value"):
+                    for each in join_attempts(list(history.operations), has_one_sum=call.type in ("value", "counter")):
                         operations[each.index] = each
             if (
                 len(call.step.parts) > 1
