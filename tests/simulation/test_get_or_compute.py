@@ -376,3 +376,11 @@ def test_a_mutant_is_caught(mutant, test, monkeypatch):
     mutant(monkeypatch)
     with pytest.raises(AssertionError):
         test()
+
+
+@pytest.mark.slow
+@pytest.mark.patches
+def test_no_result_survives_a_racing_delete_that_gets_no_turn(monkeypatch):
+    """R205 does not depend on R224, which released clients lack."""
+    mutants.overtaken_write_is_acknowledged(monkeypatch)
+    test_no_result_survives_a_racing_delete("quorum", "new")
