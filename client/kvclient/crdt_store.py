@@ -80,9 +80,9 @@ class MergingStore(Store):
     reply is lost, the call raises `OutcomeUnknown`, and the operation is applied at most once. With
     `consistency="strong"`, `operation_id`, `etag` or `create`, it goes through a majority and is applied exactly once.
 
-    A counter at 0 and an empty set read as missing keys. An operation raises `OperationRefused` if the value would
-    exceed `merge_bytes_max`, or a counter would exceed 56 bits. If the amount to add is itself too large for a counter,
-    the error is also an `InvalidRequest`, and its `current` is None.
+    A counter at 0 and an empty set read as missing keys. An operation raises `OperationRefused` if a set or siblings
+    would exceed `merge_bytes_max`, or a counter would exceed 56 bits. If the amount to add is itself too large for a
+    counter, the error is also an `InvalidRequest`, and its `current` is None.
 
     `touch`, `pop`, `keep_alive`, `lock`, `get_or_compute`, `ttl="keep"` and the conditions of `incr` raise
     `InvalidRequest`, because they need one order of all writes.

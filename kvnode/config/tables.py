@@ -75,7 +75,7 @@ class Limits:
     value_bytes_max: int = integer(8 * MIB, KIB, VALUE_BYTES_CEILING, "bytes")
     """Maximum bytes of a value that is written (larger values that are already stored stay readable)."""
     merge_bytes_max: int = integer(64 * KIB, KIB, MIB, "bytes")
-    """Bytes beyond which a counter, set or siblings value cannot grow, including its CRDT metadata."""
+    """Bytes beyond which a set or siblings value cannot grow, including the metadata of its elements."""
     connections_max: int = integer(20_000, 8, 65536)
     """Maximum client connections per node, and twice the maximum of one user, if the limit on open files allows."""
     requests_in_flight_max: int = integer(16384, 16, 1 << 20)

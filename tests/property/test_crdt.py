@@ -8,7 +8,8 @@ from hypothesis import strategies as st
 
 from kvclient.wire.crdt import TAG_COUNTER, TAG_SET, TAG_SIBLINGS, decode, encode
 from kvclient.wire.values import body_content, body_is_absent, body_version
-from kvnode.core.model.crdt import DELETES, CrdtOp, Origin, apply_op, join, merge_overlay
+from kvnode.core.model import crdt
+from kvnode.core.model.crdt import DELETES, CrdtOp, LimitExceeded, Origin, apply_op, join, merge_overlay
 from kvnode.server.messages import ADD, PUT, REMOVE
 
 NODES = 3
@@ -67,6 +68,45 @@ def test_one_state_has_one_encoding(states: list[bytes]) -> None:
         state = decode(body_content(body))
         assert encode(state) == body_content(body)
         assert bool(state.value) != body_is_absent(body)
+
+
+@given(histories(TAG_SET), OPS[TAG_SET], AT)
+def test_editing_a_set_in_place_agrees_with_the_general_path(states: list[bytes], fields: tuple, at: int) -> None:
+    op, origin = CrdtOp(*fields), Origin(at + 1, at + 1, 99 << 16)
+    for body in states:
+        assert body_content(apply_op(body, op, origin)) == crdt._edit(body, op, origin)
+
+
+@given(histories(), st.data())
+def test_a_join_of_states_with_the_same_actors_keeps_the_surviving_dots(
+    states: list[bytes], data: st.DataObject
+) -> None:
+    tag = decode(body_content(states[-1])).tag if states[-1] else TAG_SET
+    base = states[-1]
+    for writer in (7, 8):
+        base = apply_op(base, CrdtOp(*data.draw(OPS[tag])), Origin(writer, writer, (90 + writer) << 16))
+    one, other = (apply_op(base, CrdtOp(*data.draw(OPS[tag])), Origin(each, each, 99 << 16)) for each in (7, 8))
+    left, right = crdt._state(one, tag), crdt._state(other, tag)
+    expected = crdt._surviving_dots(left, right) | crdt._surviving_dots(right, left)
+    assert crdt._state(join(one, other), tag).dots == expected
+
+
+@pytest.mark.parametrize(
+    ("tag", "action", "operand", "value"),
+    [(TAG_COUNTER, ADD, 1, 200), (TAG_SET, ADD, ("a",), ["a"]), (TAG_SIBLINGS, PUT, b"\0a", [b"\0a"])],
+)
+def test_the_actors_of_crashed_nodes_do_not_fill_a_value(tag: int, action: int, operand: object, value: object) -> None:
+    """R85, R89."""
+    body = b""
+    for writer in range(1, 201):
+        body = apply_op(body, CrdtOp(tag, action, operand, 0, 1024), Origin(writer, writer, writer << 16))
+    assert decode(body_content(body)).value == value
+
+
+def test_a_forged_version_vector_cannot_grow_a_value_without_limit() -> None:
+    read = {b"%016d" % actor: 1 for actor in range(14_000)}
+    with pytest.raises(LimitExceeded):
+        apply_op(b"", CrdtOp(TAG_SIBLINGS, PUT, b"\0a", 0, 1024, read), Origin(1, 1, 1 << 16))
 
 
 def test_different_states_with_equal_operation_counts_have_different_versions() -> None:

@@ -110,7 +110,7 @@ class KvnodeCache(BaseCache):
 
     def inc(self, key: str, delta: int = 1) -> int:
         """Atomically add to an integer and keep its expiry. As with Redis, a new key starts at 0 and never expires."""
-        return self._kv.add(self._key(key), delta, ttl="never").value
+        return int(self._kv.add(self._key(key), delta, ttl="never").value)
 
     def dec(self, key: str, delta: int = 1) -> int:
         """Atomically subtract from an integer."""

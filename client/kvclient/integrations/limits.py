@@ -68,7 +68,7 @@ class KvnodeStorage(
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Add to a fixed window, which ends `expiry` seconds after its first hit, and return its count."""
-        return self._kv.add(self._key("fixed", key), amount, ttl=to_ttl(expiry)).value
+        return int(self._kv.add(self._key("fixed", key), amount, ttl=to_ttl(expiry)).value)
 
     def get(self, key: str) -> int:
         """Return the count of a fixed window."""

@@ -25,6 +25,8 @@ al., "An Optimized Conflict-free Replicated Set" (2012).
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from operator import itemgetter
 from typing import Annotated, Any, Final, NamedTuple, NewType
 
 import msgspec
@@ -46,13 +48,20 @@ A counter is the sum of its writers' subtotals. A strong put sets the counter by
 others. This limit ensures that the new subtotal always fits in 64 bits.
 """
 
-_Seen = list[tuple[bytes, int]]
-_Dots = list[tuple[str, int, int, int | tuple[int, bytes] | None]]
+DotRow = tuple[str, int, int, Any]
+"""A dot as it is encoded: its element, the index of its actor, its number and its payload."""
+
+_Seen = list[tuple[Annotated[bytes, msgspec.Meta(min_length=ACTOR_BYTES, max_length=ACTOR_BYTES)], int]]
+_Place = Annotated[int, msgspec.Meta(ge=0)]
 _amount = msgspec.json.Decoder(Annotated[int, msgspec.Meta(ge=-AMOUNT_MAX, le=AMOUNT_MAX)]).decode
 _elements = msgspec.json.Decoder(list[str]).decode
-_PAYLOADS = {TAG_COUNTER: int, TAG_SET: type(None), TAG_SIBLINGS: tuple}
 _pack = msgspec.msgpack.Encoder().encode
-_unpack = msgspec.msgpack.Decoder(tuple[_Seen, _Dots]).decode
+_DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
+    TAG_COUNTER: msgspec.msgpack.Decoder(tuple[_Seen, list[tuple[str, _Place, int, int]]]),
+    TAG_SET: msgspec.msgpack.Decoder(tuple[_Seen, list[tuple[str, _Place, int, None]]]),
+    TAG_SIBLINGS: msgspec.msgpack.Decoder(tuple[_Seen, list[tuple[str, _Place, int, tuple[int, bytes]]]]),
+}
+_SEEN_DECODER: Final[msgspec.msgpack.Decoder[Any]] = msgspec.msgpack.Decoder(tuple[_Seen, msgspec.Raw])
 
 
 class State(NamedTuple):
@@ -73,36 +82,57 @@ class State(NamedTuple):
         if self.tag == TAG_COUNTER:
             return sum([subtotal for _, subtotal in live])
         if self.tag == TAG_SET:
-            return sorted({element for element, _ in live})
+            return sorted(dict(live))  # unlike a set, a dict keeps the elements nearly sorted
         return [content for _, content in sorted([sibling for _, sibling in live])]
 
 
 def encode(state: State) -> bytes:
     """Encode a CRDT state as stored content."""
-    actors = sorted(state.seen)
-    places = {actor: place for place, actor in enumerate(actors)}
-    dots = [(element, places[actor], number, payload) for (actor, number), (element, payload) in state.dots.items()]
-    dots.sort(key=lambda dot: dot[:3])
-    tag = state.tag if state.value else state.tag | EMPTY_CRDT
-    return bytes([tag]) + _pack(([(actor, state.seen[actor]) for actor in actors], dots))
+    return encode_rows(state.tag, state.seen, sorted(to_rows(state.seen, state.dots)))
+
+
+def to_rows(seen: dict[Actor, int], dots: Dots) -> list[DotRow]:
+    """Return the rows of `dots` in a state with the version vector `seen`."""
+    places = {actor: place for place, actor in enumerate(sorted(seen))}
+    return [(element, places[actor], number, payload) for (actor, number), (element, payload) in dots.items()]
+
+
+def to_dots(seen: dict[Actor, int], rows: Iterable[DotRow]) -> Dots:
+    """Return the dots of `rows`, which were decoded with the version vector `seen`."""
+    actors = list(seen)
+    return {(actors[place], number): (element, payload) for element, place, number, payload in rows}
+
+
+def encode_rows(tag: int, seen: dict[Actor, int], rows: list[DotRow]) -> bytes:
+    """Encode a version vector and the sorted `rows` as stored content."""
+    has_value = sum(map(itemgetter(3), rows)) if tag == TAG_COUNTER else rows
+    return bytes([tag if has_value else tag | EMPTY_CRDT]) + _pack((sorted(seen.items()), rows))
 
 
 def decode(content: bytes) -> State:
     """Decode a CRDT state from stored content. Raises ValueError if it is malformed."""
+    seen, rows = decode_rows(content)
+    return State(content[0] & ~EMPTY_CRDT, seen, to_dots(seen, rows))
+
+
+def decode_rows(content: bytes) -> tuple[dict[Actor, int], list[DotRow]]:
+    """Return the version vector and the rows of stored content. Raises ValueError if it is malformed."""
     tag = content[0] & ~EMPTY_CRDT
+    if tag not in _DECODERS:
+        raise ValueError(f"CRDT state has the unknown tag {tag}")
     try:
-        seen, dots = _unpack(memoryview(content)[1:])
+        pairs, rows = _DECODERS[tag].decode(memoryview(content)[1:])
     except msgspec.DecodeError as error:
         raise ValueError(f"corrupt CRDT state: {error}") from None
-    actors, payload = [Actor(actor) for actor, _ in seen], _PAYLOADS.get(tag)
-    are_actors = payload and all(len(actor) == ACTOR_BYTES for actor in actors)
-    if not are_actors or any(not 0 <= at < len(actors) or type(value) is not payload for _, at, _, value in dots):
-        raise ValueError(f"CRDT state with tag {tag} has an invalid actor or payload")
-    return State(
-        tag,
-        dict(seen),  # type: ignore[arg-type]
-        {(actors[place], number): (element, value) for element, place, number, value in dots},
-    )
+    seen = dict(pairs)
+    if rows and max(map(itemgetter(1), rows)) >= len(seen):
+        raise ValueError(f"CRDT state with tag {tag} has an invalid actor")
+    return seen, rows
+
+
+def decode_seen(content: bytes) -> dict[Actor, int]:
+    """Return only the version vector of stored content, which must be valid."""
+    return dict(_SEEN_DECODER.decode(memoryview(content)[1:])[0])
 
 
 def written_ms(state: State, version: Version, expiry_set_ms: int) -> int:

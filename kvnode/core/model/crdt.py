@@ -16,6 +16,7 @@ after a crash. In riak_dt #78, the join used `>=` instead of `>`.
 from __future__ import annotations
 
 import struct
+from bisect import bisect_left
 from typing import Any, Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -27,12 +28,18 @@ from kvclient.wire.crdt import (
     TAG_SET,
     TAG_SIBLINGS,
     Actor,
+    DotRow,
     Dots,
     DotValue,
     State,
     decode,
+    decode_rows,
+    decode_seen,
     encode,
+    encode_rows,
     parse_operand,
+    to_dots,
+    to_rows,
 )
 from kvclient.wire.values import (
     EMPTY_CRDT,
@@ -54,6 +61,14 @@ from kvnode.core.model.record import NO_ENTRY, Entry, entry_version
 from kvnode.core.model.version import version_timestamp
 
 SIBLINGS_MAX: Final = 100
+STEP_BYTES_MAX: Final = 512 << 10
+"""The `work_bytes` after which a round, or the eventual operations of an event-loop iteration, stop (R221)."""
+VECTOR_BYTES_MAX: Final = 256 << 10
+"""How much of a version vector is exempt from the size limit. A client could forge a vector of any length."""
+_VECTOR_ENTRY_BYTES: Final = 24
+_COUNTED_ACTORS_MAX: Final = 4
+_ELEMENT_BYTES: Final = 12
+_IN_PLACE_ELEMENTS_MAX: Final = 16
 _FLAGS: Final = bytes([ENTRY_CRDT | ENTRY_ABSENT])
 _PAIR: Final = struct.Struct(">QQ")
 _HASH_BITS: Final = 24
@@ -142,22 +157,62 @@ def apply_op(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
 
     Raises LimitExceeded if the value would exceed its limits.
     """
+    content = _edit_set(body, op, origin) or _edit(body, op, origin)
+    if content == body_content(body):
+        return body
+    seen = decode_seen(content)
+    # Each crash adds an actor that no operation can remove (R85). Only the first few count towards the limit, and
+    # a counter, which holds nothing but its actors' subtotals, has none.
+    adds_data = op.tag != TAG_COUNTER and op.action != REMOVE and bool(op.operand)
+    exempt_bytes = min(max(0, len(seen) - _COUNTED_ACTORS_MAX) * _VECTOR_ENTRY_BYTES, VECTOR_BYTES_MAX)
+    if adds_data and len(content) - exempt_bytes > op.bytes_max:
+        raise LimitExceeded
+    return _pack(seen, content, origin.timestamp, _times(body, content, op, origin))
+
+
+def work_bytes(body: bytes, op: CrdtOp | None) -> int:
+    """Estimate the cost of applying `op` to `body`, as the size of the state that is decoded and encoded."""
+    return len(body) + (len(op.operand) * _ELEMENT_BYTES if op is not None and op.tag == TAG_SET else 0)
+
+
+def _edit(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
+    """Return the content of `body` after `op`."""
     state = _state(body, op.tag)
     actor = _actor(state.seen, origin)
     number = state.seen.get(actor, 0) + 1
     kept, new = _KINDS[op.tag](state, op, actor, origin.timestamp)
     dots = kept | {(actor, number + at): dot_value for at, dot_value in enumerate(new)}
     # The put of a counter's current sum may need no new subtotal, but still replaces the expiry.
-    sets_expiry = op.action == PUT and op.operand
+    sets_expiry = op.action == PUT and bool(op.operand)
     if dots == state.dots and not (op.read or sets_expiry):
-        return body
+        return body_content(body)
     seen = _union(state.seen, op.read or {})
     seen[actor] = number + max(0, len(new) - 1)
-    content = encode(State(op.tag, seen, dots))
-    # Deletes are exempt: deleting a counter adds a subtotal that offsets the other actors.
-    if new and op.operand and len(content) > op.bytes_max:
-        raise LimitExceeded
-    return _pack(seen, content, origin.timestamp, _times(body, content, op, origin))
+    return encode(State(op.tag, seen, dots))
+
+
+def _edit_set(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
+    """Return the result of `_edit` for a small add or remove in a set, and empty bytes for any other operation.
+
+    This edits the sorted rows in place, without visiting each. A property test checks that the two agree.
+    """
+    if op.tag != TAG_SET or body_tag(body) != TAG_SET or op.action == PUT or len(op.operand) > _IN_PLACE_ELEMENTS_MAX:
+        return b""
+    seen, rows = decode_rows(body_content(body))
+    actor, count = _actor(seen, origin), len(rows)
+    if actor not in seen:  # a new actor may change the index in every row
+        return b""
+    place = list(seen).index(actor)
+    for element in op.operand:
+        start = bisect_left(rows, (element,))
+        while start < len(rows) and rows[start][0] == element:
+            del rows[start]
+        if op.action == ADD:
+            seen[actor] += 1
+            rows.insert(start, (element, place, seen[actor], None))
+    if op.action == REMOVE and len(rows) < count:
+        seen[actor] += 1
+    return encode_rows(TAG_SET, seen, rows)
 
 
 def restored_body(tag: int, operands: list[Any], timestamp: int, times: tuple[int, int]) -> bytes:
@@ -269,17 +324,32 @@ def join(one: bytes, other: bytes) -> bytes:
     # No store mixes types. Pick the same body on every replica, because raising would stop them.
     if one_tag != other_tag:
         return one if one_tag > other_tag else other
-    left, right = decode(body_content(one)), decode(body_content(other))
-    seen = _union(left.seen, right.seen)
-    if seen == left.seen:
+    one_seen, other_seen = decode_seen(body_content(one)), decode_seen(body_content(other))
+    seen = _union(one_seen, other_seen)
+    if seen == one_seen:
         # If two operations share an id (R1), every replica drops the same one.
-        return one if seen != right.seen else max(one, other)
-    if seen == right.seen:
+        return one if seen != other_seen else max(one, other)
+    if seen == other_seen:
         return other
-    dots = _surviving_dots(left, right) | _surviving_dots(right, left)
     timestamp = max(version_timestamp(body_version(one)), version_timestamp(body_version(other)))
     times = max(body_times(one), body_times(other), key=lambda times: (times[1], times[0] or _NEVER))
-    return _pack(seen, encode(State(left.tag, seen, dots)), timestamp, times)
+    return _pack(seen, _join_contents(one_tag, seen, body_content(one), body_content(other)), timestamp, times)
+
+
+def _join_contents(tag: int, seen: dict[Actor, int], one: bytes, other: bytes) -> bytes:
+    """Join two concurrent states, whose combined version vector is `seen`."""
+    one_seen, one_rows = decode_rows(one)
+    other_seen, other_rows = decode_rows(other)
+    common: list[DotRow] = []
+    # With the same actors, equal rows are equal dots. Those survive, so only the few others need a decision.
+    if list(one_seen) == list(other_seen):
+        one_set, other_set = set(one_rows), set(other_rows)
+        common = [row for row in one_rows if row in other_set]
+        one_rows, other_rows = list(one_set - other_set), list(other_set - one_set)
+    left = State(tag, one_seen, to_dots(one_seen, one_rows))
+    right = State(tag, other_seen, to_dots(other_seen, other_rows))
+    dots = _surviving_dots(left, right) | _surviving_dots(right, left)
+    return encode_rows(tag, seen, sorted(common + to_rows(seen, dots)))
 
 
 def _union(one: dict[Actor, int], other: dict[Actor, int]) -> dict[Actor, int]:

@@ -290,4 +290,4 @@ class Result(ValueObject):
 
 
 LOCKED: Final = Result("held")
-"""Result of an operation that did not run and must wait, because a transaction has locked the key (R54)."""
+"""Result of an operation that did not run and must wait: the key is locked (R54), or the round is full (R221)."""

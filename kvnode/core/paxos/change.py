@@ -27,6 +27,7 @@ from kvclient.wire.values import (
     content_tag,
 )
 from kvnode.core.model import crdt, dedup
+from kvnode.core.model.crdt import STEP_BYTES_MAX
 from kvnode.core.model.dedup import Completed
 from kvnode.core.model.operation import (
     ACCEPT_AGAIN,
@@ -200,6 +201,8 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
     if key.is_locked:
         # mark: mutation-finds-lock
         return LOCKED
+    if key.work_bytes >= STEP_BYTES_MAX and operation.part is None:
+        return LOCKED  # More work would block the node, so the operation waits for the next round (R221).
     if max(key.ballot_ms, key.now_ms) > operation.deadline_ms:
         return _reject_late(key, operation)
     if key.dedup_table.may_have_forgotten(operation.created_at_ms, operation.deadline_ms, key.ballot_ms):

@@ -7,6 +7,8 @@ operation's steps are applied all or nothing. Deduplication, deadlines and locks
 
 from __future__ import annotations
 
+from typing import Final
+
 from kvclient.wire.client_messages import ADD, CHECK_STILL_ABSENT, PUT, REMOVE
 from kvclient.wire.integers import integer_content, parse_integer, with_sum
 from kvclient.wire.values import (
@@ -37,6 +39,11 @@ from kvnode.core.model.version import (
     version_timestamp,
 )
 
+_EDIT_WORK_BYTES: Final = 8
+"""The cost of one step of an operation, in the unit of `crdt.work_bytes`."""
+_COPY_SPEEDUP: Final = 128
+"""How much faster a value is copied than a CRDT of its size is changed."""
+
 
 class WorkingState:
     """The mutable state of a key while a Paxos round applies a batch of operations to it.
@@ -47,7 +54,7 @@ class WorkingState:
 
     __slots__ = (
         "ballot", "ballot_ms", "body", "changes", "content", "dedup_table", "is_anchored", "is_locked", "must_accept",
-        "now_ms", "settled_version", "version",
+        "now_ms", "settled_version", "version", "work_bytes",
     )  # fmt: skip
 
     def __init__(self, ballot: Ballot, base: Record, now_ms: int) -> None:
@@ -57,6 +64,8 @@ class WorkingState:
         self.take(base.body)
         self.dedup_table = DedupTable.decode(base.dedup_table)
         self.changes = 0
+        self.work_bytes = 0
+        """The cost of the operations that this round has run (R221)."""
         self.must_accept = False
         self.settled_version = NO_VERSION
         """The version of the base, if that is a tombstone which reads no longer report (R38)."""
@@ -90,6 +99,7 @@ class WorkingState:
         if op.action in (ADD, REMOVE):
             # Only the version dates these operations (R86), and a cached ballot may be old.
             timestamp = max(timestamp, timestamp_from_ms(min(created_at_ms, self.now_ms)))
+        self.work_bytes += crdt.work_bytes(self.body, op)
         body = crdt.apply_op(self.body, op, crdt.Origin(0, 0, timestamp, created_at_ms))
         if body == self.body:
             return False
@@ -144,6 +154,7 @@ class WorkingState:
         """
         if (op := steps[0].crdt_op) is not None:
             return self._merge(steps[0], op, created_at_ms)
+        self.work_bytes += _EDIT_WORK_BYTES * len(steps)
         content, changed, total = self.content, False, None
         expires_at_ms = expiry_ms(self.body) if content else 0
         for step in steps:
@@ -162,6 +173,7 @@ class WorkingState:
                 expires_at_ms = step.expires_at_ms
             new_content = step.content if total is None else integer_content(total)
             if step.keeps_content:
+                self.work_bytes += len(content) // _COPY_SPEEDUP
                 new_content = content
             if step.never_lowers:
                 expires_at_ms = 0

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvclient.wire.crdt import decode
+from kvclient.wire.crdt import decode_rows
 from kvclient.wire.values import (
     ENTRY_ABSENT,
     ENTRY_CRDT,
@@ -64,7 +64,7 @@ def check_entry(entry: bytes) -> None:
 def _check_state(body: bytes, at: int = 0) -> None:
     """Raise MessageError unless the stored value at offset `at` of `body` is a valid CRDT state."""
     try:
-        decode(body_content(body, at))
+        decode_rows(body_content(body, at))
     except ValueError as error:
         raise m.MessageError(str(error)) from None
 

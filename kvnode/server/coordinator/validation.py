@@ -15,7 +15,7 @@ from kvclient.wire.integers import BOUNDED_OPERAND_BYTES, OPERAND_BYTES, operand
 from kvclient.wire.values import NO_VERSION, TAG_JSON, TTL_MS_MAX, Version, content_tag, parse_etag
 from kvnode.config import Limits
 from kvnode.core.acl import LOCK_TOKENS
-from kvnode.core.model.crdt import CrdtOp, parse_op
+from kvnode.core.model.crdt import VECTOR_BYTES_MAX, CrdtOp, parse_op
 from kvnode.core.model.operation import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT, Edit
 from kvnode.server import messages as m
 from kvnode.server.cluster.view import Placement
@@ -111,9 +111,10 @@ class Edits:
         """Parse and validate an operation on a CRDT. Raises BadField."""
         store, bytes_max = placement.store, self._limits.merge_bytes_max
         self.check_content(content, ttl_ms)
-        if len(content) + len(read) > bytes_max:  # parsing an operand too large to store would block the event loop
+        size_bytes = len(content) + max(0, len(read) - VECTOR_BYTES_MAX)
+        if size_bytes > bytes_max:  # parsing an operand too large to store would block the event loop
             raise BadField(
-                f"CRDT operation is too large: {len(content) + len(read)} bytes, limit {bytes_max}"
+                f"CRDT operation is too large: {size_bytes} bytes, limit {bytes_max}"
                 " (merge_bytes_max); split the value across several keys"
             )
         try:

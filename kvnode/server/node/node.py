@@ -238,6 +238,7 @@ class Node:
             max(ceiling.restart_promise, view.membership.base),
             identity.incarnation,
         )
+        registers.loads.after_joins = runtime.timers.call_soon
 
         self.hints = hints = Hints(rpcs, registers, engine, disk, budget, runtime, limits)
         read_repair = ReadRepair(peers, budget, statistics)

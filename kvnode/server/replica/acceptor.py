@@ -18,6 +18,7 @@ from msgspec.structs import astuple
 from kvclient.wire import codes
 from kvclient.wire.values import (
     BALLOT_BYTES,
+    ENTRY_CRDT,
     NO_BALLOT,
     Ballot,
     Version,
@@ -562,6 +563,8 @@ class Acceptor:
 
     def _store(self, key: bytes, register: Register, entry: Entry) -> Verdict:
         before = register.latest
+        if entry[0] & ENTRY_CRDT:
+            self._registers.loads.add_join(len(entry) + len(before.overlay or before.committed.body))
         verdict = register.store(entry)
         if verdict is _DONE:
             self._registers.notify(key, before, register.latest)

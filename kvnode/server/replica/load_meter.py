@@ -6,6 +6,9 @@ it is *full* until the next group commit ends, and whatever could load more rows
 
 A row's size is unknown before it is loaded, so the last load may exceed the limit. Smaller rows are not counted,
 because the limits on the number of requests bound their total.
+
+Joining the states of large CRDTs takes far longer than receiving them, so a step of joins also fills the meter, until
+the next event-loop iteration (R221).
 """
 
 from __future__ import annotations
@@ -16,9 +19,12 @@ from functools import partial
 from typing import Final
 
 from kvnode.config import Limits
+from kvnode.core.model.crdt import STEP_BYTES_MAX
 
 COUNTED_BYTES_MIN: Final = 32 * 1024
 """The size from which a row counts as large."""
+JOINED_BYTES_MIN: Final = 2048
+"""The size from which a CRDT counts as large."""
 _FULL_S_MAX: Final = 0.25
 """The longest wait for the group commit. A stalled disk must not stop reads and heartbeats."""
 
@@ -36,7 +42,9 @@ class LoadMeter:
         self.is_full = False
         self.bytes_max = bytes_max
         self._when_written = when_written
-        self._bytes = 0
+        self.after_joins: Callable[[Callable[[], None]], object] = when_written
+        """Schedules the end of the pause after a step of joins. A node sets it, so that they await no slow disk."""
+        self._bytes = self._joined_bytes = 0
         self._fills = 0
         self._now_s = self._full_s = 0.0
         self._waiting: deque[Callable[[], None]] = deque()
@@ -45,9 +53,26 @@ class LoadMeter:
         """Count a large row that has just been loaded."""
         self._bytes += size_bytes
         if self._bytes >= self.bytes_max and not self.is_full:
-            self.is_full, self._full_s = True, self._now_s
-            self._fills += 1
-            self._when_written(partial(self._empty, self._fills))
+            self._when_written(partial(self._empty, self._fill()))
+
+    def add_join(self, size_bytes: int) -> None:
+        """Count a join of CRDT states with this total size. Both sides of a step's worth of joins fill the meter."""
+        if size_bytes < JOINED_BYTES_MIN:
+            return
+        self._joined_bytes += size_bytes
+        if self._joined_bytes >= 2 * STEP_BYTES_MAX and not self.is_full:
+            self.after_joins(partial(self._end_joins, self._fill()))
+
+    def _fill(self) -> int:
+        self.is_full, self._full_s = True, self._now_s
+        self._fills += 1
+        return self._fills
+
+    def _end_joins(self, fill: int) -> None:
+        if self._bytes >= self.bytes_max:  # the loads have reached their own limit meanwhile
+            self._when_written(partial(self._empty, fill))
+        else:
+            self._empty(fill, self._bytes)
 
     def when_free(self, resume: Callable[[], None]) -> None:
         """Call `resume` once the meter, which must be full, has room. A caller has at most one callback waiting."""
@@ -59,8 +84,8 @@ class LoadMeter:
         if self.is_full and now_s - self._full_s >= _FULL_S_MAX:
             self._empty(self._fills)
 
-    def _empty(self, fill: int) -> None:
+    def _empty(self, fill: int, unwritten_bytes: int = 0) -> None:
         if fill == self._fills and self.is_full:
-            self.is_full, self._bytes = False, 0
+            self.is_full, self._bytes, self._joined_bytes = False, unwritten_bytes, 0
             while self._waiting and not self.is_full:
                 self._waiting.popleft()()

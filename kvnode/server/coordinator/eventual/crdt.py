@@ -10,19 +10,30 @@ outcome uses a strong operation.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from kvclient.wire import codes
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import body_content, body_expires_ms, body_is_absent, body_version
-from kvnode.core.model.crdt import CrdtOp, LimitExceeded, Origin, apply_op, is_crdt, join, make_overlay_entry
+from kvnode.core.model.crdt import (
+    STEP_BYTES_MAX,
+    CrdtOp,
+    LimitExceeded,
+    Origin,
+    apply_op,
+    is_crdt,
+    join,
+    make_overlay_entry,
+    work_bytes,
+)
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.hlc import HybridClock
 from kvnode.core.model.record import KeyState, entry_body, entry_version
 from kvnode.core.model.version import version_timestamp
 from kvnode.core.paxos.register import visible_body
 from kvnode.server import messages as m
-from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps
+from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.eventual.quorum_reads import QuorumReads
 from kvnode.server.coordinator.eventual.replication import Batch, PendingWrite, Replication
@@ -30,6 +41,7 @@ from kvnode.server.coordinator.request import Request, error_text
 from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.replica.disk_space import DiskSpace
+from kvnode.server.replica.load_meter import LoadMeter
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Runtime
 
@@ -81,6 +93,8 @@ class CrdtWrites:
         self._reads = reads
         self._replication = replication
         self._clock = runtime.clock
+        self._work = LoadMeter(STEP_BYTES_MAX, self._after_other_work)
+        """Once it is full, operations wait for a later event-loop iteration, so that other work can run (R221)."""
         self.bytes_max = 0
         """Size of the largest CRDT state produced here, including its causal metadata."""
         self.siblings_max = 0
@@ -108,7 +122,7 @@ class CrdtWrites:
         rpc.run(self._merge(rpc, write, crdt_op, found if is_crdt(found) else b""))
 
     def _merge(self, rpc: Rpc, write: _CrdtWrite, crdt_op: CrdtOp, found: bytes) -> Steps:
-        """Apply `crdt_op` to the join of the local state and the one that was `found` at a majority, if any."""
+        """Wait until `crdt_op` can be applied, and apply it. `found` is the state of a majority, or empty."""
         request, key, deadline_s = write.request, write.key, write.deadline_s
         # Without these waits, a removal could miss elements that this node served before a restart (R65), or that a
         # committed transaction added.
@@ -131,7 +145,18 @@ class CrdtWrites:
                 # mark: merge-cannot-expire-value
                 request.fail(result.code or codes.OVERLOADED, error_text(result, is_write=True) if result.code else "")
                 return
+        if self._work.is_full:
+            turn: Inbox[bool] = Inbox(rpc)
+            self._work.when_free(partial(turn.put, True))
+            yield from turn.get()
+            if self._clock.monotonic_s() > deadline_s:
+                request.fail(codes.DEADLINE_EXCEEDED)
+                return
+        yield from self._apply(rpc, write, crdt_op, found)
 
+    def _apply(self, rpc: Rpc, write: _CrdtWrite, crdt_op: CrdtOp, found: bytes) -> Steps:
+        """Apply `crdt_op` to the join of the local state and `found`, and replicate the result."""
+        request, key = write.request, write.key
         if write.placement.epoch != self._peers.view.epoch:
             placement = write.placement = rpc.place(key)
             write.w = self._peers.view.copies(placement, write.w)
@@ -143,6 +168,7 @@ class CrdtWrites:
         # For the same reason, start from the latest state, even if it is not durable yet.
         register = self._registers.get(key)
         before = join(visible_body(register.latest), found)
+        self._work.add(work_bytes(before, crdt_op))
         timestamp = self._hlc.issue(self._clock.wall_ms(), version_timestamp(body_version(before)))
         try:
             body = apply_op(before, crdt_op, Origin(self._hlc.writer, self._since, timestamp))
@@ -168,14 +194,28 @@ class CrdtWrites:
         request.may_have_effect = True
         yield from self._replication.complete(rpc, batch)  # joining the same state twice changes nothing
 
+    def _after_other_work(self, resume: Callable[[], None]) -> None:
+        loads = self._registers.loads
+        # Take turns with the peers' links, or this node would send states faster than they are joined.
+        if loads.is_full:
+            loads.when_free(resume)
+        else:
+            self._rpcs.pause(resume, 0.0)
+
     def _measure(self, content: bytes, crdt_op: CrdtOp) -> None:
         self.bytes_max = max(self.bytes_max, len(content))
         if crdt_op.tag == TAG_SIBLINGS:
             self.siblings_max = max(self.siblings_max, len(decode(content).dots))
 
     def _has_expired(self, key: bytes, found: bytes) -> bool:
-        body = join(visible_body(self._registers.get(key).latest), found)
-        return not body_is_absent(body) and 0 < body_expires_ms(body) <= self._clock.wall_ms()
+        local = visible_body(self._registers.get(key).latest)
+        if not (self._is_past_expiry(local) or self._is_past_expiry(found)):  # this usually saves the join
+            return False
+        body = join(local, found)
+        return not body_is_absent(body) and self._is_past_expiry(body)
+
+    def _is_past_expiry(self, body: bytes) -> bool:
+        return bool(body) and 0 < body_expires_ms(body) <= self._clock.wall_ms()
 
 
 def _is_existence_undecided(state: KeyState) -> bool:

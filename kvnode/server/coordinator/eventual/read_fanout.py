@@ -5,15 +5,20 @@ states instead if the local copy is in doubt, if too few replicas sent a digest,
 
 After its answer, a read waits up to `LATE_REPLY_S` for the remaining replies, to repair their replicas. It omits that
 wait if the node has many reads or holds many states.
+
+Replies can arrive all at once, and each may need a join. Reads of large CRDTs therefore start only while those in
+flight amount to less than one step of work (R221). The others wait in order, until their deadlines.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from kvclient.wire import codes
+from kvnode.core.model.crdt import STEP_BYTES_MAX
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import exposed_body, make_digest
@@ -26,6 +31,7 @@ from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.read_repair import ReadRepair
 from kvnode.server.coordinator.request import Request
 from kvnode.server.coordinator.strong.reads import DIGESTS
+from kvnode.server.replica.load_meter import JOINED_BYTES_MIN
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.row_traits import held_bytes
 
@@ -71,7 +77,7 @@ class _Attempt(KeyRpc):
         """Whether the other replicas send digests. The local state is then looked up when needed, and not fetched."""
         self.replies = ReadReplies(placement.voters, read.r, not placement.is_crdt)
         self.fetched: list[KeyState] = []
-        self.fetched_bytes = 0
+        self.fetched_bytes = self.crdt_bytes = 0
         self.until_s = read.deadline_s
         self.has_moved = False
         """Whether a replica is in another epoch."""
@@ -100,12 +106,36 @@ class ReadFanout:
         self._read_repair = read_repair
         self._on_quorum = on_quorum
         self._attempts: dict[_Attempt, None] = {}
-        self._states_bytes = 0
+        self._states_bytes = self._crdt_bytes = 0
+        self._waiting: deque[EventualRead] = deque()
 
     # -- requests
 
     def begin(self, read: EventualRead, placement: Placement) -> None:
         """Ask the key's replicas, of which this node must be one."""
+        is_busy = placement.is_crdt and (self._crdt_bytes >= STEP_BYTES_MAX or bool(self._waiting))
+        if is_busy and self._large_crdt_bytes(read.key):
+            self._waiting.append(read)
+        else:
+            self._ask(read, placement)
+
+    def _large_crdt_bytes(self, key: bytes) -> int:
+        size_bytes = len(exposed_body(self._registers.get(key).durable))
+        return size_bytes if size_bytes >= JOINED_BYTES_MIN else 0
+
+    def _begin_waiting(self) -> None:
+        while self._waiting and self._crdt_bytes < STEP_BYTES_MAX and not self._rpcs.is_stopped:
+            read = self._waiting.popleft()
+            self._rpcs.errors.run(read.request, partial(self._ask_after_wait, read))
+
+    def _ask_after_wait(self, read: EventualRead) -> None:
+        placement = self._place(read)
+        if placement.is_local:
+            self._ask(read, placement)
+        else:  # the local copy may have been dropped (R43)
+            self.request_states(read)
+
+    def _ask(self, read: EventualRead, placement: Placement) -> None:
         register = self._registers.get(read.key)
         state = register.durable
         if register.needs_recovery or state.accepted_ballot or has_write_intent(state) or not placement.others:
@@ -131,12 +161,20 @@ class ReadFanout:
 
     def request_states(self, read: EventualRead) -> None:
         """Ask the key's replicas in the current ring for their whole states."""
+        placement = self._place(read)
+        self._send(_Attempt(self, read, placement, uses_digests=False), placement.owners, _STATES)
+
+    def _place(self, read: EventualRead) -> Placement:
+        """Return the key's placement in the current ring, and adapt the read's R to it."""
         placement = self._view.of_key(read.key)
         read.r, read.asked = self._view.copies(placement, read.r), self._view.copies(placement, read.asked)
-        self._send(_Attempt(self, read, placement, uses_digests=False), placement.owners, _STATES)
+        return placement
 
     def _send(self, attempt: _Attempt, replicas: tuple[int, ...], kind: RequestKind) -> None:
         self._attempts[attempt] = None
+        if attempt.placement.is_crdt and attempt.placement.is_local:
+            attempt.crdt_bytes = self._large_crdt_bytes(attempt.read.key)
+            self._crdt_bytes += attempt.crdt_bytes
         self._batcher.send(attempt, replicas, kind, (attempt.read.key,), len(attempt.read.key))
 
     def _fetch(self, attempt: _Attempt, *, hedge: bool = False) -> None:
@@ -213,7 +251,9 @@ class ReadFanout:
         return [at for at in stale if self._read_repair.repair(at, key, result.ballot, result.record, result.overlay)]
 
     def _await_late_replies(self, attempt: _Attempt) -> None:
-        if not (attempt.replies.awaited & self._peers.responsive and self._has_room()):
+        # Answered reads leave half of the step free, so that a slow replica does not delay new ones.
+        is_in_the_way = attempt.crdt_bytes > 0 and self._crdt_bytes > STEP_BYTES_MAX // 2
+        if is_in_the_way or not (attempt.replies.awaited & self._peers.responsive and self._has_room()):
             self.end(attempt)
 
     def _has_room(self) -> bool:
@@ -247,10 +287,16 @@ class ReadFanout:
         if attempt in self._attempts:
             del self._attempts[attempt]
             self._states_bytes -= attempt.fetched_bytes
+            self._crdt_bytes -= attempt.crdt_bytes
             attempt.end()
+            if attempt.crdt_bytes and self._waiting:
+                self._rpcs.pause(self._begin_waiting, 0.0)
 
     def tick(self, now_s: float) -> None:
         """End the attempts whose time is up, and hedge the fetches of the others."""
+        for read in [late for late in self._waiting if late.deadline_s < now_s]:
+            read.request.fail(codes.DEADLINE_EXCEEDED)
+        self._waiting = deque([each for each in self._waiting if each.request.is_open])
         for attempt in list(self._attempts):
             if attempt.until_s < now_s:
                 self.end(attempt)

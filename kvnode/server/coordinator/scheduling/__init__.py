@@ -16,7 +16,8 @@ A request passes these stages in order. On a node that is not busy, it waits at 
 6. A multi-key transaction, or the write of a large value, waits for a place in a `Window`, for at most half of its
    timeout (R209). It then passes the write fence, but not the gates again.
 7. A strong operation waits in the `KeyQueue` of its key for the next round (R14). If the key's row is large,
-   the round waits for a place in the `RowWindow` (R193).
+   the round waits for a place in the `RowWindow` (R193). An eventual operation on a large CRDT waits in `CrdtWrites` or
+   `ReadFanout` while they have a full step of work (R221).
 
 Stages 4 and 5 hold a request for at most half of its timeout, and then check the conditions again. They run only at a
 replica of the key. Any other node forwards the request after stage 3, and the replica continues from stage 2. Messages

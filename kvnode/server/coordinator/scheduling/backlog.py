@@ -69,6 +69,7 @@ WAIT_S: Final = 0.1
 If rounds exceed their usual duration by this much, fewer queued requests start in each event-loop iteration.
 """
 TEXT: Final = "this node is overloaded; retry later and reduce the request rate"
+_SHARE_S_MAX: Final = 0.1
 _SMOOTHING: Final = 0.1
 _SLICE_S: Final = 0.001
 _SLICE_REQUESTS_MAX: Final = 32
@@ -243,6 +244,7 @@ class Backlog:
     def _begin_share(self) -> None:
         quick, clock, takes_s = self._quick, self._runtime.clock, self._rounds.round_s
         now_s, begun = clock.monotonic_s(), 0
+        end_s = now_s + _SHARE_S_MAX
         while begun < self._share and not self._is_loading() and (taken := quick.take()) is not None:
             request, (message, deadline_s) = taken
             if now_s + takes_s >= deadline_s:
@@ -251,6 +253,8 @@ class Backlog:
                 self._begin(request, message)
                 begun += 1
             now_s = clock.monotonic_s()
+            if now_s > end_s:  # large sets and transactions take long to parse (R221)
+                break
         self._begun += begun
         self.is_shedding = False
 

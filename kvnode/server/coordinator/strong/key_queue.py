@@ -42,7 +42,7 @@ from kvnode.server.coordinator.strong.reads import Reading
 BATCH_MAX: Final = 256
 """Maximum number of operations in one Paxos round.
 
-The limit bounds how much one round adds to the deduplication table, and how long it blocks the event loop.
+The limit bounds how much one round adds to the deduplication table. `core.paxos.change` bounds its work (R221).
 """
 NO_DEADLINE_MS: Final = 1 << 62
 _UNKNOWN: Final = Result(UNKNOWN, code=codes.IN_DOUBT)

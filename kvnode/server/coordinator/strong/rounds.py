@@ -45,7 +45,7 @@ from kvnode.core.model.operation import (
 from kvnode.core.model.record import NO_ENTRY, Entry, entry_is_crdt
 from kvnode.core.model.version import ballot_ms
 from kvnode.core.paxos.proposer import Next, Round
-from kvnode.core.paxos.register import Register, Verdict
+from kvnode.core.paxos.register import Register, Verdict, visible_body
 from kvnode.server import messages as m
 from kvnode.server.cluster.batching import RequestKind
 from kvnode.server.cluster.no_reply import EXPIRED, NoReply
@@ -381,14 +381,15 @@ class Strong(QueueOwner):
 
     def _work(self, queue: KeyQueue) -> None:
         """Run batches for one key until one has to wait, or the queue is empty or blocked by a transaction (R14)."""
+        is_crdt = queue.placement.is_crdt
         while True:
-            if self._registers.has_large_rows and not self._has_room(queue):
+            if (self._registers.has_large_rows or is_crdt) and not self._has_room(queue):
                 return
             if not self._take_batch(queue):
                 break
             if not self._begin_batch(queue):
                 return
-        if self._registers.has_large_rows:
+        if self._registers.has_large_rows or is_crdt:
             self._window.leave(queue.key)
         if queue.state is not State.BLOCKED:
             self._close(queue)
@@ -405,7 +406,10 @@ class Strong(QueueOwner):
         if registers.loads.is_full and registers.peek(key) is None and not is_resumed:
             registers.loads.when_free(partial(self._resume, queue, queue.ticket, None))
         else:
-            size_bytes = held_bytes(registers.get(key).latest)
+            state = registers.get(key).latest
+            size_bytes = held_bytes(state)
+            if queue.placement.is_crdt:
+                size_bytes = max(size_bytes, window.crdt_weight(visible_body(state), queue.waiting[:BATCH_MAX]))
             if size_bytes < COUNTED_BYTES_MIN or window.enter(key, size_bytes):
                 return True
             window.wait(key, partial(self._resume, queue, queue.ticket, None))

@@ -12,8 +12,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from kvnode.core.model.crdt import STEP_BYTES_MAX, work_bytes
+from kvnode.core.model.operation import Operation
 from kvnode.server.cluster.rpc import RpcTable
 
+_CRDT_ROUNDS_MAX: Final = 4
+"""How many full rounds of CRDT operations fit in the window. One reply can make all of them compute at once."""
 _HELD_S_MAX: Final = 5.0
 """How long a batch keeps its place. One that waits for a silent replica must not stop the other keys."""
 
@@ -23,13 +27,18 @@ class RowWindow:
 
     def __init__(self, rpcs: RpcTable, bytes_max: int) -> None:
         self._rpcs = rpcs
-        self._free_bytes = bytes_max
+        self._bytes_max = self._free_bytes = bytes_max
         self._held: dict[bytes, tuple[int, float]] = {}
         """The size of each running key's row, and the monotonic time at which it entered."""
         self._waiting: dict[bytes, Callable[[], None]] = {}
         self._next = b""
         """The key that is being resumed, and so may pass the waiting ones."""
         self._is_armed = False
+
+    def crdt_weight(self, body: bytes, operations: list[Operation]) -> int:
+        """Return the part of the window that a round of `operations` on the CRDT `body` takes by its work (R221)."""
+        work = len(body) + sum([work_bytes(body, step.crdt_op) for each in operations for step in each.steps])
+        return self._bytes_max * min(work, STEP_BYTES_MAX) // (_CRDT_ROUNDS_MAX * STEP_BYTES_MAX)
 
     def enter(self, key: bytes, size_bytes: int) -> bool:
         """Give a place to `key`, which must not have one. Return False if it must `wait`."""

@@ -389,3 +389,28 @@ def test_an_add_beyond_the_size_limit_is_rejected_but_a_removal_never_is() -> No
     world.run()
     assert isinstance(refused.reply, m.Conflict)
     assert crdt_value(removed) == []
+
+
+def test_a_replica_holds_back_further_work_after_a_step_of_joins_but_awaits_no_disk() -> None:
+    """R221."""
+    world = a_world("set")
+    loads, was_full = world.hosts[1].node.registers.loads, []
+    schedule = loads.after_joins
+    loads.after_joins = lambda resume: (was_full.append(loads.is_full), schedule(resume))
+    world.hold_disk(1)
+    for element in ["x" * 60_000, *"abcdefghij"]:
+        merge(world, 0, m.ADD, [element])
+        world.run()
+    assert was_full == [True]
+    assert not loads.is_full
+
+
+def test_quorum_reads_that_wait_for_their_turn_fail_at_their_deadline() -> None:
+    """R221."""
+    world = a_world("set")
+    merge(world, 0, m.ADD, ["x" * 60_000], w=3)
+    world.run()
+    catch(world, m.ReadBatch)
+    calls = [world.get("k", 0, strong=False, r=2) for _ in range(30)]
+    world.run(5.5)
+    assert {call.refusal[0] for call in calls} == {"deadline-exceeded"}
