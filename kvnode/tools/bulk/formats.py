@@ -136,7 +136,7 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
         separated = "TSV" if found == "tsv" else f"CSV with {tables.DELIMITERS.get(header.delimiter, header.delimiter)}"
         description, entries = f"{separated}, {table.describe()}", table.entries(text.stream)
     else:
-        raise InvalidRequest("line 1: the CSV header is missing")
+        raise InvalidRequest("line 1: the CSV header is missing, because the file is empty")
     description += f" ({', '.join(text.layers)})" if text.layers else ""
     return Input(entries, found, description, not text.layers, gaps=gaps)
 
@@ -154,7 +154,7 @@ def _check_dynamodb_options(options: ReadOptions) -> None:
 def _detect(head: str, suffix: str, columns: Columns) -> str:
     start = head.lstrip(" \t\r\n")
     if not start:
-        return "jsonl"
+        return "csv" if columns.quoting or not columns.has_header else "jsonl"
     # Without --key-column, an item that has no wrapper is an ordinary object of keys and values.
     if dynamodb.starts_with_wrapper(start) or (columns.keys and dynamodb.starts_with_item(start)):
         return "dynamodb"

@@ -628,3 +628,8 @@ def test_a_dump_is_refused_as_a_preview_without_being_held_in_memory(wrapper):
         assert tracemalloc.get_traced_memory()[1] < len(dump)
     finally:
         tracemalloc.stop()
+
+
+def test_an_empty_table_is_not_called_json():
+    with pytest.raises(InvalidRequest, match="the file is empty"):
+        read("", columns=Columns(quoting="cqlsh"))
