@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import pytest
-from simulation.small import inside, serving
+from simulation.small import CONFIG, inside, run, serving
 
 import kvclient
+from kvnode.config import StoreConfig
 from kvnode.testing.simulation.world import SimWorld
+from scripts.harness.simulator.mutants import turns
 
 pytestmark = pytest.mark.slow
 
@@ -80,3 +83,45 @@ async def test_a_reset_survives_increments_that_never_pause(world: SimWorld, str
         task.cancel()
         with suppress(asyncio.CancelledError):
             await task
+
+
+@pytest.mark.parametrize("level", ["eventual", "quorum"])
+@inside(lambda: serving(replace(CONFIG, stores={**CONFIG.stores, "roles": StoreConfig("roles", type="set")})))
+async def test_the_delete_of_a_set_survives_an_update_at_any_offset(world: SimWorld, level: str) -> None:
+    async with kvclient.connect(world.addresses) as one, kvclient.connect(world.addresses) as other:
+        for step in range(-6, 16):
+            key, offset_s = f"k{step}", step * 0.0004
+            await one.store("roles").put(key, ["admin"], consistency="strong")
+            update = other.store("roles").update(key, lambda roles: [*roles, f"{len(roles)} before"], default=[])
+            delete = one.store("roles").delete(key, consistency=level)
+            await asyncio.gather(after(offset_s, delete), after(-offset_s, update))
+            item = await one.store("roles").get(key, consistency="strong", r=3)
+            assert item is None or set(item.value) == {"0 before"}, key
+
+
+async def value_after_a_lost_reply(world: SimWorld) -> object:
+    """Store a put of 10, lose its reply, and increment the key before the client resends the put."""
+    primary = world.owners(b"default\0k")[0]
+
+    async def put() -> None:
+        async with kvclient.connect(world.addresses) as kv:
+            world.network.wire(primary.name, "writer").latency_s = 0.1
+            await kv.put("k", 10)
+
+    async with kvclient.connect(world.addresses) as kv:
+        writer = world.spawn("writer", put)
+        while await kv.get("k") is None:
+            await asyncio.sleep(0.005)
+        await kv.incr("k")
+        world.network.reset("writer", primary.name)
+        await writer
+        return (await kv.get("k", consistency="strong", r=3)).value
+
+
+@pytest.mark.patches
+def test_a_resend_is_no_second_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = serving()
+    assert run(world, value_after_a_lost_reply(world)) == 11
+    turns.write_in_doubt_takes_offered_version(monkeypatch)
+    world = serving()
+    assert run(world, value_after_a_lost_reply(world)) == 10

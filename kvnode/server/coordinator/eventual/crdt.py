@@ -37,6 +37,7 @@ from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.eventual.quorum_reads import QuorumReads
 from kvnode.server.coordinator.eventual.replication import Batch, PendingWrite, Replication
+from kvnode.server.coordinator.eventual.turns import Turns
 from kvnode.server.coordinator.request import Request, error_text
 from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.coordinator.strong.rounds import Strong
@@ -89,6 +90,7 @@ class CrdtWrites:
         self._hlc = hlc
         self._since = since
         self._strong = strong
+        self._turns = Turns(rpcs, registers, strong)
         self._recovery = recovery
         self._reads = reads
         self._replication = replication
@@ -134,13 +136,20 @@ class CrdtWrites:
             yield from self._recovery.until_learned(rpc, key, deadline_s)
         if has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, deadline_s)
+        # A strong put writes the old elements again, so a removal that overlapped it would remove none of them (R224).
+        # Such a put could also begin while the removal waits for other work.
+        takes_turn = crdt_op.action != m.ADD and (
+            self._work.is_full or self._turns.is_changing(key, self._registers.get(key).latest)
+        )
+        if takes_turn:
+            yield from self._turns.take(rpc, write)
         # only a Paxos round can expire the value on all replicas; operations that it missed then count towards a new
         # value
         if self._has_expired(key, found):
             # mark: merge-finds-expired-value
             left_s = deadline_s - self._clock.monotonic_s()
             result = yield from self._strong.read(rpc, key, write.placement, max(0, int(left_s * 1000)))
-            # the expired value may not be durable yet, so the round may have missed it
+            # the expired value may not be durable yet, so the read may have missed it
             if result.code or self._has_expired(key, found):
                 # mark: merge-cannot-expire-value
                 request.fail(result.code or codes.OVERLOADED, error_text(result, is_write=True) if result.code else "")
@@ -152,6 +161,8 @@ class CrdtWrites:
             if self._clock.monotonic_s() > deadline_s:
                 request.fail(codes.DEADLINE_EXCEEDED)
                 return
+        if takes_turn:
+            self._rpcs.pause(partial(self._turns.end, write), 0.0)  # `_apply` stores the result before it first waits
         yield from self._apply(rpc, write, crdt_op, found)
 
     def _apply(self, rpc: Rpc, write: _CrdtWrite, crdt_op: CrdtOp, found: bytes) -> Steps:

@@ -41,9 +41,10 @@ class Turns:
 
     def is_needed(self, key: bytes, key_state: KeyState, version: Version) -> bool:
         """Return whether a strong write could hide a write with `version` that is stored now, without seeing it."""
-        return is_overtaken(version, key_state) or self._is_changing(key, key_state)
+        return is_overtaken(version, key_state) or self.is_changing(key, key_state)
 
-    def _is_changing(self, key: bytes, key_state: KeyState) -> bool:
+    def is_changing(self, key: bytes, key_state: KeyState) -> bool:
+        """Return whether a strong write of `key` has begun, and this replica does not have its outcome yet."""
         return self._strong.is_writing(key) or may_be_overtaken(key_state)
 
     def take(self, rpc: Rpc, write: PendingWrite) -> Steps:
@@ -54,7 +55,7 @@ class Turns:
         until_s = started_s + min(INTENT_WAIT_S, (write.deadline_s - started_s - TICK_S) / 2)
         has_time = self._rpcs.batcher.now_s() < until_s
         has_quorum = write.placement.voters.can_complete_round(self._rpcs.peers.responsive)
-        if has_time and has_quorum and self._is_changing(key, self._registers.get(key).latest):
+        if has_time and has_quorum and self.is_changing(key, self._registers.get(key).latest):
             # mark: write-waits-for-strong-write
             yield from self._strong.until_free(rpc, key, until_s)
 

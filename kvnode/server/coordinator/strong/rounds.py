@@ -42,7 +42,7 @@ from kvnode.core.model.operation import (
     identity_read,
     read_operation,
 )
-from kvnode.core.model.record import NO_ENTRY, Entry, entry_is_crdt
+from kvnode.core.model.record import NO_ENTRY, Entry
 from kvnode.core.model.version import ballot_ms
 from kvnode.core.paxos.proposer import Next, Round
 from kvnode.core.paxos.register import Register, Verdict, visible_body
@@ -989,10 +989,9 @@ class Strong(QueueOwner):
 def _local_entry(register: Register) -> Entry:
     """Return the entry of the coordinator's own replica that a round folds, even if its sync is still running (R225).
 
-    The round exposes it only once a quorum has accepted it. A CRDT's entry can wait, because no record hides it (R87).
+    The round exposes it only once a quorum has accepted it.
     """
-    entry = register.latest.overlay
-    return register.durable.overlay if entry and entry_is_crdt(entry) else entry
+    return register.latest.overlay
 
 
 def _are_reads(operations: list[Operation]) -> bool:
