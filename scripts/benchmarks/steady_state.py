@@ -2,8 +2,8 @@
 
 Writers put new keys with a TTL of 5 s as fast as the cluster accepts them, in a store with the shortest `gc_grace`.
 Beside them, another client reads 200 fixed keys a second, and passes 20 jobs a second through a queue. The run is
-divided into 90 samples. The disk and the memory are those of the largest node, and the latency is that of the other
-client.
+divided into up to 90 samples. The disk and the memory are those of the largest node, and the latency is that of
+the other client.
 
 The run fails if that client had an error, or if a measure rises over the last third: a least-squares line must then
 gain more than 5% of the mean, and more than twice its standard error, which allows for the sawtooth of compactions.
@@ -40,6 +40,8 @@ READS_PER_S = 200
 JOBS_PER_S = 20
 RISE_MAX = 0.05
 JUDGED = ("tombstones", "disk_mib", "memory_mib", "p99_ms")
+_SAMPLES_MIN = 9
+"""The standard error of a trend needs three samples in the last third."""
 _FIXED_KEYS = list(load.key_names(100))
 
 OPTIONS = options(
@@ -101,6 +103,8 @@ async def _sample(cluster: BenchCluster, kv: Kv, workload: _Workload, seconds: f
     began_s = time.perf_counter()
     await workload.use(kv, seconds)
     statuses, processes = await cluster.stats(), cluster.processes()
+    if stopped := [node.id for node in cluster.config.nodes if node.id not in processes]:
+        raise RuntimeError(f"{stopped[0]} has stopped, so the run is invalid")
     return {
         "writes_per_s": workload.written / (time.perf_counter() - began_s),
         # An expired value that the purge has not reached yet still counts as a key.
@@ -121,7 +125,8 @@ async def measure(arguments: argparse.Namespace, cluster: BenchCluster) -> list[
         for _ in range(arguments.concurrency):
             group.create_task(workload.write(writer))
         began_s = time.perf_counter()
-        for _ in range(SAMPLES):
+        # A sample waits for its last call, so a cluster that is overloaded gets fewer.
+        while len(samples) < _SAMPLES_MIN or time.perf_counter() - began_s < arguments.seconds:
             sample = await _sample(cluster, other, workload, arguments.seconds / SAMPLES)
             samples.append({"time_s": time.perf_counter() - began_s, **sample})
             progress(", ".join(f"{name} {figure:,.0f}" for name, figure in samples[-1].items()))
@@ -135,7 +140,7 @@ def run(arguments: argparse.Namespace) -> Report:
         samples = uvloop.run(measure(arguments, cluster))
     last_third, rows = {}, []
     for name in ("writes_per_s", *JUDGED):
-        values = [sample[name] for sample in samples[-SAMPLES // 3 :]]
+        values = [sample[name] for sample in samples[-len(samples) // 3 :]]
         mean, (rise, is_rising) = statistics.fmean(values), trend(values)
         last_third[name] = {"mean": mean, "rise": rise, "is_rising": is_rising}
         rows.append((name, f"{mean:,.0f}", f"{rise:+.0%}", "yes" if is_rising else "no"))
