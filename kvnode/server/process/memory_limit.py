@@ -1,8 +1,9 @@
-"""Warn at startup if a Linux control group allows the node less memory than a burst of requests can take."""
+"""A node's peak memory: the allocator's settings that keep it low, and a warning if a control group allows less."""
 
 from __future__ import annotations
 
 import logging
+import os
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Final
@@ -11,8 +12,24 @@ from kvnode.config import Limits
 
 PEAK_BYTES: Final = 512 << 20
 """The memory to allow a node with the default settings. `scripts/bench.py peak-memory` checks it."""
+_M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_THRESHOLD: Final = -3
 
 _log = logging.getLogger("kvnode")
+
+
+def tune_allocator() -> None:
+    """Make glibc return the buffers of large values to the system as soon as they are freed.
+
+    By default, it moves blocks of up to 32 MiB to its heaps, where a burst leaves holes that stay resident.
+    """
+    with suppress(ImportError, ValueError, OSError):  # another C library, or a Python without ctypes
+        if os.confstr("CS_GNU_LIBC_VERSION"):
+            import ctypes
+
+            mallopt = ctypes.CDLL(None).mallopt
+            mallopt(_M_MMAP_THRESHOLD, 2 << 20)
+            mallopt(_M_TRIM_THRESHOLD, 16 << 20)  # it no longer adapts, and would shrink the heap after every request
 
 
 def warn_of_memory_limit(limits: Limits, root: Path = Path("/")) -> None:

@@ -40,7 +40,7 @@ from kvnode.server.node.node import Node
 from kvnode.server.process import bootstrap, systemd
 from kvnode.server.process.fatal import ExceptionHandler, die
 from kvnode.server.process.fd_limits import fit_limits
-from kvnode.server.process.memory_limit import warn_of_memory_limit
+from kvnode.server.process.memory_limit import tune_allocator, warn_of_memory_limit
 from kvnode.server.runtime import RealClock, Runtime, real_runtime
 from kvnode.server.security.credentials import Credentials
 from kvnode.server.storage import row_delta
@@ -321,6 +321,7 @@ async def _serve(
     if reload_on_change:
         node.file.follow(partial(reload, reread))
     systemd.notify(READY=1)
+    tune_allocator()
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000, 20, 100)  # there are few cycles; the default collects 30 times as often
