@@ -16,7 +16,7 @@ from typing import Any
 
 from kvclient.errors import ConfigError
 from kvclient.net.credentials import token_in_file
-from kvclient.wire.frames import VALUE_BYTES_CEILING, node_frame_bytes_max
+from kvclient.wire.sizes import VALUE_BYTES_CEILING, node_frame_bytes_max
 from kvclient.wire.values import TTL_MS_MAX
 from kvnode.config.schema import (
     choice,

@@ -11,6 +11,7 @@ from typing import Any, Final, cast
 from kvclient.net.replies import ClientRequest
 from kvclient.wire import client_messages as m
 from kvclient.wire import codes, frames
+from kvclient.wire.sizes import node_frame_bytes_max
 
 WELCOME_BYTES_MAX: Final = 4 * 1024 * 1024
 """Frame size limit before the handshake completes. A WELCOME for 65,536 partitions with 7 replicas takes 0.5 MiB."""
@@ -124,7 +125,7 @@ class FramedProtocol(asyncio.Protocol):
     def _open(self, value_bytes_max: int) -> None:
         """Complete the handshake: set the limits of frames in both directions, and send queued requests."""
         self._frame_bytes_max = frames.client_frame_bytes_max(value_bytes_max)
-        self._decoder.frame_bytes_max = frames.node_frame_bytes_max()
+        self._decoder.frame_bytes_max = node_frame_bytes_max()
         self.is_open = True
         self._flush()
 

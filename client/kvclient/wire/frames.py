@@ -34,17 +34,10 @@ BATCH_BYTES: Final = 256 * 1024
 
 The limit equals uvloop's read size.
 """
-VALUE_BYTES_CEILING: Final = 64 << 20
-"""The highest setting of `value_bytes_max`. A value that was stored earlier may exceed the current one."""
 
 
 class FrameError(Exception):
     """The received bytes are not a valid frame. The connection must be closed, with this error as the reason."""
-
-
-def node_frame_bytes_max(value_bytes_max: int = VALUE_BYTES_CEILING) -> int:
-    """Return the size of a node's largest message: a Paxos promise with three values and a deduplication table."""
-    return 4 * value_bytes_max + (1 << 20)
 
 
 def client_frame_bytes_max(value_bytes_max: int) -> int:

@@ -37,9 +37,9 @@ from kvclient.wire.frames import (
     FrameError,
     check_fits,
     join,
-    node_frame_bytes_max,
     pack,
 )
+from kvclient.wire.sizes import node_frame_bytes_max
 from kvnode.config import Limits
 from kvnode.server import messages as m
 from kvnode.server.messages import Message, MessageError
