@@ -35,8 +35,10 @@ from kvclient.wire import client_messages as m
 from kvclient.wire import codes
 from kvclient.wire.values import stamp_replaceable
 
+_WEIGHED_BYTES: Final = 8 * 1024
+"""Smaller values need no limit of their own: `link_requests_max` of them are within a node's limit of bytes (R231)."""
 LARGE_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Maximum total size of the large values (over `FLUSH_BYTES`) in flight to one node. A single value may exceed it.
+"""Maximum total size of the values over `_WEIGHED_BYTES` in flight to one node. A single value may exceed it.
 
 A higher limit would not help, because the node's connections to its peers have limits too. The node would reject the
 excess, later and at a higher cost.
@@ -153,7 +155,7 @@ class NodeConnection(FramedProtocol):
             future.set_result(UNSENT)
             return future
         entry = Pending(future, deadline_s, hedge, wait_for_reply, write)
-        if len(self.requests.pending) >= self.in_flight_max or self._is_full or size > FLUSH_BYTES:
+        if len(self.requests.pending) >= self.in_flight_max or self._is_full or size > _WEIGHED_BYTES:
             sent_bytes = 0 if hedge == READ else size
             queue = self._queue(sent_bytes)
             if queue.count or not self._has_room(sent_bytes):
@@ -170,8 +172,9 @@ class NodeConnection(FramedProtocol):
         hedges = self.hedges
         if hedge:
             hedges.watch()
+        if size > _WEIGHED_BYTES:
+            requests.weigh(number, size)
         if size > FLUSH_BYTES:
-            requests.large[number] = size
             entry.waited_s = -size / BYTES_PER_S_MIN
         elif hedges.needs_sample and hedge in (READ, WRITE):
             hedges.needs_sample, entry.sent_s = False, self.loop.time()
@@ -195,12 +198,12 @@ class NodeConnection(FramedProtocol):
         return not self.no_lane_until_s or self.no_lane_until_s <= self.loop.time()
 
     def _queue(self, sent_bytes: int) -> SendQueue:
-        return self._large if sent_bytes > FLUSH_BYTES else self._small
+        return self._large if sent_bytes > _WEIGHED_BYTES else self._small
 
     def _has_room(self, sent_bytes: int) -> bool:
         if len(self.requests.pending) >= self.in_flight_max or self._is_full:
             return False
-        total = self.requests.large_write_bytes() if sent_bytes > FLUSH_BYTES else 0
+        total = self.requests.large_write_bytes if sent_bytes > _WEIGHED_BYTES else 0
         return not total or total + sent_bytes <= LARGE_BYTES_MAX
 
     def _send_waiting(self) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from kvclient.net.framing import FLUSH_BYTES
 from kvclient.net.hedging import CHECK_S, READ, TRANSACTION, Hedging, Outlier
 from kvclient.net.replies import Late
 from kvclient.net.request_table import RequestTable
@@ -105,7 +106,7 @@ class HedgeTimer:
             elif (
                 is_leaving
                 or is_free
-                or (entry.hedge != TRANSACTION and number not in requests.large and policy.spend())
+                or (entry.hedge != TRANSACTION and requests.large.get(number, 0) <= FLUSH_BYTES and policy.spend())
             ):
                 future, entry.future, entry.is_reported = entry.future, self._loop.create_future(), True
                 future.set_result(Late(entry))

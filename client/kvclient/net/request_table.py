@@ -27,6 +27,8 @@ class RequestTable:
         self.pending: dict[int, Pending] = {}
         self.large: dict[int, int] = {}
         """Maps the number of each pending request with a large value to the size of that value in bytes."""
+        self.large_write_bytes = 0
+        """The total size of the large values that pending requests are sending to the node."""
         self.count = 0
         """How many requests have been added. Requests are numbered from 1, so it is also the latest one's number."""
         self.timer_due_s = inf
@@ -52,7 +54,7 @@ class RequestTable:
             return
         entry.is_answered = True
         if self.large:
-            self.large.pop(number, None)
+            self._unweigh(number, entry)
         if entry.sent_s:
             self._health.note_latency(entry.hedge, self._loop.time() - entry.sent_s)
         try:
@@ -62,8 +64,7 @@ class RequestTable:
 
     def withdraw(self, number: int) -> None:
         """Remove a request without a result, so that it can be added again later."""
-        del self.pending[number]
-        self.large.pop(number, None)
+        self._unweigh(number, self.pending.pop(number))
 
     def was_used(self) -> bool:
         """Return whether a request is pending, or was added since the previous call."""
@@ -76,9 +77,14 @@ class RequestTable:
             self._expiry_timer.cancel()
         self._expiry_at, self._expiry_timer, self._on_next_request = inf, None, callback
 
-    def large_write_bytes(self) -> int:
-        """Return the total size of the large values that pending requests are sending to the node."""
-        return sum(size for number, size in self.large.items() if self.pending[number].hedge != READ)
+    def weigh(self, number: int, size: int) -> None:
+        """Record that a pending request sends or expects a large value."""
+        self.large[number] = size
+        self.large_write_bytes += 0 if self.pending[number].hedge == READ else size
+
+    def _unweigh(self, number: int, entry: Pending) -> None:
+        size = self.large.pop(number, 0)
+        self.large_write_bytes -= 0 if entry.hedge == READ else size
 
     def fail_over(self) -> None:
         """Give the result LOST to each request that can be retried on another node."""
@@ -99,6 +105,7 @@ class RequestTable:
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
         pending, self.pending, self.large = self.pending, {}, {}
+        self.large_write_bytes = 0
         for number, entry in pending.items():
             if not entry.future.done():
                 is_unsent = number in unsent or (has_all_replies and not entry.is_adopted)

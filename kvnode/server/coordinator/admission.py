@@ -266,10 +266,10 @@ class Admission:
         """Count a write's bytes, and return whether it may run now. If not, it waits or has been rejected (R209)."""
         content = write.content
         request.weigh(content)
-        if len(content) <= LARGE_BYTES:
+        if len(content) <= WEIGHT_BYTES:
             return True
         self._fence.check(write.name)  # a write that the fence holds must not occupy a place
-        window = self._windows.values
+        window = self._windows.of_value(len(content))
         if not window.admits(request):
             window.wait(request, write, partial(self.begin, request, write))
             return False

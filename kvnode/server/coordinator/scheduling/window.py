@@ -20,7 +20,7 @@ from kvclient.wire import codes
 from kvnode.config import Limits
 from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import RpcTable
-from kvnode.server.coordinator.request import Request
+from kvnode.server.coordinator.request import LARGE_BYTES, Request
 from kvnode.server.coordinator.scheduling.backlog import Rounds
 from kvnode.server.coordinator.scheduling.tenant_queues import TenantQueues
 
@@ -144,13 +144,18 @@ class Window:
 
 
 class Windows:
-    """The windows of one node. Small transactions have their own, so that they never wait behind large ones."""
+    """The windows of one node. Smaller requests have their own, so that they never wait behind large ones."""
 
     def __init__(self, rpcs: RpcTable, rounds: Rounds, limits: Limits) -> None:
         self._small = Window(rpcs, rounds, limits, "transactions")
         self._large = Window(rpcs, rounds, limits, "large transactions")
         self.values = Window(rpcs, rounds, limits, "writes of large values", 0.5)  # a write is a single round
-        self._all = [self._small, self._large, self.values]
+        self._medium_values = Window(rpcs, rounds, limits, "writes", 0.5)
+        self._all = [self._small, self._large, self.values, self._medium_values]
+
+    def of_value(self, size_bytes: int) -> Window:
+        """Return the window for the write of a value above `WEIGHT_BYTES`."""
+        return self.values if size_bytes > LARGE_BYTES else self._medium_values
 
     def of_transaction(self, weight: int) -> Window:
         """Return the window for a multi-key transaction."""

@@ -309,6 +309,20 @@ async def test_large_values_in_flight_are_limited_and_put_many_throttles_itself(
     assert all(isinstance(item, kvclient.Item) for item in done.values())
 
 
+@pytest.mark.slow
+async def test_medium_values_wait_in_the_client_at_the_same_limit(cluster: Any, kv: kvclient.Kv) -> None:
+    """R231: the node would reject them."""
+    node, fitting = cluster.primary("k"), connection.LARGE_BYTES_MAX // 60_001
+    node.rule = lambda message: node.HOLD
+    calls = [asyncio.ensure_future(kv.put("k", bytes(60_000), timeout=60)) for _ in range(fitting + 5)]
+    await node.received(fitting)
+    link = kv._pool.links[node.name]
+    assert len(link.requests.pending) == fitting
+    node.release()
+    await asyncio.gather(*calls)
+    assert link.requests.large_write_bytes == 0
+
+
 async def test_requests_of_one_loop_iteration_are_sent_in_one_write(cluster: Any, kv: kvclient.Kv) -> None:
     link = kv._pool.links["n1"]
     writes: list[bytes] = []
