@@ -38,6 +38,8 @@ _CONNECTED_S: Final = 3
 _LEAD_S: Final = 0.02
 """How long before an expiry or a step of the purge a scenario begins."""
 _SLOW_TICK_S: Final = 0.5
+_WARM_UP_S_MAX: Final = 400
+"""A faulty purge may never reach the start state."""
 
 
 class Cluster:
@@ -61,7 +63,9 @@ class Cluster:
         self.row_keys: dict[str, bytes] = {}
         self.saved_id: kvclient.OperationId
         """An id from the cluster's first moments, as a resumable job would save it."""
+        end_s, world.loop.end_s = world.loop.end_s, world.loop.now_s + _WARM_UP_S_MAX
         world.run(self._warm_up())
+        world.loop.end_s = end_s
 
     def owners(self, key: str = "a") -> list[SimHost]:
         """Return the replicas of `key` in the newest ring."""
@@ -122,7 +126,7 @@ class Cluster:
         due = primary.background.purge._due
         await asyncio.sleep(3)
         while state != "anchoring" and not primary.registers.known(self.row_keys[self.start.key]).anchored_ms:
-            await _idle(due[0][0] + 1 - loop.now_s)
+            await _idle(max(0, due[0][0] - loop.now_s) + 1)
         until_s = due[0][0] + (state == "purged")
         await _idle(until_s - _CONNECTED_S - loop.now_s)
         return until_s

@@ -191,16 +191,23 @@ def faults(store_type: StoreType) -> Iterator[Script]:
         start, steps = _start(store_type, write), (*before, *calls, *_CUT_AND_READ)
         yield Script(start, steps)
         if store_type == "value":
-            yield Script(replace(start, large=True, cached=False), steps)
+            yield Script(replace(start, large=True, cached=False), tuple(replace(each, jitter=1) for each in steps))
 
 
 def bursts(store_type: StoreType) -> Iterator[Script]:
-    """A client's writes of two keys share their frames. A replica misses them, and is read."""
+    """A client's writes of two keys share their frames. Some replicas miss them, and are read."""
     writes = [form for form in basic_writes(store_type) if len(form.keys) == 1 and form.expect is None]
-    writes.append(Step("put", "a", w=3))
     for one, other in product(writes, repeat=2):
         calls = _first(one, "n1", us=0), _second(other, "n1", on="b", hold=_unreached("n3"), ms=30)
-        yield Script(_start(store_type, one), (*calls, Step("get_many", "a,b", by="reader-n3")))
+        yield Script(_start(store_type, one), (*calls, Step("get_many", "a,b", by="reader-n3", level="quorum")))
+    nodes = "n1", "n2", "n3", "n4", "n5"
+    for first_w, w in product(range(1, 6), range(2, 6)):
+        # The second put reaches one replica too few, so it must not return before the others are read.
+        reached, unreached = nodes[: w - 1], nodes[w - 1 :]
+        put, held = Step("put", "a"), tuple(point for node in unreached for point in _unreached(node))
+        calls = _first(put, "n1", w=first_w, us=0), _second(put, "n1", on="b", w=w, hold=held, ms=30)
+        read = Step("get", "b", by="reader-n5", r=len(unreached), delay=tuple(f"n5>{node}" for node in reached))
+        yield Script(_start(store_type, put, 5), (*calls, read))
 
 
 FAMILIES: Final[dict[str, Callable[[StoreType], Iterator[Script]]]] = {
