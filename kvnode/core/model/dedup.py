@@ -8,7 +8,7 @@ Outcomes are dropped in two ways (R24), and the table records a cutoff time for 
 
 - *Expiry*: an outcome is dropped once the time in a Paxos round's ballot is past the operation's deadline. Every later
   record of the key has a higher ballot. A retry that could miss the outcome is therefore rejected as late, regardless
-  of clocks. While the table is small, outcomes are kept a minute longer for late retries.
+  of clocks. While they are few, such outcomes are kept a minute longer for late retries.
 - *Eviction*: the table is full, and the earliest-issued operations are dropped. From then on, an operation is never run
   unless it was issued later than the dropped ones. The issue time is the same in every attempt, so this does not depend
   on clocks either.
@@ -43,9 +43,9 @@ ENTRIES_MAX: Final = 1024
 """Maximum entries per key (R24). 1,024 entries of 77 bytes keep the table under 80 KiB."""
 
 KEPT_LATE_MAX: Final = 64
-"""A deduplication table with at most this many entries keeps results past their deadline, to answer late retries.
+"""How many results a deduplication table keeps past their deadline, to answer late retries.
 
-A larger table drops them at the deadline, because every write of the key carries the whole table.
+If there are more, it drops them all, because every write of the key carries the whole table.
 """
 
 KEEP_AFTER_DEADLINE_MS: Final = 60_000
@@ -366,10 +366,11 @@ class DedupTable:
     def expire(self, ballot_ms: int) -> None:
         """Drop the outcomes that have expired by `ballot_ms`, the time of the current Paxos round (R24).
 
-        An outcome expires at its operation's deadline. While the table has few entries, it keeps outcomes somewhat
+        An outcome expires at its operation's deadline. While few outcomes have expired, the table keeps them somewhat
         longer, so that it can answer late retries.
         """
-        before_ms = ballot_ms if self.size > KEPT_LATE_MAX else ballot_ms - KEEP_AFTER_DEADLINE_MS + 1
+        keeps_late = self.size <= KEPT_LATE_MAX or self._has_few_late(ballot_ms)
+        before_ms = ballot_ms - KEEP_AFTER_DEADLINE_MS + 1 if keeps_late else ballot_ms
         if self.size and self._soonest_ms < before_ms:
             expired = [
                 (series.name, outcome.sequence)
@@ -382,6 +383,18 @@ class DedupTable:
         # Retries this late are reported as UNKNOWN anyway.
         if ballot_ms >= self.forgot_until_ms + KEEP_AFTER_DEADLINE_MS:
             self.forgot_until_ms = self.forgot_issued_ms = 0
+
+    def _has_few_late(self, ballot_ms: int) -> bool:
+        """Return whether a large table can afford its outcomes that are past their deadline.
+
+        The others do not count, or the first retries after an outage would displace the outcomes that the rest need.
+        """
+        if self._soonest_ms >= ballot_ms:
+            return True
+        # In a nearly full table, they would cause the eviction of outcomes that are within their deadline.
+        if self.size > ENTRIES_MAX - KEPT_LATE_MAX:
+            return False
+        return sum(outcome.deadline_ms < ballot_ms for outcome in self._outcomes()) <= KEPT_LATE_MAX
 
     def _forget(self, series: bytes, sequence: int) -> None:
         outcomes = self._series[series].outcomes

@@ -168,9 +168,17 @@ def test_a_series_evicts_only_outcomes_older_than_its_own() -> None:
     assert (others.find(A, 128), others.find(A, 129)) == (None, done(issued_ms=129))
 
 
-def test_a_large_table_drops_outcomes_at_their_deadline_and_records_that() -> None:
+def test_outcomes_within_their_deadline_do_not_displace_late_ones() -> None:
+    table = dedup_table(*((A, 1, sequence, done(sequence)) for sequence in range(1, 200)))
+    table.expire(KEPT_LATE_MAX + 1)
+    assert table.size == 199
+    table.expire(KEPT_LATE_MAX + 2)
+    assert table.size == 198 - KEPT_LATE_MAX
+
+
+def test_a_nearly_full_table_drops_outcomes_at_their_deadline_and_records_that() -> None:
     """R24: an operation with such a deadline is no longer reported as "not applied"."""
-    table = dedup_table(*((A, 1, sequence, done(sequence)) for sequence in range(1, KEPT_LATE_MAX + 2)))
+    table = dedup_table(*((A, 1, sequence, done(sequence)) for sequence in range(1, ENTRIES_MAX)))
     table.expire(50)
     assert (table.find(A, 49), table.find(A, 50)) == (None, done(50))
     assert table.may_have_forgotten(1, 49, 50)
