@@ -466,6 +466,18 @@ def an_eventual_read_sees_an_acknowledged_commit() -> None:
     claim(finished(world, world.get(secondary, strong=False)).value == b"new", "a client does not see its own write")
 
 
+def a_fence_is_not_final_before_the_deadline() -> None:
+    """R24, R55: one retry lacks a quorum for the secondary, and a later one commits above its fence."""
+    world, primary, secondary = disjoint_pair()
+    steps, name = {primary: b"new", secondary: b"new"}, shared_id(world)
+    first, second, _ = world.owners(primary)
+    for index in world.owners(secondary)[:2]:
+        world.cut(second, index)
+    refused = finished(world, world.transact(steps, second, attempt=2, **name)).reply
+    assert finished(world, world.transact(steps, first, attempt=3, **name)).kind is m.Committed
+    claim(not refused.is_final, "a transaction committed after its final rejection")
+
+
 # -- R216: a retry may have another primary
 
 
@@ -502,6 +514,28 @@ def a_reordered_retry_does_not_abort_a_commit() -> None:
     claim_atomic(world, first, second, third)
 
 
+def a_late_abort_spares_the_intent_of_another_primary() -> None:
+    """K17: two nodes resolve the first attempt's intent, and one hears of the fence after the retry has committed."""
+    world, first, second = pair()
+    name, third = shared_id(world), key_at(world, 2)
+    stalled, delayed = catch(world, m.Prewrite, source=0, target=1), catch(world, m.Prewrite, source=1, target=2)
+    world.transact(dict.fromkeys((first, second, third), b"new"), 0, attempt=2, **name)
+    retry = world.transact(dict.fromkeys((second, first, third), b"new"), 1, attempt=2, **name)
+    world.run()
+    stalled.stop()
+    fence = catch(world, m.ForwardReply, source=0, target=1)
+    for node in (1, 2):  # older transactions that only check the third key
+        world.transact({third: keep(""), key_at(world, node, 9): b"older"}, node, since_ms=1)
+        world.run(0.01)
+    resolves = catch(world, m.ResolveIntent, source=1)
+    delayed.release()
+    assert finished(world, retry).kind is m.Committed
+    fence.release()
+    world.run(0.01)
+    resolves.release()
+    claim_atomic(world, first, second, third)
+
+
 def attempts_in_opposite_orders_do_not_deadlock() -> None:
     """Each of two attempts locks the other's primary, and neither is older."""
     world, first, second = pair()
@@ -514,9 +548,15 @@ def attempts_in_opposite_orders_do_not_deadlock() -> None:
 
 
 CASES = [
+    Case("R24, R55", a_fence_is_not_final_before_the_deadline, transactions.fence_before_the_deadline_is_final),
     Case("R216", a_refusal_binds_a_reordered_retry, transactions.prewrite_takes_any_outcome_for_a_commit),
     Case("R216", a_reordered_retry_commits_above_a_fence, transactions.prewrite_takes_any_outcome_for_a_commit),
     Case("R216", a_reordered_retry_does_not_abort_a_commit, transactions.secondary_decides_the_transaction),
+    Case(
+        "R216",
+        a_late_abort_spares_the_intent_of_another_primary,
+        transactions.abort_discards_the_intents_of_any_primary,
+    ),
     Case("R216", attempts_in_opposite_orders_do_not_deadlock, transactions.older_transaction_has_no_priority),
     Case("R55", a_fenced_run_does_not_commit, transactions.status_check_leaves_no_fence),
     Case("R54", a_retry_takes_over_an_existing_intent, transactions.intent_keeps_old_run_number),

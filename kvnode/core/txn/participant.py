@@ -13,7 +13,7 @@ other keys are *secondaries*. Each secondary stores its new value as an intent u
 A *run* is one try by a coordinator. Its number consists of the client's attempt and the coordinator's restart count.
 Any message may be late or duplicated, and several coordinators may work on one transaction at once. They may even
 use different primaries, if a retry lists the keys in another order (R216).
-Counterexamples K1 to K16 in docs/development/correctness.md show what breaks if a condition below is omitted.
+Counterexamples K1 to K17 in docs/development/correctness.md show what breaks if a condition below is omitted.
 
 `kvnode.core.txn.coordinator` sequences the steps.
 """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from kvclient.wire import codes
 from kvclient.wire.values import TOMBSTONE, body_expires_ms
 from kvnode.core import eventual_write, read_quorum
 from kvnode.core.model.dedup import DedupTable
@@ -291,3 +292,21 @@ def prewrite_takes_any_outcome_for_a_commit(patch: Patcher) -> None:
 def secondary_decides_the_transaction(patch: Patcher) -> None:
     """A retry's primary reports a final abort, although it holds the intent of an attempt with another primary."""
     patch.setattr(participant, "_is_secondary", lambda table, name: False)
+
+
+def abort_discards_the_intents_of_any_primary(patch: Patcher) -> None:
+    do = ResolveIntent.do
+    patch.setattr(ResolveIntent, "do", lambda step, *rest: do(ResolveIntent(step.is_applied, step.run), *rest))
+
+
+def fence_before_the_deadline_is_final(patch: Patcher) -> None:
+    """The client is told that no attempt can commit, although a run above the fence still can."""
+    do = CheckTxnStatus.do
+
+    def mutated(check: CheckTxnStatus, key: WorkingState, operation: Any) -> Result:
+        result = do(check, key, operation)
+        if result.kind is FENCED and result.is_final:
+            return Result(FENCED, run=result.run, code=codes.DEADLINE_EXCEEDED, is_final=True)
+        return result
+
+    patch.setattr(CheckTxnStatus, "do", mutated)
