@@ -9,6 +9,7 @@ import pytest
 
 import kvclient
 from kvclient import LockNotAcquired, Put
+from kvnode.server.coordinator.txn.two_phase_commit import Transactions
 from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.simulator.mutants import operation_ids as mutants
 from scripts.harness.simulator.run import make_config
@@ -116,7 +117,7 @@ async def take_over_unnoticed(world, kv):
             assert await kv.get("k") is None, "wrong result"
             assert "'leader' in store 'default' was lost" in str(error)
             assert (error.outcome, error.retryable, error.current.value["holder"]) == ("not applied", False, "next")
-            assert lease.lost
+            await asyncio.wait_for(lease.lost, 1)  # long before the next renewal
 
 
 def test_the_nodes_refuse_a_holder_that_has_not_noticed_the_takeover():
@@ -166,6 +167,37 @@ def test_a_retry_finds_its_commit_after_a_renewal_a_loss_and_a_takeover():
     play(retry_after_a_renewal)
 
 
+def test_an_id_that_reported_a_loss_is_not_applied_under_a_new_lease():
+    async def scenario(world, kv):
+        saved = str(kv.new_operation_id(timeout=60))
+        async with kv.lock("leader", ttl=60) as released:
+            pass
+        with pytest.raises(LockNotAcquired):
+            await kv.transact("k", Put(1), lease=released, operation_id=saved)
+        async with kv.lock("leader", ttl=60) as lease:
+            with pytest.raises(kvclient.DeadlineExceeded, match="an earlier call has cancelled"):
+                await kv.transact("k", Put(1), lease=lease, operation_id=saved)
+        assert await kv.get("k") is None
+
+    play(scenario)
+
+
+@pytest.mark.patches
+def test_a_retry_after_a_renewal_commits_although_the_first_call_left_an_intent(monkeypatch):
+    """The two calls check different ETags, so the nodes see two requests with one id (R53)."""
+
+    async def scenario(world, kv):
+        saved = str(kv.new_operation_id(timeout=60))
+        async with kv.lock("leader", ttl=0.6) as lease:
+            await asyncio.sleep(0.17)
+            with monkeypatch.context() as patch, pytest.raises(kvclient.OutcomeUnknown):  # noqa: PT012
+                patch.setattr(Transactions, "_submit", lambda *arguments: None)  # the coordinator never commits
+                await kv.transact("k", Put(1), lease=lease, operation_id=saved, timeout=0.06)
+            assert (await kv.transact("k", Put(1), lease=lease, operation_id=saved)).value == 1
+
+    play(scenario)
+
+
 def test_a_holder_knows_its_own_renewal_although_its_value_has_changed():
     async def scenario(world, kv):
         status = {"step": 1}
@@ -174,6 +206,18 @@ def test_a_holder_knows_its_own_renewal_although_its_value_has_changed():
             await kv.touch("leader", 1)  # like a renewal whose reply was lost
             await asyncio.sleep(0.5)
             assert not lease.lost
+
+    play(scenario)
+
+
+def test_a_holder_does_not_adopt_the_lock_of_another_with_the_same_token():
+    """Two restores of one backup issue the same tokens."""
+
+    async def scenario(world, kv):
+        async with kv.lock("leader", ttl=1, value="ada") as lease:
+            await kv.put("leader", {"token": lease.token, "holder": "bob"}, ttl=60)
+            await asyncio.sleep(0.5)
+            assert lease.lost
 
     play(scenario)
 
@@ -195,6 +239,8 @@ def test_wrong_arguments_are_refused():
                 await kv.transact("k", Put(1), lease=lock)
             with pytest.raises(kvclient.InvalidRequest, match="leave that key out"):
                 await kv.transact("leader", Put(1), lease=lease)
+            with pytest.raises(kvclient.InvalidRequest, match="or with a lease: use atomically"):
+                await kv.transact("k", kvclient.Add(1), lease=lease)
 
     play(scenario)
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from itertools import islice
 
 import pytest
 
 import kvclient
 from kvclient import Put
 from kvclient.internal import BackdatedId, item_expires_ms
-from kvclient.ops import ttls, write
+from kvclient.ops import ttls, update, write
 from kvclient.testing import Simulator
 from kvnode.config import StoreConfig, local
 from scripts.harness.simulator.mutants import operation_ids as mutants
@@ -36,6 +37,7 @@ async def unknown_updates(sim, kv, fault, function, count=1, **options):
         return function(value)
 
     errors = await asyncio.gather(*(kv.update("n", faulty, **options) for _ in range(count)), return_exceptions=True)
+    await asyncio.sleep(0.1)  # otherwise a last attempt could just meet the deadline
     sim.faults.reset_connections(*sim.nodes)
     sim.faults.heal()
     await asyncio.sleep(3)
@@ -71,7 +73,7 @@ def test_an_exception_of_a_retried_update_is_final():
         with pytest.raises(LookupError):
             await kv.update("n", take_one, operation_id=saved)
         await kv.put("n", 1)
-        with pytest.raises(kvclient.DeadlineExceeded):
+        with pytest.raises(kvclient.DeadlineExceeded, match="an earlier call has cancelled"):
             await kv.update("n", take_one, operation_id=saved)
         assert (await kv.get("n")).value == 1
 
@@ -84,6 +86,72 @@ def test_each_retry_of_a_large_batch_of_updates_returns_its_own_result():
         ids = await unknown_updates(sim, kv, sim.faults.disconnect, take_one, 100)
         items = await asyncio.gather(*(kv.update("n", take_one, operation_id=each, timeout=5) for each in ids))
         assert sorted(item.value for item in items) == list(range(100))
+
+    play(scenario)
+
+
+def test_retried_updates_do_not_displace_the_outcomes_that_other_retries_need():
+    async def scenario(sim, kv):
+        await kv.put("n", 10)
+        ids = await unknown_updates(sim, kv, sim.faults.disconnect, take_one, 10)
+        await kv.put("n", 0, timeout=0.1)
+        await asyncio.sleep(0.2)  # if this put's outcome is dropped, all earlier deadlines count as forgotten
+        for saved in ids:
+            with pytest.raises(LookupError):
+                await kv.update("n", take_one, operation_id=saved)
+
+    play(scenario)
+
+
+def interleave(monkeypatch, *, before=(), after=()):
+    """Run the next call of `before` and of `after` around each write of an update that has an id."""
+    send, before, after = update._write, iter(before), iter(after)
+
+    async def interleaved(*arguments):
+        for call in islice(before, 1):
+            await call
+        outcome = await send(*arguments)
+        for call in islice(after, 1):
+            await call
+        return outcome
+
+    monkeypatch.setattr(update, "_write", interleaved)
+
+
+async def retry_after_many_conflicts(sim, kv):
+    await kv.put("n", 1)
+    (saved,) = await unknown_updates(sim, kv, sim.faults.disconnect, take_one)
+    with pytest.MonkeyPatch.context() as patch:
+        interleave(patch, before=(kv.put("n", 1) for _ in range(40)))
+        assert (await kv.update("n", take_one, operation_id=saved, timeout=5)).value == 0
+    for stock in (0, 5):  # with 0, the function raises, and the retry tries to cancel the chain
+        stored = await kv.put("n", stock)
+        retry = kv.update("n", take_one, operation_id=saved, timeout=5)
+        assert await asyncio.gather(retry, return_exceptions=True) == [stored], "wrong result"
+
+
+def test_a_retried_update_outlasts_any_number_of_conflicts():
+    play(retry_after_many_conflicts)
+
+
+def test_a_retried_update_of_a_set_outlasts_many_conflicts(monkeypatch):
+    async def scenario(sim, kv):
+        tags = kv.store("tags")
+        await tags.put("n", ["a"])
+        (saved,) = await unknown_updates(sim, tags, sim.faults.disconnect, lambda old: [*old, "b"])
+        interleave(monkeypatch, before=(tags.put("n", [str(number)]) for number in range(9)))
+        for _ in range(2):
+            assert {*(await tags.update("n", lambda old: [*old, "b"], operation_id=saved)).value} == {"8", "b"}
+
+    play(scenario)
+
+
+def test_a_retried_update_returns_its_own_result_although_another_write_follows(monkeypatch):
+    async def scenario(sim, kv):
+        first, second = await unknown_updates(sim, kv, sim.faults.disconnect, take_one, 2, default=5)
+        interleave(monkeypatch, after=(kv.put("n", value) if value else kv.delete("n") for value in (9, None)))
+        assert (await kv.update("n", take_one, default=5, operation_id=first)).value == 4
+        assert (await kv.update("n", take_one, default=5, operation_id=second)).value == 8
 
     play(scenario)
 
@@ -184,6 +252,7 @@ def test_a_mismatch_names_the_first_key_of_the_caller_if_its_condition_fails():
     ("mutant", "scenario"),
     [
         (mutants.each_retry_has_its_own_chain, retry_an_update_twice),
+        (mutants.gates_are_passed_without_a_record, retry_after_many_conflicts),
         (mutants.ttl_counts_from_the_issue_time, write_with_an_old_id),
     ],
 )

@@ -10,12 +10,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import warnings
+from collections import deque
 from collections.abc import AsyncIterator, Generator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from kvclient import content as contents
 from kvclient import runtime
 from kvclient.errors import DeadlineExceeded, EtagMismatch, KvError, LockNotAcquired, NotConnected
 from kvclient.item import Item
@@ -29,6 +31,8 @@ from kvclient.wire.lock_keys import TOKENS as TOKENS  # noqa: PLC0414
 SLEEP_S: Final = 0.1
 HOLDER_READ_S: Final = 1.0
 """Time allowed for reading who holds the lock, after `wait` has passed."""
+SENT_MAX: Final = 32
+"""More than the number of renewals that can fail in a row before a lease is lost."""
 
 _log = logging.getLogger(__name__)
 
@@ -99,6 +103,8 @@ class Lease:
         self._ttl_s, self._timeout_s, self._spare_s = ttl_s, timeout_s, spare_s
         self._slept_s = runtime.slept_s()
         self._etag: str | None = None
+        self._sent: deque[Any] = deque(maxlen=SENT_MAX)
+        """Copies of the values that the key may have. There are several if the program mutates its `value`."""
         self._stalls = stalls
         self._timer = RenewalTimer(stalls)
         self.taken: asyncio.Future[KvError | None] = asyncio.get_running_loop().create_future()
@@ -150,7 +156,9 @@ class Lease:
         The TTL is counted from before the request is sent, so the lease never outlasts the key.
         """
         began_s, is_first, ttl_s = runtime.now_s(), self._etag is None, self._ttl_s + self._spare_s
-        value = self._record()
+        value = {"token": self.token, "holder": self._value}
+        if self.token and (not self._sent or value != self._sent[-1]):
+            self._sent.append(contents.decode(contents.encode(value)))
         item = await self._store.put(
             self._key, value, create=is_first, etag=self._etag, consistency="strong", ttl=ttl_s, timeout=timeout_s
         )
@@ -163,12 +171,20 @@ class Lease:
             if self._adopts(mismatch):
                 await self._store.delete(self._key, etag=self._etag, consistency="strong")
 
-    def _record(self) -> dict[str, Any]:
-        return {"token": self.token, "holder": self._value}
-
     def _owns(self, item: Item) -> bool:
-        """Return whether this lease wrote `item`. Only the token counts, because the program may mutate its value."""
-        return bool(self.token) and is_lock(item) and item.value["token"] == self.token
+        """Return whether this lease wrote `item`. The token alone does not show that, because restores can reuse it."""
+        return bool(self.token) and item.value in self._sent
+
+    def _lose(self) -> None:
+        """End the lease, because a transaction has found its key gone or taken. Call this on any event loop."""
+        if self.lost:
+            return
+        self.lost.at_s = 0.0
+        # Tasks that await the loss would otherwise sleep until the next renewal.
+        if (loop := self.taken.get_loop()) is asyncio.get_running_loop():
+            self.give_back()
+        else:
+            loop.call_soon_threadsafe(self.give_back)
 
     def _adopts(self, mismatch: EtagMismatch) -> bool:
         """Return whether this lease's own earlier write caused `mismatch`, and if so, adopt the key's current ETag.

@@ -207,7 +207,8 @@ def _check(parts: list[KeySteps], size: int, value_bytes_max: int) -> None:
         raise InvalidRequest(f"a transaction of {size} bytes exceeds the cluster's limit of {most}: split it up")
     if len(parts) > 1 and any(step[0] == ADD for part in parts for step in part.steps):
         raise InvalidRequest(
-            "Add is not supported in multi-key transactions: use atomically() to read the number and put the sum"
+            "Add is not supported in multi-key transactions or with a lease: use atomically() to read the number and"
+            " put the sum"
         )
     if len({part.name for part in parts}) < len(parts):
         raise InvalidRequest("a key appears twice in the transaction: pass all of its operations in one list")

@@ -7,20 +7,18 @@ check that fails on the holder's own token is tried again.
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, LockNotAcquired, OutcomeUnknown
 from kvclient.item import Item
 from kvclient.operation_ids import OperationId, parse_operation_id
-from kvclient.ops import id_chain, transact
+from kvclient.ops import transact
 from kvclient.ops.context import ClientContext
+from kvclient.ops.id_chain import IdChain
 from kvclient.ops.lock import Lease
 from kvclient.ops.transact import KeySteps
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import CHECK_ETAG, KEEP
-
-DERIVED_IDS: Final = 7
-"""How often a transaction with a caller's id can be tried again. Clients share the ids, so this must never change."""
 
 Items = dict[Any, Item | None]
 
@@ -53,7 +51,7 @@ class LeaseCondition:
         deadline_s = self._context.loop.time() + timeout_s
         try:
             if operation_id is None:
-                return await self._run_unnamed(parts, deadline_s, since_s)
+                return await self._commit(parts, deadline_s, since_s=since_s)
             return await self._run_named(parts, deadline_s, operation_id)
         except OutcomeUnknown as unknown:
             if operation_id is not None:
@@ -65,48 +63,46 @@ class LeaseCondition:
                 self.check()
             raise
 
-    async def _run_unnamed(self, parts: list[KeySteps], deadline_s: float, since_s: float) -> Items:
+    async def _run_named(self, parts: list[KeySteps], deadline_s: float, operation_id: str | OperationId) -> Items:
+        chain = IdChain(self._context, self._name, parse_operation_id(operation_id), 0, deadline_s)
+        try:
+            return await self._commit(parts, deadline_s, name=operation_id, chain=chain)
+        except (EtagMismatch, DeadlineExceeded):
+            # The error speaks only for one id. An earlier call may have committed under a later one, before the loss,
+            # and its own writes then fail the conditions.
+            if (applied := await chain.cancel()) is None:
+                raise
+        return await self._send(parts, self._lease._etag or "", deadline_s, str(applied[0]))
+
+    async def _commit(
+        self,
+        parts: list[KeySteps],
+        deadline_s: float,
+        *,
+        since_s: float = 0.0,
+        name: str | OperationId | None = None,
+        chain: IdChain | None = None,
+    ) -> Items:
+        """Send the transaction until no renewal intervenes. `name` is the caller's id, which starts `chain`."""
         etag, took_s = self._lease._etag or "", 0.0
         # A try that has less time than the previous one took would probably end with an unknown outcome.
         while not self._lease.lost and (began_s := self._context.loop.time()) + took_s < deadline_s:
-            outcome = await self._try(parts, etag, deadline_s, None, since_s)
+            outcome = await self._try(parts, etag, deadline_s, name, since_s)
             if not isinstance(outcome, str):
                 return outcome
             etag, took_s = outcome, self._context.loop.time() - began_s
+            if chain is not None:
+                # The refusal of an id object may be unrecorded (R23), so the same id is first tried as a string.
+                if isinstance(name, str):
+                    await chain.advance()
+                name = chain.current
         late = DeadlineExceeded(
             f"the transaction did not commit between two renewals of {self._lock}: increase its ttl, or the timeout"
         )
         raise self._context.pool.stalls.explain(late)
 
-    async def _run_named(self, parts: list[KeySteps], deadline_s: float, operation_id: str | OperationId) -> Items:
-        first = parse_operation_id(operation_id)
-        chain = [first, *id_chain.derive(first, DERIVED_IDS)]
-        # Nodes record a refusal only for the string form of an id (R23), so the chain continues only after that form.
-        names = dict.fromkeys([operation_id, *map(str, chain)])
-        etag = self._lease._etag or ""
-        failure: KvError = DeadlineExceeded(
-            f"the operation id {first} is used up, by an earlier refusal or by renewals of {self._lock}: use a new id"
-        )
-        try:
-            for name in names:
-                if self._lease.lost:
-                    break
-                outcome = await self._try(parts, etag, deadline_s, name)
-                if not isinstance(outcome, str):
-                    return outcome
-                etag = outcome
-        except EtagMismatch as mismatch:
-            failure = mismatch
-        except DeadlineExceeded as late:  # it speaks only for one id
-            failure = late
-        # An earlier call may have committed under a later id, before the loss. Its own writes then fail the conditions.
-        applied = await id_chain.cancel(self._context, self._name, chain, 0, self._left_s(deadline_s))
-        if applied is None:
-            raise failure
-        return await self._send(parts, etag, deadline_s, str(applied[0]))
-
     async def _try(
-        self, parts: list[KeySteps], etag: str, deadline_s: float, name: str | OperationId | None, since_s: float = 0.0
+        self, parts: list[KeySteps], etag: str, deadline_s: float, name: str | OperationId | None, since_s: float
     ) -> Items | str:
         """Return the transaction's items or, if the lock's key has refused it, the ETag for the next try."""
         try:
@@ -118,7 +114,8 @@ class LeaseCondition:
         if current is not None and self._lease._owns(current):
             return current.etag
         # The key was deleted, or expired early because of a clock step. The next renewal would find the same.
-        self._successor, self._lease.lost.at_s = current, 0.0
+        self._successor = current
+        self._lease._lose()
         return etag
 
     async def _send(

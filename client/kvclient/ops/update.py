@@ -26,8 +26,9 @@ from kvclient import runtime
 from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, NotConnected, OutcomeUnknown
 from kvclient.item import Item, item_content
 from kvclient.operation_ids import OperationId, parse_operation_id
-from kvclient.ops import id_chain, results, write
+from kvclient.ops import results, write
 from kvclient.ops.context import ClientContext
+from kvclient.ops.id_chain import IdChain, cancel_ids
 from kvclient.ops.write import Mutation
 from kvclient.wire.client_messages import (
     CHECK_ABSENT,
@@ -41,9 +42,10 @@ from kvclient.wire.values import Version, parse_etag
 
 RACE_PAUSE_S: Final = 0.008
 RERUN_MS: Final = 60_000
-"""How long after a shared write's deadline its updates can run again. Nodes keep its outcome for as long (R24)."""
-RERUN_WRITES_MAX: Final = 32
-"""The number of conflicts at which such an update fails. Clients share the ids, so both numbers must never change."""
+"""How long after a shared write's deadline its updates can run again. Nodes keep its outcome for as long (R24).
+
+Clients of different releases must compute the same deadline, so this must never change.
+"""
 
 Read = Callable[[int | None, float], Awaitable[Item | None]]
 """A callback that reads the key strongly. Its arguments are the number of replicas `r` and a timeout in seconds."""
@@ -189,12 +191,23 @@ async def run(
     if operation_id is None:
         return await submit(call)
     operation = parse_operation_id(operation_id)
-    if not operation.part:
+    try:
+        if operation.part:
+            return await _retry_shared(context, call, operation)
         is_new = not isinstance(operation_id, str) and context.issued.claim(operation)
         return await _current_item(call, operation, await _run_named(context, call, operation, is_new=is_new))
-    if version := await _cancel(context, call, operation, [operation._replace(part=0)]):
-        return await _current_item(call, operation, version)
-    # The calls of a batch fail together and are retried together. At once, they would spend their ids on each other.
+    except OutcomeUnknown as error:
+        if error.operation_id == str(operation):
+            raise
+        raise _unknown(operation, error) from error  # a retry with a derived id could follow another chain
+
+
+async def _retry_shared(context: ClientContext, call: Update, operation: OperationId) -> Item:
+    """Cancel the shared write of `operation`, and run the update again unless that write was applied."""
+    if applied := await cancel_ids(context, call.name, [operation._replace(part=0)], call.w, call.left_s()):
+        return await _current_item(call, operation, applied[1])
+    # The calls of a batch fail together and are retried together, so they would all conflict with each other.
+    # The prefix avoids the key's own lock, which an enclosing `atomically` may hold.
     turn = context.locks.keys.setdefault(b"\0" + call.name, asyncio.Lock())
     try:
         async with asyncio.timeout_at(call.deadline_s):
@@ -207,56 +220,45 @@ async def run(
         turn.release()
 
 
-async def _cancel(
-    context: ClientContext, call: Update, operation: OperationId, writes: Sequence[OperationId]
-) -> Version | None:
-    """Return the version that one of the earlier `writes` produced, or None once none of them can be applied."""
-    try:
-        applied = await id_chain.cancel(context, call.name, writes, call.w, call.left_s())
-    except OutcomeUnknown as error:
-        raise _unknown(operation, error) from error
-    return None if applied is None else applied[1]
-
-
-def _rerun_ids(context: ClientContext, operation: OperationId) -> list[OperationId]:
-    """Return the ids under which every retry of `operation` writes, once its shared write is cancelled."""
-    # An unknown outcome is usually reported at the write's deadline, so these ids need a later one.
+def _rerun_id(context: ClientContext, operation: OperationId) -> OperationId:
+    """Return the first id under which every retry of `operation` writes, once its shared write is cancelled."""
+    # An unknown outcome is usually reported at the write's deadline, so this id needs a later one.
     longest_ms = int(context.router.table.timeout_s_max * 1000)
     deadline_ms = operation.deadline_ms + min(RERUN_MS, longest_ms)
     issued_at_ms = max(operation.issued_at_ms, deadline_ms - longest_ms)
-    chain = id_chain.derive(operation, RERUN_WRITES_MAX)
-    return [each._replace(issued_at_ms=issued_at_ms, deadline_ms=deadline_ms) for each in chain]
+    return operation.next()._replace(issued_at_ms=issued_at_ms, deadline_ms=deadline_ms, part=0)
 
 
 async def _rerun(context: ClientContext, call: Update, operation: OperationId) -> Item:
     """Apply an update whose shared write is cancelled, unless another retry of `operation` has done so."""
-    chain = _rerun_ids(context, operation)
+    chain = IdChain(context, call.name, _rerun_id(context, operation), call.w, call.deadline_s)
     base = await _read(call, operation)
-    for name in chain:
-        if context.loop.time() >= call.deadline_s:
-            raise _unknown(operation, call.late())
+    while context.loop.time() < call.deadline_s:
         try:
             call.apply(base)
         except Exception:
             # The function may have rejected the result of an earlier retry, such as an account that is now empty.
-            if version := await _cancel(context, call, operation, chain):
-                return await _current_item(call, operation, version)
+            if applied := await chain.cancel():
+                return await _current_item(call, operation, applied[1])
             raise
-        outcome = await _write(context, call, base, name, operation)
+        outcome = await _write(context, call, base, chain.current)
         if not isinstance(outcome, EtagMismatch):
             return await _rerun_item(call, operation, base, outcome)
         base = outcome.current
-    raise call.late()  # definite, because every id is refused
+        await chain.advance()
+    raise _unknown(operation, call.late())
 
 
 async def _rerun_item(call: Update, operation: OperationId, base: Item | None, version: Version) -> Item:
     """Return the item with `version` if this call made it from `base`, and otherwise the key's current item."""
-    current = await _current_item(call, operation, version)
-    # An earlier retry's version is not above `base`. A program may rely on its own result, such as a ticket number.
-    is_own = base is not None and (parse_etag(base.etag) or version) < version
-    if is_own and parse_etag(current.etag) != version:
-        return Item(call.key, version, call.made, 0, 0)  # already overwritten, so its times are unknown
-    return current
+    is_earlier_retry = base is not None and (parse_etag(base.etag) or version) >= version
+    if is_earlier_retry:
+        return await _current_item(call, operation, version)
+    current = await _read(call, operation)
+    if current is not None and parse_etag(current.etag) == version:
+        return current
+    # It is already replaced, so its times are unknown. A program may rely on its own result, such as a ticket number.
+    return Item(call.key, version, call.made, 0, 0)
 
 
 async def _run_named(context: ClientContext, call: Update, operation: OperationId, *, is_new: bool) -> Version:
@@ -275,24 +277,17 @@ async def _run_named(context: ClientContext, call: Update, operation: OperationI
             if is_new:
                 raise
             raise _unknown(operation, error) from error
-        outcome = await _write(context, call, base, name, operation)
+        outcome = await _write(context, call, base, str(name))
         if not isinstance(outcome, EtagMismatch):
             return outcome
         base, name = outcome.current, name.next()
     raise call.late() if is_new else _unknown(operation, call.late())
 
 
-async def _write(
-    context: ClientContext, call: Update, base: Item | None, name: OperationId, operation: OperationId
-) -> Version | EtagMismatch:
-    """Write the function's result under the id `name`, which belongs to the chain of the caller's id `operation`."""
+async def _write(context: ClientContext, call: Update, base: Item | None, name: str) -> Version | EtagMismatch:
+    """Write the function's result under the id `name`. It is a string, because other clients may have sent it."""
     change = call.change(base)
-    try:
-        # The id is passed as a string, because other clients may have sent it.
-        reply, _ = await write.mutate(context, change, call.left_s(), str(name))
-    except OutcomeUnknown as error:
-        error.operation_id = str(operation)  # a retry with `name` could follow another chain
-        raise
+    reply, _ = await write.mutate(context, change, call.left_s(), name)
     if isinstance(reply, Applied):
         return reply.version
     lost = results.mismatch(context.seen, call.key, change, reply)

@@ -5,18 +5,29 @@ from __future__ import annotations
 from kvclient import runtime
 from kvclient.operation_ids import SERIES_BYTES, BackdatedId, OperationId
 from kvclient.ops import id_chain, ttls
+from kvclient.ops.id_chain import IdChain
 from kvclient.ops.lock import Lease
 from scripts.harness.simulator.patching import Patcher
 
 
 def each_retry_has_its_own_chain(patch: Patcher) -> None:
     """After its first id is refused, a call continues under ids that its retries cannot find."""
-    derive = id_chain.derive
 
-    def mutated(operation: OperationId, count: int) -> list[OperationId]:
-        return derive(operation._replace(series=runtime.random_bytes(SERIES_BYTES)), count)
+    def mutated(operation: OperationId) -> OperationId:
+        return operation._replace(series=runtime.random_bytes(SERIES_BYTES))
 
-    patch.setattr(id_chain, "derive", mutated)
+    patch.setattr(OperationId, "next", mutated)
+
+
+def gates_are_passed_without_a_record(patch: Patcher) -> None:
+    """A call skips the gates of its chain, so a retry that gives up does not look beyond the first."""
+
+    async def mutated(chain: IdChain) -> None:
+        chain._position += 1
+        if chain._position == id_chain._gate_of(chain._position):
+            chain._position += 1
+
+    patch.setattr(IdChain, "advance", mutated)
 
 
 def ttl_counts_from_the_issue_time(patch: Patcher) -> None:
@@ -30,7 +41,7 @@ def refusal_of_one_id_ends_the_chain(patch: Patcher) -> None:
     async def mutated(*arguments: object) -> None:
         return None
 
-    patch.setattr(id_chain, "cancel", mutated)
+    patch.setattr(IdChain, "cancel", mutated)
 
 
 def takeover_is_taken_for_a_renewal(patch: Patcher) -> None:
