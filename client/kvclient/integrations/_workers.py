@@ -8,11 +8,12 @@ imported, although the program may go on in other threads.
 from __future__ import annotations
 
 import asyncio
+import atexit
 import os
 import queue
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextvars import copy_context
 from functools import cache, partial
 from typing import Any, Final, ParamSpec, TypeVar
@@ -36,22 +37,24 @@ class _Workers:
 
     def __init__(self) -> None:
         self._jobs: queue.Queue[tuple[Future[Any], Callable[[], Any]]] = queue.Queue()
+        self.unfinished: set[Future[Any]] = set()
         self._lock = threading.Lock()
         self._threads = 0
 
     def submit(self, work: Callable[[], T]) -> Future[T]:
         future: Future[T] = Future()
         with self._lock:
-            if self._threads <= self._jobs.unfinished_tasks and self._threads < THREADS_MAX:
+            if self._threads <= len(self.unfinished) and self._threads < THREADS_MAX:
                 threading.Thread(target=self._serve, name="kvclient-backend", daemon=True).start()
                 self._threads += 1
+            self.unfinished.add(future)
+            future.add_done_callback(self.unfinished.discard)
             self._jobs.put((future, work))
         return future
 
     def _serve(self) -> None:
         while True:
             _run(*self._jobs.get())
-            self._jobs.task_done()
 
 
 def _run(future: Future[T], work: Callable[[], T]) -> None:
@@ -66,3 +69,9 @@ def _run(future: Future[T], work: Callable[[], T]) -> None:
 def _workers(process: int) -> _Workers:
     """Return the pool of a process. A forked child does not have its parent's threads."""
     return _Workers()
+
+
+@atexit.register
+def _finish_calls() -> None:
+    """Wait for the calls in progress. The exit would stop their daemon threads, perhaps between two writes."""
+    wait(_workers(os.getpid()).unfinished.copy())

@@ -77,6 +77,20 @@ def work():
     asyncio.run(main())
 threading.Thread(target=work).start()
 """
+UNAWAITED_WRITE = """
+import asyncio, sys, threading
+from kvclient.integrations import _common
+kv, started = _common.connect(f"kvnode://{sys.argv[1]}?timeout=30"), threading.Event()
+def write():
+    started.set()
+    threading.main_thread().join()
+    print([kv.incr("n").value for _ in range(100)][-1])
+async def main():
+    task = asyncio.create_task(_common.to_thread(write))
+    await asyncio.sleep(0)
+    started.wait()
+asyncio.run(main())
+"""
 
 
 def run(program, served):
@@ -115,6 +129,12 @@ def test_an_exit_handler_can_start_a_client_if_python_still_starts_threads(serve
 def test_a_thread_can_import_and_use_the_client_after_the_main_thread_has_returned(served):
     ended = run(AFTER_MAIN, served)
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "1\n2\n3\n4\n", "")
+
+
+@pytest.mark.slow
+def test_the_exit_waits_for_a_backends_async_call_that_has_started(served):
+    ended = run(UNAWAITED_WRITE, served)
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "100\n", "")
 
 
 def test_the_loop_of_a_closed_client_is_forgotten(served):
