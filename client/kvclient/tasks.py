@@ -95,9 +95,10 @@ def _advance(generator: AsyncGenerator[None, None]) -> None:
 
 async def _wait_for_other_generators() -> None:
     """Wait for the async generators that the loop is closing, because their `finally` blocks may use a client."""
+    await asyncio.sleep(0)  # asyncio lists an eager task anew when it first suspends, which would undo `_hide`
     if (own := asyncio.current_task()) is not None:
-        _hide(own)  # otherwise two clients would wait for each other
-    await asyncio.sleep(0)
+        _hide(own)  # otherwise clients would wait for themselves and for each other
+    await asyncio.sleep(0)  # lets the other clients get this far
     closing = [task for task in asyncio.all_tasks() if type(task.get_coro()).__name__ == "async_generator_athrow"]
     if closing:
         await asyncio.wait(closing, timeout=GENERATORS_S)

@@ -118,6 +118,8 @@ class ConnectionPool:
         """The background tasks. Unlike a set, a dictionary keeps the order of their cancellation deterministic."""
         self._at_loop_end = tasks.AtLoopEnd(self.close)
         self._is_closing = False
+        self._closer: asyncio.Task[None] | None = None
+        """The task that completes a cancelled `close`."""
         self._owner_reference: object = None
         self._reconnect_tasks: dict[Address, asyncio.Task[None]] = {}
         self._failures: dict[Address, NotConnected | None] = {}
@@ -172,12 +174,18 @@ class ConnectionPool:
         self.check_loop()
         self._is_closing = True
         try:
-            if self.before_close is not None:
-                await self.before_close()
-        finally:
-            self._end()
-            if self._tasks:
-                await asyncio.wait(self._tasks)
+            await self._release_and_end()
+        except asyncio.CancelledError:
+            # Closing the connections now would leave the locks held until they expire.
+            self._closer = self._closer or tasks.start(self._release_and_end())
+            raise
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    async def _release_and_end(self) -> None:
+        if self.before_close is not None:
+            await self.before_close()
+        self._end()
 
     def new_owner(self) -> object:
         """Return an object whose garbage collection closes the pool."""

@@ -8,10 +8,11 @@ import sys
 
 import pytest
 import uvloop
-from unit.client.every_call import CALLS, KEYS, both
+from unit.client.every_call import CALLS, KEYS, both, hold
 
 import kvclient
 import kvclient.sync
+from kvclient import tasks
 from kvnode import config
 from kvnode.testing.simulated import Simulator
 
@@ -100,6 +101,33 @@ def test_open_clients_close_with_their_loop_after_the_programs_generators(served
     clients, *_ = run(main())
     assert [kv._pool.is_closed for kv in clients] == [True, True]
     assert remaining_keys(served) == {"saved"}
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs eager tasks")
+def test_open_clients_do_not_delay_the_end_of_a_loop_with_eager_tasks(served, monkeypatch):
+    monkeypatch.setattr(tasks, "GENERATORS_S", 3600)
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        loop.set_task_factory(asyncio.eager_task_factory)
+        loop.call_later(30, loop.stop)  # makes `asyncio.run` fail instead of hanging
+        return [await kvclient.connect(served.nodes[0].address, timeout=30) for _ in range(2)]
+
+    assert [kv._pool.is_closed for kv in asyncio.run(main())] == [True, True]
+
+
+def test_a_cancelled_close_still_deletes_a_key_whose_heartbeat_is_in_flight(served):
+    async def main():
+        kv = await kvclient.connect(served.nodes[0].address, consistency="strong", timeout=30)
+        await kv.put("alive", 0)
+        holder, closing = asyncio.create_task(hold(kv.keep_alive("alive", 1, ttl=600))), asyncio.create_task(kv.close())
+        await asyncio.sleep(0)
+        await cancel_others()
+        assert holder.cancelled()
+        assert closing.cancelled()
+
+    asyncio.run(main())
+    assert remaining_keys(served) == set()
 
 
 def test_closing_the_generators_alone_does_not_end_a_client(served):
