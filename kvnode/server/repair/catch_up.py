@@ -165,7 +165,10 @@ class CatchUp:
         self._unlinked_s = {index: self._unlinked_s.get(index, now_s) for index in partners}
         # Links open and close one at a time whenever a peer starts or stops.
         unheard = [index for index in partners if now_s > self._unlinked_s[index] + self._reconnection_s]
-        self._peers.health.unheard = sum([1 << index for index in unheard])
+        health = self._peers.health
+        before, health.unheard = health.unheard, sum([1 << index for index in unheard])
+        if before & ~health.unheard:  # the node may await a session with that peer, and no earlier one counts
+            self._anti_entropy.catch_up()
         if not unheard:
             return
         for index in unheard:
