@@ -25,9 +25,10 @@ _BEHIND_S: Final = 2.0
 _EXCUSED_S: Final = 2.0
 _FORGIVEN_S: Final = 60.0
 """The time in which a purge that is not behind loses its whole debt. The debt may be for keys that were rewritten."""
-_TIME_SHARE: Final = 0.2
+_TIME_SHARE: Final = 1 / 8
 """The part of the time for which a resting purge has a full batch in flight. Each batch occupies all replicas."""
-_REST_S_MAX: Final = 0.5
+_REST_S_MAX: Final = 1.5
+"""Less than `_BEHIND_S`, so that a late purge stays behind while it rests."""
 _SAVED_S_MAX: Final = 0.05
 
 

@@ -23,7 +23,7 @@ def fall_behind(pace: PurgePace, keys: int, now_s: float = 0.0) -> None:
         pace.on_new_key()
 
 
-@pytest.mark.parametrize(("new_keys", "share"), [(0, 0.2), (1, 1.0)])
+@pytest.mark.parametrize(("new_keys", "share"), [(0, 1 / 8), (1, 1.0)])
 def test_a_late_purge_rests_unless_writers_are_ahead(new_keys: int, share: float) -> None:
     pace, worked = PurgePace(KEYS_MAX, 0.0), 0.0
     for step in range(1000):
