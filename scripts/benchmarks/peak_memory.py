@@ -56,6 +56,7 @@ async def measure(cluster: BenchCluster, value_bytes: int, callers: int, seconds
     results = {}
     async with AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(cluster.connect(bursts.TIMEOUT_S)) for _ in range(bursts.CLIENTS)]
+        await clients[0].put(written[0], value, consistency="strong", timeout=60)
         for name, call in calls.items():
             _, outcomes = await bursts.repeat_calls(clients, call, callers, seconds)
             results[name] = {"peak_mib": _peak_mib(cluster), "done": outcomes["done"], "calls": outcomes.total()}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from kvnode.config import Limits
@@ -30,6 +32,11 @@ def test_the_lowest_limit_of_the_group_and_its_ancestors_counts(tmp_path, caplog
         (tmp_path / name).write_text(f"{text}\n")
     warn_of_memory_limit(limits, tmp_path)
     assert ("raise the limit to" in caplog.text) is warns
+
+
+def test_the_deployment_guide_gives_the_figure_of_the_warning() -> None:
+    guide = Path(__file__).parents[4] / "docs/how-to/deploy-in-zones.md"
+    assert f"Allow each node {PEAK_BYTES >> 20} MiB" in guide.read_text("utf-8")
 
 
 def test_a_system_without_control_groups_gets_no_warning(tmp_path, caplog) -> None:
