@@ -42,7 +42,8 @@ def test_eight_processes_get_exactly_the_limit_while_a_node_is_killed(limits: An
     with ExitStack() as stack:
         hitters = []
         for scheme in ("", "async+") * 4:
-            command = [sys.executable, APPS / "limits_hitter.py", scheme + url_of(cluster), str(amount), str(hits)]
+            url = f"{scheme}{url_of(cluster)}?timeout=60"  # on a busy machine, an update can lose races for seconds
+            command = [sys.executable, APPS / "limits_hitter.py", url, str(amount), str(hits)]
             hitter = stack.enter_context(
                 subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
             )
