@@ -1,4 +1,4 @@
-"""Operations on CRDTs at a replica that has not received an earlier write (R86, R220)."""
+"""Operations on CRDTs at a replica that has not received an earlier write (R86, R220, R221)."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from world import Call, World, name_of
 from kvclient.item import Item, item_from_body
 from kvclient.wire.crdt import TAG_SIBLINGS, State, encode
 from kvnode.config import Limits, StoreConfig
+from kvnode.core.model.crdt import STEP_BYTES_MAX
 from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import crdt as mutants
 
@@ -146,3 +147,26 @@ def test_the_put_of_a_counters_current_sum_replaces_its_ttl() -> None:
     merge(world, 1, m.ADD, 5, 3, ttl_ms=9000)
     put_strongly(world, 5)
     assert joined(world).expires_at is None
+
+
+@pytest.mark.parametrize("are_fetches_lost", [False, True])
+def test_quorum_reads_fetch_one_step_of_large_states_at_a_time(are_fetches_lost: bool) -> None:
+    world, large, fetches = a_world("set"), "a" * 60_000, []
+    merge(world, 1, m.ADD, [large], 3)
+    drop_writes_to(world, LAGGING)
+    merge(world, 1, m.ADD, ["b"], 2)
+
+    def on_post(source: int, target: int, message: m.Message) -> bool:
+        if isinstance(message, m.Read) and not any(call.reply for call in calls):
+            fetches.append(target)
+        return not (are_fetches_lost and isinstance(message, m.Read))
+
+    world.on_post, calls = on_post, []
+    calls += [world.get("k", LAGGING, strong=False, r=2) for _ in range(30)]
+    world.run(0.1)
+    assert max(fetches.count(1), fetches.count(2)) == STEP_BYTES_MAX // len(large) + 1
+    if are_fetches_lost:
+        world.run(6)
+        assert all(call.refusal[1] == "not applied" for call in calls)
+    else:
+        assert all(item_from_body("k", call.reply.body).value == [large, "b"] for call in calls)

@@ -11,7 +11,7 @@ import kvclient
 from kvclient.testing import Simulator
 from kvnode.config import local
 from kvnode.core.model import crdt
-from kvnode.server.coordinator.eventual.read_fanout import ReadFanout
+from kvnode.core.paxos.key_state import WorkingState
 
 pytestmark = [pytest.mark.slow, pytest.mark.patches]
 
@@ -26,6 +26,8 @@ def count_per_iteration(monkeypatch, owner, name):
     function, counts = getattr(owner, name), [0]
 
     def counted(*arguments):
+        if arguments[0] == b"":  # a missing key costs nothing
+            return function(*arguments)
         if not counts[-1]:
             asyncio.get_running_loop().call_soon(counts.append, 0)
         counts[-1] += 1
@@ -52,17 +54,54 @@ def test_adds_run_in_bounded_steps(level, keys, steps, monkeypatch):
     simulate(scenario, seeds=1)
 
 
-@pytest.mark.parametrize("dead", [[], ["n2"]])
-def test_quorum_reads_are_answered_in_bounded_steps(dead, monkeypatch):
+def test_quorum_reads_of_equal_replicas_share_one_round_trip():
     async def scenario(sim):
         async with kvclient.connect(sim.address, consistency="quorum") as kv:
-            for node in dead:
-                sim.faults.kill(node)
-            await asyncio.sleep(1)
-            await kv.store("sets").put("k", ELEMENTS)
-            counts = count_per_iteration(monkeypatch, ReadFanout, "_answer")
-            items = await asyncio.gather(*(kv.store("sets").get("k") for _ in range(CALLS)))
-            assert 0 < max(counts) <= STEP
+            await kv.store("sets").put("k", ELEMENTS, w=3)
+            sim.faults.slow(*sim.nodes, delay=0.05)
+            items = await asyncio.gather(*(kv.store("sets").get("k", timeout=0.8) for _ in range(CALLS)))
             assert all(item.value == ELEMENTS for item in items)
+
+    simulate(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("level", ["eventual", "strong"])
+def test_a_single_replica_also_works_in_bounded_steps(level, monkeypatch):
+    """Its rounds need no message, and those that change nothing need no disk either."""
+
+    async def scenario(sim):
+        async with kvclient.connect(sim.address, consistency=level) as kv:
+            await kv.store("sets").put("k", ELEMENTS)
+            counts = count_per_iteration(monkeypatch, crdt, "_edit_set")
+            await asyncio.gather(*(kv.store("sets").remove("k", "absent") for _ in range(CALLS)))
+            assert 0 < max(counts) <= 2 * STEP
+
+    Simulator(replace(local(1), partitions=1))(scenario, seeds=1)
+
+
+def test_touches_of_a_large_value_run_in_bounded_steps(monkeypatch):
+    async def scenario(sim):
+        async with kvclient.connect(sim.address, consistency="strong") as kv:
+            await kv.put("k", bytes(4 << 20))
+            counts = count_per_iteration(monkeypatch, WorkingState, "follow")
+            await asyncio.gather(*(kv.touch("k", 60) for _ in range(30)))
+            assert max(counts) == 16
+
+    simulate(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("others", [0, 1])
+def test_transactions_on_one_large_set_run_in_bounded_steps(others, monkeypatch):
+    async def scenario(sim):
+        async with kvclient.connect(sim.address, consistency="strong") as kv:
+            sets = kv.store("sets")
+            await sets.put("a", ELEMENTS)
+            counts = count_per_iteration(monkeypatch, crdt, "_edit_set")
+            changes = [
+                {"a": kvclient.Put(ELEMENTS)} | dict.fromkeys([f"b{number}"] * others, kvclient.Delete())
+                for number in range(CALLS)
+            ]
+            await asyncio.gather(*map(sets.transact, changes))
+            assert 0 < max(counts) <= 2 * STEP
 
     simulate(scenario, seeds=1)

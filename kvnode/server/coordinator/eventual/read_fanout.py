@@ -6,8 +6,9 @@ states instead if the local copy is in doubt, if too few replicas sent a digest,
 After its answer, a read waits up to `LATE_REPLY_S` for the remaining replies, to repair their replicas. It omits that
 wait if the node has many reads or holds many states.
 
-Replies can arrive all at once, and each may need a join. Reads of large CRDTs therefore start only while those in
-flight amount to less than one step of work (R221). The others wait in order, until their deadlines.
+States can arrive all at once, and each may need a join. A read of a large CRDT therefore fetches them only while those
+in flight amount to less than one step of work (R221). Otherwise it waits in order, and then starts again. A read whose
+digests agree needs no join, and never waits.
 """
 
 from __future__ import annotations
@@ -54,6 +55,8 @@ class EventualRead:
         """The client's R, which a stalled disk may have raised to `r` (R186)."""
         self.deadline_s = deadline_s
         self.has_awaited_intent = False
+        self.is_next = False
+        """Whether it has just left the queue of reads that wait to join states, and so may pass them (R221)."""
         self.responders = 0
         """Bitmask of the replicas whose replies formed the quorum."""
         self.repaired: list[int] = []
@@ -113,29 +116,6 @@ class ReadFanout:
 
     def begin(self, read: EventualRead, placement: Placement) -> None:
         """Ask the key's replicas, of which this node must be one."""
-        is_busy = placement.is_crdt and (self._crdt_bytes >= STEP_BYTES_MAX or bool(self._waiting))
-        if is_busy and self._large_crdt_bytes(read.key):
-            self._waiting.append(read)
-        else:
-            self._ask(read, placement)
-
-    def _large_crdt_bytes(self, key: bytes) -> int:
-        size_bytes = len(exposed_body(self._registers.get(key).durable))
-        return size_bytes if size_bytes >= JOINED_BYTES_MIN else 0
-
-    def _begin_waiting(self) -> None:
-        while self._waiting and self._crdt_bytes < STEP_BYTES_MAX and not self._rpcs.is_stopped:
-            read = self._waiting.popleft()
-            self._rpcs.errors.run(read.request, partial(self._ask_after_wait, read))
-
-    def _ask_after_wait(self, read: EventualRead) -> None:
-        placement = self._place(read)
-        if placement.is_local:
-            self._ask(read, placement)
-        else:  # the local copy may have been dropped (R43)
-            self.request_states(read)
-
-    def _ask(self, read: EventualRead, placement: Placement) -> None:
         register = self._registers.get(read.key)
         state = register.durable
         if register.needs_recovery or state.accepted_ballot or has_write_intent(state) or not placement.others:
@@ -172,15 +152,46 @@ class ReadFanout:
 
     def _send(self, attempt: _Attempt, replicas: tuple[int, ...], kind: RequestKind) -> None:
         self._attempts[attempt] = None
-        if attempt.placement.is_crdt and attempt.placement.is_local:
-            attempt.crdt_bytes = self._large_crdt_bytes(attempt.read.key)
-            self._crdt_bytes += attempt.crdt_bytes
-        self._batcher.send(attempt, replicas, kind, (attempt.read.key,), len(attempt.read.key))
+        # A read that has waited takes its room at once, or all the waiting reads would start together.
+        needs_room = not attempt.uses_digests or attempt.read.is_next
+        if not needs_room or self._reserve_join(attempt):
+            self._batcher.send(attempt, replicas, kind, (attempt.read.key,), len(attempt.read.key))
 
     def _fetch(self, attempt: _Attempt, *, hedge: bool = False) -> None:
         for index in attempt.replies.take_fetches(hedge=hedge):
             # mark: eventual-read-fetches-state
             self._batcher.add(attempt, index, _STATES, (attempt.read.key,), len(attempt.read.key))
+
+    # -- joins of large CRDTs
+
+    def _reserve_join(self, attempt: _Attempt) -> bool:
+        """Return whether `attempt` may fetch states. If not, end it, and queue its read unless that is answered."""
+        read, placement = attempt.read, attempt.placement
+        if attempt.crdt_bytes or not (placement.is_crdt and placement.is_local):
+            return True
+        size_bytes = len(exposed_body(self._registers.get(read.key).durable))
+        if size_bytes < JOINED_BYTES_MIN:
+            return True
+        if read.is_next or (self._crdt_bytes < STEP_BYTES_MAX and not self._waiting):
+            attempt.crdt_bytes, read.is_next = size_bytes, False
+            self._crdt_bytes += size_bytes
+            return True
+        self.end(attempt)
+        if not attempt.is_answered:
+            self._waiting.append(read)
+        return False
+
+    def _begin_waiting(self) -> None:
+        while self._waiting and self._crdt_bytes < STEP_BYTES_MAX and not self._rpcs.is_stopped:
+            read = self._waiting.popleft()
+            self._rpcs.errors.run(read.request, partial(self._begin_again, read))
+
+    def _begin_again(self, read: EventualRead) -> None:
+        placement, read.is_next = self._place(read), True
+        if placement.is_local:
+            self.begin(read, placement)
+        else:  # the local copy may have been dropped (R43)
+            self.request_states(read)
 
     # -- replies
 
@@ -215,6 +226,8 @@ class ReadFanout:
             # mark: eventual-digests-differ
             # A write that another replica has reported may have reached this one meanwhile.
             replies.on_state(self._view.local, self._local_digest(attempt.read.key))
+            if not self._reserve_join(attempt):
+                return
             self._fetch(attempt)
         if attempt.is_answered:
             self._repair_late(attempt)

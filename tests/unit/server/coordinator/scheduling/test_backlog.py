@@ -277,3 +277,14 @@ def test_a_slow_request_is_not_displaced() -> None:
         node.submit_slow(0.0, "scanner")
     assert not node.backlog.make_room(Call(0))
     assert len(node.backlog) == 9
+
+
+def test_an_iteration_starts_less_than_its_share_if_the_requests_are_slow_to_parse(monkeypatch) -> None:
+    """R221."""
+    node = Busy()
+    for _ in range(2 * int(SHARE_MIN)):
+        node.submit()
+    node.begun.clear()
+    monkeypatch.setitem(globals(), "EACH_S", 0.06)
+    node.loop.iterate()
+    assert len(node.begun) == 2 < SHARE_MIN
