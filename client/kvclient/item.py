@@ -253,4 +253,4 @@ def merged_item(key: str, body: bytes, explain: Mapping[str, Any] | None = None)
     is_one_of_many = state[0] & ~EMPTY_CRDT == TAG_SIBLINGS
     content = b"".join(value[-1:]) if is_one_of_many else contents.encode(value)
     expires_ms, expiry_set_ms = body_times(body)
-    return Item(key, version, content, expires_ms, written_ms(decoded, version, expiry_set_ms), explain, state)
+    return Item(key, version, content, expires_ms, written_ms(decoded.seen, version, expiry_set_ms), explain, state)

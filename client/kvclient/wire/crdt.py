@@ -135,11 +135,11 @@ def decode_seen(content: bytes) -> dict[Actor, int]:
     return dict(_SEEN_DECODER.decode(memoryview(content)[1:])[0])
 
 
-def written_ms(state: State, version: Version, expiry_set_ms: int) -> int:
+def written_ms(actors: Iterable[Actor], version: Version, expiry_set_ms: int) -> int:
     """Return the time of a CRDT's latest operation. `expiry_set_ms` is the second time in its body's header (R86)."""
     timestamp = version[BALLOT_BYTES : BALLOT_BYTES + 8]
     # The header dates a value's first operation. If that was a restore, only the header has the original time.
-    if all(actor.startswith(timestamp) for actor in state.seen):
+    if all(actor.startswith(timestamp) for actor in actors):
         return expiry_set_ms
     return max(expiry_set_ms, version_stamp_ms(version))
 

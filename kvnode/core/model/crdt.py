@@ -40,6 +40,7 @@ from kvclient.wire.crdt import (
     parse_operand,
     to_dots,
     to_rows,
+    written_ms,
 )
 from kvclient.wire.values import (
     EMPTY_CRDT,
@@ -299,8 +300,8 @@ def _times(body: bytes, content: bytes, op: CrdtOp, origin: Origin) -> tuple[int
     # If an add or a remove wrote it, the old expiry would win over a put that this replica has not received yet.
     if op.action in (ADD, REMOVE) and not body_is_absent(body):
         return expires_ms, set_ms
-    written_ms = max(timestamp_to_ms(origin.timestamp), origin.issued_ms)
-    return op.expires_at_ms, max(written_ms, set_ms + (op.expires_at_ms != expires_ms))
+    now_ms = max(timestamp_to_ms(origin.timestamp), origin.issued_ms)
+    return op.expires_at_ms, max(now_ms, set_ms + (op.expires_at_ms != expires_ms))
 
 
 # -- Joins
@@ -398,6 +399,20 @@ def combine_entries(base: bytes, one: Entry, other: Entry) -> Entry:
 
 
 # -- Bodies
+
+
+def dated(body: bytes) -> bytes:
+    """Return a CRDT's `body` with the time of its latest operation in the header, and any other body unchanged.
+
+    Clients before 0.8 take `created_at` from there. The result must never be stored or joined, because a join takes
+    that field for the time at which the expiry was set (R86).
+    """
+    # A forwarded reply may have only the tag.
+    if not is_crdt(body) or len(content := body_content(body)) == 1:
+        return body
+    version = body_version(body)
+    expires_ms, set_ms = body_times(body)
+    return body_pack(version, expires_ms, written_ms(decode_seen(content), version, set_ms), content)
 
 
 def _state(body: bytes, tag: int) -> State:

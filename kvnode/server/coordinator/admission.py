@@ -218,7 +218,8 @@ class Admission:
             placement = view.of(name)
             if view.checks_names:
                 view.check_name(name)
-            request.store_class = placement.store.type if placement.is_crdt else _PLAIN_TYPE
+            request.is_crdt = is_crdt = placement.is_crdt
+            request.store_class = placement.store.type if is_crdt else _PLAIN_TYPE
             if placement.is_local:
                 if self._health.is_stalled and self._pass_on(request, placement, message):
                     return

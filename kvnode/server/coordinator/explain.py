@@ -31,7 +31,7 @@ from kvclient.wire.values import (
     format_etag,
 )
 from kvnode.core.acl import READ
-from kvnode.core.model.crdt import is_crdt, join
+from kvnode.core.model.crdt import dated, is_crdt, join
 from kvnode.core.model.dedup import DedupTable, has_write_intent
 from kvnode.core.model.record import NO_RECORD, KeyState, entry_body, entry_version
 from kvnode.core.model.version import ballot_text, version_text
@@ -161,7 +161,7 @@ def _part(ballot: bytes, body: bytes) -> dict[str, Any] | None:
     version, merged = body_version(body), {}
     if is_crdt(body):
         merged = {"operations": _operations(body)}
-        body = body_header(body) + _crdt_content(body)
+        body = body_header(dated(body)) + _crdt_content(body)
     prefix, size = body_preview(body, _PREFIX_BYTES)  # copying the whole value would be slow
     what = "deleted" if size < 0 else f"{size} byte{'' if size == 1 else 's'}"
     fields: dict[str, Any] = {"version": version_text(version), "etag": format_etag(version), "value": what, **merged}

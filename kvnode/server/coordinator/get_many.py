@@ -15,6 +15,7 @@ from typing import Final
 
 from kvclient.wire.values import body_is_absent
 from kvnode.config import Limits
+from kvnode.core.model.crdt import dated
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.record import KeyState, expiry_ms
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
@@ -224,7 +225,7 @@ class BatchReads:
         now_ms, is_strong = self._rpcs.batcher.now_ms(), bool(get.strong)
         for read in reads:
             if not (read.body and 0 < expiry_ms(read.body) <= now_ms):
-                bodies[read.at] = read.body
+                bodies[read.at] = dated(read.body)
                 self._count(request, read, "strong get" if is_strong else "eventual get")
         request.reply(m.ItemsReply(request.number, bodies))
 

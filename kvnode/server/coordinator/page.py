@@ -21,6 +21,7 @@ from typing import Final
 from kvclient.wire.bitmaps import rows_within, to_bitmap
 from kvclient.wire.values import body_without_payload
 from kvnode.core.merkle import FRAMING_BYTES
+from kvnode.core.model.crdt import dated
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState
 from kvnode.server import messages as m
 from kvnode.server.replica.live_rows import RUN_MIN, LiveRows
@@ -258,6 +259,8 @@ class PageReader:
             body = (len(row_key) + len(body) - FRAMING_BYTES).to_bytes(4, "big")
         elif body and self._with_headers:
             body = body_without_payload(body)
+        else:
+            body = dated(body)
         if is_undecided:
             # mark: scan-finds-undecided-key
             return m.UNDECIDED_MARK + body
