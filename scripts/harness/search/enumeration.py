@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import combinations_with_replacement, product, zip_longest
+from itertools import combinations_with_replacement, permutations, product, zip_longest
 from random import Random
 from typing import Any, Final
 
@@ -22,8 +22,10 @@ from scripts.harness.search.forms import (
     needs_absence,
     with_each_argument,
 )
+from scripts.harness.search.scenario import CLOCK_OFFSET_MS
 from scripts.harness.search.script import STORE_TYPES, Script, Start, State, Step, StoreType
 
+_NODES: Final = ("n1", "n2", "n3")
 _SIZES: Final = (1, 3, 5)
 _FIRST, _SECOND, _THIRD = 100, 300, 900
 """The values of the writes. No sum of some of them equals a sum with one of them twice."""
@@ -96,6 +98,9 @@ def minorities(store_type: StoreType) -> Iterator[Script]:
         put = _first(Step("put", "a", level=level), "n3", hold=("n3>n2", "n3>n1") if needs_one else ("n3>n2",))
         start = replace(_start(store_type, put), state=state)
         yield from _in_both_roles(start, put, _second(call, "n2", delay=("n2>n3",)))
+        if level == "quorum" and call.level == "quorum":  # the one replica in both majorities must not guess
+            other, broken = Step("get", "b", by="reader-n1"), Step("break_disk", "n1", ms=60)
+            yield Script(replace(start, cached=False), (put, other, broken, _second(call, "n2", delay=("n2>n3",))))
 
 
 def outcomes(store_type: StoreType) -> Iterator[Script]:
@@ -114,7 +119,7 @@ def overlaps(store_type: StoreType) -> Iterator[Script]:
     """Two writes overlap at one coordinator of a healthy cluster, in either order and at each offset."""
     # CRDTs promise no order of overlapping calls, so it is enough that the two share a sync or do not.
     sizes, offsets = (_SIZES, _OFFSETS_US) if store_type == "value" else ((3,), _OFFSETS_US[1:2])
-    plain = [form for form in basic_writes(store_type) if form.name in ("put", "delete", "add") and form.expect is None]
+    plain = _plain_writes(store_type)
     others = [form for form in later_calls(store_type) if is_write(form) and not form.name.startswith("delete_")]
     for n, one, other, us in product(sizes, plain, others, offsets):
         start = replace(_start(store_type, other, n), apart=False)
@@ -194,6 +199,14 @@ def faults(store_type: StoreType) -> Iterator[Script]:
             yield Script(replace(start, large=True, cached=False), tuple(replace(each, jitter=1) for each in steps))
 
 
+def stragglers(store_type: StoreType) -> Iterator[Script]:
+    """A reply to a write's first phase arrives during its second, which reaches no other replica."""
+    for write, node in product(filter(is_write, later_calls(store_type)), _NODES[1:]):
+        first = _first(write, "n1", hold=(f"{node}~n1", *_unreached("n2"), *_unreached("n3")))
+        steps = first, Step("release", f"{node}~n1", ms=30), *_CUT_AND_READ
+        yield Script(_start(store_type, write, cached=False), steps)
+
+
 def bursts(store_type: StoreType) -> Iterator[Script]:
     """A client's writes of two keys share their frames. Some replicas miss them, and are read."""
     writes = [form for form in basic_writes(store_type) if len(form.keys) == 1 and form.expect is None]
@@ -210,9 +223,75 @@ def bursts(store_type: StoreType) -> Iterator[Script]:
         yield Script(_start(store_type, put, 5), (*calls, read))
 
 
+def _plain_writes(store_type: StoreType) -> list[Step]:
+    """Return the writes of one key that have no condition."""
+    names = "put", "delete", "add", "remove"
+    return [form for form in basic_writes(store_type) if form.name in names and form.expect is None]
+
+
+def clocks(store_type: StoreType) -> Iterator[Script]:
+    """A node whose clock is ahead coordinates a write, and one whose clock is behind coordinates the next."""
+    skew = Step("set_clock", "n3", CLOCK_OFFSET_MS, ms=0), Step("set_clock", "n2", -CLOCK_OFFSET_MS, ms=0)
+    for (one, other), held in product(product(_plain_writes(store_type), repeat=2), ((), ("n3>n2",))):
+        yield Script(_start(store_type, one), (*skew, _first(one, "n3", hold=held), _second(other, "n2")))
+
+
+def failovers(store_type: StoreType) -> Iterator[Script]:
+    """A client writes, loses its node, and writes again. Either of the other replicas has missed the first write."""
+    for (one, other), node in product(product(_plain_writes(store_type), repeat=2), _NODES[1:]):
+        first, second = _first(one, "n1", by="zone-n1", hold=(f"n1>{node}",)), _second(other, "n1", by="zone-n1")
+        yield Script(_start(store_type, one), (first, Step("kill", "n1", ms=5), second))
+
+
+def rivals(store_type: StoreType) -> Iterator[Script]:
+    """A round stops before its accepts, and another node's round overtakes it. The third replica may restart between.
+
+    The first round then continues, or its coordinator restarts with the abandoned proposal.
+    """
+    write = Step("update" if store_type == "siblings" else "add", "a", level="strong")
+    for (one, other, third), event in product(permutations(_NODES), ("wait", "restart", "power_cycle")):
+        steps = (
+            _first(write, other, value=1),  # the node then has a cached promise
+            _first(write, one, hold=(f"{one}>{other}", f"{one}>{third}:Accept"), ms=20),
+            Step(event, third, ms=100),
+            _second(write, other, hold=(f"{other}>{one}",)),
+        )
+        last = _second(write, one, by=f"zone-{one}", value=_THIRD)
+        for end in (Step("release", f"{one}>{other}", ms=30), Step("restart", one, ms=30)):
+            yield Script(_start(store_type, write), (*steps, end, last))
+
+
+def purges(store_type: StoreType) -> Iterator[Script]:
+    """A replica misses a put or a step of the purge, or is down, while the key is purged and written again."""
+    states: tuple[State, ...] = "anchoring", "settling"
+    for state, level, (writer, node, links) in product(states, LEVELS[:3], _lags(3)):
+        put, wait = _first(Step("put", "a", level=level), writer), Step("wait", ms=100)
+        schedules = [(replace(put, hold=links), wait), (Step("kill", node, ms=100), put)]
+        schedules += [
+            (replace(wait, hold=(f"n1>{node}:{step}",)), put) for step in ("settle", "remove") if node != "n1"
+        ]
+        for steps in schedules:
+            yield Script(Start(state, type=store_type), (*steps, Step("get", "a", by=f"zone-{node}", level="quorum")))
+
+
 FAMILIES: Final[dict[str, Callable[[StoreType], Iterator[Script]]]] = {
     family.__name__: family
-    for family in (pairs, minorities, outcomes, overlaps, retries, arguments, sessions, faults, bursts)
+    for family in (
+        pairs,
+        minorities,
+        outcomes,
+        overlaps,
+        retries,
+        arguments,
+        sessions,
+        faults,
+        stragglers,
+        bursts,
+        clocks,
+        failovers,
+        rivals,
+        purges,
+    )
 }
 
 
