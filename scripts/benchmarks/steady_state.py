@@ -119,7 +119,8 @@ async def _sample(cluster: BenchCluster, kv: Kv, workload: _Workload, seconds: f
 
 async def measure(arguments: argparse.Namespace, cluster: BenchCluster) -> list[dict[str, float]]:
     """Return the samples of one run."""
-    workload, samples = _Workload(arguments.value_bytes), []
+    workload = _Workload(arguments.value_bytes)
+    samples: list[dict[str, float]] = []
     async with cluster.connect() as writer, cluster.connect() as other, asyncio.TaskGroup() as group:
         await other.put_many(dict.fromkeys(_FIXED_KEYS, workload.value), raise_errors=True)
         for _ in range(arguments.concurrency):
