@@ -377,9 +377,12 @@ def free_ports(count: int) -> list[int]:
         if (port := generator.choice(FREE_PORTS)) in ports:
             continue
         _release_claims(keep=CLAIMS_MAX - 1)
-        with suppress(OSError):
+        try:
             _claims[port] = _claim("127.0.0.1", port)
             ports.append(port)
+        except OSError as error:
+            if error.errno in (errno.EMFILE, errno.ENFILE):  # every other port would fail too
+                raise LocalError(f"cannot reserve a port: {error.strerror}; raise the limit (ulimit -n)") from error
         if len(ports) == count:
             return ports
     raise LocalError(f"cannot find {count} free ports between {FREE_PORTS.start} and {FREE_PORTS.stop}")
@@ -401,8 +404,11 @@ def _close_claims() -> None:
 
 
 def _is_unused(port: int) -> bool:
+    """Probe a port without listening on it, which would keep its own node from starting at that moment."""
     try:
-        listen_once("127.0.0.1", port)
+        with socket.socket() as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind(("127.0.0.1", port))
     except OSError:
         return False
     return True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 from dataclasses import replace
 from pathlib import Path
@@ -338,3 +339,20 @@ def test_reservations_are_bounded_and_that_of_a_running_node_lasts_longest() -> 
         assert len(set(plan.free_ports(2 * plan.CLAIMS_MAX))) == 2 * plan.CLAIMS_MAX
     assert running in plan._claims
     assert len(plan._claims) == plan.CLAIMS_MAX
+
+
+def test_releasing_a_reservation_does_not_occupy_the_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its node may be starting at that moment, or a test may expect a refused connection."""
+    reserved, listened = plan.free_ports(plan.CLAIMS_MAX), []
+    monkeypatch.setattr(socket.socket, "listen", lambda self, _: listened.append(self.getsockname()[1]))
+    (new,) = plan.free_ports(1)
+    assert set(listened) & set(reserved) <= {new}
+
+
+def test_a_lack_of_file_descriptors_is_not_blamed_on_the_ports(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(host: str, port: int) -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(plan, "listen_once", fail)
+    with pytest.raises(LocalError, match="Too many open files"):
+        plan.free_ports(1)
