@@ -27,6 +27,8 @@ _TYPED = re.compile(
 )
 """Matches the start of a typed attribute's value."""
 _FIRST_DELETE = re.compile(r'(?:\{\s*"[\w.-]+"\s*:\s*){1,2}\[\s*\{\s*"DeleteRequest"\s*:\s*\{\s*"Key"')
+_PUT_REQUEST = re.compile(r'\{\s*"PutRequest"\s*:\s*\{\s*"Item"')
+_CHANGE = re.compile(r'\{\s*"Metadata"\s*:\s*\{\s*"WriteTimestampMicros"')
 _JSON_NUMBER = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?", re.ASCII)
 _METADATA = (
     "Count", "ScannedCount", "ConsumedCapacity", "ResponseMetadata", "$metadata", "ReturnConsumedCapacity",
@@ -44,6 +46,12 @@ def starts_with_item(head: str) -> bool:
     if len(values) > 1 and head.endswith(values[-1]):  # it may be cut off before its type
         values.pop()
     return bool(values) and all(map(_TYPED.match, values))
+
+
+def refuse_incremental_export(head: str) -> None:
+    """Raise InvalidRequest if `head` begins such an export. It has deletions too, which an import cannot apply."""
+    if _CHANGE.match(head):
+        raise InvalidRequest("the file is an incremental export of DynamoDB, which lists changes; import a full export")
 
 
 def starts_with_wrapper(head: str) -> bool:
@@ -66,15 +74,16 @@ class Wrappers:
         self._json = json
         self._gaps = gaps
         self._table = ""
-        self._continuation = ""
+        self._continuations: set[str] = set()
 
     def items(self) -> Iterator[None]:
         """Yield with the cursor at each item, which the caller must consume. Raises InvalidRequest."""
         for _ in self._json.records():
-            self._continuation = ""  # this page continues the one before it
+            # A page continues the one before it, but a later batch may have asked for other keys.
+            self._continuations &= {"UnprocessedKeys"}
             yield from self._wrapper(1)
-        if self._continuation:
-            self._gaps.append(f'DynamoDB has more items ("{self._continuation}"); export and import the rest')
+        for name in sorted(self._continuations):
+            self._gaps.append(f'DynamoDB has more items ("{name}"); export and import the rest')
 
     def _wrapper(self, depth: int) -> Iterator[None]:
         json = self._json
@@ -87,22 +96,30 @@ class Wrappers:
             elif name == "Item":
                 yield
             elif name == "Responses":
-                for table in json.members():
-                    self._enter_table(table[1:-1])
-                    yield from json.elements()
+                yield from self._tables()
             elif name in ("RequestItems", "UnprocessedItems", "PutRequest"):
                 yield from self._wrapper(depth + 1)
             else:
                 self._read_metadata(name)
 
+    def _tables(self) -> Iterator[None]:
+        for table in self._json.members():
+            for _ in self._json.elements():  # a table without items collides with no other
+                self._enter_table(table[1:-1])
+                yield
+
     def _array(self, name: str, depth: int) -> Iterator[None]:
         for _ in self._json.elements():
-            if name == "Items":
+            if name == "Items" and not self._is_at_request():
                 yield
                 continue
             if name != "Responses":
                 self._enter_table(name)
             yield from self._wrapper(depth + 1)
+
+    def _is_at_request(self) -> bool:
+        """Return whether "Items" is the name of a table in a batch. Its first element decides that."""
+        return self._table == "Items" or bool(self._json.peek() and _PUT_REQUEST.match(self._json.upcoming(200)))
 
     def _read_metadata(self, name: str) -> None:
         if name not in (*_METADATA, *_CONTINUATIONS, "TableName"):
@@ -111,7 +128,7 @@ class Wrappers:
         if name == "TableName":
             self._enter_table(value[1:-1])
         elif name in _CONTINUATIONS and "".join(value.split()) not in ("null", "{}", '""'):
-            self._continuation = name
+            self._continuations.add(name)
 
     def _enter_table(self, name: str) -> None:
         self._table = self._table or name

@@ -135,6 +135,8 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
         found = "tsv" if header.delimiter == "\t" else "csv"
         separated = "TSV" if found == "tsv" else f"CSV with {tables.DELIMITERS.get(header.delimiter, header.delimiter)}"
         description, entries = f"{separated}, {table.describe()}", table.entries(text.stream)
+    elif not options.columns.has_header:
+        description, entries = "an empty table", iter(())
     else:
         raise InvalidRequest("line 1: the CSV header is missing, because the file is empty")
     description += f" ({', '.join(text.layers)})" if text.layers else ""
@@ -155,6 +157,7 @@ def _detect(head: str, suffix: str, columns: Columns) -> str:
     start = head.lstrip(" \t\r\n")
     if not start:
         return "csv" if columns.quoting or not columns.has_header else "jsonl"
+    dynamodb.refuse_incremental_export(start)
     # Without --key-column, an item that has no wrapper is an ordinary object of keys and values.
     if dynamodb.starts_with_wrapper(start) or (columns.keys and dynamodb.starts_with_item(start)):
         return "dynamodb"

@@ -23,9 +23,10 @@ _BACKUP_BEGIN, _BACKUP_END = (f'{{"{name}":'.encode() for name in (jsonl.BEGIN, 
 _CONSUL_FIELDS = {"key", "flags", "value", "namespace", "partition"}
 _CONSUL_API_FIELDS = {*map(str.title, _CONSUL_FIELDS), "CreateIndex", "ModifyIndex", "LockIndex", "Session"}
 _ETCD_FIELDS = {"key", "create_revision", "mod_revision", "version", "value", "lease"}
-_RECORDS = re.compile(r"\[\s*\{")
+_RECORDS = re.compile(r"\[\s*([{\[])")
+"""Matches the start of an array of records, which are objects or rows without field names."""
 _WRAPPED_FRACTION = 0.75
-"""If one array of objects is this much of a file's values, the rest is probably only its wrapper."""
+"""If one array of records is this much of a file's values, the rest is probably only its wrapper."""
 _WRAPPERS_MAX = 4
 
 
@@ -113,23 +114,23 @@ class JsonReader:
 
     def _member_value(self, name: str) -> str:
         """Consume a member's value. One that is too large ends the import, so its notice cannot wait for the end."""
-        has_records = _RECORDS.match(self._json.upcoming(100))
+        records = _RECORDS.match(self._json.upcoming(100))
         try:
             value = json_stream.unindent(self._json.value())
         except InvalidRequest:
-            if has_records:
-                self._note_records([name])
+            if records:
+                self._note_records([name], records)
             raise
-        if has_records and len(value) > self._value_bytes_max:
-            self._note_records([name])
+        if records and len(value) > self._value_bytes_max:
+            self._note_records([name], records)
         return value
 
     def _note_if_wrapper(self, path: list[str], value: str, total: int) -> None:
-        """Give a notice if an array of objects in `value`, at the quoted names `path`, is most of `total` bytes."""
+        """Give a notice if an array of records in `value`, at the quoted names `path`, is most of `total` bytes."""
         if not _WRAPPED_FRACTION * total <= len(value) <= self._value_bytes_max:
             return
-        if path and _RECORDS.match(value):
-            self._note_records(path)
+        if path and (records := _RECORDS.match(value)):
+            self._note_records(path, records)
         elif value.startswith("{") and len(path) < _WRAPPERS_MAX:
             with suppress(ValueError):  # the object is empty, or its entry has been reported as invalid
                 inner = JsonStream(io.StringIO(value, newline=""), self._value_bytes_max)
@@ -137,12 +138,15 @@ class JsonReader:
                 name, largest = max(members, key=lambda member: len(member[1]))
                 self._note_if_wrapper([*path, name], largest, total)
 
-    def _note_records(self, path: list[str]) -> None:
+    def _note_records(self, path: list[str], records: re.Match[str]) -> None:
         if self.is_detected:
             query = "".join(f".{name:.200}" for name in path).encode(streams.VIEW).decode(errors="replace")
+            options = " --key-column NAME"
+            if records[1] == "[":  # a row has no field names, so its first cell becomes the key
+                query, options = query + " | map({key: (.[0] | tostring), value: .[1:]})", ""
             self._note(
                 "an array of records is read as one value; to give each record its own key, run"
-                f" `jq {shlex.quote(query)} FILE | kvnode import - --key-column NAME`"
+                f" `jq {shlex.quote(query)} FILE | kvnode import -{options}`"
             )
 
     def _etcd_elements(self) -> Iterator[None]:

@@ -633,3 +633,32 @@ def test_a_dump_is_refused_as_a_preview_without_being_held_in_memory(wrapper):
 def test_an_empty_table_is_not_called_json():
     with pytest.raises(InvalidRequest, match="the file is empty"):
         read("", columns=Columns(quoting="cqlsh"))
+
+
+@pytest.mark.parametrize("document", [{"Responses": {"empty": [], "shop": ITEMS}}, {"Items": PUTS * 300}])
+def test_a_dynamodb_table_may_follow_an_empty_one_or_be_named_items(document):
+    assert values(json.dumps(document, indent=4), columns=BY_ID).keys() == {"1", "2"}
+
+
+def test_a_later_dynamodb_batch_does_not_hide_unprocessed_keys():
+    replies = [{"Responses": {"shop": ITEMS}, "UnprocessedKeys": left} for left in ({"shop": {"Keys": ITEMS}}, {})]
+    found = formats.read(io.BytesIO(json.dumps(replies).encode()), "-", ReadOptions(columns=BY_ID), LIMIT, print)
+    assert len(list(found.entries)) == 4
+    assert "UnprocessedKeys" in found.gaps[0]
+
+
+@pytest.mark.parametrize("columns", [Columns(), BY_ID])
+def test_an_incremental_export_of_dynamodb_is_refused(columns):
+    change = {"Metadata": {"WriteTimestampMicros": {"N": "1"}}, "Keys": ITEMS[0], "NewImage": ITEMS[0]}
+    with pytest.raises(InvalidRequest, match="full export"):
+        read(json.dumps(change), columns=columns)
+
+
+def test_wrapped_rows_without_field_names_cause_a_notice():
+    document = {"columns": ["id", "name"], "data": [[number, "ada"] for number in range(20)]}
+    assert values(json.dumps(document)) == document
+    assert """jq '."data" | map({key: """ in read(json.dumps(document))[2][0]
+
+
+def test_an_empty_table_without_a_header_has_no_keys():
+    assert values("", columns=Columns(has_header=False, quoting="cqlsh")) == {}
