@@ -19,6 +19,8 @@ A program that uses more names than this is assumed to generate them.
 _SIMILARITY_MIN = 0.75
 _PREDECLARED = ("default", "statestore", "counters", "sets", "siblings")
 """The stores of a default local cluster. The user may not know them, so "accounts" is no mistake for "counters"."""
+_SHORT_NAME_MAX = 4
+"""One new letter often turns a name of this length into another word, such as "sets" into "seats" or "pets"."""
 _log = logging.getLogger(__name__)
 
 
@@ -36,7 +38,11 @@ def closest(name: str, declared: Iterable[str]) -> str | None:
 
 
 def _is_slip(typed: str, meant: str) -> bool:
-    """Return whether `typed` is `meant` with at most one letter omitted, doubled, or swapped with the next."""
+    """Return whether `typed` is `meant` with at most one letter omitted, added, replaced or swapped."""
+    if len(meant) > _SHORT_NAME_MAX:
+        for at in range(len(meant) + 1):
+            if typed[:at] == meant[:at] and typed[at + 1 :] in (meant[at:], meant[at + 1 :]):
+                return True
     for at, letter in enumerate(meant):
         before, after = meant[:at], meant[at + 1 :]
         if typed in (before + after, before + 2 * letter + after, before + after[:1] + letter + after[1:]):

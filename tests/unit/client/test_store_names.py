@@ -81,6 +81,6 @@ def test_an_everyday_name_is_no_mistake_for_a_store_that_the_user_did_not_declar
     assert closest(name, config.local(3).stores) is None
 
 
-@pytest.mark.parametrize("name", ["counter", "Counters", "coutners", "countters"])
+@pytest.mark.parametrize("name", ["counter", "Counters", "coutners", "countters", "coumters", "count_ers"])
 def test_a_slip_in_the_name_of_such_a_store_is_a_mistake(name: str) -> None:
     assert closest(name, config.local(3).stores) == "counters"
