@@ -6,7 +6,7 @@ import pytest
 from schedule import Case, both_ways, claim, isolated, put, read_local, settle, trio, write
 from world import World
 
-from kvclient.wire.values import TOMBSTONE, body_version
+from kvclient.wire.values import TOMBSTONE, body_times, body_version
 from kvnode.core.model.operation import EVICT
 from kvnode.core.paxos import change
 from kvnode.core.paxos.register import visible_body
@@ -51,3 +51,13 @@ test_holds, test_breaks = both_ways([
     Case("R131", a_put_that_the_round_sees_stays, eviction_ignores_the_version),
     Case("R131", a_put_that_the_round_misses_stays, lost_writes.eviction_takes_the_rounds_ballot),
 ])  # fmt: skip
+
+
+def test_an_eviction_is_not_dated_by_the_write_before_it() -> None:
+    world, a, _, _ = trio(old=b"old")
+    put(world, b"new", a)
+    _, written_ms = body_times(visible_body(world.register(a, "k").latest))
+    world.run(2.0)
+    evict(world, a, version_at(world, a))
+    assert read_local(world, a) is None
+    assert body_times(visible_body(world.register(a, "k").latest))[1] >= written_ms + 2000

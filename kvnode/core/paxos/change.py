@@ -177,7 +177,7 @@ def evict(key: WorkingState, version: Version) -> None:
     """
     if key.content and key.version == version and not key.is_locked:
         # mark: value-evicted
-        key.follow(TOMBSTONE, 0, key.ballot_ms)
+        key.follow(TOMBSTONE, 0, max(key.ballot_ms, key.now_ms))  # a cached ballot may be old (R19)
 
 
 def mutate(key: WorkingState, operation: Operation) -> Result:
