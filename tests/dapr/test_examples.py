@@ -6,6 +6,7 @@ Each program asserts its own results.
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -34,11 +35,12 @@ def run(gateway: Gateway, *command: str, cwd: Path | None = None) -> str:
         "DAPR_HTTP_PORT": http_port,
         "DAPR_GRPC_ENDPOINT": gateway.grpc_address,
         "DAPR_GRPC_PORT": grpc_port,
+        "NODE_NO_WARNINGS": "1",  # the warnings of Node.js itself depend on its version
     }
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, env=environment, cwd=cwd, check=False)
     assert done.returncode == 0, done.stderr + done.stdout
-    if command[0] != "node":  # Node.js prints warnings that depend on its version
-        assert done.stderr == ""
+    # Dapr's JavaScript SDK logs each ordinary conflict.
+    assert re.sub(r".* ERROR \[HTTPClient, State\] .*etag mismatch.*\n", "", done.stderr) == ""
     return done.stdout
 
 

@@ -25,7 +25,8 @@ def test_the_page_quotes_the_example() -> None:
 def test_the_tests_of_the_example_pass(tmp_path: Path) -> None:
     for file in SHOP.glob("*.py"):
         (tmp_path / file.name).write_text(file.read_text())
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "kvclient.testing"]
+    command = [sys.executable, "-m", "pytest", "-q", "-s", "-p", "no:logging", "-p", "kvclient.testing"]
+    command += ["-o", "asyncio_default_fixture_loop_scope=function"]  # pytest-asyncio warns if it is unset
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
     assert "3 passed" in done.stdout, done.stdout + done.stderr
-    assert done.returncode == 0
+    assert (done.returncode, done.stderr) == (0, "")

@@ -56,14 +56,16 @@ def log_in_again(site: str, statuses: Counter[int]) -> None:
     statuses[requests.post(f"{site}/login", {"name": "eve"}, timeout=WAIT_S).status_code] += 1
 
 
-def test_no_request_fails_nobody_is_logged_out_and_nothing_is_oversold(cluster: RealCluster) -> None:
+def test_no_request_fails_nobody_is_logged_out_and_nothing_is_oversold(cluster: RealCluster, capfd) -> None:
     logins: Counter[int] = Counter()
     with (
         kvclient.sync.connect(cluster.addresses, consistency="strong") as kv,
-        gunicorn(SHOP, "wsgi", SHOP_KVNODE=url_of(cluster)) as site,
+        gunicorn(SHOP, "--log-level=warning", "wsgi", SHOP_KVNODE=url_of(cluster)) as site,
     ):
         kv.put_many({"stock/cup": CUPS, "stock/teapot": 0}, raise_errors=True)
         customers = [Customer(site, f"customer{number}") for number in range(5)]
+        customers[0].shop()
+        assert capfd.readouterr().err == ""  # later, the faults may cause warnings
         with Load(*(customer.shop for customer in customers), partial(log_in_again, site, logins)) as load:
             for node in cluster.config.nodes:
                 kv.incr("stock/teapot", TEAPOTS_PER_NODE)
