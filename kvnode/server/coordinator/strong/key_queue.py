@@ -394,7 +394,7 @@ class KeyQueue(KeyRpc):
         would otherwise wait for each other until their deadline (R216).
         """
         return any(
-            _priority(each) < intent.priority or (isinstance(each.part, CommitPrimary) and each.name == intent.name)
+            (isinstance(each.part, CommitPrimary) and each.name == intent.name) or _priority(each) < intent.priority
             for each in (*self.waiting, *self.prewrites.values())
             if each.part is not None
         )
