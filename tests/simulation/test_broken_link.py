@@ -11,6 +11,8 @@ from simulation.test_behind import KEYS, LARGE, listed, live_keys, reach_only, v
 
 from kvclient.wire.status import CATCHING_UP
 from kvnode.config import StoreConfig, local
+from kvnode.server.cluster.rpc import sleep
+from kvnode.server.cluster.timings import RECOMPARE_S
 from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.simulator.mutants import behind
 
@@ -115,3 +117,19 @@ async def test_the_wait_ends_when_the_unheard_peer_dies(world: SimWorld) -> None
     await asyncio.sleep(10)
     assert causes(world) == ["", ""]
     assert live_keys(world.hosts[0]) == len(KEYS)
+
+
+@inside(lambda: serving(FIVE))
+async def test_long_sessions_with_some_peers_do_not_starve_the_others(world: SimWorld) -> None:
+    anti_entropy = world.hosts[4].node.background.anti_entropy
+    session, compared = anti_entropy._session, set()
+
+    def slowly(delivery, store):
+        compared.add(anti_entropy._active)
+        yield from sleep(RECOMPARE_S)
+        yield from session(delivery, store)
+
+    anti_entropy._session = slowly
+    cut(world, "n1", "n5")
+    await asyncio.sleep(3 * RECOMPARE_S)
+    assert compared == {1, 2, 3}

@@ -201,7 +201,8 @@ class AntiEntropy:
             return
         if self._view.is_repair_held:
             return
-        for index, partner in self._partners.items():
+        # The longest wait goes first, because sessions may fall due faster than they end (R226).
+        for index, partner in sorted(self._partners.items(), key=lambda item: item[1].due_s):
             is_early = partner.may_differ and self._peers.responsive >> index & 1 and self.is_partner(index)
             if (is_early or partner.due_s <= now_s) and self._peers.up >> index & 1:
                 if now_s < partner.returned_s + HINTS_S and self._hints.has_pending_for(index):
