@@ -61,6 +61,15 @@ def child_command(name: str, config_path: Path) -> list[str]:
     return [sys.executable, "-P", "-m", "kvnode", *what, "--config", str(config_path)]
 
 
+def _ends_with_terminal() -> bool:
+    """Return whether this process has a controlling terminal, and was not started by `nohup`."""
+    try:
+        os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))
+    except OSError:
+        return False
+    return signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
+
+
 class Supervisor:
     """Runs the nodes of one configuration until it is stopped."""
 
@@ -281,8 +290,13 @@ class Supervisor:
 
     def _handle_signals(self) -> None:
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, self.request_stop)
+        if _ends_with_terminal():
+            loop.add_signal_handler(signal.SIGHUP, self.request_stop)
+        else:  # the sender is a tool such as logrotate, which expects a daemon to keep running
+            ignored = "SIGHUP ignored; use `kvnode reload` to reload the cluster, or `kvnode down` to stop it"
+            loop.add_signal_handler(signal.SIGHUP, self._report, ignored)
 
     def _end_with(self, owner: int) -> None:
         # Poll, because the owner's forks would keep a pipe open, and PR_SET_PDEATHSIG is Linux-only and per thread.

@@ -18,7 +18,7 @@ from processes import kvnode
 
 from kvnode import config as configuration
 from kvnode.config import Config
-from kvnode.local import plan, statefile
+from kvnode.local import daemon, plan, statefile
 from kvnode.local import supervisor as supervision
 from kvnode.local.statefile import LocalError
 from kvnode.local.supervisor import Supervisor
@@ -245,3 +245,14 @@ def test_a_detached_start_uses_the_edited_cluster_file(tmp_path: Path) -> None:
         assert kvnode("up", "--detach", "--no-gateway", cwd=tmp_path).returncode == 0
         assert kvnode("down", cwd=tmp_path).returncode == 0
         assert configuration.load(config.data_dir / "cluster.toml").security.audit == audit
+
+
+@pytest.mark.slow
+async def test_a_detached_cluster_survives_sighup(tmp_path: Path) -> None:
+    with daemon.cluster(plan.on_free_ports(configuration.local(1, tmp_path))) as state:
+        os.kill(state.pid, signal.SIGHUP)
+        async with asyncio.timeout(60):
+            while "SIGHUP ignored" not in (tmp_path / statefile.LOGS / daemon.LOG_NAME).read_text():
+                assert statefile.is_supervised(tmp_path)
+                await asyncio.sleep(0.01)
+        assert [node.state for node in statefile.running(tmp_path).nodes] == ["serving"]
