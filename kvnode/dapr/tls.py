@@ -22,6 +22,7 @@ from cryptography import x509
 from kvclient import ConfigError
 from kvclient.net.files import read_bytes
 from kvclient.net.tls import FIRST_BYTE, Channel, refuse_password
+from kvnode.server.security import expiry
 from kvnode.server.security.diagnosis import pair_problem
 from kvnode.util import files
 
@@ -38,6 +39,8 @@ class _Loaded(NamedTuple):
     pems: tuple[bytes, bytes]
     """The private key and the certificate, PEM-encoded."""
     context: ssl.SSLContext
+    begins: datetime
+    ends: datetime
 
 
 class ServerCertificate:
@@ -51,6 +54,8 @@ class ServerCertificate:
         self._cert, self._key = cert, key
         self._loaded = self._load(None)
         self._last_error = ""
+        self._warned_s = 0.0
+        self._warn_of_expiry()
 
     def wrap(self, protocol: asyncio.Protocol) -> asyncio.Protocol:
         """Wrap the protocol of a new HTTP connection in TLS."""
@@ -75,7 +80,15 @@ class ServerCertificate:
             if str(error) != self._last_error:
                 self._last_error = str(error)
                 _log.error("certificate reload failed, keeping the previous certificate: %s", error)
+        self._warn_of_expiry()
         return self._loaded
+
+    def _warn_of_expiry(self) -> None:
+        loaded, now_s = self._loaded, datetime.now(UTC).timestamp()
+        is_expiring = expiry.is_old(loaded.begins.timestamp(), loaded.ends.timestamp(), now_s)
+        if is_expiring and now_s - self._warned_s > expiry.DAY_S:
+            self._warned_s = now_s
+            _log.warning("%s expires on %s; renew it with `kvnode certs` or your CA", self._cert, loaded.ends.date())
 
     def _load(self, previous: _Loaded | None) -> _Loaded:
         try:
@@ -85,7 +98,8 @@ class ServerCertificate:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.minimum_version = ssl.TLSVersion.TLSv1_3
             context.load_cert_chain(self._cert, self._key, password=refuse_password)
-            ends = x509.load_pem_x509_certificate(pems[1]).not_valid_after_utc
+            certificate = x509.load_pem_x509_certificate(pems[1])
+            begins, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
         except ConfigError:  # ConfigError is a ValueError, which the last clause would catch.
             raise
         except FileNotFoundError as error:
@@ -102,7 +116,7 @@ class ServerCertificate:
             ) from error
         if ends <= datetime.now(UTC):
             raise ConfigError(f"{self._cert} cannot be used: {self._explain() or f'it expired on {ends:%Y-%m-%d}'}")
-        return _Loaded(pems, context)
+        return _Loaded(pems, context, begins, ends)
 
     def _explain(self) -> str:
         try:

@@ -89,8 +89,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanize }} days"
-          description: Run `kvnode certs` on the machine that has the CA's key, and copy the new files to the node.
+          summary: "A certificate in use at {{ $labels.instance }} expires in {{ $value | humanize }} days"
+          description: Run `kvnode certs` on the machine that has the CA's key, and distribute the new files.
           runbook: docs/how-to/monitor.md#kvnodecertificateexpiring
       - alert: KvnodeBackupStale
         # A node that was down has missed a backup, so the latest time of any node counts. 0 means none so far.

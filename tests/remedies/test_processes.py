@@ -259,3 +259,28 @@ def test_an_open_cluster_is_secured(project):
     project.run(*project.reports("the certificate of n1 expires")[0])
     project.run("reload")  # instead of waiting a minute
     project.reports("all is well")
+
+
+@pytest.mark.remedy("has a certificate that expires")
+def test_a_users_certificate_is_reported_until_its_last_connection_is_replaced(project):
+    def connect(name):
+        cert, key = project.config.pair(name)
+        return kvclient.sync.connect(project.config.nodes[0].address, ca=project.config.ca, cert=cert, key=key)
+
+    reader = UserConfig(may=(Rule(do="read", store="default"),))
+    users = {"admin": UserConfig(may=(Rule(do="admin"),)), "ann": reader}
+    project.create(1, security=SecurityConfig(clients="users"), users=users)
+    project.run("certs")
+    project.edit(users={**users, "shop": reader})
+    project.run("certs", "--days", "1")
+    project.up()
+    connect("shop").close()
+    renew = project.reports("user shop has a certificate")[0]
+    with connect("shop"), connect("ann") as other:
+        status = other.status()["n1"]
+        assert status["certificate_ends_s"] <= time.time() + 86_400
+        assert "user_certificate_days" not in status
+        project.run(*renew)
+        connect("shop").close()
+        project.reports("user shop has a certificate")
+    project.reports("all is well")

@@ -362,6 +362,9 @@ class NodeStatus(TypedDict, total=False):
     rss_bytes: int
     clients: str
     certificate_ends_s: float
+    """When the first certificate in use expires: the node's, its CA's or a user's."""
+    user_certificate_days: dict[str, float]
+    """Days until a user's certificate expires, by user. Present only for those that expire soon."""
     certificate_days: float
     """Days until the node's certificate expires. Present only if it expires soon."""
 

@@ -34,6 +34,8 @@ class StatusReplies:
         user, stats = None if request.is_forwarded else cast(ClientLink, request.link).user, self._stats()
         if user is not None and not user.is_admin:
             stats.pop("settings", None)  # it names stores that the user may not see
+            if user.name in (expiring := stats.pop("user_certificate_days", {})):  # it names other users too
+                stats["user_certificate_days"] = {user.name: expiring[user.name]}
             budgets = stats.get("budgets", {})
             stats["budgets"] = {name: budgets[name] for name in budgets if user.is_allowed(READ, f"{name}\0".encode())}
             stats["writable"] = [name_prefix.decode().split("\0", 1) for name_prefix in user.writable]

@@ -116,7 +116,7 @@ _METRICS: Final = (
     (
         "kvnode_certificate_expiry_timestamp_seconds",
         "certificate_ends_s",
-        "Unix time at which the node's certificate or its CA expires, whichever is first.",
+        "Unix time at which the first certificate in use at the node expires: its own, its CA's or a user's.",
     ),
     (
         "kvnode_last_backup_timestamp_seconds",

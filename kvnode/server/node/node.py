@@ -607,7 +607,7 @@ class Node:
     def stats(self) -> NodeStatus:
         """Return the fields of the STATUS reply."""
         self.file.check()
-        return {
+        stats: NodeStatus = {
             **self._status.stats(self.lifecycle.reported_state, self.lifecycle.why_not_ready()),
             **self.health.stats(),
             "linked": self._readiness.linked_names,
@@ -621,3 +621,5 @@ class Node:
             "age": self.generation.durable,
             **self._hooks.stats(),
         }
+        self.authenticator.certificates.add_to(stats, self.listener.clients, self.clock.machine_ms() / 1000)
+        return stats

@@ -21,6 +21,7 @@ from kvnode.core.acl import User, make_user
 from kvnode.server.messages import check_fields
 from kvnode.server.net.connection import SocketLink
 from kvnode.server.security.audit import Anonymous, Audit
+from kvnode.server.security.user_certificates import UserCertificates
 
 _REMEDY = "pass ca=... with cert=... and key=..., or token=... (docs/how-to/secure.md)"
 
@@ -42,6 +43,7 @@ class Authenticator:
         self._requires_user = config.security.clients == "users"
         self._by_uri: dict[str, User] = {}
         self._by_digest: dict[str, User] = {}
+        self.certificates = UserCertificates()
         self.load_users(config)
 
     def load_users(self, config: Config) -> None:
@@ -52,6 +54,7 @@ class Authenticator:
         ]
         self._by_uri = {make_uri(self._cluster, "user", user.name): user for _, user in users}
         self._by_digest = {digest: user for settings, user in users for digest in settings.token_sha256}
+        self.certificates.keep_only(config.users)
 
     def authenticate(self, link: SocketLink, hello: dict[str, Any]) -> str:
         """Authenticate a HELLO, and return the reason for rejecting it or "" on success.
@@ -71,15 +74,17 @@ class Authenticator:
             return str(denied)
         if link.user:
             self._audit.note("admitted", link)
+            self.certificates.note(link.user.name, link.certificate)
         return ""
 
     def may_scrape(self, address: str, certificate: Mapping[str, Any], token: str, is_tls: bool) -> bool:
         """Return whether a caller of the metrics port is a known user (S14). Failures are written to the audit log."""
         try:
-            self._user(certificate_uri(certificate), hash_token(token), is_tls)
+            user = self._user(certificate_uri(certificate), hash_token(token), is_tls)
         except DeniedError as denied:
             self._audit.refuse("refused", Anonymous(address), f"/metrics: {denied}")
             return False
+        self.certificates.note(user.name, certificate)
         return True
 
     def reauthenticate(self, links: Iterable[SocketLink], now_s: float) -> None:

@@ -17,6 +17,7 @@ import fcntl
 import ipaddress
 import logging
 import secrets
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
@@ -34,15 +35,13 @@ from kvclient.net.files import read_bytes
 from kvclient.net.tls import make_uri
 from kvnode.config import GATEWAY_SERVER, Config
 from kvnode.config.schema import first_duplicate
-from kvnode.server.security import diagnosis, provenance
+from kvnode.server.security import diagnosis, expiry, provenance
 from kvnode.util import files
 
 CA_DAYS: Final = 3650
 DAYS: Final = 365
 _BACKDATE: Final = timedelta(hours=1)
 """Certificates are backdated by this much, to tolerate machines whose clocks are behind."""
-_RENEW_FRACTION: Final = 1 / 3
-"""A certificate is renewed when less than this fraction of its validity period remains."""
 _CLIENT_AUTH, _SERVER_AUTH = ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH
 _USES: Final = {"node": [_CLIENT_AUTH, _SERVER_AUTH], "user": [_CLIENT_AUTH], "gateway": [_SERVER_AUTH]}
 _SIGNS_CERTIFICATES: Final = x509.KeyUsage(False, False, False, False, False, True, False, False, False)
@@ -66,8 +65,8 @@ def make(config: Config, days: int = DAYS, users: Iterable[str] = ()) -> list[st
     """Create the CA if it is missing, and issue every certificate that is missing or needs renewal.
 
     This covers the nodes, users and gateway of the cluster file, plus the extra `users`. A certificate needs renewal if
-    it is close to expiry, was signed by another CA, or was issued for other hosts. A node or user is skipped if the
-    operator supplied its certificate or key.
+    it was signed by another CA, if it was issued for other hosts, or if any of them is close to expiry. A node or user
+    is skipped if the operator supplied its certificate or key.
 
     Returns:
         The names for which certificates were issued.
@@ -87,10 +86,12 @@ def make(config: Config, days: int = DAYS, users: Iterable[str] = ()) -> list[st
             )
         if _has_supplied_ca(config) and all(all(map(Path.exists, config.pair(each.name))) for each in own):
             trusted = provenance.read_certificates(config.ca)
-            if trusted and not any(_is_due(*config.pair(each.name), each, trusted[0]) for each in own):
+            is_due = not trusted or any(_is_due(*config.pair(each.name), each, trusted[0]) for each in own)
+            if not is_due and not _renewed_together(config, own, trusted[0], days):
                 return []  # the key of the operator's CA is needed only to issue a certificate
         key, ca = _load_ca(config, [each.name for each in own if not config.pair(each.name)[0].exists()])
-        due = [subject for subject in own if _is_due(*config.pair(subject.name), subject, ca)]
+        renewed = _renewed_together(config, own, ca, days)
+        due = [each for each in own if each.name in renewed or _is_due(*config.pair(each.name), each, ca)]
         contents: dict[Path, bytes] = {}
         for subject in due:
             contents |= _issue(*config.pair(subject.name), subject, key, ca, days)
@@ -274,9 +275,24 @@ def _is_due(cert: Path, key: Path, owner: _Subject, ca: x509.Certificate) -> boo
     found = _signed_by(ca, cert)
     if found is None or (key.exists() and not provenance.is_key_of(found, read_bytes(key))):
         return True
-    begins, ends = found.not_valid_before_utc, found.not_valid_after_utc
     has_names = any(extension.value == owner.names for extension in found.extensions)
-    return not has_names or ends - datetime.now(UTC) < (ends - begins) * _RENEW_FRACTION
+    return not has_names or expiry.is_old(*_validity(found), time.time())
+
+
+def _validity(certificate: x509.Certificate) -> tuple[float, float]:
+    return certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
+
+
+def _renewed_together(config: Config, subjects: list[_Subject], ca: x509.Certificate, days: int) -> set[str]:
+    """If any certificate ends soon, return the names of all that a renewal would extend by more than a day.
+
+    Otherwise a user who was added in June would expire half a year after the operator's renewal in January.
+    """
+    now_s = time.time()
+    periods = {each.name: _validity(found) for each in subjects if (found := _signed_by(ca, config.pair(each.name)[0]))}
+    if not any(expiry.ends_soon(*period, now_s) for period in periods.values()):
+        return set()
+    return {name for name, (_, ends_s) in periods.items() if ends_s < now_s + (days - 1) * expiry.DAY_S}
 
 
 def _issue(cert: Path, key: Path, owner: _Subject, ca_key: Key, ca: x509.Certificate, days: int) -> dict[Path, bytes]:

@@ -22,6 +22,7 @@ from kvclient.net.tls import Channel, certificate_uri, make_context, make_uri
 from kvnode.config import Config
 from kvnode.server.net.connection import SocketLink
 from kvnode.server.net.tls_detection import HandshakeLimiter, TlsDetector
+from kvnode.server.security import expiry
 from kvnode.util import files
 
 _FLIGHTS: Final = 3
@@ -126,7 +127,7 @@ class Credentials:
     @property
     def is_expiring(self) -> bool:
         """Whether less than a third of the certificate's validity period remains."""
-        return self.ends_s - time.time() < (self.ends_s - self._begins_s) / 3
+        return expiry.is_old(self._begins_s, self.ends_s, time.time())
 
     def _uri_of(self, name: str) -> str:
         return make_uri(self._cluster, "node", name)

@@ -446,6 +446,13 @@ def _security(nodes: Sequence[NodeStatus]) -> Iterator[str]:
                 " the machine with ca.key and copy the new certificate to the node (if none is issued, the CA itself is"
                 " expiring; see docs/how-to/secure.md)"
             )
+    reports = [node.get("user_certificate_days", {}) for node in nodes]
+    for user in sorted({user for report in reports for user in report}):
+        days = min(report[user] for report in reports if user in report)
+        yield (
+            f"user {user} has a certificate that expires in {days:g} days: run `kvnode certs` on the machine with"
+            " ca.key, copy the user's new files to its programs, and restart them"
+        )
 
 
 def _versions(nodes: Sequence[NodeStatus]) -> Iterator[str]:

@@ -9,7 +9,16 @@ from kvclient.wire.status import NodeStatus
 from kvnode.server import messages as m
 from kvnode.server.process.process import process_stats
 
-ADDED_ELSEWHERE = {"clients", "certificate_ends_s", "certificate_days", "cluster", "zone", "error", "writable"}
+ADDED_ELSEWHERE = {
+    "clients",
+    "certificate_ends_s",
+    "certificate_days",
+    "user_certificate_days",
+    "cluster",
+    "zone",
+    "error",
+    "writable",
+}
 """Fields that come from the node's credentials, or from the program or user that queries the node."""
 ONLY_WITH_TAGS = {"hot_tags", "clients_without_tags"}
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
 from collections.abc import Iterator
@@ -128,3 +129,19 @@ def test_certificate_expires_no_later_than_its_ca(config: Config, monkeypatch: p
     monkeypatch.setattr(certificates, "CA_DAYS", 2)
     certificates.make(config, days=365)
     assert Credentials(config, "n1").ends_s <= time.time() + 2 * 86_400
+
+
+def test_one_renewal_covers_every_certificate_that_it_extends(config: Config) -> None:
+    certificates.make(config, days=200)
+    assert certificates.make(config, days=900, users=["long"]) == ["long"]
+    assert certificates.make(config, days=1, users=["shop"]) == ["shop"]
+    assert certificates.make(config, users=["long", "shop"]) == ["n1", "n2", "shop"]
+
+
+@pytest.mark.slow
+def test_the_gateway_warns_once_of_its_expiring_certificate(config: Config, caplog: pytest.LogCaptureFixture) -> None:
+    from kvnode.dapr.tls import ServerCertificate
+
+    certificates.make(config, days=0.01)
+    ServerCertificate(*config.pair("n1")).wrap(asyncio.Protocol())
+    assert caplog.text.count("n1.pem expires on") == 1
