@@ -228,6 +228,7 @@ class World:
         host = self.hosts[index]
         host.clock.offset_ms = offset_ms
         clock = host.node.clock
+        clock._large_step_due_s = clock.monotonic_s()
         clock.on_offsets([], 1)
         clock._majority_ms = 0.0
         clock._evaluate()

@@ -14,6 +14,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from kvclient.runtime import slept_s
+
 _time_ns: Final = time.time_ns
 
 
@@ -64,6 +66,8 @@ class Runtime:
     clock: Clock
     rng: Rng
     timers: Timers
+    slept_s: Callable[[], float] | None = None
+    """Returns how long the machine has been suspended in total, which the monotonic clock does not count."""
 
 
 class RealClock:
@@ -86,4 +90,4 @@ class RealClock:
 
 def real_runtime(offset_ms: int = 0) -> Runtime:
     """Return a runtime that uses real time and the running event loop. `offset_ms` is for clock skew tests."""
-    return Runtime(RealClock(offset_ms), random.Random(), asyncio.get_running_loop())
+    return Runtime(RealClock(offset_ms), random.Random(), asyncio.get_running_loop(), slept_s)

@@ -284,3 +284,27 @@ def test_a_users_certificate_is_reported_until_its_last_connection_is_replaced(p
         connect("shop").close()
         project.reports("user shop has a certificate")
     project.reports("all is well")
+
+
+@pytest.mark.remedy("the cluster's date is")
+def test_a_backup_leads_back_from_a_wrong_date(project, tmp_path):
+    project.create(1)
+    address, backup = project.config.nodes[0].address, str(tmp_path / "backup.jsonl.gz")
+    with patch.dict(os.environ, KVNODE_CLOCK_OFFSET_MS=str(365 * 86_400_000)):
+        project.up()
+    with kvclient.sync.connect(address) as kv, kv.lock("leader", ttl=60) as old:
+        kv.put("lasting", 1)
+        kv.put("expiring", 2, ttl=3600)
+    project.run("down")
+    project.up()
+    save, restore = project.reports("the cluster's date is")
+    project.run(*save, backup)
+    project.run("down")
+    project.data.rename(tmp_path / "old")
+    project.up()
+    project.run(*restore, backup)
+    project.reports("all is well")
+    with kvclient.sync.connect(address) as kv, kv.lock("leader", ttl=60) as new:
+        assert [kv.get(key).value for key in ("lasting", "expiring")] == [1, 2]
+        assert kv.put("lasting", 3, ttl=100).expires_at.timestamp() < time.time() + 3600
+        assert new.token > old.token

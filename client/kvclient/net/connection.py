@@ -24,7 +24,7 @@ from kvclient.net.framing import FLUSH_BYTES, FramedProtocol
 from kvclient.net.hedge_timer import HedgeTimer
 from kvclient.net.hedging import NEVER, READ, WRITE
 from kvclient.net.liveness import DEAD_TICKS, IDLE_TICKS, TICK_S, WATCH_TICKS, Action, Liveness
-from kvclient.net.node_clock import NodeClock
+from kvclient.net.node_clock import STEP_MS, NodeClock
 from kvclient.net.node_health import NodeHealth
 from kvclient.net.replies import LOST, UNSENT, ClientRequest, Pending, Reply
 from kvclient.net.request_table import RequestTable
@@ -82,6 +82,8 @@ class NodeConnection(FramedProtocol):
         """Called with a store-qualified key when the node reports that several coordinators compete for it (R127)."""
         self.in_flight_max = 1
         self.clock = NodeClock(self.loop)
+        self.on_time_step: Callable[[], None] | None = None
+        """Called when the node's time has stepped forward (R234)."""
         self.stalls = Stalls(self.loop.time)
         """The stalls of the client's event loop. A pool that adopts the connection puts its own record here."""
         self.health = NodeHealth()
@@ -367,10 +369,17 @@ class NodeConnection(FramedProtocol):
         if isinstance(message, m.Pong):
             self.confirmed_s = self.loop.time()
             sent_s, now_s = message.sent_ns / 1e9, self.clock.real_s(self.confirmed_s)
+            has_stepped = message.time_ms > self.clock.time_ms(self.confirmed_s) + STEP_MS
+            if has_stepped:  # even a slow reply proves that the estimate is behind
+                self.clock.accept_next()
             self.clock.learn(sent_s, now_s, message.time_ms)
+            if has_stepped and self.on_time_step is not None:
+                self.on_time_step()
             self._end_confirming()
             self.health.outlier.note_probe(is_timely=now_s - sent_s <= self.hedges.policy.delays_s[READ])
         elif isinstance(message, m.HealthUpdate):
+            if message.degraded == self.health.degraded:  # a repetition announces a step of the node's time (R234)
+                self.ping()
             self.health.degraded = message.degraded
             self._on_change()
         elif isinstance(message, m.Contended):

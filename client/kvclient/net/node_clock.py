@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from math import inf
+from typing import Final
 
 from kvclient import runtime
+
+STEP_MS: Final = 500
+"""An estimate that moves forward by more than this indicates a step of cluster time, rather than drift."""
 
 
 class NodeClock:
@@ -17,7 +21,8 @@ class NodeClock:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._can_freeze = isinstance(loop, asyncio.BaseEventLoop)  # uvloop and the simulator have their own clocks
-        self._offset_ms = 0.0
+        self.offset_ms = 0.0
+        """The node's time minus this machine's monotonic time."""
         self._rtt_s = inf
         self.rtt_s = 0.0
         """The shortest recent round trip to the node."""
@@ -31,7 +36,7 @@ class NodeClock:
 
     def time_ms(self, now_s: float) -> int:
         """Return the node's time at the loop time `now_s`, in milliseconds since 1970."""
-        return int(self.real_s(now_s) * 1000 + self._offset_ms)
+        return int(self.real_s(now_s) * 1000 + self.offset_ms)
 
     def learn(self, sent_s: float, now_s: float, node_ms: int) -> None:
         """Update the estimate of the node's clock from a reply that carried the node's time, `node_ms`.
@@ -42,7 +47,7 @@ class NodeClock:
         rtt_s = max(0.0, now_s - sent_s)
         if rtt_s <= 2 * self._rtt_s + 0.001:
             self._rtt_s = self.rtt_s = min(rtt_s, self._rtt_s)
-            self._offset_ms = node_ms + rtt_s * 1000 - now_s * 1000
+            self.offset_ms = node_ms + rtt_s * 1000 - now_s * 1000
 
     def accept_next(self) -> None:
         """Accept the next sample, however long its round trip is."""

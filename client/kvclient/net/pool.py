@@ -32,6 +32,7 @@ from kvclient.net.credentials import ANONYMOUS, Credentials
 from kvclient.net.dial import dial, handshake
 from kvclient.net.direct import DirectPool
 from kvclient.net.liveness import TICK_S
+from kvclient.net.node_clock import STEP_MS
 from kvclient.net.outage import Outage
 from kvclient.net.replies import Reply
 from kvclient.net.router import Router
@@ -90,6 +91,10 @@ class ConnectionPool:
         """Functions to call whenever the routes have been recomputed. A dictionary keeps their order deterministic."""
         self.on_new_cluster: Callable[[], None] = lambda: None
         """Called when another cluster has taken the place of the known one, before any request goes to it (R154)."""
+        self.on_time_step: Callable[[], None] = lambda: None
+        """Called when cluster time may have stepped forward (R234)."""
+        self._clock_offset_ms = inf
+        """The clock estimate with which the latest connection began."""
         self.before_close: Callable[[], Awaitable[None]] | None = None
         """Awaited at the start of `close`. It can still send requests, but cannot start background tasks."""
         self._identity = ClusterIdentity()
@@ -461,9 +466,15 @@ class ConnectionPool:
         self._activity.end_rest()  # the next rest includes this connection
         link.on_welcome = partial(self._on_welcome, link)
         link.open_lane, link.hedges.policy = self._open_lane, self.router.hedging
-        link.stalls = self.stalls
+        link.stalls, link.on_time_step = self.stalls, self._note_time_step
+        if link.clock.offset_ms > self._clock_offset_ms + STEP_MS:  # no node could announce it without a connection
+            self._note_time_step()
+        self._clock_offset_ms = link.clock.offset_ms
         self._adopt_table(link.welcomed.result())
         del link.welcomed.result()["preference"]  # it would be most of a connection's memory
+
+    def _note_time_step(self) -> None:
+        self.on_time_step()  # it is set only after the first connections have opened
 
     def _on_welcome(self, link: NodeConnection, stats: dict[str, Any]) -> None:
         self._recognize(link, stats)

@@ -50,6 +50,7 @@ class ClientContext:
         self._owner = pool.new_owner()
         """Closes the connections once no store, call or lease uses this context. The pool must not refer to it."""
         pool.on_new_cluster = partial(_forget_cluster, self.seen, self.cache, self.locks)
+        pool.on_time_step = self.locks.renew_all
         pool.before_close = self.locks.release_all
 
     def allow_threads(self) -> None:

@@ -91,7 +91,8 @@ class Lease:
         token: A fencing token, greater than that of every earlier holder. Store it with the data that you write, and
             reject writes with a smaller token there, for example inside `update`.
         lost: Becomes truthy before any other client can acquire the lock. Test it with `if lease.lost`, or wait for the
-            loss with `await lease.lost`.
+            loss with `await lease.lost`. The exception is a forward step of most nodes' clocks, which can end the lease
+            before the holder hears of it.
     """
 
     def __init__(

@@ -82,7 +82,7 @@ class Locks:
         task.add_done_callback(self._timers.pop)
 
     def renew_all(self) -> None:
-        """Start to renew every lease now, because a restored cluster may lack its key (R191)."""
+        """Start to renew every lease now, because a restore (R191) or a step of time (R234) may have ended it."""
         for timer in self._timers.values():
             timer.wake()
 

@@ -9,6 +9,8 @@ that is ahead also does lasting harm, because its promises and timestamps persis
 - **A forward jump is followed only once other nodes confirm it.** A jump is detected immediately by comparison with the
   monotonic clock. Until it is confirmed, the node extrapolates from the time before the jump. If no other node is
   reachable it keeps doing so, because being behind is harmless and being ahead is not.
+- **A large jump must also last.** Clocks that share a time server are wrong together, and following them cannot be
+  undone. A node that has just started, or whose machine has slept, has no better time and does not wait (R235).
 - **Time never falls below the majority time**, the latest time that a majority of clocks has reached. If those clocks
   are set back, time continues from there at `_PACE` times real speed until they catch up. Nodes exchange the majority
   time in heartbeats and store it on disk, so it also binds nodes that were down, and survives restarts. A node whose
@@ -25,10 +27,11 @@ as if it had jumped.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from statistics import median
 from typing import Final
 
+from kvclient.net.node_clock import STEP_MS
 from kvnode.server.runtime import Clock
 
 _PACE: Final = 0.9
@@ -37,6 +40,10 @@ _PACE: Final = 0.9
 Cluster time never goes back, so it runs slowly until the clocks catch up. A two-hour correction takes twenty hours.
 Meanwhile, timeouts and TTLs last at most a ninth longer.
 """
+_LARGE_STEP_MS: Final = 15 * 60_000
+"""A smaller forward step is followed at once. If it was a mistake, the clocks catch up within two and a half hours."""
+_LARGE_STEP_DELAY_S: Final = 30.0
+"""How long a larger step must last. It is short, because a real correction shortens the TTLs that begin meanwhile."""
 
 _log: Final = logging.getLogger("kvnode")
 
@@ -47,11 +54,13 @@ class ClusterClock:
     In the normal case each call reads the machine's clock once.
     """
 
-    def __init__(self, clock: Clock, offset_ms_max: int, majority_time_ms: int = 0) -> None:
+    def __init__(
+        self, clock: Clock, offset_ms_max: int, majority_time_ms: int = 0, slept_s: Callable[[], float] | None = None
+    ) -> None:
         """Create a cluster clock that is based on the machine's `clock`.
 
         `offset_ms_max` is the allowed difference between two nodes' clocks. `majority_time_ms` is the latest time that
-        a majority of the clocks was known to have reached before this node restarted.
+        a majority of the clocks was known to have reached before this node restarted. `slept_s` is as in `Runtime`.
         """
         self._wall_ms = clock.wall_ms
         self.monotonic_s = clock.monotonic_s
@@ -67,6 +76,13 @@ class ClusterClock:
         self._majority_s, self._majority_ms = self._anchor_s, float(majority_time_ms)
         self._from_ms = self._until_ms = 0
         """Wall clock readings from `_from_ms` up to `_until_ms` are used without a check for a clock jump."""
+        self._slept_s = slept_s
+        self._counted_sleep_s = slept_s() if slept_s is not None else 0.0
+        """The part of the machine's sleep that cluster time already includes."""
+        self._large_step_due_s: float | None = self._anchor_s
+        """When a large step may be followed, or None if none is pending. A node that starts may follow one at once."""
+        self._lead_ms = max(self._anchor_ms, self._majority_ms) - self._anchor_s * 1000
+        """Cluster time minus monotonic time, at the latest `take_step`."""
         self.ahead_ms = 0
         """How far cluster time is ahead of the wall clocks; normally 0.
 
@@ -91,6 +107,12 @@ class ClusterClock:
         """
         return int(self._majority_at(self.monotonic_s()))
 
+    def take_step(self) -> bool:
+        """Return whether cluster time has stepped forward since the previous call."""
+        now_s, before_ms = self.monotonic_s(), self._lead_ms
+        self._lead_ms = self.wall_ms() - now_s * 1000
+        return self._lead_ms - before_ms > STEP_MS
+
     def learn(self, majority_time_ms: int) -> None:
         """Advance the local majority time to the value that another node reports, if that value is later.
 
@@ -111,6 +133,7 @@ class ClusterClock:
                 node's clock is ahead of this node's time.
             nodes: The total number of nodes, including this one.
         """
+        slept_s = self._slept_s() if self._slept_s is not None else 0.0
         now_s = self.monotonic_s()
         now_ms = self.wall_ms()
         own_ms = self._wall_ms() - now_ms
@@ -122,11 +145,19 @@ class ClusterClock:
             elif distance_ms - error_ms > self._near_ms:
                 far += 1
         middle_ms = median([own_ms, *(offset for offset, _ in offsets_ms)]) if far else own_ms
-        if near * 2 > nodes or (far * 2 > nodes and middle_ms == own_ms):
+        is_confirmed = near * 2 > nodes or (far * 2 > nodes and middle_ms == own_ms)
+        if not is_confirmed and far * 2 <= nodes:
+            self._use_earliest(min((sum(each) for each in offsets_ms), default=0))
+            return
+        step_ms = float(own_ms if is_confirmed else middle_ms)
+        if self._delays(step_ms - (slept_s - self._counted_sleep_s) * 1000, now_s):
+            pass  # time runs on from before the step
+        elif is_confirmed:
+            self._counted_sleep_s = slept_s
             if not self._follows:
                 _log.warning("a majority of nodes confirms the local wall clock; using it again")
             self._follows, self._anchor_s, self._anchor_ms = True, now_s, float(now_ms + own_ms)
-        elif far * 2 > nodes:
+        else:
             if self._follows:
                 _log.warning(
                     "clock skew: the local clock is %+d ms from the majority; using the majority's time. Check NTP",
@@ -135,11 +166,24 @@ class ClusterClock:
             if self._follows or abs(now_ms + middle_ms - self._expected_ms(now_s)) > self._near_ms / 2:
                 self._anchor_s, self._anchor_ms = now_s, now_ms + middle_ms
             self._follows = False
-        else:
-            self._use_earliest(min((sum(each) for each in offsets_ms), default=0))
-            return
         self.learn(int(self._expected_ms(now_s)) - self._near_ms)
         self._evaluate()
+
+    def _delays(self, step_ms: float, now_s: float) -> bool:
+        """Return whether to wait before following a majority of clocks that is `step_ms` ahead (R235)."""
+        if step_ms > _LARGE_STEP_MS:
+            due_s = self._large_step_due_s
+            if due_s is None:
+                self._large_step_due_s = due_s = now_s + _LARGE_STEP_DELAY_S
+                _log.warning(
+                    "most clocks jumped forward by %d s; cluster time will follow in %d s unless they are set back",
+                    step_ms / 1000,
+                    _LARGE_STEP_DELAY_S,
+                )
+            if now_s < due_s:
+                return True
+        self._large_step_due_s = None
+        return False
 
     def _use_earliest(self, earliest_ms: int) -> None:
         """Set cluster time back to the clock that is furthest behind. Call this if no majority of the clocks agrees.

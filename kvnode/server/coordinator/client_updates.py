@@ -134,7 +134,7 @@ class ClientUpdates:
                 link.send(m.Welcome(self.welcome(link.user)))
 
     def announce_health(self) -> None:
-        """Tell the clients that this node has become degraded or has recovered (R101)."""
+        """Tell the clients that this node has become degraded or has recovered (R101), or that time stepped (R234)."""
         for link in self._listener.clients:
             if link.greeting.get("version", 1) >= m.MIN_VERSION_HEALTH:
                 link.send_short(m.HealthUpdate(self._peers.health.degraded))

@@ -139,7 +139,7 @@ class Node:
         self.config = config = replace(config, partitions=self.view.partitions)
         limits = config.limits
         confirmed_ms = int.from_bytes(engine.load_meta(_TIME) or b"", "big")
-        self.clock = clock = ClusterClock(runtime.clock, limits.max_offset_ms, confirmed_ms)
+        self.clock = clock = ClusterClock(runtime.clock, limits.max_offset_ms, confirmed_ms, runtime.slept_s)
         self.runtime = runtime = Runtime(clock, runtime.rng, runtime.timers)
         self.engine = engine
         self.generation = DirectoryGeneration(
@@ -419,6 +419,8 @@ class Node:
         if state is not _SERVING:
             self.lifecycle.check_left()
         self.clock.on_offsets(self.peers.offsets_ms(), 1 + len(self.view.others))
+        if self.clock.take_step():  # leases may have expired, and their holders count on their own clocks (R234)
+            self.clients.announce_health()
         self.runtime.timers.call_later(TICK_S, self._tick)
 
     def _persist_time(self) -> None:

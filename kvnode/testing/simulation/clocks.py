@@ -24,6 +24,8 @@ class SimClock:
         self._offset_ms = 0.0
         self._wall_ms = WALL_EPOCH_MS + (loop.now_s - EPOCH_S) * 1000
         self._is_frozen = False
+        self.slept_s = 0.0
+        """How much of the wall clock's jumps the host reports as time spent in suspend."""
 
     # -- fault injection
 
@@ -112,4 +114,4 @@ class SimTimers:
 
 def sim_runtime(loop: SimLoop, process: SimProcess, clock: SimClock) -> Runtime:
     """Return the `Runtime` (clock, randomness and timers) for a simulated node process."""
-    return Runtime(clock, process.rng, SimTimers(loop, process, clock))
+    return Runtime(clock, process.rng, SimTimers(loop, process, clock), lambda: clock.slept_s)

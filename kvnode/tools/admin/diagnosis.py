@@ -36,6 +36,8 @@ from kvnode.tools.admin import file_differences, survival
 from kvnode.tools.admin.advice import START_HINT
 from kvnode.tools.admin.output import counted, duration, size
 
+WRONG_DATE_MS = 6 * 3_600_000
+"""If cluster time is further ahead than this, waiting for the clocks takes days."""
 CLOCK_OFF_MS = 250
 """A node's clock is reported as a problem if it is off by more than this many milliseconds.
 
@@ -403,7 +405,13 @@ def _clocks(nodes: Sequence[NodeStatus]) -> Iterator[str]:
                 " and keep it synchronized with NTP"
             )
     ahead_ms = max((node.get("time_ahead_ms", 0) for node in nodes), default=0)
-    if ahead_ms > CLOCK_OFF_MS:
+    if ahead_ms > WRONG_DATE_MS:
+        yield (
+            f"the cluster's date is {duration(ahead_ms / 1000)} ahead of the clocks, which need ten times as long to"
+            " catch up: if they are right, move the data to a new cluster with `kvnode backup` and `kvnode restore`"
+            " (docs/how-to/back-up.md#return-from-a-wrong-date)"
+        )
+    elif ahead_ms > CLOCK_OFF_MS:
         yield (
             f"most clocks were set back: cluster time is {duration(ahead_ms / 1000)} ahead of them, and runs"
             " slower until they catch up; no action is needed"

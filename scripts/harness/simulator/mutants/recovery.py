@@ -33,6 +33,14 @@ def cluster_time_can_go_backwards(patch: Patcher) -> None:
     patch.setattr(ClusterClock, "learn", lambda steady, shown_ms: None)
 
 
+def time_step_is_not_announced(patch: Patcher) -> None:
+    patch.setattr(ClusterClock, "take_step", lambda clock: False)
+
+
+def large_time_step_is_followed_at_once(patch: Patcher) -> None:
+    patch.setattr(ClusterClock, "_delays", lambda clock, step_ms, now_s: False)
+
+
 def cluster_time_follows_clock_jumps(patch: Patcher) -> None:
     patch.setattr(ClusterClock, "wall_ms", ClusterClock.machine_ms)
 

@@ -253,8 +253,7 @@ def test_a_second_forward_jump_is_followed_and_is_not_undone_either() -> None:
     cluster.correct(0, 1, 2)
     for machine in cluster.machines:
         machine.elapse(0.0, jump_ms=3 * HOUR_MS)
-    cluster.exchange()
-    cluster.exchange()
+    cluster.pass_s(32)
     assert cluster.is_at(3 * HOUR_MS)
     cluster.correct(0, 1, 2)
     assert cluster.is_at(3 * HOUR_MS)
@@ -286,3 +285,26 @@ def test_two_of_three_nodes_with_different_clocks_agree_on_a_time_that_is_not_ah
     assert -11_000 < min(cluster.aheads_ms) <= max(cluster.aheads_ms) <= 0
     cluster.start(2)
     assert cluster.is_at(0)
+
+
+@pytest.mark.parametrize(("nodes", "wrong"), [(1, 1), (3, 2), (3, 3), (5, 3)])
+def test_brief_wrong_dates_do_not_move_time(nodes: int, wrong: int) -> None:
+    """R235: their durations do not add up either."""
+    cluster = Cluster(*[0] * nodes)
+    for _ in range(2):
+        for machine in cluster.machines[:wrong]:
+            machine.elapse(0.0, jump_ms=HOUR_MS)
+        cluster.pass_s(25)
+        cluster.correct(*range(wrong))
+        assert cluster.is_at(0)
+
+
+def test_a_sleep_explains_only_one_step(machine: Machine) -> None:
+    slept_s = 0.0
+    clock = ClusterClock(machine, 500, slept_s=lambda: slept_s)
+    clock.on_offsets([], 1)
+    slept_s = 3600.0
+    for behind_ms in (0, HOUR_MS):
+        machine.elapse(1.0, jump_ms=HOUR_MS)
+        clock.on_offsets([], 1)
+        assert machine.now_ms - clock.wall_ms() == behind_ms
