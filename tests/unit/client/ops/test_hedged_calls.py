@@ -215,10 +215,10 @@ async def test_requests_leave_a_degraded_node_without_any_budget_and_return_when
 ) -> None:
     primary = cluster.primary("k")
     hold(primary, m.Mutate)
-    transaction = asyncio.ensure_future(kv.transact({"k": kvclient.Put(1), "j": kvclient.Put(2)}, timeout=30))
+    transaction = asyncio.ensure_future(kv.transact({"k": kvclient.Put(1), "l": kvclient.Put(2)}, timeout=30))
     await primary.received(1, m.Mutate)
     await report(kv, primary, "slow-disk")
-    assert (await transaction)["j"].value == 2
+    assert (await transaction)["l"].value == 2
     await kv.get("k")
     assert not primary.kinds(m.Get)
     await report(kv, primary, "")
