@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import random
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
-
-from kvclient.runtime import slept_s
 
 _time_ns: Final = time.time_ns
 
@@ -88,6 +87,12 @@ class RealClock:
         return self.wall_ms()
 
 
+def _slept_s() -> float:
+    """Return the lead of a clock that runs during suspend over the monotonic clock, or 0 if there is no such clock."""
+    clock = getattr(time, "CLOCK_MONOTONIC_RAW" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None)
+    return 0.0 if clock is None else time.clock_gettime(clock) - time.monotonic()
+
+
 def real_runtime(offset_ms: int = 0) -> Runtime:
     """Return a runtime that uses real time and the running event loop. `offset_ms` is for clock skew tests."""
-    return Runtime(RealClock(offset_ms), random.Random(), asyncio.get_running_loop(), slept_s)
+    return Runtime(RealClock(offset_ms), random.Random(), asyncio.get_running_loop(), _slept_s)

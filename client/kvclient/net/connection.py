@@ -24,7 +24,7 @@ from kvclient.net.framing import FLUSH_BYTES, FramedProtocol
 from kvclient.net.hedge_timer import HedgeTimer
 from kvclient.net.hedging import NEVER, READ, WRITE
 from kvclient.net.liveness import DEAD_TICKS, IDLE_TICKS, TICK_S, WATCH_TICKS, Action, Liveness
-from kvclient.net.node_clock import STEP_MS, NodeClock
+from kvclient.net.node_clock import NodeClock
 from kvclient.net.node_health import NodeHealth
 from kvclient.net.replies import LOST, UNSENT, ClientRequest, Pending, Reply
 from kvclient.net.request_table import RequestTable
@@ -33,7 +33,7 @@ from kvclient.net.welcome import check_welcome, hello
 from kvclient.state.stalls import Stalls
 from kvclient.wire import client_messages as m
 from kvclient.wire import codes
-from kvclient.wire.values import stamp_replaceable
+from kvclient.wire.values import TIME_STEP_MS, stamp_replaceable
 
 _WEIGHED_BYTES: Final = 8 * 1024
 """Smaller values need no limit of their own: `link_requests_max` of them are within a node's limit of bytes (R231)."""
@@ -369,7 +369,7 @@ class NodeConnection(FramedProtocol):
         if isinstance(message, m.Pong):
             self.confirmed_s = self.loop.time()
             sent_s, now_s = message.sent_ns / 1e9, self.clock.real_s(self.confirmed_s)
-            has_stepped = message.time_ms > self.clock.time_ms(self.confirmed_s) + STEP_MS
+            has_stepped = message.time_ms > self.clock.time_ms(self.confirmed_s) + TIME_STEP_MS
             if has_stepped:  # even a slow reply proves that the estimate is behind
                 self.clock.accept_next()
             self.clock.learn(sent_s, now_s, message.time_ms)

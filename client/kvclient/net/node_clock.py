@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from math import inf
-from typing import Final
 
 from kvclient import runtime
-
-STEP_MS: Final = 500
-"""An estimate that moves forward by more than this indicates a step of cluster time, rather than drift."""
 
 
 class NodeClock:

@@ -32,7 +32,6 @@ from kvclient.net.credentials import ANONYMOUS, Credentials
 from kvclient.net.dial import dial, handshake
 from kvclient.net.direct import DirectPool
 from kvclient.net.liveness import TICK_S
-from kvclient.net.node_clock import STEP_MS
 from kvclient.net.outage import Outage
 from kvclient.net.replies import Reply
 from kvclient.net.router import Router
@@ -41,6 +40,7 @@ from kvclient.net.zone_router import ZoneRouter
 from kvclient.state.stalls import Stalls
 from kvclient.wire import codes
 from kvclient.wire.client_messages import MIN_VERSION_NODE_IDS, Result, Status
+from kvclient.wire.values import TIME_STEP_MS
 
 RECONNECT_MIN_S = 0.05
 RECONNECT_MAX_S = 2.0
@@ -467,7 +467,7 @@ class ConnectionPool:
         link.on_welcome = partial(self._on_welcome, link)
         link.open_lane, link.hedges.policy = self._open_lane, self.router.hedging
         link.stalls, link.on_time_step = self.stalls, self._note_time_step
-        if link.clock.offset_ms > self._clock_offset_ms + STEP_MS:  # no node could announce it without a connection
+        if link.clock.offset_ms > self._clock_offset_ms + TIME_STEP_MS:  # the client missed the announcement
             self._note_time_step()
         self._clock_offset_ms = link.clock.offset_ms
         self._adopt_table(link.welcomed.result())

@@ -63,6 +63,8 @@ A replica always merges such a write with the stored value, regardless of their 
 
 KEY_BYTES_MAX: Final = 1024
 STORE_BYTES_MAX: Final = 128
+TIME_STEP_MS: Final = 500
+"""Nodes and clients take a larger forward move of cluster time for a step, rather than for drift (R234)."""
 TTL_MS_MAX: Final = 100 * 365 * 86_400_000
 """The longest TTL: 100 years of 365 days (3,153,600,000 s).
 

@@ -31,7 +31,7 @@ from collections.abc import Callable, Sequence
 from statistics import median
 from typing import Final
 
-from kvclient.net.node_clock import STEP_MS
+from kvclient.wire.values import TIME_STEP_MS
 from kvnode.server.runtime import Clock
 
 _PACE: Final = 0.9
@@ -111,7 +111,7 @@ class ClusterClock:
         """Return whether cluster time has stepped forward since the previous call."""
         now_s, before_ms = self.monotonic_s(), self._lead_ms
         self._lead_ms = self.wall_ms() - now_s * 1000
-        return self._lead_ms - before_ms > STEP_MS
+        return self._lead_ms - before_ms > TIME_STEP_MS
 
     def learn(self, majority_time_ms: int) -> None:
         """Advance the local majority time to the value that another node reports, if that value is later.
