@@ -77,10 +77,10 @@ class Epoch(NamedTuple):
     @property
     def live_nodes(self) -> list[RingNode]:
         """The nodes of both rings that are not declared dead, each listed once."""
-        old = [node for node in self.ring.nodes if not node.node_id or node.node_id not in self.dead]
-        new = self.next.nodes if self.next else ()
+        nodes = (*self.ring.nodes, *(self.next.nodes if self.next else ()))
+        live = [node for node in nodes if not node.node_id or node.node_id not in self.dead]
         # A node's weight may differ between the rings.
-        return list({(node.id, node.node_id): node for node in (*old, *new)}.values())
+        return list({(node.id, node.node_id): node for node in live}.values())
 
     def member(self, name: str) -> RingNode | None:
         """Return the member called `name`, or None if there is none or it was declared dead."""
@@ -298,6 +298,13 @@ def _with_unique_place(epoch: Epoch, node: RingNode) -> RingNode:
     return node._replace(place=f"{node.node_id:016x}" if node.id in taken else "")
 
 
+def declare_dead(epoch: Epoch, names: list[str], *, accepts_loss: bool) -> Epoch:
+    """Return `epoch` with the members `names` declared dead, as the basis for a change. They stay in the ring."""
+    dead = tuple(_find_node(epoch, name).node_id for name in names)
+    _check_no_data_loss(epoch, dead, accepts_loss=accepts_loss)
+    return epoch._replace(dead=tuple(dict.fromkeys([*epoch.dead, *dead])))
+
+
 def begin_leave(epoch: Epoch, name: str, *, is_dead: bool, accepts_loss: bool = False) -> Epoch:
     """Return the joint epoch that removes the node `name`. `is_dead` declares it and its disk permanently lost."""
     node = _find_node(epoch, name)
@@ -375,19 +382,23 @@ def _find_node(epoch: Epoch, name: str) -> RingNode:
 
 def _check_no_data_loss(epoch: Epoch, dead: tuple[int, ...], *, accepts_loss: bool) -> None:
     """Raise ChangeRejected if an acknowledged strong write may exist only on the disks of dead nodes."""
+    if dead and not accepts_loss and (loss := describe_loss(epoch, dead)):
+        raise ChangeRejected(f"{loss}; use --accept-data-loss to continue without them")
+
+
+def describe_loss(epoch: Epoch, dead: tuple[int, ...]) -> str:
+    """Return why declaring the nodes `dead` as dead may lose acknowledged strong writes, or "" if it cannot."""
     gone = {*epoch.dead, *dead}
-    if not dead or accepts_loss:
-        return
     names = [node.id for node in epoch.ring.nodes if node.node_id in gone]
     indexes = {at for at, node in enumerate(epoch.ring.nodes) if node.node_id in gone}
     table = get_ring(epoch.ring.nodes, epoch.ring.partitions)
     for store, sizes in epoch.ring.stores.items():
         if any(len(indexes & set(order[: sizes.n])) >= sizes.q2 for order in table.preference):
-            raise ChangeRejected(
+            return (
                 f'acknowledged writes may be lost: store "{store}" acknowledges a write at {sizes.q2} of {sizes.n}'
-                f" replicas, so some may exist only on {' and '.join(names)}; use --accept-data-loss to continue"
-                " without them"
+                f" replicas, so some may exist only on {' and '.join(names)}"
             )
+    return ""
 
 
 # -- Status output

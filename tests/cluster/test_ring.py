@@ -159,13 +159,9 @@ def test_a_join_blocked_by_an_unresponsive_node_can_be_aborted_and_retried(fille
     assert "ring 2: 4 nodes, 256 partitions; n4 joins" in shown
     assert "waiting: n4 is not responding" in shown
     done = filled.kvnode("leave", "n1")
-    assert (
-        done.returncode,
-        "in progress (ring 2: n4 joins); wait for it to finish, or run `kvnode abort`" in done.stderr,
-    ) == (
-        4,
-        True,
-    )
+    assert done.returncode == 4
+    assert "in progress (ring 2: n4 joins), and cannot finish while n4 is not responding" in done.stderr
+    assert "`kvnode abort`" in done.stderr
     assert filled.kvnode("abort").returncode == 0
     assert names(filled) == ["n1", "n2", "n3"]
     filled.kvnode("resume", "n4")

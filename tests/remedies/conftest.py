@@ -26,8 +26,8 @@ class Site:
         self.file = folder / "cluster.toml"
         self.quotes = quotes
 
-    def config(self, tables="", nodes=3, zones="zzzzz", hosts="12345"):
-        lines = ['[cluster]\nname = "site"\npartitions = 4\n[security]\nclients = "open"', tables]
+    def config(self, tables="", nodes=3, zones="zzzzz", hosts="12345", partitions=4):
+        lines = [f'[cluster]\nname = "site"\npartitions = {partitions}\n[security]\nclients = "open"', tables]
         lines += [
             f'[[nodes]]\nid = "n{at + 1}"\nhost = "h{hosts[at]}.invalid"\nport = {7401 + at}\nzone = "{zones[at]}"'
             for at in range(nodes)

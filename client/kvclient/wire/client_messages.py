@@ -587,7 +587,8 @@ class ChangeMembership(Message, tag=9):
     ring: bytes
     """For "apply", the target nodes and replication factors.
 
-    For SET_STORES and DECLARE_STORES, the settings of the stores as msgpack.
+    For SET_STORES and DECLARE_STORES, the settings of the stores as msgpack. For "leave" and "replace", the names of
+    further nodes to declare dead, separated by zero bytes. Release 0.7 ignores these, which its preview reveals.
     """
 
 

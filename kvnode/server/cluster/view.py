@@ -430,6 +430,21 @@ class _Layout:
         return living, quorums.without(len(order) - len(living))
 
 
+def changing_voters(joint: Epoch, names: list[str]) -> list[Voters]:
+    """Return the distinct voters of the keys whose replicas or quorums change in `joint`, as indexes of `names`."""
+    assert joint.next is not None
+    old, new = _Layout(joint, joint.ring, names), _Layout(joint, joint.next, names)
+    stores = {(old.ring.quorums(name), new.ring.quorums(name)): name for name in [*old.ring.stores, *new.ring.stores]}
+    found: set[tuple[int, Quorums, int, Quorums]] = set()
+    for store in stores.values():
+        for partition in range(joint.ring.partitions):
+            owners, quorums = old.owners(store, partition)
+            joining, joining_quorums = new.owners(store, partition)
+            if _bits(owners) != _bits(joining) or quorums != joining_quorums:
+                found.add((_bits(owners), quorums, _bits(joining), joining_quorums))
+    return [Voters(*sets) for sets in found]
+
+
 def _without_replicas(placement: Placement) -> Placement:
     voters = Voters(0, placement.quorums)
     return placement._replace(preference=(), owners=(), members=0, others=(), is_local=False, voters=voters)

@@ -236,6 +236,21 @@ class Lifecycle:
                 self._identities.reset()
                 self._dialer.follow({})  # reconnect, so that the peers decide again whether to admit this node
         self._dialer.follow(self._addresses())
+        self._close_links_to_candidates()
+
+    def _close_links_to_candidates(self) -> None:
+        """Close the links to nodes that have a member's name, but not its data directory (R44).
+
+        Two emptied nodes accept each other while they wait. The first to be admitted would count the other as up.
+        """
+        epoch = self._view.membership
+        ids = {node.id: node.node_id for node in epoch.live_nodes if node.node_id}
+        for link in (*self._listener.links, *self._dialer.connections):
+            peer = link.greeting
+            if link.kind != "node" or peer["epoch"] > epoch.number:  # a later ring may have admitted it
+                continue
+            if peer["name"] in ids and peer["node_id"] != ids[peer["name"]]:
+                link.close(codes.PEER_LEFT, "the ring has another data directory under that name")
 
     def check_left(self) -> None:
         """Notify the process if this node is leaving and has transferred all its data (R43)."""

@@ -33,6 +33,7 @@ from kvnode.server.cluster.timings import HURRIED_REPORT_S, REPORT_S
 from kvnode.server.cluster.view import ring_key
 from kvnode.server.coordinator.request import Request
 from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.rebalance import feasibility
 from kvnode.server.rebalance.streaming import Streaming
 from kvnode.server.runtime import Runtime
 
@@ -154,6 +155,9 @@ class Reconfiguration:
         self.check_majority("a membership change")
         if change.what == "abort":
             return membership.abort_change(epoch)
+        # A busy node may miss one report, and still do its part.
+        up = {*reports, *(self._view.names[at] for at in self._view.others if self._peers.responsive >> at & 1)}
+        feasibility.check_not_stuck(epoch, up)
         membership.check_idle(epoch)
         is_up = change.node in reports
         is_gone = change.what in ("leave", "replace") and not is_up
@@ -165,7 +169,7 @@ class Reconfiguration:
         else:
             if not is_gone:  # the others may be waiting for that very node
                 _check_cleaned_up(epoch, reports)
-            joint = self._change_nodes(epoch, change, waiting, is_up=is_up)
+            joint = self._change_nodes(_declare_others_dead(epoch, change, up), change, waiting, is_up=is_up)
             assert joint.next is not None
             if epoch.ring.has_hosts or not self._unready_for_hosts(joint):
                 joint = joint._replace(
@@ -174,6 +178,7 @@ class Reconfiguration:
         # `kvnode apply` previews the ring before it changes the store types, so they may still differ then.
         if change.what != "apply" or not change.options & m.CHANGE_DRY_RUN:
             _check_store_types(joint, reports)
+        feasibility.check_can_start(joint, up, _repair_command(change) if is_gone else "")
         return joint
 
     def check_majority(self, what: str) -> None:
@@ -182,8 +187,8 @@ class Reconfiguration:
         if not voters.can_complete_round(up):
             count, nodes = (up & voters.members).bit_count(), voters.members.bit_count()
             raise ChangeRejected(
-                f"{count} of {nodes} nodes are reachable, but {what} needs a majority; start more nodes, or see"
-                ' "Replace a dead machine" in docs/how-to/change-membership.md'
+                f"{count} of {nodes} nodes are reachable, but {what} needs a majority; start more nodes, or if their"
+                " data is permanently lost, build a new cluster with `kvnode salvage` (docs/how-to/recover.md)"
             )
 
     def bind(self, epoch: Epoch, reports: Reports) -> Epoch:
@@ -424,6 +429,24 @@ class Reconfiguration:
         ):
             self._served_s = now_s
         return now_s - self._served_s > _WITHOUT_QUORUM_S
+
+
+def _also_dead(change: m.ChangeMembership) -> list[str]:
+    return change.ring.decode(errors="replace").split("\0") if change.ring else []
+
+
+def _declare_others_dead(epoch: Epoch, change: m.ChangeMembership, up: set[str]) -> Epoch:
+    """Return `epoch` with the nodes of `--also-dead` declared dead. Raises ChangeRejected."""
+    names = _also_dead(change)
+    if running := [name for name in names if name in up]:
+        raise ChangeRejected(f"{running[0]} is up and has its data; omit --also-dead {running[0]}")
+    return membership.declare_dead(epoch, names, accepts_loss=bool(change.options & m.CHANGE_ACCEPT_LOSS))
+
+
+def _repair_command(change: m.ChangeMembership) -> str:
+    """Return the command line of `change`, which removes or replaces a lost node."""
+    words = ["kvnode", change.what, change.node, "--dead" if change.what == "leave" else change.by]
+    return " ".join([*filter(None, words), *(f"--also-dead {name}" for name in _also_dead(change))])
 
 
 def _check_cleaned_up(epoch: Epoch, reports: Reports) -> None:

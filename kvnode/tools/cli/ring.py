@@ -61,6 +61,7 @@ class ChangeRequest:
     by: str = ""
     options: int = 0
     ring: bytes = b""
+    also_dead: tuple[str, ...] = ()
 
     @property
     def done(self) -> str:
@@ -74,7 +75,8 @@ class ChangeRequest:
 
     def message(self, extra: int = 0) -> m.ChangeMembership:
         """Return the `ChangeMembership` message for this request, with the flags in `extra` added to its options."""
-        return m.ChangeMembership(1, self.what, self.node, self.by, self.options | extra, self.ring)
+        body = self.ring or "\0".join(self.also_dead).encode(errors="replace")
+        return m.ChangeMembership(1, self.what, self.node, self.by, self.options | extra, body)
 
 
 QUERY = ChangeRequest("")
@@ -130,9 +132,20 @@ def format_ring(stats: Stats) -> str:
     ]
     lines = [f"{head}; {stats['what']}", output.table(HEADERS, rows, may_transpose=True)]
     lines += [f"waiting: {reason}" for reason in stats["waits_for"]]
+    lines += dead_notes(stats)
     return output.paragraphs(
         [*lines, *(_candidate_note(name, candidate, stats) for name, candidate in stats["candidates"].items())]
     )
+
+
+def dead_notes(stats: Stats) -> list[str]:
+    """Return the remedy for each node that is declared dead, unless a change is replacing or removing it."""
+    names = [node["name"] for node in stats["nodes"] if node["state"] == "dead" and node["stays"]]
+    return [
+        f"{name} is declared dead: rebuild it on an empty data directory with `kvnode replace {name}`, or remove it"
+        f" with `kvnode leave {name} --dead`"
+        for name in names
+    ]
 
 
 def _target_ring(stats: Stats) -> tuple[Any, ...]:
@@ -176,6 +189,13 @@ def change_options(command: Any) -> Any:
 loss_option = click.option(
     "--accept-data-loss", is_flag=True, help="Proceed even if acknowledged writes may exist only on the lost disk."
 )
+also_dead_option = click.option(
+    "--also-dead",
+    metavar="NODE",
+    multiple=True,
+    help="This other node and its disk are permanently lost too, so do not wait for its data; may be repeated. Replace"
+    " or remove it next.",
+)
 
 
 @command("join", short_help="Add a node to the cluster.")
@@ -193,20 +213,31 @@ def join(node: str, cluster: ClusterOptions, **flags: bool) -> None:
 @command("leave", short_help="Remove a node from the cluster.")
 @click.argument("node")
 @click.option("--dead", is_flag=True, help="The node and its disk are permanently lost; use the other replicas' data.")
+@also_dead_option
 @loss_option
 @change_options
-def leave(node: str, cluster: ClusterOptions, dead: bool, accept_data_loss: bool, **flags: bool) -> None:
+def leave(
+    node: str, cluster: ClusterOptions, dead: bool, also_dead: tuple[str, ...], accept_data_loss: bool, **flags: bool
+) -> None:
     """Transfer the data of NODE to the other nodes and remove it from the cluster. Its process then exits."""
     options = m.CHANGE_DEAD * dead | m.CHANGE_ACCEPT_LOSS * accept_data_loss
-    ChangeRunner(cluster.target, ChangeRequest("leave", node, options=options), **flags).run()
+    ChangeRunner(cluster.target, ChangeRequest("leave", node, options=options, also_dead=also_dead), **flags).run()
 
 
 @command("replace", short_help="Replace a node, or rebuild one that lost its disk.")
 @click.argument("old")
 @click.argument("new", required=False)
+@also_dead_option
 @loss_option
 @change_options
-def replace(old: str, new: str | None, cluster: ClusterOptions, accept_data_loss: bool, **flags: bool) -> None:
+def replace(
+    old: str,
+    new: str | None,
+    cluster: ClusterOptions,
+    also_dead: tuple[str, ...],
+    accept_data_loss: bool,
+    **flags: bool,
+) -> None:
     """Replace node OLD with NEW, which takes over exactly the same share of the data.
 
     Omit NEW if OLD lost its disk and is restarted with an empty data directory. In a cluster run by `kvnode up`, this
@@ -215,7 +246,7 @@ def replace(old: str, new: str | None, cluster: ClusterOptions, accept_data_loss
     Writes held only by a lost disk are gone. Default (eventual) writes are acknowledged by one replica, so the latest
     of them may be lost.
     """
-    request = ChangeRequest("replace", old, new or "", m.CHANGE_ACCEPT_LOSS * accept_data_loss)
+    request = ChangeRequest("replace", old, new or "", m.CHANGE_ACCEPT_LOSS * accept_data_loss, also_dead=also_dead)
     ChangeRunner(cluster.target, request, **flags).run(new or old)
 
 
@@ -254,7 +285,13 @@ class ChangeRunner:
             self._show_without_nodes(starts)
             return
         before = self._ask(QUERY)
-        self._show(before, self._send(m.CHANGE_DRY_RUN))
+        planned = self._send(m.CHANGE_DRY_RUN)
+        if any(
+            node["name"] in self._request.also_dead and node["state"] not in ("dead", "joining")
+            for node in planned["nodes"]
+        ):
+            self._reject({"refused": "--also-dead needs release 0.8 or later; upgrade the running nodes first"})
+        self._show(before, planned)
         if self._dry_run:
             return
         self._confirm()
@@ -403,6 +440,8 @@ class ChangeRunner:
         else:
             names = ", ".join(node["name"] for node in ended["nodes"])
             output.line(f"{self._done() if is_done else 'aborted'}: ring {ended['epoch']} has {names}")
+        for note in dead_notes(ended):
+            output.notice(note)
         if not is_done:
             sys.exit(ABORTED)
 
