@@ -30,7 +30,7 @@ from kvnode import __version__, is_compiled
 from kvnode.local import statefile
 from kvnode.local.statefile import LocalError
 from kvnode.tools.admin import error_text, output, target
-from kvnode.tools.cli import apply, bulk, faults, gateway, reads, ring, security, writes
+from kvnode.tools.cli import apply, bulk, faults, gateway, reads, ring, security, termination, writes
 from kvnode.tools.cli.base import Command
 from kvnode.tools.cli.compact import compact
 from kvnode.tools.cli.hot import hot
@@ -198,11 +198,12 @@ def main() -> NoReturn:
     gc.freeze()  # collecting the imported modules at exit would take a seventh of a short command's time
     umask = os.umask(files.UMASK)  # `kvnode lock` restores it for its command
     output.configure_streams()
-    try:
-        code = cli.main(prog_name="kvnode", standalone_mode=False, obj=umask)
-    except BaseException as error:
-        code = _exit_code(error)
-    _exit(code if isinstance(code, int) else DONE)
+    with termination.on_sigterm():
+        try:
+            code = cli.main(prog_name="kvnode", standalone_mode=False, obj=umask)
+        except BaseException as error:
+            code = _exit_code(error)
+        _exit(code if isinstance(code, int) else DONE)
 
 
 def _exit(code: int) -> NoReturn:

@@ -18,6 +18,7 @@ from kvclient import ConfigError
 from kvclient.net import credentials
 from kvnode.tools.admin import output
 from kvnode.tools.cli.base import command
+from kvnode.tools.cli.termination import interrupt
 from kvnode.util import destination
 from kvnode.util.sanitize import sanitize
 
@@ -64,7 +65,7 @@ def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> Non
     for variable in credentials.VARIABLES:
         os.environ.pop(variable, None)
     for number in (signal.SIGTERM, signal.SIGHUP):  # these signals must also stop the cluster
-        signal.signal(number, _interrupt)
+        signal.signal(number, interrupt)
     run = Lab(
         _Terminal(interactive=not no_input and output.is_terminal(sys.stdin) and output.is_terminal(sys.stdout)), seed
     )
@@ -80,12 +81,6 @@ def lab(name: str | None, no_input: bool, report: Path | None, seed: int) -> Non
     if following := dict(pairwise(found)).get(name):
         output.notice(f"next: `kvnode lab {following}`")
     output.notice("run `kvnode lab` to see when to use which pattern")
-
-
-def _interrupt(number: int, frame: Any) -> None:
-    """Handle a signal by calling the current SIGINT handler, which under asyncio cancels the main task."""
-    handler = signal.getsignal(signal.SIGINT)
-    (handler if callable(handler) else signal.default_int_handler)(number, frame)
 
 
 class _Terminal:
