@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import socket
 import subprocess
 import sys
 import sysconfig
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from zipfile import ZipFile
 
@@ -147,6 +149,26 @@ def test_a_node_notifies_systemd_when_it_starts_serves_and_stops(short_path: Pat
         first.terminate()
         assert manager.recv(1024) == b"STOPPING=1\nSTATUS=draining"
         assert first.wait(60) == 0
+
+
+@pytest.mark.slow
+def test_the_reload_command_of_the_unit_fails_if_the_node_rejects_the_file(short_path: Path) -> None:
+    file = short_path / "cluster.toml"
+    config = plan.on_free_ports(configuration.local(1, short_path / "data"))
+    file.write_text(config.to_toml())
+    unit = (DEPLOY / "kvnode@.service").read_text().replace("\\\n", " ").replace("$$", "$")
+    reload = shlex.split(unit.partition("ExecReload=")[2].splitlines()[0])
+    environment = ["env", f"RUNTIME_DIRECTORY={short_path}"]
+    command = [*environment, sys.executable, "-m", "kvnode", "node", "n1", "--config", file]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as node, ExitStack() as stack:
+        stack.callback(node.kill)
+        assert b"serves on" in node.stdout.readline()
+        foreign = replace(config, cluster_name="other").to_toml()
+        for text, code in (("[users", 1), ("[users", 1), (foreign, 1), (config.to_toml(), 0)):
+            file.write_text(text)
+            done = run(*environment, f"MAINPID={node.pid}", *reload)
+            assert done.returncode == code, done
+            assert done.stdout.count("reload failed") == code
 
 
 def test_a_failed_systemd_notification_is_only_logged(

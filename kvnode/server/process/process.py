@@ -271,13 +271,15 @@ def _reload(node: Node, credentials: Credentials, reread: Callable[[], Config] |
     The two are reloaded independently, so that a broken certificate cannot prevent the removal of a user.
     """
     reloaded = []
-    with _keep_previous_on_error(Exception):  # the libraries raise many types, and `renew` changes nothing if it fails
+    failures: list[str] = []
+    # The libraries raise many types, and `renew` changes nothing if it fails.
+    with _keep_previous_on_error(failures, Exception):
         if credentials.renew():
             reloaded.append("certificates")
     if reloaded:
         node.dialer.renew()
     if reread:
-        with _keep_previous_on_error(ConfigError, OSError):
+        with _keep_previous_on_error(failures, ConfigError, OSError):
             config = reread()
             node.config.check_reload(config)
             node.reload(config)
@@ -286,14 +288,17 @@ def _reload(node: Node, credentials: Credentials, reread: Callable[[], Config] |
     if reloaded:
         node.audit.note("reloaded", what=reloaded)
         _log.info("%s: %s", RELOADED, " and ".join(reloaded))
+    if reread:  # the periodic check of the certificates has not read the file
+        systemd.answer_reload(failures)
 
 
 @contextmanager
-def _keep_previous_on_error(*errors: type[Exception]) -> Iterator[None]:
+def _keep_previous_on_error(failures: list[str], *errors: type[Exception]) -> Iterator[None]:
     try:
         yield
     except errors as error:
         _log.error("reload failed, keeping the previous settings: %s", error)
+        failures.append(str(error))
 
 
 def _leave(stopped: asyncio.Event, message: str) -> None:

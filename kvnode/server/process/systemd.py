@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import socket
+from pathlib import Path
 
 _TIMEOUT_S = 1.0
 """How long a send may block if systemd's queue is full.
@@ -32,3 +33,21 @@ def notify(**fields: object) -> None:
             manager.send("\n".join(lines).encode())
     except OSError as error:
         _log.warning("cannot notify systemd at NOTIFY_SOCKET=%s: %s", address, error)
+
+
+def answer_reload(failures: list[str]) -> None:
+    """Give the outcome of a reload to the unit's ExecReload command, if that is waiting for it.
+
+    A signal has no reply. The command therefore creates `reload.pending` before it sends SIGHUP, and waits for
+    `reload.done`, which is empty after a success.
+    """
+    directory = os.environ.get("RUNTIME_DIRECTORY")
+    if not directory:
+        return
+    pending = Path(directory, "reload.pending")
+    try:
+        if pending.exists():
+            pending.write_text("".join(f"reload failed: {each!a}\n" for each in failures))
+            pending.replace(pending.with_suffix(".done"))
+    except OSError as error:
+        _log.warning("cannot report the outcome of the reload in %s: %s", directory, error)
