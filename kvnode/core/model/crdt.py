@@ -339,18 +339,26 @@ def join(one: bytes, other: bytes) -> bytes:
 
 def _join_contents(tag: int, seen: dict[Actor, int], one: bytes, other: bytes) -> bytes:
     """Join two concurrent states, whose combined version vector is `seen`."""
-    one_seen, one_rows = decode_rows(one)
-    other_seen, other_rows = decode_rows(other)
-    common: list[DotRow] = []
-    # With the same actors, equal rows are equal dots. Those survive, so only the few others need a decision.
-    if list(one_seen) == list(other_seen):
-        one_set, other_set = set(one_rows), set(other_rows)
-        common = [row for row in one_rows if row in other_set]
-        one_rows, other_rows = list(one_set - other_set), list(other_set - one_set)
-    left = State(tag, one_seen, to_dots(one_seen, one_rows))
-    right = State(tag, other_seen, to_dots(other_seen, other_rows))
+    seen = dict(sorted(seen.items()))
+    one_seen, one_rows = _decode_for(seen, one)
+    other_seen, other_rows = _decode_for(seen, other)
+    # Equal rows are equal dots. Those survive, so only the few others need a decision.
+    one_set, other_set = set(one_rows), set(other_rows)
+    common = [row for row in one_rows if row in other_set]
+    left = State(tag, one_seen, to_dots(seen, one_set - other_set))
+    right = State(tag, other_seen, to_dots(seen, other_set - one_set))
     dots = _surviving_dots(left, right) | _surviving_dots(right, left)
     return encode_rows(tag, seen, sorted(common + to_rows(seen, dots)))
+
+
+def _decode_for(joined: dict[Actor, int], content: bytes) -> tuple[dict[Actor, int], list[DotRow]]:
+    """Return the version vector of `content`, and its rows with the indexes that their actors have in `joined`."""
+    seen, rows = decode_rows(content)
+    places = {actor: place for place, actor in enumerate(joined)}
+    moved = [places[actor] for actor in seen]
+    if moved != list(range(len(moved))):
+        rows = [row if moved[row[1]] == row[1] else (row[0], moved[row[1]], row[2], row[3]) for row in rows]
+    return seen, rows
 
 
 def _union(one: dict[Actor, int], other: dict[Actor, int]) -> dict[Actor, int]:
