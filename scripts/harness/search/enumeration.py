@@ -97,7 +97,8 @@ def minorities(store_type: StoreType) -> Iterator[Script]:
         needs_one = level is None and store_type != "counter"
         put = _first(Step("put", "a", level=level), "n3", hold=("n3>n2", "n3>n1") if needs_one else ("n3>n2",))
         start = replace(_start(store_type, put), state=state)
-        yield from _in_both_roles(start, put, _second(call, "n2", delay=("n2>n3",)))
+        # The pause lets the call's commit notifications arrive before the put, whereas in `pairs` they follow it.
+        yield from _in_both_roles(start, put, _second(call, "n2", delay=("n2>n3",)), Step("wait", ms=30))
         if level == "quorum" and call.level == "quorum":  # the one replica in both majorities must not guess
             other, broken = Step("get", "b", by="reader-n1"), Step("break_disk", "n1", ms=60)
             yield Script(replace(start, cached=False), (put, other, broken, _second(call, "n2", delay=("n2>n3",))))
@@ -205,6 +206,9 @@ def stragglers(store_type: StoreType) -> Iterator[Script]:
         first = _first(write, "n1", hold=(f"{node}~n1", *_unreached("n2"), *_unreached("n3")))
         steps = first, Step("release", f"{node}~n1", ms=30), *_CUT_AND_READ
         yield Script(_start(store_type, write, cached=False), steps)
+        # Soon after another round, the replicas promise without a sync (R11), and so with other replies.
+        recent = Step("put", "b", _THIRD, "plain", "strong"), Step("wait", ms=30)
+        yield Script(_start(store_type, write, cached=False), (*recent, *steps))
 
 
 def bursts(store_type: StoreType) -> Iterator[Script]:
@@ -266,10 +270,17 @@ def purges(store_type: StoreType) -> Iterator[Script]:
     states: tuple[State, ...] = "anchoring", "settling"
     for state, level, (writer, node, links) in product(states, LEVELS[:3], _lags(3)):
         put, wait = _first(Step("put", "a", level=level), writer), Step("wait", ms=100)
-        schedules = [(replace(put, hold=links), wait), (Step("kill", node, ms=100), put)]
+        schedules: list[tuple[Step, ...]] = [(replace(put, hold=links), wait), (Step("kill", node, ms=100), put)]
         schedules += [
             (replace(wait, hold=(f"n1>{node}:{step}",)), put) for step in ("settle", "remove") if node != "n1"
         ]
+        if node != "n1":  # the step arrives in the middle of a put that the lagging replica coordinates
+            slow = replace(
+                put, by=f"only-{node}", delay=tuple(f"{node}>{each}" for each in _NODES if each != node), ms=5
+            )
+            arrival = Step("release", f"n1>{node}", delay=slow.delay, ms=5)
+            again = _second(Step("put", "a"), node)
+            schedules += [(late, slow, arrival, wait, again) for late, _ in schedules[2:]]
         for steps in schedules:
             yield Script(Start(state, type=store_type), (*steps, Step("get", "a", by=f"zone-{node}", level="quorum")))
 

@@ -207,16 +207,23 @@ class Scenario:
                 self._check(self.history())
         else:
             self._check(self.history())
+            if not self._unfinished():
+                await self._final_read("eventual")  # a strong read could repair the rows, and so hide their fault
         if reason := self._unfinished():
             fail_check("convergence", f"{reason}, {CONVERGENCE_S} s after the last fault")
         has_one_order = self._has_one_order()
-        read = await self._call(Step("get_many", ",".join(self._keys), by="zone-n2", level="strong", ms=6000))
+        history = await self._final_read("strong")
+        if has_one_order and (finding := self.violation([_as_strong(each) for each in history])):
+            fail_check("order", f"the calls on key {finding.key} had one healthy coordinator, but fit no single order")
+
+    async def _final_read(self, level: kvclient.Consistency) -> list[Operation]:
+        """Read both keys, and return the checked history."""
+        read = await self._call(Step("get_many", ",".join(self._keys), by="zone-n2", level=level, ms=6000))
         history = [replace(each, is_final=True) if each.index in read.indexes else each for each in self.history()]
         self._check(history)
         if not all(history[at].is_ok for at in read.indexes):
-            fail_check("liveness", "a strong read fails after the last fault")
-        if has_one_order and (finding := self.violation([_as_strong(each) for each in history])):
-            fail_check("order", f"the calls on key {finding.key} had one healthy coordinator, but fit no single order")
+            fail_check("liveness", f"a read at the level {level} fails after the last fault")
+        return history
 
     def _has_one_order(self) -> bool:
         """Return whether nothing has failed, and one replica has coordinated all calls on plain values (R224)."""
