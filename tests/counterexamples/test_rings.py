@@ -108,6 +108,18 @@ def a_dead_replica_can_be_removed_during_cleanup() -> None:
     claim("refused" not in call.reply.stats, call.reply.stats)
 
 
+def a_change_that_needs_a_lost_node_does_not_start() -> None:
+    """R39: two replicas of a key are lost, and the operator removes only one of them."""
+    world = MembershipWorld(5)
+    world.end()
+    a, b, c = world.owners("k")
+    world.crash(b)
+    world.crash(c)
+    name = world.config.nodes[b].id
+    call = finished(world, world.request(a, m.ChangeMembership, "leave", name, "", m.CHANGE_DEAD, b""))
+    claim("--also-dead" in call.reply.stats.get("refused", ""), call.reply.stats)
+
+
 def a_stalled_node_does_not_block_a_change() -> None:
     """R39: the node that would normally drive the change cannot write the joint ring to its disk."""
     world = MembershipWorld()
@@ -381,6 +393,7 @@ CASES = [
     Case("R39", a_joining_node_does_not_vote_on_the_change, mutants.joining_nodes_vote_on_next_ring),
     Case("R39", the_first_change_names_no_empty_disk, mutants.node_serves_without_identity_check),
     Case("R39", a_dead_replica_can_be_removed_during_cleanup, mutants.ring_change_waits_for_all_cleanup),
+    Case("R39", a_change_that_needs_a_lost_node_does_not_start, mutants.change_starts_without_its_sources),
     Case("R39", a_stalled_node_does_not_block_a_change, mutants.lagging_node_can_lead_ring_change),
     Case("R39", a_change_that_blocks_a_quorum_aborts_itself, mutants.connected_nodes_count_as_serving),
     Case("R40", a_stale_coordinator_reads_nothing, mutants.replicas_accept_any_epoch),

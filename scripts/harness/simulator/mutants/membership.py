@@ -136,6 +136,10 @@ def connected_nodes_count_as_serving(patch: Patcher) -> None:
     patch.setattr(Reconfiguration, "_blocks_quorum", mutated)
 
 
+def change_starts_without_its_sources(patch: Patcher) -> None:
+    patch.setattr("kvnode.server.rebalance.feasibility._can_finish", lambda joint, absent: True)
+
+
 def quorums_include_dead_nodes(patch: Patcher) -> None:
     patch.setattr(Quorums, "without", lambda quorums, dead: quorums)
 
