@@ -3,7 +3,7 @@
 A partition has a quorum if some node could coordinate its requests. That node must be
 serving and reachable from this client. It must also be connected to enough of the partition's replicas, and must not
 suspect them of having failed. If the node is a replica, it counts itself. The replicas must suffice both for strong
-calls and for the store's default W and R (R183).
+calls and for the store's default W and R (R183). A replica whose disk hangs or is full counts only for R.
 
 The result can be slightly stale. A node that died less than a second ago may still be counted, unless the caller knows
 its state from another source, such as the supervisor of a local cluster.
@@ -11,7 +11,7 @@ its state from another source, such as the supervisor of a local cluster.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from kvclient.net.routing import Table
@@ -92,11 +92,13 @@ def evaluate(
     check, which makes healthy nodes appear unreachable.
     """
     nodes = _states(table, stats)
-    needs = {
-        (each.replicas, each.quorum if strong_only else replicas_needed(each)) for each in map(table.settings, stores)
-    }
-    without_quorum = partitions_lacking(table, stats, needs)
-    reason = _reason(table, nodes, without_quorum)
+    writes, reads = set(), set()
+    for settings in map(table.settings, stores):
+        w, r = (0, 0) if strong_only else default_quorums(settings)
+        writes.add((settings.replicas, max(settings.quorum, w)))
+        reads.add((settings.replicas, r))
+    without_quorum = partitions_lacking(table, stats, writes=writes, reads=reads)
+    reason = _reason(table, nodes, disk_faults(stats), without_quorum)
     lacks_only_defaults = bool(reason) and not strong_only and evaluate(table, stores, stats, strong_only=True).ok
     if lacks_only_defaults:
         reason += "; strong calls still succeed, but a store's default W or R needs more replicas"
@@ -112,20 +114,40 @@ def _states(table: Table, stats: Mapping[str, Mapping[str, Any]]) -> dict[str, s
     return {name: str(stats.get(name, {}).get("state", UNREACHABLE)) for name in table.names}
 
 
-def partitions_lacking(table: Table, stats: Mapping[str, Mapping[str, Any]], needs: set[tuple[int, int]]) -> int:
+def disk_faults(stats: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:
+    """Map each node that cannot store writes to a clause such as "the disk of n1 hangs"."""
+    disks = {name: own.get("disk") or {} for name, own in stats.items()}
+    return {
+        name: f"the disk of {name} {'is full' if disk.get('is_full') else 'hangs'}"
+        for name, disk in disks.items()
+        if disk.get("is_full") or disk.get("is_hanging")
+    }
+
+
+def partitions_lacking(
+    table: Table,
+    stats: Mapping[str, Mapping[str, Any]],
+    *,
+    writes: Collection[tuple[int, int]] = (),
+    reads: Collection[tuple[int, int]] = (),
+) -> int:
     """Count the partitions of which no node reaches enough replicas. Each need is an N and a quorum size."""
     nodes = _states(table, stats)
     gone = {index for index, name in enumerate(table.names) if nodes[name] not in (SERVING, UNREACHABLE)}
     views = [
         _view(table, stats[name], index) - gone for index, name in enumerate(table.names) if nodes[name] == SERVING
     ]
+    faults = disk_faults(stats)
+    writable = [{index for index in view if table.names[index] not in faults} for view in views]
     verdicts: dict[tuple[int, ...], bool] = {}
     lacking = 0
     for preference in table.preference:
         order = tuple(preference)
         if order not in verdicts:
             verdicts[order] = all(
-                any(len(view.intersection(order[:replicas])) >= quorum for view in views) for replicas, quorum in needs
+                any(len(view.intersection(order[:replicas])) >= quorum for view in usable)
+                for usable, needs in ((writable, writes), (views, reads))
+                for replicas, quorum in needs
             )
         lacking += not verdicts[order]
     return lacking
@@ -167,9 +189,9 @@ def _view(table: Table, stats: Mapping[str, Any], index: int) -> set[int]:
     return {index} | {number for number, name in enumerate(table.names) if peers.get(name) == UP}
 
 
-def _reason(table: Table, nodes: Mapping[str, str], without_quorum: int) -> str:
+def _reason(table: Table, nodes: Mapping[str, str], faults: Mapping[str, str], without_quorum: int) -> str:
     if not without_quorum:
         return ""
-    others = ", ".join(f"{name} is {state}" for name, state in nodes.items() if state != SERVING)
-    because = others or "the nodes are not connected to each other"
+    others = [f"{name} is {state}" for name, state in nodes.items() if state != SERVING]
+    because = ", ".join([*others, *faults.values()]) or "the nodes are not connected to each other"
     return f"{without_quorum} of {table.partitions} partitions have no quorum: {because}"

@@ -17,6 +17,7 @@ from kvclient.health import (
     default_quorums,
     degraded_nodes,
     describe_cause,
+    disk_faults,
     evaluate,
     partitions_lacking,
     replicas_needed,
@@ -44,6 +45,7 @@ __all__ = [  # noqa: RUF022
     "MAX_AGE_S_MAX", "OPERATIONS_MAX", "Operation", "closest", "key_bytes", "seconds", "store_prefix",
     # Read the routing table, and evaluate the nodes' status as `Kv.health` does.
     "SERVING", "Table", "UNRESPONSIVE", "UP", "degraded_nodes", "describe_cause", "evaluate", "partitions_lacking",
+    "disk_faults",
     "CALLS", "Quorum", "default_quorums", "parse_settings", "replicas_needed", "serves_strong_calls",
     # Work on a whole cluster's data with bounded concurrency.
     "AllReplicas", "BYTES_IN_FLIGHT_MAX", "IN_FLIGHT_MAX", "Partitions", "each",

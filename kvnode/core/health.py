@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
-from kvclient.wire.status import DISK_FULL, NO_QUORUM, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK
+from kvclient.wire.status import CATCHING_UP, DISK_FULL, NO_QUORUM, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK
 
 SLOT_S: Final = 0.25
 LIMITS_S: Final = {SLOW_LOOP: 0.1, SLOW_DISK: 0.1, SLOW_NETWORK: 0.06}
@@ -143,7 +143,8 @@ class NodeHealth:
 
         A single slow write sets this flag, whereas `degraded` is set only after several slow samples.
         """
-        self.sync_age_s = 0.0
+        self.is_hanging = False
+        """Whether the current disk write has taken so long that the node counts as behind (R184)."""
         self.unheard = 0
         """Bitmask of the running peers whose writes cannot reach this node, because of a broken link (R226)."""
         self.is_stalled = False
@@ -159,9 +160,16 @@ class NodeHealth:
         """
         return max([slowness.delays.median_s for slowness in self.causes.values()])
 
+    @property
+    def reported_cause(self) -> str:
+        """The cause to show to an operator, which names a hanging disk even if all disks hang.
+
+        No disk is an outlier then. `degraded` does not name it, because routing and readiness would shun every node.
+        """
+        return SLOW_DISK if self.is_hanging and self.degraded in ("", CATCHING_UP) else self.degraded
+
     def on_sync_age(self, age_s: float) -> None:
         """Record for how long the current disk write has been in progress; 0 if there is none."""
-        self.sync_age_s = age_s
         self.sync_overdue = age_s >= LIMITS_S[SLOW_DISK] or self.causes[SLOW_DISK].is_slow
 
     def on_behind(self, cause: str) -> None:

@@ -63,6 +63,29 @@ def test_disk_space_is_freed(site):
     site.do(site.faults.heal)
 
 
+@pytest.mark.parametrize(("fault", "words"), [("is_stalled", "hangs"), ("is_full", "is full")])
+@pytest.mark.parametrize(("nodes", "failed"), [(3, 1), (3, 2), (3, 3), (1, 1)])
+def test_health_counts_only_the_replicas_that_can_store_writes(site, fault, words, nodes, failed):
+    site.up(f"[stores.default]\nreplicas = {nodes}", nodes=nodes)
+    for host in site.world.hosts[:failed]:
+        setattr(host.disk, fault, True)
+    site.wait(2)
+    with suppress(kvclient.KvError):
+        site.run(site.kv.put("busy", 1, consistency="strong"))
+    site.wait(6)
+    has_quorum = 2 * failed < nodes
+    text = site.kvnode("status", code=0 if has_quorum else 1)
+    assert ("no further failure can be tolerated" if has_quorum else f"while the disk of n1 {words}") in text
+    assert "has missed writes" not in text
+    assert "the cluster survives" not in text
+    assert site.run(site.kv.health()).ok == has_quorum
+    reports = site.run(site.kv.status()).values()
+    assert {report["without_quorum"] for report in reports} == {0 if has_quorum else 4}
+    if failed == nodes:  # R152: load balancers need the nodes for reads
+        assert {report["why_not_ready"] for report in reports} == {""}
+    site.do(site.faults.heal)
+
+
 @pytest.mark.remedy("is not serving yet")
 def test_the_peers_of_a_new_node_are_started(site):
     site.build()

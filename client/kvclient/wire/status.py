@@ -52,6 +52,8 @@ class DiskStatus(TypedDict, total=False):
     free_bytes: int
     reserve_bytes: int
     is_full: bool
+    is_hanging: bool
+    """Whether a write has been waiting for the disk for seconds."""
 
 
 class BudgetStatus(TypedDict, total=False):

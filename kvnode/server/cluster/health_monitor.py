@@ -21,7 +21,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final
 
-from kvclient.wire.status import DEGRADED_CAUSES, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK, NodeStatus
+from kvclient.wire.status import DEGRADED_CAUSES, DISK_FULL, SLOW_DISK, SLOW_LOOP, SLOW_NETWORK, NodeStatus
 from kvnode.core.health import LIMITS_S, SLOT_S, Baseline, Delays, Slowness
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link, Peers
@@ -129,6 +129,7 @@ class HealthMonitor:
         self._completed = groups.completed_count
         sync_s = max(0.0, self._sync_ticks - 0.5) * TICK_S  # on average, it began half a tick before it was first seen
         self._health.on_sync_age(sync_s)
+        self._health.is_hanging = sync_s >= LAG_S
         self._sync_s = max(self._sync_s, sync_s)
         self._loop_s = max(self._loop_s, self._peers.late_s)
         if now_s >= self._slot_ends_s:
@@ -188,7 +189,7 @@ class HealthMonitor:
         if health.degraded != before:
             if health.degraded:
                 self._times_degraded += 0 if before else 1
-                _log.warning("this node is degraded: %s", DEGRADED_CAUSES[health.degraded])
+                _log.warning("this node is degraded: %s", DEGRADED_CAUSES[health.reported_cause])
             else:
                 _log.warning("this node is no longer degraded")
             self._on_change()
@@ -208,11 +209,26 @@ class HealthMonitor:
         if self._health.causes[SLOW_DISK].is_slow and engine.groups.is_idle and engine.has_reserve:
             engine.remove_meta(_PROBE_ROW, sync=True, callback=None)
 
+    def _unwritable(self) -> int:
+        """Return the bitmask of the nodes that cannot store writes, although they may respond (R183)."""
+        nodes = self._peers.view.local_bit if self._health.is_hanging or not self._engine.writable else 0
+        for index, probing in self._probings.items():
+            cause = self._peers.health_table.rows[index].degraded
+            # A peer's cause does not tell a hanging disk from a slow one, but its delay does.
+            if cause == DISK_FULL or (cause and (probing.reported_s or 0.0) >= LAG_S):
+                nodes |= 1 << index
+        return nodes
+
     def stats(self) -> NodeStatus:
         """Return the STATUS fields for this node's health."""
         causes = self._health.causes
         delays_ms = {cause: round(slowness.delays.median_s * 1e3, 1) for cause, slowness in causes.items()}
-        return {"degraded": self._health.degraded, "times_degraded": self._times_degraded, "delays_ms": delays_ms}
+        return {
+            "degraded": self._health.reported_cause,
+            "without_quorum": self._peers.without_quorum(self._unwritable()),
+            "times_degraded": self._times_degraded,
+            "delays_ms": delays_ms,
+        }
 
 
 def _probe(probing: _Probing, now_s: float) -> None:

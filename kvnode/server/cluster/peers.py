@@ -300,9 +300,12 @@ class Peers:
             return False
         return any(each.members & view.local_bit and not each.can_complete_round(healthy) for each in view.voters)
 
-    def without_quorum(self) -> int:
-        """Return the number of locally replicated partitions with too few healthy replicas for a Paxos round."""
-        view, healthy = self.view, self.responsive
+    def without_quorum(self, unusable: int = 0) -> int:
+        """Return the number of locally replicated partitions with too few healthy replicas for a Paxos round.
+
+        The nodes in the bitmask `unusable` do not count, even if they respond.
+        """
+        view, healthy = self.view, self.responsive & ~unusable
         short = {
             voters
             for voters in view.voters

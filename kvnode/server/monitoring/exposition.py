@@ -25,7 +25,7 @@ _METRICS: Final = (
     (
         "kvnode_partitions_without_quorum",
         "without_quorum",
-        "Partitions on this node with too few reachable replicas for a quorum.",
+        "Partitions on this node with too few working replicas for a quorum.",
     ),
     ("kvnode_requests_in_flight", "in_flight", "Client requests accepted and not yet completed."),
     ("kvnode_refusals_total reason", "refusals", "Client requests that failed without being applied, by reason."),

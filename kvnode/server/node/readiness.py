@@ -126,7 +126,7 @@ class Readiness:
         cause = self._peers.health.degraded
         # `_why_unusable` decides about a full disk.
         if cause and cause != DISK_FULL and not (cause == CATCHING_UP and self._are_most_behind()):
-            return f"this node is degraded: {DEGRADED_CAUSES[cause]}"
+            return f"this node is degraded: {DEGRADED_CAUSES[self._peers.health.reported_cause]}"
         if self._awaits_data():
             return f"this node is receiving data for ring {self._view.membership.number}; see `kvnode ring`"
         now_s, reason = self._clock.monotonic_s(), self._why_unusable()

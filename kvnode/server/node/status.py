@@ -85,7 +85,7 @@ class StatusReport:
         """Return the STATUS fields of a node that is in `state`. `why_not_ready` is empty if the node is ready."""
         clock, statistics, config = self._clock, self._statistics, self._config
         node, own_ms = config.nodes[self._view.local], clock.machine_ms() - clock.wall_ms()
-        rates, without_quorum = statistics.rates(), self._peers.without_quorum()
+        rates = statistics.rates()
         received, total = self._background.streaming.progress()
         middle_ms = median_low([own_ms, *(offset for offset, _ in self._peers.offsets_ms())])
         return {
@@ -94,7 +94,6 @@ class StatusReport:
             "address": f"{node.host}:{node.port}",
             "is_ready": not why_not_ready,
             "why_not_ready": why_not_ready,
-            "without_quorum": without_quorum,
             "is_repair_held": self._view.is_repair_held,
             "epoch": self._view.epoch,
             "change": {"is_joint": self._view.membership.is_joint, "have": received, "wanted": total},
@@ -103,6 +102,7 @@ class StatusReport:
                 "free_bytes": self._engine.free_bytes(),
                 "reserve_bytes": self._engine.footprint().reserve_bytes or config.limits.disk_reserve_bytes,
                 "is_full": not self._engine.writable,
+                "is_hanging": self._peers.health.is_hanging,
             },
             "clock_offset_ms": own_ms - middle_ms,
             "time_ahead_ms": self._clock.ahead_ms,

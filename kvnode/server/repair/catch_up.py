@@ -221,7 +221,7 @@ class CatchUp:
         health = self._peers.health
         was_stalled = health.is_stalled
         is_too_slow = health.degraded == SLOW_DISK and bool(self._after_outage)  # each recovery would wait for a sync
-        is_hanging = health.sync_age_s >= LAG_S or is_too_slow or (was_stalled and health.sync_overdue)
+        is_hanging = health.is_hanging or is_too_slow or (was_stalled and health.sync_overdue)
         health.is_stalled = (is_hanging or self._registers.is_disk_full) and bool(self._peers.view.others)
         if not (health.is_stalled or was_stalled):
             return

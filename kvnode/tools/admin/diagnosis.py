@@ -18,6 +18,7 @@ from kvclient.internal import (
     default_quorums,
     degraded_nodes,
     describe_cause,
+    disk_faults,
     evaluate,
     partitions_lacking,
 )
@@ -94,8 +95,8 @@ def problems(
         *(message for node in others for message in _known_to_peers(node, nodes) or _state(node, is_local)),
         *_degraded(nodes),
         *_held_repair(nodes),
-        *(_fault_tolerance(table, nodes) if with_tolerance and table and not survival.unseen(nodes) else ()),
         *(message for node in nodes for message in _disk(node)),
+        *(_fault_tolerance(table, nodes) if with_tolerance and table and not survival.unseen(nodes) else ()),
         *budget_problems(nodes),
         *_rejections(nodes),
         *_links(nodes, is_local),
@@ -153,10 +154,11 @@ def _quorums(table: Table, nodes: Sequence[NodeStatus]) -> Iterator[str]:
     if not health.ok:
         which = "all keys" if health.without_quorum == health.partitions else "their keys"
         until = f"while {unavailable} cannot be reached" if unavailable else "until the nodes reconnect"
-        strong = (
-            f"no quorum for {health.without_quorum:,} of {counted(health.partitions, 'partition')}: strong operations"
-            f" on {which} are rejected {until}"
-        )
+        effect = f"strong operations on {which} are rejected {until}"
+        if faults := list(disk_faults({node["node"]: node for node in nodes}).values())[:_NAMED_MAX]:
+            causes = [f"{unavailable} cannot be reached", *faults] if unavailable else faults
+            effect = f"strong writes to {which} fail while {' and '.join(causes)}"
+        strong = f"no quorum for {health.without_quorum:,} of {counted(health.partitions, 'partition')}: {effect}"
         yield "; ".join([strong, *_failing_defaults(table, nodes)])
         silent = [name for name, state in health.nodes.items() if state == "unreachable"]
         if 2 * len(silent) > len(table.names):
@@ -169,11 +171,13 @@ def _quorums(table: Table, nodes: Sequence[NodeStatus]) -> Iterator[str]:
 def _failing_defaults(table: Table, nodes: Sequence[NodeStatus]) -> Iterator[str]:
     """Yield a clause for each group of stores whose default writes or reads lack their replicas."""
     stats = {str(node["node"]): node for node in nodes}
-    lacking = cache(lambda replicas, needed: partitions_lacking(table, stats, {(replicas, needed)}))
+    unwritable = cache(lambda need: partitions_lacking(table, stats, writes=[need]))
+    unreadable = cache(lambda need: partitions_lacking(table, stats, reads=[need]))
     groups: dict[tuple[str, int], list[str]] = {}
     for name in table.stores:
         settings = table.settings(name)
-        writes, reads = (lacking(settings.replicas, needed) for needed in default_quorums(settings))
+        w, r = default_quorums(settings)
+        writes, reads = unwritable((settings.replicas, w)), unreadable((settings.replicas, r))
         for calls, count in [("calls", writes)] if writes == reads else [("writes", writes), ("reads", reads)]:
             if count:
                 groups.setdefault((calls, count), []).append(name)
@@ -225,7 +229,8 @@ def _default_calls(table: Table, nodes: Sequence[NodeStatus]) -> Iterator[str]:
 
 def _fault_tolerance(table: Table, nodes: Sequence[NodeStatus]) -> Iterator[str]:
     health = _health(table, nodes)
-    unavailable = " and ".join(name for name, state in health.nodes.items() if state != SERVING)
+    faults = disk_faults({node["node"]: node for node in nodes})
+    unavailable = " and ".join(name for name, state in health.nodes.items() if state != SERVING or name in faults)
     if unavailable and health.ok and (needed := list(_critical_nodes(table, nodes, strong_only=False))):
         is_strong = needed == list(_critical_nodes(table, nodes, strong_only=True))
         calls = "strong operations" if is_strong else "default calls"
@@ -246,7 +251,7 @@ def _critical_nodes(table: Table, nodes: Sequence[NodeStatus], *, strong_only: b
 
 
 def _without(node: NodeStatus, lost: str) -> NodeStatus:
-    return {"state": node["state"], "peers": {**(node.get("peers") or {}), lost: "down"}}
+    return {"state": node["state"], "disk": node.get("disk", {}), "peers": {**(node.get("peers") or {}), lost: "down"}}
 
 
 def _known_to_peers(node: NodeStatus, nodes: Sequence[NodeStatus]) -> list[str]:

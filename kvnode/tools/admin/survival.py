@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
 
-from kvclient.internal import SERVING, UP, Table, replicas_needed
+from kvclient.internal import SERVING, UP, Table, disk_faults, replicas_needed
 from kvclient.wire.status import NodeStatus
 from kvnode.core.failure_domains import Location, critical_domains, host_name, zone_spellings
 from kvnode.core.quorum import Quorums
@@ -26,7 +26,8 @@ A zone, host or node is listed if its loss would leave some key without a quorum
 def critical_now(table: Table, nodes: Sequence[NodeStatus]) -> Critical:
     """Return the zones, hosts and nodes whose loss would leave some key without a quorum.
 
-    Nodes that do not serve or are cut off count as lost. A quorum must also satisfy the default W and R (R183).
+    Nodes that do not serve, are cut off or cannot store writes count as lost. A quorum must also satisfy the default
+    W and R (R183).
     """
     locations = [
         Location(table.zones.get(name, ""), host_name(address.host), name)
@@ -36,6 +37,7 @@ def critical_now(table: Table, nodes: Sequence[NodeStatus]) -> Critical:
     stores = [Quorums(replicas, needed, needed) for replicas, needed in needs]
     serving = {node["node"] for node in nodes if node["state"] == SERVING}
     down = set(table.names) - (serving & _reached(nodes) or serving)
+    down.update(disk_faults({node["node"]: node for node in nodes}))
     return critical_domains(locations, table.preference, stores, down)
 
 

@@ -77,7 +77,8 @@ def status(cluster: ClusterOptions, as_json: bool, wide: bool, watch: bool, wait
     below the table if they are in use.
 
     The exit code is 0 if every node is serving and every key has a quorum, and 1 otherwise. It is 2 if --wait times
-    out. A degraded node is named with the cause, but still counts as serving.
+    out. A degraded node is named with the cause, but still counts as serving. It does not count towards a quorum
+    while its disk hangs or is full.
     """
     found = cluster.target
     deadline_s = time.monotonic() + (wait_s or 0)

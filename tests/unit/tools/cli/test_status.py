@@ -132,7 +132,7 @@ def test_a_lost_quorum_is_reported_first() -> None:
 def test_a_problem_on_one_node_is_reported_with_its_name(stats: dict[str, Any], expected: str) -> None:
     nodes = cluster()
     nodes[0] |= stats
-    (message,) = problems(nodes)
+    (message,) = diagnosis.problems(table(), nodes, is_local=True, with_tolerance=False)
     assert expected in message
 
 
