@@ -12,7 +12,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
-from itertools import accumulate, pairwise
+from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 from kvnode.testing.checker.events import amount
@@ -55,7 +55,9 @@ class _Greatest:
     def __init__(self, timed: Iterable[tuple[float, Call]], rank: Callable[[Call], Any]) -> None:
         ordered = sorted(timed, key=lambda each: each[0])
         self._times = [at_ns for at_ns, _ in ordered]
-        self._best: list[Call] = list(accumulate((call for _, call in ordered), lambda a, b: max(a, b, key=rank)))
+        self._best: list[Call] = []
+        for _, call in ordered:
+            self._best.append(max([*self._best[-1:], call], key=rank))
 
     def before(self, at_ns: int) -> Call | None:
         count = bisect_left(self._times, at_ns)
