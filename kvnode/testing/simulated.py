@@ -40,7 +40,7 @@ The program under test does not notice the short faults, whereas the long ones o
 RECOVERY_S = 5.0
 """How long `Simulation.chaos` waits after its faults end, so that clients reconnect and nodes deliver hints."""
 
-_SLEEP_S_MAX = 180 * 86_400
+_SLEEP_S_MAX = 364 * 86_400
 """The largest step of `skew_clock` that stands for elapsed time, so that tests of TTLs need not wait (R235)."""
 
 
@@ -139,7 +139,7 @@ class SimulatedFaults(Faults):
     def skew_clock(self, *nodes: str, offset: float) -> None:
         """Offset the wall clocks of the given nodes.
 
-        Move all clocks forward to expire keys. A step of up to 180 days counts as time that the hosts have slept
+        Move all clocks forward to expire keys. A step of up to 364 days counts as time that the hosts have slept
         through. A larger one counts as a wrong date, which the cluster follows only after 30 seconds.
 
         Args:

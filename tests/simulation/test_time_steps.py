@@ -78,8 +78,8 @@ def test_a_brief_wrong_date_expires_nothing():
 
 def test_a_test_can_skip_months_without_the_delay():
     async def scenario(cluster, kv, skew):
-        await kv.put("session", 1, ttl=90 * DAY_S)
-        skew(offset=91 * DAY_S)
+        await kv.put("session", 1, ttl=363 * DAY_S)
+        skew(offset=364 * DAY_S)
         await asyncio.sleep(3)
         assert await kv.get("session") is None
 
