@@ -20,6 +20,9 @@ STEPS_PER_KEY: Final = 4
 """One more than a key needs, so that the backlog shrinks even if some steps are repeated."""
 _OVERDRAFT_KEYS: Final = 4096
 """How far writes that were admitted earlier, or by other nodes, can take the debt over its limit."""
+_OVERDRAWN_STEPS_PER_KEY: Final = 2 * STEPS_PER_KEY
+"""Over the limit, writers run at half their rate. A stop until the excess is paid would outlast their timeouts."""
+_CREDIT_MAX: Final = 4096
 _BEHIND_S: Final = 2.0
 """How long the purge counts as behind after a late step. A purge that is stuck holds no writer for longer."""
 _EXCUSED_S: Final = 2.0
@@ -41,6 +44,8 @@ class PurgePace:
         self.batches = 0.0
         """The purge's work in flight, in full batches. The caller sets it."""
         self._debt = 0.0
+        self._credit = 0
+        """The steps that have started over the debt's limit, and have not admitted a writer yet."""
         self._debt_max = STEPS_PER_KEY * keys_max
         self._now_s = self._behind_until_s = self._excused_until_s = now_s
         self._rest_s = -_SAVED_S_MAX
@@ -61,11 +66,12 @@ class PurgePace:
     def on_step(self, *, is_late: bool) -> None:
         """Count a step that starts. It counts even if it fails, or a broken replica would stop the writers."""
         self._debt = max(0.0, self._debt - 1.0)
+        self._credit = min(self._credit + 1, _CREDIT_MAX) if self._debt >= self._debt_max else 0
         if is_late:
             self._behind_until_s = self._now_s + _BEHIND_S
 
     def excuse(self) -> None:
-        """Hold no writer for a while, because the purge is paused or lacks a replica, so waiting would not help."""
+        """Hold no writer for a while, because the purge is paused, or a replica is missing or faulty."""
         self._excused_until_s = self._now_s + _EXCUSED_S
 
     @property
@@ -77,6 +83,15 @@ class PurgePace:
     def needs_rest(self) -> bool:
         """Whether the purge has used up its share of the time."""
         return self._rest_s > 0.0 and not self.has_debt
+
+    @property
+    def has_credit(self) -> bool:
+        """Whether a waiting write may start although `admits` refuses it. The caller must then call `use_credit`."""
+        return self._credit >= _OVERDRAWN_STEPS_PER_KEY
+
+    def use_credit(self, keys: int) -> None:
+        """Pay for a write of `keys` keys that starts over the debt's limit."""
+        self._credit -= _OVERDRAWN_STEPS_PER_KEY * keys
 
     def admits(self, keys: int) -> bool:
         """Return whether another write may start after `keys` keys that are not counted yet."""

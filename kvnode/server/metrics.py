@@ -121,6 +121,8 @@ class Statistics:
         self._monotonic_s = clock.monotonic_s
         self.in_flight = 0
         self.value_bytes_in_flight = 0
+        """Total size of the values over 1 KiB in requests in flight (R231)."""
+        self.large_bytes_in_flight = 0
         """Total size of the large values in requests in flight.
 
         It is limited because each value is sent to every replica, and together they must fit into the links' send

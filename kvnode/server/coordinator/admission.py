@@ -118,7 +118,8 @@ class Admission:
         self._in_flight_max: int = limits.requests_in_flight_max
         self._link_requests_max: int = limits.link_requests_max
         self._timeout_ms_max = int(limits.timeout_s_max * 1000)
-        self._value_bytes_in_flight_max = limits.outbox_bytes_max // 4
+        self._large_bytes_max = limits.outbox_bytes_max // 4
+        self._total_bytes_max = 2 * limits.outbox_bytes_max
         self._edits = Edits(limits)
         self._authorizer = authorizer
         self._budgets = budgets
@@ -174,7 +175,7 @@ class Admission:
                 codes.OVERLOADED,
                 f"connection limit of {self._link_requests_max} requests in flight reached; retry later",
             )
-        elif statistics.value_bytes_in_flight > self._value_bytes_in_flight_max and self._exceeds_bytes(message):
+        elif statistics.value_bytes_in_flight > self._large_bytes_max and self._exceeds_bytes(message):
             request.fail(
                 codes.OVERLOADED, f"{statistics.value_bytes_in_flight} bytes of values are in flight; retry later"
             )
@@ -194,13 +195,14 @@ class Admission:
             self._backlog.take(request, message, _max_wait_s(message, self._batcher.now_ms()))
 
     def _exceeds_bytes(self, message: Message) -> bool:
-        """Return whether to reject a request now that large values have reached their limit of bytes in flight (R231).
+        """Return whether to reject a request because too many bytes of values are in flight (R231).
 
-        Smaller values have twice that limit, so that a few large ones cannot keep them out.
+        Values of up to `LARGE_BYTES` have a much higher limit, because clients before 0.8 send a whole burst of them.
         """
         size_bytes = len(_content(message))
-        is_full = self._statistics.value_bytes_in_flight > 2 * self._value_bytes_in_flight_max
-        return size_bytes > (WEIGHED_BYTES if is_full else LARGE_BYTES)
+        if size_bytes > LARGE_BYTES:
+            return self._statistics.large_bytes_in_flight > self._large_bytes_max
+        return size_bytes > WEIGHED_BYTES and self._statistics.value_bytes_in_flight > self._total_bytes_max
 
     def begin(self, request: Request, message: Any) -> None:
         """Start an admitted request, or forward it if this node is not a replica of its key.

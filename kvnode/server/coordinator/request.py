@@ -122,9 +122,14 @@ class Request:
 
         Smaller values are not counted, because the limit on the number of requests bounds their total at 16 MiB.
         """
-        if len(content) > WEIGHED_BYTES:
-            self.statistics.value_bytes_in_flight += len(content) - self._value_bytes  # a held write is weighed again
+        if len(content) > WEIGHED_BYTES and not self._value_bytes:  # a held write comes here again
             self._value_bytes = len(content)
+            self._count_bytes(len(content))
+
+    def _count_bytes(self, change: int) -> None:
+        self.statistics.value_bytes_in_flight += change
+        if self._value_bytes > LARGE_BYTES:
+            self.statistics.large_bytes_in_flight += change
 
     def reply(self, message: Message) -> None:
         """Send the reply and update the statistics.
@@ -145,7 +150,7 @@ class Request:
             self.open_writes.count -= 1
         statistics = self.statistics
         if self._value_bytes:
-            statistics.value_bytes_in_flight -= self._value_bytes
+            self._count_bytes(-self._value_bytes)
             if self.on_end is not None:
                 self.on_end()
         if self.sample_weight:

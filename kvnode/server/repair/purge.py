@@ -32,7 +32,7 @@ from functools import partial
 from math import ceil
 from typing import Final
 
-from kvclient.wire.status import TombstoneStatus
+from kvclient.wire.status import SLOW_DISK, SLOW_NETWORK, TombstoneStatus
 from kvclient.wire.values import Ballot, body_expires_ms, body_is_absent
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.model import dedup
@@ -345,7 +345,8 @@ class Purge:
     def _begin_due(self, now_s: float, *, may_purge: bool) -> None:
         pace, values = self._pace, self._due_values
         is_paused, is_expiring_many = self._is_paused(now_s), self._expiries.should_pause(now_s)
-        if is_paused:
+        # The purge runs at the speed of the slowest replica, and one faulty machine must not slow the writers.
+        if is_paused or any(row.degraded in (SLOW_DISK, SLOW_NETWORK) for row in self._peers.health_table.rows):
             pace.excuse()
         self._defers_tombstones = is_paused or (is_expiring_many and not pace.has_debt)
         if not (values or self._due):

@@ -7,16 +7,17 @@ start as the purge advances. `core.purge_pace` decides when. Other writes and al
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvclient.wire import codes
-from kvclient.wire.values import body_expires_ms
+from kvclient.wire.client_messages import CHECK_ETAG
+from kvclient.wire.values import body_expires_ms, body_is_absent
 from kvnode.config import Limits
 from kvnode.core.paxos.register import visible_body
 from kvnode.core.purge_pace import PurgePace
 from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import RpcTable
-from kvnode.server.coordinator.request import Request
+from kvnode.server.coordinator.request import WEIGHED_BYTES, Request
 from kvnode.server.coordinator.scheduling.backlog import SHARE_MAX, Rounds
 from kvnode.server.coordinator.scheduling.tenant_queues import TenantQueues
 from kvnode.server.coordinator.scheduling.window import AnyWrite, wait_ends_s
@@ -27,6 +28,12 @@ _TEXT: Final = (
     "keys expire or are deleted faster than this node can purge them; retry later, and write fewer such keys or add"
     " nodes"
 )
+
+
+class _Change(NamedTuple):
+    name: bytes
+    is_delete: bool
+    ttl_ms: int
 
 
 class PurgeGate:
@@ -40,8 +47,9 @@ class PurgeGate:
         self._registers = registers
         self._rounds = rounds
         self._limits = limits
-        # Waiting writes count as requests in flight, and must leave room for the others.
+        # Waiting writes count as requests and bytes in flight, and must leave room for the others.
         self._waiting_max = max(1, limits.requests_in_flight_max // 8)
+        self._bytes_max = limits.outbox_bytes_max // 8
         self._waiting: TenantQueues[tuple[float, int, Callable[[], None]]] = TenantQueues()
         """Each request with the end of its wait, its number of keys for the purge, and the function that starts it."""
         self._started_keys = 0
@@ -55,27 +63,33 @@ class PurgeGate:
         """
         if self._is_resuming:
             return True
-        keys = len({name for name, is_expiring in _changes(write) if self._makes_work(name, is_expiring)})
+        has_etag = isinstance(write, m.Mutate) and write.check == CHECK_ETAG
+        keys = len({change.name for change in _changes(write) if self._makes_work(change, has_etag)})
         if not keys:
             return True
         until_s = wait_ends_s(self._rpcs, self._limits, request, write)
-        if until_s > self._rpcs.batcher.now_s() and self._make_room(request):
+        if until_s > self._rpcs.batcher.now_s() and self._make_room(request, len(write.content)):
             request.weigh(write.content)
             self._waiting.add(request, (until_s, keys, resume))
         else:
             request.fail(codes.OVERLOADED, _TEXT)
         return False
 
-    def _makes_work(self, name: bytes, is_expiring: bool) -> bool:
-        placement = self._rpcs.peers.view.of(name)
-        if not is_expiring and placement.store.when_full != "evict":
+    def _makes_work(self, change: _Change, has_etag: bool) -> bool:
+        placement = self._rpcs.peers.view.of(change.name)
+        if not (change.is_delete or change.ttl_ms) and placement.store.when_full != "evict":
             return False
-        # The purge would get a value with a TTL anyway, so the renewal of a lock or a session never waits.
-        body = visible_body(self._registers.known(placement.prefix + name))
-        return not body or body_expires_ms(body) <= self._rpcs.batcher.now_ms()
+        body = visible_body(self._registers.known(placement.prefix + change.name))
+        if not body_is_absent(body):
+            # The purge would get a value with a TTL anyway, so the renewal of a lock or a session never waits.
+            return not body_expires_ms(body)
+        if has_etag:  # it creates no key, and may renew a lock that this replica has missed
+            return False
+        return not (body and change.is_delete)  # the retry of an applied delete must learn its outcome
 
-    def _make_room(self, request: Request) -> bool:
-        if self._waiting.count < self._waiting_max:
+    def _make_room(self, request: Request, size_bytes: int) -> bool:
+        fits = size_bytes <= WEIGHED_BYTES or request.statistics.value_bytes_in_flight < self._bytes_max
+        if fits and self._waiting.count < self._waiting_max:
             return True
         displaced = self._waiting.displace(request.link)
         if displaced is not None:
@@ -86,7 +100,7 @@ class PurgeGate:
         """Open or close the gate, and schedule the start of the writes for which the purge has made room."""
         has_room = self.pace.admits(self._started_keys)
         self.is_closed = self._waiting.count > 0 or not has_room
-        if self._waiting.count and has_room and not self._is_armed:
+        if self._waiting.count and (has_room or self.pace.has_credit) and not self._is_armed:
             self._is_armed = True
             self._rpcs.pause(self._resume_together, 0.0)
 
@@ -99,11 +113,14 @@ class PurgeGate:
     def _resume(self) -> None:
         self._is_resuming = True
         for _ in range(int(SHARE_MAX)):
-            taken = self._waiting.take() if self.pace.admits(self._started_keys) else None
+            has_room = self.pace.admits(self._started_keys)
+            taken = self._waiting.take() if has_room or self.pace.has_credit else None
             if taken is None:
                 break
             _until_s, keys, resume = taken[1]
             self._started_keys += keys
+            if not has_room:
+                self.pace.use_credit(keys)
             resume()
         self._is_resuming = False
 
@@ -117,18 +134,17 @@ class PurgeGate:
             self.follow_pace()
 
 
-def _changes(write: AnyWrite) -> list[tuple[bytes, bool]]:
-    """Return the name of each key that `write` changes, and whether it deletes the key or gives it a TTL."""
+def _changes(write: AnyWrite) -> list[_Change]:
     if isinstance(write, m.Write):
-        return [(write.name, write.ttl_ms > 0 or not write.content)]
+        return [_Change(write.name, not write.content, write.ttl_ms)]
     if isinstance(write, m.Mutate) and write.action == m.ATOMIC:
         parts = [(name, packed) for name, _, packed in parse_transaction(write)[1]]
     elif isinstance(write, m.Mutate) and write.action == m.TRANSACT:
         parts = [(write.name, write.content)]
     else:
-        return [(write.name, write.ttl_ms > 0 or write.action == m.DELETE)]
+        return [_Change(write.name, write.action == m.DELETE, write.ttl_ms)]
     return [
-        (name, ttl_ms > 0 or action == m.DELETE)
+        _Change(name, action == m.DELETE, ttl_ms)
         for name, packed in parts
         for action, _check, _etag, _content, ttl_ms in parse_steps(packed)
         if action != m.KEEP

@@ -380,6 +380,7 @@ def test_a_large_value_that_is_rejected_displaces_nothing() -> None:
     """R135."""
     admission, (busy,) = full_node(10)
     admission._statistics.value_bytes_in_flight = 1 << 40
+    admission._statistics.large_bytes_in_flight = 1 << 40
     admission.on_request(large := Connection(), m.Write(1, NAME, 1, 1000, bytes(100 * KIB), 0, b"", b""))
     assert (large.codes, busy.codes) == ({1: "overloaded"}, {})
 
@@ -464,13 +465,14 @@ def test_values_count_as_in_flight_at_any_size_wherever_they_wait(where: str, va
     node = world.hosts[at].node
     if where == "queued":
         node.admission._backlog._arm()
-    calls = [world.put("k", bytes(value_bytes), at) for _ in range(30)]
+    calls = [world.put("k", bytes(value_bytes), at) for _ in range(2_400_000 // value_bytes)]
     admitted = [call for call in calls if call.reply is None]
-    assert 0 < (len(admitted) - 1) * value_bytes <= 1 << 19
-    small = world.put("k", b"v", at)
+    is_large = value_bytes > 65_536
+    assert len(admitted) - 1 == (1 << 18 if is_large else 2 << 20) // value_bytes
+    others = [world.put("k", bytes(size), at) for size in (1, 2000 if is_large else 100_000)]
     world.run(1.0)
-    assert {call.kind for call in (*admitted, small)} == {m.Applied}
-    assert node.statistics.value_bytes_in_flight == 0
+    assert {call.kind for call in (*admitted, *others)} == {m.Applied}
+    assert node.statistics.value_bytes_in_flight == node.statistics.large_bytes_in_flight == 0
 
 
 @pytest.mark.patches

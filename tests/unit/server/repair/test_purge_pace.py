@@ -6,6 +6,7 @@ import pytest
 from schedule import applied
 from world import World
 
+from kvclient.wire.status import SLOW_DISK
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.purge_pace import STEPS_PER_KEY, PurgePace
 from kvnode.server import messages as m
@@ -35,10 +36,11 @@ def test_a_late_purge_rests_unless_writers_are_ahead(new_keys: int, share: float
 
 def closed_gate(**store: object) -> tuple[World, int]:
     """Return a world in which the primary of "k" holds writers, and that node. The key "lease" has a TTL."""
-    limits = Limits(purge_keys_max=KEYS_MAX, requests_in_flight_max=32)
+    limits = Limits(purge_keys_max=KEYS_MAX, requests_in_flight_max=32, outbox_bytes_max=1 << 20)
     world = World(3, store=StoreConfig("default", replicas=3, **store), limits=limits)
     at = world.owners("k")[0]
     applied(world, world.put("lease", b"v", at, ttl_ms=60_000))
+    applied(world, world.write("deleted", None, at))
     gate = world.hosts[at].node.purge_gate
     fall_behind(gate.pace, KEYS_MAX, world.scheduler.now_s)
     gate.follow_pace()
@@ -57,6 +59,8 @@ def closed_gate(**store: object) -> tuple[World, int]:
         (lambda world, at: world.put("k", b"v", at), False),
         (lambda world, at: world.put("lease", b"v", at, ttl_ms=1000), False),
         (lambda world, at: world.delete("lease", at), False),
+        (lambda world, at: world.write("deleted", None, at), False),
+        (lambda world, at: world.put("deleted", b"v", at, ttl_ms=1000), True),
     ],
 )
 def test_only_writes_that_make_work_wait_until_the_purge_advances(send, is_held: bool) -> None:
@@ -90,6 +94,45 @@ def test_a_purge_that_is_stuck_releases_the_writers() -> None:
     world, at = closed_gate()
     call = world.delete("k", at)
     world.run(2.2)
+    assert call.kind is m.Applied
+
+
+def test_writers_advance_while_the_debt_is_far_over_its_limit() -> None:
+    world, at = closed_gate()
+    pace = world.hosts[at].node.purge_gate.pace
+    fall_behind(pace, 4000, world.scheduler.now_s)
+    calls = [world.put(f"k{number}", b"v", at, ttl_ms=60_000) for number in range(4)]
+    for _ in range(4 * STEPS_PER_KEY):
+        pace.on_step(is_late=True)
+    world.run(0.4)
+    assert [call.kind for call in calls] == [m.Applied, m.Applied, None, None]
+
+
+def test_waiting_values_leave_room_for_other_writes() -> None:
+    world, at = closed_gate()
+    for _ in range(4):
+        world.put("k", bytes(100_000), at, ttl_ms=1000)
+    applied(world, world.put("lease", bytes(100_000), at, ttl_ms=1000))
+
+
+def test_a_renewal_does_not_wait_at_a_replica_that_has_missed_the_lease() -> None:
+    world, at = closed_gate()
+    other = world.owners("k")[1]
+    world.cut_links.add((other, at))
+    lease = world.put("k", b"v", other, ttl_ms=60_000)
+    applied(world, lease)
+    world.cut_links.clear()
+    renewal = world.put("k", b"v", at, ttl_ms=60_000, etag=lease.etag)
+    world.run(0.2)
+    assert renewal.kind is m.Applied
+
+
+def test_no_writer_waits_for_a_purge_that_one_bad_disk_slows() -> None:
+    world, at = closed_gate()
+    call, node = world.delete("k", at), world.hosts[at].node
+    node.peers.health_table.rows[world.owners("k")[1]].degraded = SLOW_DISK
+    node.background.purge.tick(world.scheduler.now_s)
+    world.run(0.2)
     assert call.kind is m.Applied
 
 
