@@ -53,7 +53,7 @@ def extras(method: str, store_type: StoreType) -> list[str]:
 
 def split_arguments(step: Step) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the keyword arguments of the store's handle, and those of the call."""
-    options = {
+    options: dict[str, Any] = {
         "consistency": step.level,
         "w": step.w,
         "r": step.r,

@@ -30,5 +30,7 @@ def join_attempts(attempts: list[Operation], *, has_one_sum: bool) -> Iterator[O
             joined = replace(attempt, call_ns=attempts[0].call_ns, client="", session="")
             # A retried update does not tell which run of its function was stored.
             yield replace(joined, f="write") if attempt.f == "update" else joined
+        elif attempt.saw_etag in [each.saw_etag for each in effective]:
+            yield replace(attempt, status="fail", saw_etag=None)  # the checker would take it for the ETag of no value
         else:
             yield replace(attempt, status="fail")
