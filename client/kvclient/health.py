@@ -139,18 +139,23 @@ def partitions_lacking(
     ]
     faults = disk_faults(stats)
     writable = [{index for index in view if table.names[index] not in faults} for view in views]
-    verdicts: dict[tuple[int, ...], bool] = {}
+    verdicts: dict[tuple[int | None, ...], bool] = {}
     lacking = 0
-    for preference in table.preference:
-        order = tuple(preference)
+    for order in table.preference_with_gaps():
         if order not in verdicts:
             verdicts[order] = all(
-                any(len(view.intersection(order[:replicas])) >= quorum for view in usable)
+                any(_has_quorum(view, order[:replicas], quorum) for view in usable)
                 for usable, needs in ((writable, writes), (views, reads))
                 for replicas, quorum in needs
             )
         lacking += not verdicts[order]
     return lacking
+
+
+def _has_quorum(view: set[int], replicas: tuple[int | None, ...], quorum: int) -> bool:
+    if None in replicas:  # R41: a quorum needs at most the replicas that are not declared dead
+        quorum = min(quorum, len(replicas) - replicas.count(None)) or 1
+    return len(view.intersection(replicas)) >= quorum
 
 
 def serves_strong_calls(health: Health) -> bool:

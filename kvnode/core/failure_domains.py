@@ -35,15 +35,19 @@ def zone_spellings(zones: Iterable[str]) -> list[list[str]]:
 
 
 def critical_domains(
-    nodes: Sequence[Location], preference: Iterable[Sequence[int]], stores: Collection[Quorums], down: Collection[str]
+    nodes: Sequence[Location],
+    preference: Iterable[Sequence[int | None]],
+    stores: Collection[Quorums],
+    down: Collection[str],
 ) -> dict[str, list[str]]:
     """Return the zones, hosts and nodes whose loss would leave some key without a quorum.
 
     The result maps "zone", "host" and "node" to lists of names. "zone" is omitted if no node has a zone, or if each
     zone is named after its host. Different spellings of a zone count as one zone.
 
-    `preference` holds each partition's preference list, as indexes into `nodes`. `down` names the nodes that are
-    already lost. Stores with one replica are ignored, unless all stores have only one.
+    `preference` holds each partition's preference list, as indexes into `nodes`, or None for a node that is declared
+    dead. `down` names the nodes that are already lost. Stores with one replica are ignored, unless all stores have only
+    one.
     """
     first = {zone: group[0] for group in zone_spellings([node.zone for node in nodes]) for zone in group}
     nodes = [Location(first[node.zone], node.host, node.node) for node in nodes]
@@ -52,7 +56,7 @@ def critical_domains(
     groups = {(frozenset(order[:n]), quorum) for order in preference for n, quorum in needs}
     critical: set[tuple[str, str]] = set()
     for replicas, quorum in groups:
-        live = [nodes[index] for index in replicas if nodes[index].node not in down]
+        live = [nodes[index] for index in replicas if index is not None and nodes[index].node not in down]
         counts = Counter(domain for node in (live if len(live) >= quorum else nodes) for domain in _domains(node))
         critical.update(domain for domain, count in counts.items() if len(live) - count < quorum)
     has_zones = any(host_name(node.zone) not in ("", node.host) for node in nodes)

@@ -75,6 +75,40 @@ def test_two_lost_machines_are_removed(site):
     check_keys(site)
 
 
+@pytest.mark.remedy("is declared dead: rebuild it")
+def test_reports_count_no_fallback_in_the_place_of_a_dead_node(site):
+    start(site)
+    lose_disks(site, "n2", "n3")
+    assert "n3 is declared dead too" in site.kvnode("replace", "n2", "--also-dead", "n3", "--accept-data-loss")
+    site.wait(15)
+    assert "`kvnode replace n3`" in site["n3"].node.lifecycle.waiting_reason
+    site.reports()
+    assert "does not survive the loss of node" in site.kvnode("status", code=1)
+    assert "did not settle" in site.kvnode("status", "--wait", "1", code=None)
+    assert site.run(site.kv.health()).ok
+    site.stop("n1")
+    site.wait(2)
+    reports = site.run(site.kv.status()).values()  # each such partition has one replica left to report it
+    assert site.run(site.kv.health()).without_quorum == sum(each.get("without_quorum", 0) for each in reports) > 0
+    site.start("n1")
+    site.wait(2)
+    site.kvnode("replace", "n3")
+
+
+def test_a_node_that_was_only_cut_off_never_serves_again(site):
+    start(site)
+    lose_disks(site, "n2")
+    site.do(site.faults.partition, ["n3"], ["n1", "n2", "n4", "n5"])
+    site.wait(5)
+    site.kvnode("replace", "n2", "--also-dead", "n3", "--accept-data-loss")
+    site["n3"].is_restored = True  # the simulation then expects a rejection
+    site.do(site.faults.heal)
+    site.wait(10)
+    assert "n3 was declared dead" in str(site["n3"].death)
+    check_keys(site)
+    site.kvnode("leave", "n3", "--dead")
+
+
 def test_no_change_starts_without_the_nodes_that_it_needs(site):
     start(site, spares=1)
     site.start("n6")

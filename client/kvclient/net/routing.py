@@ -46,6 +46,7 @@ class Table:
             self.preference = [distinct.setdefault(order, order) for order in map(tuple, welcome["preference"])]
             self.orders = tuple(distinct)
             """The distinct entries of `preference`. A small cluster has few, and its partitions share them."""
+            self._dead_ranks = [tuple(map(int, ranks)) for ranks in welcome.get("dead_ranks", ())]
             fits = set(range(len(self.names))).issuperset(chain.from_iterable(self.orders))
             self.store_fields: Mapping[str, Mapping[str, Any]] = welcome["stores"]
             """All settings of each store as the node sent them, including those that only nodes use."""
@@ -77,6 +78,19 @@ class Table:
     def stores(self) -> Iterable[str]:
         """The names of the stores in the cluster's configuration."""
         return self._stores.keys()
+
+    def preference_with_gaps(self) -> Sequence[tuple[int | None, ...]]:
+        """Return `preference` with None in the place of each node that is declared dead.
+
+        No fallback takes over from such a node, so only these lists tell which nodes are replicas (R41).
+        """
+        if not self._dead_ranks:
+            return self.preference
+        orders: list[list[int | None]] = [[*order] for order in self.preference]
+        for order, ranks in zip(orders, self._dead_ranks, strict=False):
+            for rank in ranks:
+                order.insert(rank, None)
+        return list(map(tuple, orders))
 
     def grouped(self, partitions: Sequence[int] = ()) -> Mapping[int, Sequence[int]]:
         """Group `partitions`, or all if it is empty, by preference list. Each group's key is its first partition."""

@@ -331,6 +331,10 @@ class Identities:
                 " one cannot rejoin and can be deleted"
             )
         self._note_candidate(fields)
+        if name not in self._others and any(
+            node.id == name and node.node_id in epoch.dead for node in epoch.ring.nodes
+        ):
+            return codes.CANDIDATE, f"{name} was declared dead; run `kvnode replace {name}` to rebuild it"
         if known is None or name not in self._others:
             return codes.CANDIDATE, f"{name} is not a member of ring {epoch.number}; run `kvnode join {name}` to add it"
         return codes.CANDIDATE, (

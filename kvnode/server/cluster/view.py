@@ -519,7 +519,17 @@ def table_for_clients(config: Config, view: View) -> dict[str, Any]:
         },
         "added_stores": view.membership.stores.added,
         "limits": {name: getattr(config.limits, name) for name in _LIMITS},
+        **({"dead_ranks": _dead_ranks(view.membership, listed)} if view.membership.dead else {}),
     }
+
+
+def _dead_ranks(epoch: Epoch, listed: int) -> list[list[int]]:
+    """Return, for each partition, the positions of the nodes that are declared dead among its first `listed` nodes."""
+    nodes = epoch.ring.nodes
+    return [
+        [rank for rank, at in enumerate(order[:listed]) if nodes[at].node_id in epoch.dead]
+        for order in get_ring(nodes, epoch.ring.partitions).preference
+    ]
 
 
 def _check_utf8(name: bytes) -> None:

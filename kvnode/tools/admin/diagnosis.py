@@ -93,6 +93,7 @@ def problems(
         *(islice(_default_calls(table, nodes), _NAMED_MAX) if table else ()),
         *_salvage(lost),
         *(message for node in others for message in _known_to_peers(node, nodes) or _state(node, is_local)),
+        *map(survival.describe_dead, _declared_dead(table, nodes) if table else ()),
         *_degraded(nodes),
         *_held_repair(nodes),
         *(message for node in nodes for message in _disk(node)),
@@ -118,7 +119,16 @@ def _is_named_local_node(node: NodeStatus) -> bool:
 
 def is_up(table: Table | None, nodes: Sequence[NodeStatus]) -> bool:
     """Return whether every node is serving and every key has a quorum."""
-    return table is not None and all(node["state"] == SERVING for node in nodes) and _health(table, nodes).ok
+    if table is None or _declared_dead(table, nodes):
+        return False
+    return all(node["state"] == SERVING for node in nodes) and _health(table, nodes).ok
+
+
+def _declared_dead(table: Table, nodes: Sequence[NodeStatus]) -> list[str]:
+    """Return the members that are declared dead, unless a change may be replacing or removing them."""
+    if any(node.get("change", {}).get("is_joint") or node.get("epoch", 0) > table.epoch for node in nodes):
+        return []
+    return [name for name in table.zones if name not in table.names]  # only `zones` lists every member
 
 
 def has_quorums(table: Table, nodes: Sequence[NodeStatus]) -> bool:

@@ -38,7 +38,7 @@ def critical_now(table: Table, nodes: Sequence[NodeStatus]) -> Critical:
     serving = {node["node"] for node in nodes if node["state"] == SERVING}
     down = set(table.names) - (serving & _reached(nodes) or serving)
     down.update(disk_faults({node["node"]: node for node in nodes}))
-    return critical_domains(locations, table.preference, stores, down)
+    return critical_domains(locations, table.preference_with_gaps(), stores, down)
 
 
 def unseen(nodes: Sequence[NodeStatus]) -> list[str]:
@@ -74,6 +74,14 @@ def describe(critical: Critical, subject: str = "the cluster") -> str:
         return f"{subject} does not survive the loss of {fatal[-1]}"
     limits = f", but not of {', or of '.join(fatal)}" if fatal else ""
     return f"{subject} survives the loss of any one {_any_of(safe)}{limits}"
+
+
+def describe_dead(name: str) -> str:
+    """Return the remedy for a node that is declared dead, but is still in the ring."""
+    return (
+        f"{name} is declared dead: rebuild it on an empty data directory with `kvnode replace {name}`, or remove it"
+        f" with `kvnode leave {name} --dead`"
+    )
 
 
 def similar_zones(zones: Iterable[str]) -> list[str]:

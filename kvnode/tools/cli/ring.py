@@ -132,19 +132,16 @@ def format_ring(stats: Stats) -> str:
     ]
     lines = [f"{head}; {stats['what']}", output.table(HEADERS, rows, may_transpose=True)]
     lines += [f"waiting: {reason}" for reason in stats["waits_for"]]
-    lines += dead_notes(stats)
+    lines += _dead_notes(stats)
     return output.paragraphs(
         [*lines, *(_candidate_note(name, candidate, stats) for name, candidate in stats["candidates"].items())]
     )
 
 
-def dead_notes(stats: Stats) -> list[str]:
+def _dead_notes(stats: Stats) -> list[str]:
     """Return the remedy for each node that is declared dead, unless a change is replacing or removing it."""
-    names = [node["name"] for node in stats["nodes"] if node["state"] == "dead" and node["stays"]]
     return [
-        f"{name} is declared dead: rebuild it on an empty data directory with `kvnode replace {name}`, or remove it"
-        f" with `kvnode leave {name} --dead`"
-        for name in names
+        survival.describe_dead(node["name"]) for node in stats["nodes"] if node["state"] == "dead" and node["stays"]
     ]
 
 
@@ -313,6 +310,11 @@ class ChangeRunner:
             output.echo(output.as_json({**planned, **self._extra}))
         if warning := loss_warning(self._request, planned):
             output.notice(warning)
+        for name in self._request.also_dead:
+            output.notice(
+                f"warning: {name} is declared dead too, which cannot be undone. Make sure that it is"
+                " stopped: nodes that are only cut off can go on acknowledging writes, which are then lost"
+            )
         for warning in survival.similar_zones(node["zone"] for node in planned["nodes"] if node["stays"]):
             output.notice(f"warning: {warning}")
 
@@ -440,7 +442,7 @@ class ChangeRunner:
         else:
             names = ", ".join(node["name"] for node in ended["nodes"])
             output.line(f"{self._done() if is_done else 'aborted'}: ring {ended['epoch']} has {names}")
-        for note in dead_notes(ended):
+        for note in _dead_notes(ended):
             output.notice(note)
         if not is_done:
             sys.exit(ABORTED)

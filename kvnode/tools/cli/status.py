@@ -21,7 +21,6 @@ from kvnode.tools.admin import output, target
 from kvnode.tools.admin.output import counted, duration, size
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import ClusterOptions, WholeSeconds, json_option, target_options
-from kvnode.tools.cli.ring import dead_notes
 
 if TYPE_CHECKING:
     from kvclient.internal import Table
@@ -132,7 +131,6 @@ class ClusterStatus:
         self.nodes = [with_role(with_zone(node, zones), roles) for node in nodes]
         self._gateway = state.gateway if state else None
         self._problems = diagnosis.problems(table, nodes, is_local=state is not None) + list(edits)
-        self._problems += dead_notes(ring) if ring else []
         if self._gateway is not None and self._gateway.state != "serving":
             self._problems.append(f"the gateway is {self._gateway.state}: start it with `kvnode restart gateway`")
         self._degraded = degraded_nodes({str(node["node"]): node for node in nodes})
