@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from dataclasses import replace
+from itertools import permutations
 from typing import Any
 
 import pytest
@@ -125,3 +126,28 @@ def test_a_resend_is_no_second_write(monkeypatch: pytest.MonkeyPatch) -> None:
     turns.write_in_doubt_takes_offered_version(monkeypatch)
     world = serving()
     assert run(world, value_after_a_lost_reply(world)) == 10
+
+
+async def resets_lost_to_slow_rounds(world: SimWorld) -> int:
+    """Race puts with increments on distant nodes, whose rounds take longer than the client waits before it hedges."""
+    for source, target in permutations(world.hosts, 2):
+        world.network.wire(source.name, target.name).latency_s = 0.035
+    lost = 0
+    async with kvclient.connect(world.addresses) as one, kvclient.connect(world.addresses) as other:
+        for step in range(6):
+            for number in range(30):
+                await after(0.011, one.put(f"quick{number}", 0))
+            key = f"k{step}"
+            await other.put(key, LARGE, consistency="quorum")
+            await asyncio.gather(other.incr(key), after(step * 0.018, one.put(key, 0)))
+            lost += not await is_reset(other, key)
+    return lost
+
+
+@pytest.mark.patches
+def test_a_write_that_waits_for_its_turn_is_not_hedged(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = serving()
+    assert run(world, resets_lost_to_slow_rounds(world)) == 0
+    turns.waiting_write_is_hedged(monkeypatch)
+    world = serving()
+    assert run(world, resets_lost_to_slow_rounds(world)) > 0

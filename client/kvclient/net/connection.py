@@ -367,21 +367,14 @@ class NodeConnection(FramedProtocol):
     def _receive_other(self, message: m.Message) -> bool:
         """Handle a message that does not complete a request. Return False if the connection was closed."""
         if isinstance(message, m.Pong):
-            self.confirmed_s = self.loop.time()
-            sent_s, now_s = message.sent_ns / 1e9, self.clock.real_s(self.confirmed_s)
-            has_stepped = message.time_ms > self.clock.time_ms(self.confirmed_s) + TIME_STEP_MS
-            if has_stepped:  # even a slow reply proves that the estimate is behind
-                self.clock.accept_next()
-            self.clock.learn(sent_s, now_s, message.time_ms)
-            if has_stepped and self.on_time_step is not None:
-                self.on_time_step()
-            self._end_confirming()
-            self.health.outlier.note_probe(is_timely=now_s - sent_s <= self.hedges.policy.delays_s[READ])
+            self._on_pong(message)
         elif isinstance(message, m.HealthUpdate):
             if message.degraded == self.health.degraded:  # a repetition announces a step of the node's time (R234)
                 self.ping()
             self.health.degraded = message.degraded
             self._on_change()
+        elif isinstance(message, m.Deferred):
+            self.requests.defer(message.number, message.wait_ms)
         elif isinstance(message, m.Contended):
             if self.on_contended is not None:
                 self.on_contended(message.name)
@@ -400,6 +393,18 @@ class NodeConnection(FramedProtocol):
             self._reject(f"unexpected {type(message).__name__} message")
             return False
         return True
+
+    def _on_pong(self, message: m.Pong) -> None:
+        self.confirmed_s = self.loop.time()
+        sent_s, now_s = message.sent_ns / 1e9, self.clock.real_s(self.confirmed_s)
+        has_stepped = message.time_ms > self.clock.time_ms(self.confirmed_s) + TIME_STEP_MS
+        if has_stepped:  # even a slow reply proves that the estimate is behind
+            self.clock.accept_next()
+        self.clock.learn(sent_s, now_s, message.time_ms)
+        if has_stepped and self.on_time_step is not None:
+            self.on_time_step()
+        self._end_confirming()
+        self.health.outlier.note_probe(is_timely=now_s - sent_s <= self.hedges.policy.delays_s[READ])
 
     def on_timestamp(self, number: int, reply: m.TimestampReply) -> None:
         """Send the write that was waiting for this timestamp. If its caller has given up, the write is never sent.

@@ -59,6 +59,8 @@ MIN_VERSION_BESIDE: Final = 9
 """First version in which nodes accept PUT_BESIDE (R87)."""
 MIN_VERSION_STILL_ABSENT: Final = 9
 """First version in which nodes accept CHECK_STILL_ABSENT (R205)."""
+MIN_VERSION_DEFERRED: Final = 11
+"""First version in which clients accept `Deferred` (R224)."""
 MIN_VERSION_ID_AGE: Final = 11
 """First version in which nodes add the `ttl_ms` of an ATOMIC request to the TTLs of its steps (R217)."""
 MIN_VERSION_SPACE: Final = 6
@@ -172,10 +174,21 @@ class HeartbeatReply(Message, tag=5):
 
 
 class HealthUpdate(Message, tag=120):
-    """Tells a client that the node has become degraded or has recovered (R101). No reply."""
+    """Tells a client that the node has become degraded or has recovered (R101). No reply.
+
+    An update that changes nothing asks the client to measure the node's clock again (R234).
+    """
 
     degraded: str
     """The cause, a key of `status.DEGRADED_CAUSES`; "" if the node is healthy. Newer nodes may have other causes."""
+
+
+class Deferred(Message, tag=166):
+    """Reports that an eventual write waits for a strong one, and should not be hedged (R224). Its reply follows."""
+
+    number: int
+    wait_ms: int
+    """The longest time that the wait will take."""
 
 
 class Contended(Message, tag=165):
@@ -881,7 +894,8 @@ class ChangedKeys(Message, tag=136):
 Kinds = tuple[type[Message], ...]
 
 HANDSHAKES: Final[Kinds] = (Hello, Welcome, Goodbye)
-HEARTBEATS: Final[Kinds] = (Ping, Pong, HeartbeatReply, HealthUpdate)
+HEARTBEATS: Final[Kinds] = (Ping, Pong, HeartbeatReply, HealthUpdate, Deferred)
+"""Signs of life, which neither begin nor end a request."""
 CLIENT_REQUESTS: Final[Kinds] = (
     TakeSnapshot, KeepSnapshot, ReadSnapshot, GetQuorumTimestamp, RecordRestore, GetMany,
     Get, Mutate, Write, GetTimestamp, Scan, Status, Explain, AntiEntropyRequest, SessionGet, Watch, Merge,

@@ -316,6 +316,7 @@ class Eventual:
     def _when_clear(self, rpc: Rpc, write: EventualWrite, proceed: Proceed) -> Steps:
         """Wait for any undecided proposal or write intent on the key, then call `proceed` unless the request failed."""
         key, request = write.key, write.request
+        self._turns.announce_wait(write)
         yield from self._until_decided(rpc, write)
         if request.is_open and has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, write.deadline_s)

@@ -5,7 +5,7 @@ got its version just before an `update` would thus be acknowledged and lost, alt
 
     Write(V) arrives, and a strong write is running or has *overtaken* V
       1. Hold back the key's queued strong writes.
-      2. Wait for the running one.
+      2. Wait for the running one, and tell the client not to hedge meanwhile.
       3. Store the write if V is still good. Otherwise offer the client a new version, and keep the hold for its return.
 
 Without the hold, a key whose strong writes never pause would overtake each new version too. The wait and the hold both
@@ -20,10 +20,12 @@ from typing import Final
 from kvclient.wire.values import Version, version_stamp_ms
 from kvnode.core.eventual_write import is_overtaken, may_be_overtaken
 from kvnode.core.model.record import KeyState
+from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import Rpc, RpcTable, Steps
 from kvnode.server.cluster.timings import HOLD_S_MAX, INTENT_WAIT_S, TICK_S
 from kvnode.server.coordinator.eventual.replication import PendingWrite
 from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.net.connection import SocketLink
 from kvnode.server.replica.register_cache import Registers
 
 _RETURN_S_MIN: Final = 0.01
@@ -49,15 +51,34 @@ class Turns:
 
     def take(self, rpc: Rpc, write: PendingWrite) -> Steps:
         """Hold back the key's strong writes until `end`, and wait a limited time for the one that has begun."""
+        self._hold(write.key, write.request, INTENT_WAIT_S + TICK_S)
+        if wait_s := self._wait_s(write):
+            # mark: write-waits-for-strong-write
+            self.announce_wait(write)
+            yield from self._strong.until_free(rpc, write.key, self._rpcs.batcher.now_s() + wait_s)
+
+    def announce_wait(self, write: PendingWrite) -> None:
+        """If `write` must wait for a strong write, tell its client not to hedge it meanwhile.
+
+        A hedge would go to a replica that may not know of the strong write yet, and would be stored there and lost.
+        """
+        request, health = write.request, self._rpcs.peers.health
+        link = request.link
+        if request.is_forwarded or health.degraded or health.sync_overdue:  # a hedge may be needed to avoid this node
+            return
+        is_understood = isinstance(link, SocketLink) and link.greeting.get("version", 1) >= m.MIN_VERSION_DEFERRED
+        if is_understood and (wait_s := self._wait_s(write)):
+            link.send(m.Deferred(request.number, int(wait_s * 1000)))
+
+    def _wait_s(self, write: PendingWrite) -> float:
+        """Return how long `write` may still wait for a strong write of its key, or 0 if it need not or must not."""
         key, started_s = write.key, write.request.started_s
-        self._hold(key, write.request, INTENT_WAIT_S + TICK_S)
+        has_quorum = write.placement.voters.can_complete_round(self._rpcs.peers.responsive)
+        if not (has_quorum and self.is_changing(key, self._registers.get(key).latest)):
+            return 0.0
         # The wait may end a tick late, and the write needs the rest of its timeout to be stored.
         until_s = started_s + min(INTENT_WAIT_S, (write.deadline_s - started_s - TICK_S) / 2)
-        has_time = self._rpcs.batcher.now_s() < until_s
-        has_quorum = write.placement.voters.can_complete_round(self._rpcs.peers.responsive)
-        if has_time and has_quorum and self.is_changing(key, self._registers.get(key).latest):
-            # mark: write-waits-for-strong-write
-            yield from self._strong.until_free(rpc, key, until_s)
+        return max(0.0, until_s - self._rpcs.batcher.now_s())
 
     def end(self, write: PendingWrite) -> None:
         """End the turn of a write that has been submitted or answered."""

@@ -19,6 +19,10 @@ def offered_version_is_not_reserved(patch: Patcher) -> None:
     patch.setattr(Turns, "reserve", lambda *arguments, **versions: None)
 
 
+def waiting_write_is_hedged(patch: Patcher) -> None:
+    patch.setattr(Turns, "announce_wait", lambda *arguments: None)
+
+
 def turns_starve_strong_writes(patch: Patcher) -> None:
     patch.setattr(rounds, "HOLD_S_MAX", 1000.0)
 
