@@ -223,6 +223,7 @@ These fields are optional:
 
 - `version`: see VERSION.
 - `added_stores`: the names of the stores that a change of settings has added (R120).
+- `dead_ranks`: for each partition, the positions at which `preference` omits a node that is declared dead (R183).
 - `degraded`: see `HealthUpdate`.
 - `zones`: `{node name: zone}`.
 - `node_ids`: the ids of present and former members (R154).
