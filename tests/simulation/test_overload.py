@@ -39,8 +39,8 @@ def keys_at(world, node, prefix, keys):
 
 
 def puts(world, prefix, keys):
-    """Return a transaction that n1 coordinates, and whose other keys are anywhere."""
-    names = [*keys_at(world, "n1", prefix, 1), *(f"{prefix}-{number}" for number in range(1, keys))]
+    """Return a transaction that n1 coordinates, because it has the least key. The other keys are anywhere."""
+    names = [*keys_at(world, "n1", prefix, 1), *(f"{prefix}~{number}" for number in range(1, keys))]
     return dict.fromkeys(names, kvclient.Put(1))
 
 
