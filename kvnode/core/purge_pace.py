@@ -22,7 +22,7 @@ _OVERDRAFT_KEYS: Final = 4096
 """How far writes that were admitted earlier, or by other nodes, can take the debt over its limit."""
 _OVERDRAWN_STEPS_PER_KEY: Final = 2 * STEPS_PER_KEY
 """Over the limit, writers run at half their rate. A stop until the excess is paid would outlast their timeouts."""
-_CREDIT_MAX: Final = 4096
+_CREDIT_MAX: Final = 4096.0
 _BEHIND_S: Final = 2.0
 """How long the purge counts as behind after a late step. A purge that is stuck holds no writer for longer."""
 _EXCUSED_S: Final = 2.0
@@ -35,6 +35,26 @@ _REST_S_MAX: Final = 1.5
 _SAVED_S_MAX: Final = 0.05
 
 
+class Credit:
+    """The steps that a purge has started over its debt's limit, and that have not admitted a writer yet."""
+
+    def __init__(self) -> None:
+        self.steps = 0.0
+
+    def earn(self, steps: float) -> None:
+        """Add steps."""
+        self.steps = min(self.steps + steps, _CREDIT_MAX)
+
+    @property
+    def is_enough(self) -> bool:
+        """Whether a waiting write may start."""
+        return self.steps >= _OVERDRAWN_STEPS_PER_KEY
+
+    def spend(self, keys: int) -> None:
+        """Pay for a write of `keys` keys."""
+        self.steps -= _OVERDRAWN_STEPS_PER_KEY * keys
+
+
 class PurgePace:
     """The debt and the rests of one node's purge. Call `advance` before the other methods."""
 
@@ -43,9 +63,10 @@ class PurgePace:
         self.is_behind = False
         self.batches = 0.0
         """The purge's work in flight, in full batches. The caller sets it."""
+        self.steps = 0
+        """The steps that have started since the caller last reset this."""
+        self.credit = Credit()
         self._debt = 0.0
-        self._credit = 0
-        """The steps that have started over the debt's limit, and have not admitted a writer yet."""
         self._debt_max = STEPS_PER_KEY * keys_max
         self._now_s = self._behind_until_s = self._excused_until_s = now_s
         self._rest_s = -_SAVED_S_MAX
@@ -66,7 +87,11 @@ class PurgePace:
     def on_step(self, *, is_late: bool) -> None:
         """Count a step that starts. It counts even if it fails, or a broken replica would stop the writers."""
         self._debt = max(0.0, self._debt - 1.0)
-        self._credit = min(self._credit + 1, _CREDIT_MAX) if self._debt >= self._debt_max else 0
+        self.steps += 1
+        if self._debt >= self._debt_max:
+            self.credit.earn(1.0)
+        else:
+            self.credit.steps = 0.0
         if is_late:
             self._behind_until_s = self._now_s + _BEHIND_S
 
@@ -83,15 +108,6 @@ class PurgePace:
     def needs_rest(self) -> bool:
         """Whether the purge has used up its share of the time."""
         return self._rest_s > 0.0 and not self.has_debt
-
-    @property
-    def has_credit(self) -> bool:
-        """Whether a waiting write may start although `admits` refuses it. The caller must then call `use_credit`."""
-        return self._credit >= _OVERDRAWN_STEPS_PER_KEY
-
-    def use_credit(self, keys: int) -> None:
-        """Pay for a write of `keys` keys that starts over the debt's limit."""
-        self._credit -= _OVERDRAWN_STEPS_PER_KEY * keys
 
     def admits(self, keys: int) -> bool:
         """Return whether another write may start after `keys` keys that are not counted yet."""

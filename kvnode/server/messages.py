@@ -36,6 +36,7 @@ from kvclient.wire.values import Ballot, Version
 
 MIN_VERSION_PEER: Final = 10
 """The oldest protocol version that a node accepts from another node. It is the version of release 0.7 (R137)."""
+MIN_VERSION_PURGE_BEHIND: Final = 11
 
 BATCH_ITEMS_MAX: Final = 255
 """Maximum number of keys in one batch of requests between nodes."""
@@ -528,6 +529,13 @@ class PurgeBatch(Message, tag=177):
     items: Annotated[list[tuple[bytes, Ballot]], Meta(max_length=BATCH_ITEMS_MAX)]
 
 
+class PurgeBehind(Message, tag=178):
+    """The sender holds writers for its purge, and the receiver must hold those of its keys too (R230). No reply."""
+
+    steps: Annotated[int, Meta(ge=0)]
+    """The steps that the sender's purge has started in its latest tick."""
+
+
 # -- hinted handoff
 
 HINT_TAKEN, HINT_STALE, HINT_LATER = 0, 1, 2
@@ -745,6 +753,6 @@ BETWEEN_NODES: Final[Kinds] = (
     Contended,
     PrepareBatch, AcceptBatch, ReadBatch, BatchReply, BacklogQuery, BacklogOverdue, BacklogReport,
     CheckTxnStatus, ResolveIntent, HealthProbe, HealthReply, Chunk, ChunkAck, Entries, EntriesReply,
-    PrepareInReserve, PurgeBatch,
+    PrepareInReserve, PurgeBatch, PurgeBehind,
 )  # fmt: skip
 """Message types that nodes exchange. Client requests and replies travel only inside `Forward` and `ForwardReply`."""

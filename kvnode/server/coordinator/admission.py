@@ -128,10 +128,11 @@ class Admission:
         self.is_serving = False
 
     def handlers(self) -> dict[type[Message], Callable[[Any, Any], None]]:
-        """Return the handlers for client requests, by message type."""
+        """Return the handlers for client requests and their admission, by message type."""
         return {
             **dict.fromkeys(m.CLIENT_REQUESTS, self.on_request),
             m.CancelWatch: self._reads.watches.on_cancel,  # it affects only the client's own requests
+            m.PurgeBehind: self._purge_gate.on_behind,
         }
 
     # -- admission

@@ -2,6 +2,9 @@
 
 These are deletes, writes with a TTL, and writes to a store that evicts. They wait in one queue for each tenant, and
 start as the purge advances. `core.purge_pace` decides when. Other writes and all reads pass.
+
+A key is purged by its primary, but any replica may coordinate its write, and clients avoid a node that makes them wait.
+A primary that holds writers therefore tells its peers, which then hold the writes of its keys too.
 """
 
 from __future__ import annotations
@@ -14,8 +17,9 @@ from kvclient.wire.client_messages import CHECK_ETAG
 from kvclient.wire.values import body_expires_ms, body_is_absent
 from kvnode.config import Limits
 from kvnode.core.paxos.register import visible_body
-from kvnode.core.purge_pace import PurgePace
+from kvnode.core.purge_pace import Credit, PurgePace
 from kvnode.server import messages as m
+from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.rpc import RpcTable
 from kvnode.server.coordinator.request import WEIGHED_BYTES, Request
 from kvnode.server.coordinator.scheduling.backlog import SHARE_MAX, Rounds
@@ -24,8 +28,9 @@ from kvnode.server.coordinator.scheduling.window import AnyWrite, wait_ends_s
 from kvnode.server.coordinator.validation import parse_steps, parse_transaction
 from kvnode.server.replica.register_cache import Registers
 
+_REPORT_LASTS_S: Final = 0.25
 _TEXT: Final = (
-    "keys expire or are deleted faster than this node can purge them; retry later, and write fewer such keys or add"
+    "keys expire or are deleted faster than the nodes can purge them; retry later, and write fewer such keys or add"
     " nodes"
 )
 
@@ -36,8 +41,19 @@ class _Change(NamedTuple):
     ttl_ms: int
 
 
+class _Line:
+    """The writes that wait for the purge of one node."""
+
+    def __init__(self, credit: Credit) -> None:
+        self.credit = credit
+        self.held_until_s = 0.0
+        """When that node's latest report ends, if it is a peer."""
+        self.waiting: TenantQueues[tuple[float, int, Callable[[], None]]] = TenantQueues()
+        """Each request with the end of its wait, its number of keys for the purge, and the function that starts it."""
+
+
 class PurgeGate:
-    """The writes that wait for this node's purge."""
+    """The writes that wait at this node for its own purge, or for that of their key's primary."""
 
     def __init__(self, rpcs: RpcTable, registers: Registers, rounds: Rounds, limits: Limits) -> None:
         self.pace = PurgePace(limits.purge_keys_max, rpcs.batcher.now_s())
@@ -50,8 +66,9 @@ class PurgeGate:
         # Waiting writes count as requests and bytes in flight, and must leave room for the others.
         self._waiting_max = max(1, limits.requests_in_flight_max // 8)
         self._bytes_max = limits.outbox_bytes_max // 8
-        self._waiting: TenantQueues[tuple[float, int, Callable[[], None]]] = TenantQueues()
-        """Each request with the end of its wait, its number of keys for the purge, and the function that starts it."""
+        self._own = _Line(self.pace.credit)
+        self._by_primary: dict[int, _Line] = {}
+        """The lines of the peers that report `PurgeBehind`."""
         self._started_keys = 0
         """The keys of the writes that have started since the last tick. The pace counts a key only at its commit."""
         self._is_armed = self._is_resuming = False
@@ -61,16 +78,17 @@ class PurgeGate:
 
         Raises BadField or BadName.
         """
-        if self._is_resuming:
+        line = self._by_primary.get(self._rpcs.peers.view.of(write.name).owners[0], self._own)
+        if self._is_resuming or not self._holds(line):
             return True
         has_etag = isinstance(write, m.Mutate) and write.check == CHECK_ETAG
         keys = len({change.name for change in _changes(write) if self._makes_work(change, has_etag)})
         if not keys:
             return True
         until_s = wait_ends_s(self._rpcs, self._limits, request, write)
-        if until_s > self._rpcs.batcher.now_s() and self._make_room(request, len(write.content)):
+        if until_s > self._rpcs.batcher.now_s() and self._make_room(line, request, len(write.content)):
             request.weigh(write.content)
-            self._waiting.add(request, (until_s, keys, resume))
+            line.waiting.add(request, (until_s, keys, resume))
         else:
             request.fail(codes.OVERLOADED, _TEXT)
         return False
@@ -87,20 +105,42 @@ class PurgeGate:
             return False
         return not (body and change.is_delete)  # the retry of an applied delete must learn its outcome
 
-    def _make_room(self, request: Request, size_bytes: int) -> bool:
+    def _make_room(self, line: _Line, request: Request, size_bytes: int) -> bool:
         fits = size_bytes <= WEIGHED_BYTES or request.statistics.value_bytes_in_flight < self._bytes_max
-        if fits and self._waiting.count < self._waiting_max:
+        if fits and sum(each.waiting.count for each in self._lines()) < self._waiting_max:
             return True
-        displaced = self._waiting.displace(request.link)
+        displaced = line.waiting.displace(request.link)
         if displaced is not None:
             displaced.fail(codes.OVERLOADED, _TEXT)
         return displaced is not None
 
+    def on_behind(self, link: Link, report: m.PurgeBehind) -> None:
+        """Hold the writes of a peer's keys, and start this node's share of those that its steps have paid for."""
+        line = self._by_primary.get(link.index)
+        if line is None:
+            line = self._by_primary[link.index] = _Line(Credit())
+        line.held_until_s = self._rpcs.batcher.now_s() + _REPORT_LASTS_S
+        line.credit.earn(report.steps / max(1, len(self._rpcs.peers.view.others)))
+        self.follow_pace()
+
+    def _lines(self) -> list[_Line]:
+        return [self._own, *self._by_primary.values()]
+
+    def _has_room(self, line: _Line) -> bool:
+        if line is self._own:
+            return self.pace.admits(self._started_keys)
+        return self._rpcs.batcher.now_s() >= line.held_until_s
+
+    def _holds(self, line: _Line) -> bool:
+        return line.waiting.count > 0 or not self._has_room(line)
+
+    def _can_advance(self, line: _Line) -> bool:
+        return line.waiting.count > 0 and (self._has_room(line) or line.credit.is_enough)
+
     def follow_pace(self) -> None:
-        """Open or close the gate, and schedule the start of the writes for which the purge has made room."""
-        has_room = self.pace.admits(self._started_keys)
-        self.is_closed = self._waiting.count > 0 or not has_room
-        if self._waiting.count and (has_room or self.pace.has_credit) and not self._is_armed:
+        """Open or close the gate, and schedule the start of the writes for which a purge has made room."""
+        self.is_closed = bool(self._by_primary) or self._holds(self._own)
+        if self.is_closed and not self._is_armed and any(self._can_advance(line) for line in self._lines()):
             self._is_armed = True
             self._rpcs.pause(self._resume_together, 0.0)
 
@@ -111,27 +151,33 @@ class PurgeGate:
             self.follow_pace()
 
     def _resume(self) -> None:
-        self._is_resuming = True
-        for _ in range(int(SHARE_MAX)):
-            has_room = self.pace.admits(self._started_keys)
-            taken = self._waiting.take() if has_room or self.pace.has_credit else None
-            if taken is None:
-                break
-            _until_s, keys, resume = taken[1]
-            self._started_keys += keys
-            if not has_room:
-                self.pace.use_credit(keys)
-            resume()
+        self._is_resuming, left = True, int(SHARE_MAX)
+        for line in self._lines():
+            while left and self._can_advance(line) and (taken := line.waiting.take()) is not None:
+                _until_s, keys, resume = taken[1]
+                if not self._has_room(line):
+                    line.credit.spend(keys)
+                if line is self._own:
+                    self._started_keys += keys
+                left -= 1
+                resume()
         self._is_resuming = False
 
     def tick(self, now_s: float) -> None:
-        """Reject the writes whose wait has ended, and start those that may."""
-        self._started_keys = 0
-        if self.is_closed:
-            for request in self._waiting.remove(lambda waiting: waiting[0] <= now_s):
+        """Reject the writes whose wait has ended, start those that may, and tell the peers if the purge holds any."""
+        steps, self.pace.steps, self._started_keys = self.pace.steps, 0, 0
+        if not self.is_closed:
+            return
+        for line in self._lines():
+            for request in line.waiting.remove(lambda waiting: waiting[0] <= now_s):
                 request.fail(codes.OVERLOADED, _TEXT)
-            self.pace.advance(now_s)  # the purge does not do this while the node drains
-            self.follow_pace()
+        self._by_primary = {index: each for index, each in self._by_primary.items() if self._holds(each)}
+        self.pace.advance(now_s)  # the purge does not do this while the node drains
+        if self._holds(self._own):
+            peers = self._rpcs.peers
+            told = [index for index in peers.view.others if peers.nodes[index].version >= m.MIN_VERSION_PURGE_BEHIND]
+            peers.send(told, m.PurgeBehind(steps))
+        self.follow_pace()
 
 
 def _changes(write: AnyWrite) -> list[_Change]:

@@ -136,6 +136,24 @@ def test_no_writer_waits_for_a_purge_that_one_bad_disk_slows() -> None:
     assert call.kind is m.Applied
 
 
+def test_another_coordinator_holds_the_primarys_keys_while_the_primary_says_so() -> None:
+    world, at = closed_gate()
+    other, pace = world.owners("k")[1], world.hosts[at].node.purge_gate.pace
+    fall_behind(pace, 4000, world.scheduler.now_s)
+    world.run(0.1)
+    calls = [world.write("k", b"v", other, ttl_ms=1000) for _ in range(2)]
+    unrelated = next(key for key in map(str, range(99)) if world.owners(key)[0] != at)
+    applied(world, world.write(unrelated, b"v", other, ttl_ms=1000))
+    for _ in range(4 * STEPS_PER_KEY):
+        pace.on_step(is_late=True)
+    world.run(0.4)
+    assert [call.kind for call in calls] == [m.Applied, None]
+    world.crash(at)
+    world.run(0.4)
+    assert calls[1].kind is m.Applied
+    assert not world.hosts[other].node.purge_gate.is_closed
+
+
 def slow_purge(patch: pytest.MonkeyPatch, nodes: int) -> World:
     """Return a world in which a node purges about four keys a second."""
     patch.setattr(purge, "_BATCH_ROUNDS", 1)
