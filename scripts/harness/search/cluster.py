@@ -76,6 +76,13 @@ class Cluster:
         hosts = [host for host in self.owners(key) if host.is_up and not host.disk.is_unreadable]
         return {host.name: host.node.registers.durable(self.row_keys[key]) for host in hosts}
 
+    def evict_rows(self) -> None:
+        """Let the nodes drop idle rows from memory. They would otherwise do so only when they load another key."""
+        for host in self.world.hosts:
+            if host.process is not None:
+                for _ in self.row_keys:  # one pass examines only a few rows, and gives each a second chance
+                    self.world.loop.post(host.process, 0, host.node.registers._evict)
+
     def _name(self, key: str) -> bytes:
         return f"{self.store}\0{key}".encode()
 

@@ -100,8 +100,8 @@ def minorities(store_type: StoreType) -> Iterator[Script]:
         # The pause lets the call's commit notifications arrive before the put, whereas in `pairs` they follow it.
         yield from _in_both_roles(start, put, _second(call, "n2", delay=("n2>n3",)), Step("wait", ms=30))
         if level == "quorum" and call.level == "quorum":  # the one replica in both majorities must not guess
-            other, broken = Step("get", "b", by="reader-n1"), Step("break_disk", "n1", ms=60)
-            yield Script(replace(start, cached=False), (put, other, broken, _second(call, "n2", delay=("n2>n3",))))
+            broken = Step("break_disk", "n1", ms=60)
+            yield Script(replace(start, cached=False), (put, broken, _second(call, "n2", delay=("n2>n3",))))
 
 
 def outcomes(store_type: StoreType) -> Iterator[Script]:
@@ -203,7 +203,7 @@ def faults(store_type: StoreType) -> Iterator[Script]:
 def stragglers(store_type: StoreType) -> Iterator[Script]:
     """A reply to a write's first phase arrives during its second, which reaches no other replica."""
     for write, node in product(filter(is_write, later_calls(store_type)), _NODES[1:]):
-        first = _first(write, "n1", hold=(f"{node}~n1", *_unreached("n2"), *_unreached("n3")))
+        first = _first(write, "n1", hold=(f"{node}~n1", *_unreached("n2"), *_unreached("n3")), ms=2)
         steps = first, Step("release", f"{node}~n1", ms=30), *_CUT_AND_READ
         yield Script(_start(store_type, write, cached=False), steps)
         # Soon after another round, the replicas promise without a sync (R11), and so with other replies.
@@ -245,6 +245,16 @@ def failovers(store_type: StoreType) -> Iterator[Script]:
     for (one, other), node in product(product(_plain_writes(store_type), repeat=2), _NODES[1:]):
         first, second = _first(one, "n1", by="zone-n1", hold=(f"n1>{node}",)), _second(other, "n1", by="zone-n1")
         yield Script(_start(store_type, one), (first, Step("kill", "n1", ms=5), second))
+
+
+def repairs(store_type: StoreType) -> Iterator[Script]:
+    """Two replicas each miss the other's write. The older one is lost in transit, so repair delivers it late."""
+    writes = [form for form in _plain_writes(store_type) if form.level]
+    read = Step("get", "a", by="reader-n3", level="quorum", delay=("n3>n1",))
+    for one, other, cached in product(writes, writes, (True, False)):
+        calls = _first(one, "n3", hold=("n3>n2",)), _second(other, "n2", hold=("n2>n3",))
+        steps = *calls, Step("wait", ms=30), Step("reset", "n3>n2", ms=600), read
+        yield Script(_start(store_type, one, cached=cached), steps)
 
 
 def rivals(store_type: StoreType) -> Iterator[Script]:
@@ -300,6 +310,7 @@ FAMILIES: Final[dict[str, Callable[[StoreType], Iterator[Script]]]] = {
         bursts,
         clocks,
         failovers,
+        repairs,
         rivals,
         purges,
     )

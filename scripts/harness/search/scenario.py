@@ -128,6 +128,8 @@ class Scenario:
         """Play one step. `chooser` may hold further points."""
         if self.on_step is not None:
             self.on_step(step)
+        if not self.cluster.start.cached:
+            self.cluster.evict_rows()
         self.holds.begin(step, chooser)
         self._played.append((step, self.holds.reached))
         if step.name in CALLS:
