@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import is_dataclass
 from functools import wraps
 from inspect import signature
@@ -62,6 +62,7 @@ def test_the_enumeration_passes_every_public_parameter() -> None:
         with closing(cluster.world), pytest.MonkeyPatch.context() as patch:
             for name in CALLS:
                 patch.setattr(kind, name, spy(getattr(kind, name)))
+            patch.setattr(kvclient.Store, "lock", lambda *arguments, **keywords: nullcontext("a lease"))
             with Patcher() as holds:
                 scenario = Scenario(cluster, Holds(cluster, holds))
                 cluster.world.run(play(scenario, [replace(script.steps[-1], us=50) for script in scripts]))

@@ -28,6 +28,7 @@ EXTRAS: Final[dict[str, Any]] = {
     "default": 0,
     "total_timeout": 3,
     "lock_ttl": 3,
+    "lease": None,  # the call takes a lock, and passes its lease
 }
 """The parameters that `Step.also` can name, with the value that each then gets."""
 _ONLY_ON_VALUES: Final = ("create", "min", "max", "least")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
@@ -40,7 +41,7 @@ class Call:
         self._start, self.type = cluster.start, cluster.start.type
         self.value = stored(self.type, step.value)
         defaults, self._arguments = split_arguments(step)
-        self._store = client.store(cluster.store, **defaults)
+        self._client, self._store = client, client.store(cluster.store, **defaults)
         self.operation_id: kvclient.OperationId | str | None = None
         """The id that the call passes, or else the one that its error has reported."""
         self.attempts = [self]
@@ -62,7 +63,11 @@ class Call:
     async def run(self) -> None:
         """Make the call and record its outcome. Raises the errors that no fault explains."""
         try:
-            await CALLS[self.step.name].make(self)
+            async with AsyncExitStack() as stack:
+                if "lease" in self.step.also:
+                    lock = self._client.lock("lock", ttl=10, wait=1)
+                    self._arguments["lease"] = await stack.enter_async_context(lock)
+                await CALLS[self.step.name].make(self)
         except KvError as error:
             for key in filter(self._open.get, self._open):
                 self.end(key, error)

@@ -145,7 +145,8 @@ class Scenario:
     @property
     def retryable(self) -> Call | None:
         """The last call with an operation id. The client forbids a retry while the first attempt is running."""
-        calls = (call for call in reversed(self._calls.values()) if call.operation_id)
+        # Under another lease, a retry would be another request.
+        calls = (call for call in reversed(self._calls.values()) if call.operation_id and "lease" not in call.step.also)
         return next((call for call in calls if call.attempts[0].has_ended), None)
 
     async def _retry(self, step: Step) -> None:
