@@ -248,12 +248,16 @@ def failovers(store_type: StoreType) -> Iterator[Script]:
 
 
 def repairs(store_type: StoreType) -> Iterator[Script]:
-    """Two replicas each miss the other's write. The older one is lost in transit, so repair delivers it late."""
+    """Two replicas each miss the other's write. A hint or a read repair then delivers the older one."""
     writes = [form for form in _plain_writes(store_type) if form.level]
     read = Step("get", "a", by="reader-n3", level="quorum", delay=("n3>n1",))
+    pause = Step("wait", ms=30)
     for one, other, cached in product(writes, writes, (True, False)):
         calls = _first(one, "n3", hold=("n3>n2",)), _second(other, "n2", hold=("n2>n3",))
-        steps = *calls, Step("wait", ms=30), Step("reset", "n3>n2", ms=600), read
+        steps = *calls, pause, Step("reset", "n3>n2", ms=600), read
+        yield Script(_start(store_type, one, cached=cached), steps)
+        repairing = Step("get", "a", by="reader-n1", r=3, hold=("n1>n2:Records", "n1>n2:Entry"))
+        steps = calls[0], pause, repairing, calls[1], pause, Step("release", "n1>n2", ms=5), read
         yield Script(_start(store_type, one, cached=cached), steps)
 
 

@@ -101,6 +101,8 @@ def with_each_argument(form: Step, store_type: StoreType) -> Iterator[Step]:
         ("items", {"expect": 0}),
     ]
     yield from (replace(form, **fields) for parameter, fields in choices if parameter in accepted)
-    yield from (replace(form, also=(*form.also, name)) for name in extras(form.name, store_type))
+    for name in extras(form.name, store_type):
+        if name != "lease" or "add" not in form.parts:  # the lock is a second key, which `Add` does not allow
+            yield replace(form, also=(*form.also, name))
     if store_type == "value" and form.name in KEEPS_TTL:
         yield replace(form, ttl="keep")
