@@ -257,8 +257,8 @@ def repairs(store_type: StoreType) -> Iterator[Script]:
         steps = *calls, pause, Step("reset", "n3>n2", ms=600), read
         yield Script(_start(store_type, one, cached=cached), steps)
         repairing = Step("get", "a", by="reader-n1", r=3, hold=("n1>n2:Records", "n1>n2:Entry"))
-        steps = calls[0], pause, repairing, calls[1], pause, Step("release", "n1>n2", ms=5), read
-        yield Script(_start(store_type, one, cached=cached), steps)
+        late = calls[0], pause, repairing, calls[1], pause, Step("release", "n1>n2", ms=5), read
+        yield Script(_start(store_type, one, cached=cached), late)
 
 
 def rivals(store_type: StoreType) -> Iterator[Script]:
