@@ -70,7 +70,7 @@ async def load(world, call, callers, seconds):
 
 
 async def check_burst(world, kv, call, callers):
-    """Check a burst of `call`, which writes at least the key with the suffix "-1"."""
+    """Check a burst of `call`, which writes at least the key with the suffix "~1"."""
     best_per_s, _ = await load(world, call, 2, 2)
     per_s, outcomes = await load(world, call, callers, 6)
     assert per_s >= best_per_s / 2
@@ -79,7 +79,7 @@ async def check_burst(world, kv, call, callers):
     await kv.transact(puts(world, "small", 2), timeout=60)
     assert world.loop.time() - began_s < 2
     for number, outcome in outcomes.items():
-        assert await kv.exists(f"{callers}.{number}-1", consistency="strong") is (outcome == "done")
+        assert await kv.exists(f"{callers}.{number}~1", consistency="strong") is (outcome == "done")
 
 
 async def a_burst_of_transactions_keeps_half_of_the_rate(world, kv):
@@ -89,7 +89,7 @@ async def a_burst_of_transactions_keeps_half_of_the_rate(world, kv):
 
 async def a_burst_of_large_values_keeps_half_of_the_rate(world, kv):
     set_links(world, bytes_per_s=1_500_000)
-    await check_burst(world, kv, lambda prefix: kv.put(f"{prefix}-1", bytes(200_000), consistency="strong"), 200)
+    await check_burst(world, kv, lambda prefix: kv.put(f"{prefix}~1", bytes(200_000), consistency="strong"), 200)
 
 
 async def distant_nodes_run_more_than_the_initial_limit(world, kv):
