@@ -323,7 +323,11 @@ class SimTransport(asyncio.Transport):
         """
         other = self._into.sender.process.name
         return (
-            {"subjectAltName": (("URI", make_uri(self.loop.network.cluster, "node", other)),)}
+            {
+                "subjectAltName": (("URI", make_uri(self.loop.network.cluster, "node", other)),),
+                "notBefore": "Jan  1 00:00:00 1970 GMT",
+                "notAfter": "Dec 31 23:59:59 9999 GMT",
+            }
             if name == "peercert"
             else default
         )
