@@ -32,9 +32,12 @@ EXPECTED = {
         r"no /dev/full here",
         r"(reads|needs) /proc",
         r"needs abstract sockets",
+        r"needs PID namespaces",
+        r"needs 127\.0\.0\.2, .*",
         r"only Linux can .*",
         r"other systems have only one loopback address",
     ],
+    "they need another version of Python": [r"needs eager tasks", r"these versions start no threads by then"],
     "they need something that CI does not install": [
         r"needs systemd-analyze",
         r"(curl|node|npm) is not installed on this machine",
