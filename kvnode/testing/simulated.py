@@ -40,9 +40,6 @@ The program under test does not notice the short faults, whereas the long ones o
 RECOVERY_S = 5.0
 """How long `Simulation.chaos` waits after its faults end, so that clients reconnect and nodes deliver hints."""
 
-_SLEEP_S_MAX = 364 * 86_400
-"""The largest step of `skew_clock` that stands for elapsed time, so that tests of TTLs need not wait (R235)."""
-
 
 class SimulatedFaults(Faults):
     """Injects faults into a simulated cluster; available as `Simulation.faults`.
@@ -139,8 +136,8 @@ class SimulatedFaults(Faults):
     def skew_clock(self, *nodes: str, offset: float) -> None:
         """Offset the wall clocks of the given nodes.
 
-        Move all clocks forward to expire keys. A step of up to 364 days counts as time that the hosts have slept
-        through. A larger one counts as a wrong date, which the cluster follows only after 30 seconds.
+        Move all clocks forward to expire keys. The step counts as time that the hosts have slept through, so the
+        cluster follows it without the delay that guards against a wrong date.
 
         Args:
             *nodes: One or more node names, such as "n1".
@@ -151,8 +148,7 @@ class SimulatedFaults(Faults):
         """
         for host in self._hosts(f"skew by {offset:+.3g} s the clock of", nodes):
             self._log.begin("clock", host.name, f"{host.name} with a clock skew of {offset:+.3g} s")
-            if 0 < (step_s := offset - host.clock.offset_ms / 1000) <= _SLEEP_S_MAX:
-                host.clock.slept_s += step_s
+            host.clock.slept_s += max(0.0, offset - host.clock.offset_ms / 1000)
             host.clock.offset_ms = offset * 1000
 
     def heal(self) -> None:

@@ -16,10 +16,16 @@ pytestmark = pytest.mark.slow
 DAY_S = 86_400
 
 
+def set_date(cluster, offset):
+    """Step the hosts' dates alone. `skew_clock` would count as sleep."""
+    for host in cluster.faults._world.hosts:
+        host.clock.offset_ms = offset * 1000
+
+
 def play(scenario, **arguments):
     async def run(cluster):
         async with kvclient.connect(cluster.address, consistency="strong") as kv:
-            await scenario(cluster, kv, partial(cluster.faults.skew_clock, *cluster.nodes), **arguments)
+            await scenario(cluster, kv, partial(set_date, cluster), **arguments)
 
     Simulator(local(3))(run, seeds=1, timeout=300)
 
@@ -76,10 +82,10 @@ def test_a_brief_wrong_date_expires_nothing():
     play(brief_wrong_date)
 
 
-def test_a_test_can_skip_months_without_the_delay():
+def test_a_test_can_skip_years_without_the_delay():
     async def scenario(cluster, kv, skew):
         await kv.put("session", 1, ttl=363 * DAY_S)
-        skew(offset=364 * DAY_S)
+        cluster.faults.skew_clock(*cluster.nodes, offset=800 * DAY_S)
         await asyncio.sleep(3)
         assert await kv.get("session") is None
 
