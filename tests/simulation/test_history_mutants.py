@@ -70,7 +70,40 @@ async def change_sides(sim, kv, other):
     await each(other.incr)
 
 
+async def lose_the_only_acceptor(sim, kv, other):
+    """A coordinator that has just written a key skips the prepare phase, so only its accept quorum protects it."""
+    sim.faults.partition("n1/n2/n3")
+    await each(kv.put, 1)
+    sim.faults.kill("n1")
+    sim.faults.partition("n1")
+    await asyncio.sleep(3)
+    await each(other.get)
+
+
+async def interrupt_slow_syncs(sim, kv, other, level="strong"):
+    for host in sim._world.hosts[1:]:  # a usual sync ends before the reply arrives, which would hide the bug
+        host.disk.sync_s = 0.1
+    for value in range(1, 11):  # a power cut loses only some of the unsynced writes
+        await each(kv.put, 0)
+        await asyncio.sleep(0.5)
+        writes = asyncio.create_task(each(kv.put, value, consistency=level))
+        await asyncio.sleep(0.01)
+        sim.faults.cut_power(*sim.nodes)
+        sim.faults.restart("n2", "n3")
+        await writes
+        await each(other.get)
+        sim.faults.heal()
+        await asyncio.sleep(2)
+
+
+async def interrupt_slow_syncs_of_quorum_writes(sim, kv, other):
+    await interrupt_slow_syncs(sim, kv, other, "quorum")
+
+
 SCHEDULES = {
+    "accept_quorum_is_one": lose_the_only_acceptor,
+    "reply_before_sync": interrupt_slow_syncs,
+    "entries_are_acknowledged_before_sync": interrupt_slow_syncs_of_quorum_writes,
     "touch_succeeds_on_missing_key": use_deleted_keys,
     "increment_creates_missing_key": use_deleted_keys,
     "pop_deletes_unconditionally": pop_together,
