@@ -37,7 +37,7 @@ async def count_to_ten(sim, kv, other, history):
 def test_every_call_of_a_store_is_recorded_or_counted():
     built_on = {"get_many": "get", "put_many": "put", "delete_many": "delete", "lock": "_lock"}
     built_on |= {"atomically": "_txn_retry_loop", "snapshot": "_txn_retry_loop", "get_or_compute": "_begin_computing"}
-    assert {built_on.get(name, name) for name in CALLS if name != "explain"} == set(TRANSLATIONS)
+    assert {built_on.get(name, name) for name in CALLS if name != "explain"} == set(TRANSLATIONS) - {"_pipeline"}
 
 
 def test_earlier_and_later_handles_sessions_batches_and_lazy_clients_are_recorded():
@@ -263,9 +263,68 @@ def test_a_full_history_says_so():
     assert report.verdict == "incomplete"
 
 
-def test_a_key_with_too_many_calls_is_unknown(monkeypatch):
-    monkeypatch.setattr("kvnode.testing.history.history.KEY_CALLS_MAX", 4)
-    assert report_of(count_to_ten).verdict == "unknown"
+@pytest.mark.parametrize("writes", [1, 20])
+def test_a_busy_key_is_checked_in_segments(monkeypatch, writes):
+    async def work(kv):
+        for number in range(20):
+            if number < writes:
+                await kv.incr("n")
+            await kv.get("n")
+
+    async def program(sim, kv, other, history):
+        await asyncio.gather(*(work(kv) for _ in range(3)))
+
+    monkeypatch.setattr("kvnode.testing.history.history.KEY_CALLS_MAX", 20)
+    report_of(program).assert_passed()
+
+
+@pytest.mark.parametrize(("ttl", "verdict"), [(0.1, "passed"), (60, "unknown")])
+def test_a_value_keeps_its_ttl_across_cuts(monkeypatch, ttl, verdict):
+    async def program(sim, kv, other, history):
+        await kv.put("a", 1, ttl=ttl, create=True)
+        for _ in range(20):
+            await kv.get("a")
+        await asyncio.sleep(0.2)
+        await other.delete("a")
+        await kv.get("a", consistency="strong")
+
+    monkeypatch.setattr("kvnode.testing.history.history.KEY_CALLS_MAX", 10)
+    assert report_of(program).verdict == verdict
+
+
+@pytest.mark.parametrize("at", range(10, 16))
+def test_no_cut_hides_an_extra_increment(monkeypatch, at):
+    async def program(sim, kv, other, history):
+        for number in range(25):
+            await (other if number == at else kv).incr("n")
+
+    monkeypatch.setattr("kvnode.testing.history.history.KEY_CALLS_MAX", 10)
+    assert report_of(program).verdict == "unknown"
+
+
+def test_a_recorded_batch_is_sent_like_any_other(monkeypatch):
+    async def program(sim, kv, other, history):
+        await kv.put_many({"a": 1, "b": 1, "c": {"invalid"}}, raise_errors=False)
+        await kv.delete_many(["a"])
+        await kv.put_many({"a": 2, "b": 2}, create=True, raise_errors=False)
+        await kv.get_many(["a", "b"], consistency="strong")
+
+    monkeypatch.delattr("kvclient.store.batches.each")
+    report = report_of(program)
+    report.assert_passed(allow_anomalies=False)
+    assert "Checked 7 calls on 2 keys." in str(report)
+
+
+def test_batches_lose_updates_too():
+    async def add_one(kv):
+        items = await kv.get_many(["a", "b"])
+        await kv.put_many({key: item.value + 1 for key, item in items.items()})
+
+    async def program(sim, kv, other, history):
+        await kv.put_many({"a": 0, "b": 0})
+        await asyncio.gather(add_one(kv), add_one(kv))
+
+    assert len(report_of(program).lost_updates) == 2
 
 
 def test_an_exhausted_search_never_passes(monkeypatch):

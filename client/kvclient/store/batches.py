@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Literal, overload
+from typing import Any, Literal, overload
 
 from kvclient.errors import InvalidRequest, KvError
 from kvclient.item import Item, V
 from kvclient.ops import keys as key_ops
 from kvclient.ops.atomically import note_write
-from kvclient.ops.batch import each, pipeline, unique_keys
+from kvclient.ops.batch import Result, each, pipeline, unique_keys
 from kvclient.ops.call import Call
 from kvclient.ops.first_error import combined_outcome, raise_first_error, raise_write_error
 from kvclient.options import (
@@ -25,6 +25,9 @@ from kvclient.store.keys import KeyCalls
 
 class BatchCalls(KeyCalls[V]):
     """The part of `Store` that repeats a single-key call for many keys."""
+
+    _recorded: tuple[object, ...] = ()
+    """The wrappers of `kvnode.History` that a batch need not call, because it also wraps `_pipeline`."""
 
     @overload
     async def get_many(
@@ -94,11 +97,14 @@ class BatchCalls(KeyCalls[V]):
         listed = unique_keys(keys)
         is_session = (consistency or self._defaults.plans.level()) == "session"
         is_cached = self._defaults.max_age_s if max_age is None else max_age != 0
-        if is_session or is_cached or not self._is_inherited(KeyCalls.get):
+        if is_session or is_cached or not self._may_bypass(KeyCalls.get):
             found = await each(listed, one)
         else:
-            found = await pipeline(
-                listed, lambda key: self._defaults.get(key, consistency, r, next_timeout(), None, False)
+            found = await self._pipeline(
+                listed,
+                lambda key: self._defaults.get(key, consistency, r, next_timeout(), None, False),
+                "get",
+                {"consistency": consistency, "r": r, "max_age": 0},
             )
         if raise_errors:
             raise_first_error(found)
@@ -171,7 +177,11 @@ class BatchCalls(KeyCalls[V]):
                 key, items[key], None, create, consistency, concurrency, r, w, ttl, next_timeout(), exactly_once, None
             )
 
-        written = await (self._write_many(items, prepare) if self._is_inherited(KeyCalls.put) else each(items, one))
+        if self._may_bypass(KeyCalls.put):
+            options = {"create": create, "consistency": consistency, "concurrency": concurrency, "w": w, "ttl": ttl}
+            written = await self._write_many(items, prepare, "put", options)
+        else:
+            written = await each(items, one)
         if raise_errors:
             raise_write_error(written)
         elif raise_errors is None:
@@ -212,7 +222,7 @@ class BatchCalls(KeyCalls[V]):
         timeout: Seconds | None,  # noqa: ASYNC109
         listed: key_ops.Page,
     ) -> None:
-        if not self._is_inherited(KeyCalls.delete):
+        if not self._may_bypass(KeyCalls.delete):
             raise_write_error(await each(listed, partial(self.delete, consistency=consistency, w=w, timeout=timeout)))
             return
 
@@ -221,10 +231,21 @@ class BatchCalls(KeyCalls[V]):
             key_ops.use_timestamp(call, listed[key])
             return call
 
-        raise_write_error(await self._write_many(listed, prepare))
+        raise_write_error(await self._write_many(listed, prepare, "delete", {"consistency": consistency, "w": w}))
 
-    async def _write_many(self, keys: Iterable[str], prepare: Callable[[str], Call[Item]]) -> dict[str, Item | KvError]:
-        written = await pipeline(keys, prepare)
+    def _may_bypass(self, method: Callable[..., Any]) -> bool:
+        return self._is_inherited(method) or getattr(self, method.__name__) in self._recorded
+
+    async def _pipeline(
+        self, keys: Iterable[str], prepare: Callable[[str], Call[Result]], method: str, options: Mapping[str, Any]
+    ) -> dict[str, Result | KvError]:
+        """Run a batch. `method` and `options` tell `kvnode.History` which single-key call each key stands for."""
+        return await pipeline(keys, prepare)
+
+    async def _write_many(
+        self, keys: Iterable[str], prepare: Callable[[str], Call[Item]], method: str, options: Mapping[str, Any]
+    ) -> dict[str, Item | KvError]:
+        written = await self._pipeline(keys, prepare, method, options)
         for key, result in written.items():
             if isinstance(result, Item):
                 note_write(self._context, self._defaults.prefix + str.encode(key))

@@ -45,6 +45,10 @@ class KeyCheck:
         verdict = self._search(self.rules, 0, steps_max)
         return self._explain(steps_max) if verdict is Verdict.CONTRADICTED else verdict
 
+    def has_order(self) -> bool:
+        """Return whether the search finds an order within its budget."""
+        return self._search(self.rules, 0, STEPS_MAX) is Verdict.EXPLAINED
+
     def _search(self, rules: Sequence[Rule | ExtraRule], ignored: int, steps_max: int) -> Verdict:
         ordering = Ordering(self._events, rules, ignored)
         verdict = ordering.search(steps_max)

@@ -1,7 +1,7 @@
 """Translates each call of a store into the checker's operations.
 
 As with tracing, a store's methods are replaced by wrappers, so other clients run no code of this module. The blocking
-and lazy clients call the same methods. Batches notice the wrappers, and then call them for each key.
+and lazy clients call the same methods. Batches keep their fast path, so that the history also checks it.
 
 Where a call runs the program's function, the wrapper goes around the step that writes, because only there are the
 values known. docs/development/formats.md describes the operations.
@@ -9,6 +9,7 @@ values known. docs/development/formats.md describes the operations.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial, wraps
@@ -45,8 +46,10 @@ class Wrappers:
 
     def __call__(self, store: Store) -> None:
         """Replace the methods of `store`."""
+        batched = [each.__name__ for each in (Store.get, Store.put, Store.delete) if store._is_inherited(each)]
         for method, translate in TRANSLATIONS.items():
             setattr(store, method, self._wrapped(store, method, translate))
+        store._recorded = tuple(getattr(store, method) for method in batched)
 
     def _wrapped(self, store: Store, method: str, translate: Callable[..., Any]) -> Callable[..., Any]:
         real = getattr(store, method)
@@ -104,7 +107,7 @@ def _read(recorder: Recorder, store: Store, method: str, given: Arguments, run: 
         level |= {"mode": "eventual", "copies": 0 if max_age_ms else plan.r}
     elif max_age_ms or plan == SESSION_READ:
         level |= {"mode": "eventual", "max_age_ms": max_age_ms}
-    pending = recorder.begin(method, "read" if method == "get" else "exists", name, **level)
+    pending = recorder.begin(method, "read" if method == "get" else "exists", name, None, given.get("caller"), **level)
     if method == "exists":
         return _ending(pending, run, lambda exists: pending.end(saw=int(exists)))
     return _ending(pending, run, lambda item: pending.end(found=item))
@@ -122,8 +125,36 @@ def _write(recorder: Recorder, store: Store, method: str, given: Arguments, run:
         fields |= {"mode": "eventual", "copies": plan.w}
     elif (f == "create" or fields["etag"]) and 1 < defaults.settings.w <= plan.checked_w:
         fields["copies"] = defaults.settings.w  # of the strong writes, only conditions promise this to readers (R215)
-    pending = recorder.begin(method, f, name, given.get("operation_id"), **fields)
+    pending = recorder.begin(method, f, name, given.get("operation_id"), given.get("caller"), **fields)
     return _ending(pending, run, lambda item: pending.end(wrote=item))
+
+
+def _batch(recorder: Recorder, store: Store, method: str, given: Arguments, run: partial[Any]) -> Run:
+    """Record each key of a batch as a call that begins when it is sent, and ends with the batch."""
+    single, keys = given["method"], given["keys"]
+    options = {**given["options"], "caller": asyncio.current_task()}  # later keys are sent from callbacks
+    endings: dict[str, Run] = {}
+    results: dict[str, Any] = {}
+
+    def prepare(key: str) -> Any:
+        if key not in endings and not store._is_internal(key):  # an overloaded call is prepared again
+            arguments = {**options, "key": key, "value": keys[key] if single == "put" else None}
+            endings[key] = TRANSLATIONS[single](recorder, store, single, arguments, partial(result, key))
+        return given["prepare"](key)
+
+    async def result(key: str) -> Any:
+        if isinstance(results[key], KvError):
+            raise results[key]
+        return None if single == "delete" else results[key]
+
+    async def work() -> Any:
+        results.update(await run.func(**{**given, "prepare": prepare}))
+        for end in endings.values():
+            with suppress(KvError):
+                await end()
+        return results
+
+    return work
 
 
 def _increment(recorder: Recorder, store: Store, method: str, given: Arguments, run: Run) -> Run:
@@ -329,6 +360,7 @@ TRANSLATIONS: Final[dict[str, Callable[..., Any]]] = {
     "pop": _pop,
     "update": _update,
     "transact": _transact,
+    "_pipeline": _batch,
     "_txn_retry_loop": _atomically,
     "_begin_computing": _compute,
 }

@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 from kvnode.local.fault_log import FaultLog
 from kvnode.testing.checker.check import check_history
 from kvnode.testing.checker.rules import Setup
-from kvnode.testing.history import clients, origins
+from kvnode.testing.history import clients, origins, segments
 from kvnode.testing.history.anomalies import Anomalies, Kind
 from kvnode.testing.history.log import Call, Key, Log
 from kvnode.testing.history.report import HistoryReport, Results
@@ -20,7 +20,7 @@ from kvnode.testing.history.wording import Wording, counted, listed
 Client = TypeVar("Client")
 
 KEY_CALLS_MAX: Final = 10_000
-"""The number of calls that are checked on one key. The search's time and memory grow with its square."""
+"""The number of calls in one search. Its time and memory grow with their square."""
 
 
 class History:
@@ -77,8 +77,8 @@ class History:
         checked = check_history(operations, setups.__getitem__)
         unknown = {name: "too many of its calls overlap or have unknown outcomes" for _, name in checked.unknown}
         for name, each in calls.items():
-            if len(each) > KEY_CALLS_MAX:
-                unknown.setdefault(name, f"only its first {KEY_CALLS_MAX:,} calls were checked")
+            if len(each) > KEY_CALLS_MAX and not segments.is_explained(each, setups[name], KEY_CALLS_MAX):
+                unknown.setdefault(name, f"no order was found for its calls after the first {KEY_CALLS_MAX:,}")
 
         wording = Wording(list(log.faults.faults), log.zero_ns)
         violations = [

@@ -48,8 +48,10 @@ class Recorder:
                 return ""
             return self._sessions.setdefault(versions, f"{self._client}, session {len(self._sessions) + 1}")
 
-    def begin(self, method: str, f: Function, name: bytes, operation_id: object = None, **fields: Any) -> Pending:
-        """Record that a call begins. `fields` are those of `Operation`."""
+    def begin(
+        self, method: str, f: Function, name: bytes, operation_id: object = None, caller: Any = None, **fields: Any
+    ) -> Pending:
+        """Record that a call begins, by default in the current task or thread. `fields` are those of `Operation`."""
         log = self.log
         with log.lock:
             self._follow_table()
@@ -61,7 +63,7 @@ class Recorder:
             if first is not None and first.operation.status != "fail":
                 return self._retry(name, first, f, fields)
             log.calls += 1
-            call = Call(Operation(log.calls, self._number(_caller()), f, key.name, **fields), method)
+            call = Call(Operation(log.calls, self._number(caller or _caller()), f, key.name, **fields), method)
             key.calls.append(call)
             if operation_id is not None:
                 log.named[name, str(operation_id)] = call
