@@ -44,7 +44,6 @@ def allows(store_type, writes, **read) -> bool:
         (call("delete", 3), {1}),
         (call("delete", 1, "eventual"), {None, 1}),
     ],
-    ids=str,
 )
 def test_a_set_ends_with_the_elements_that_no_call_has_removed(second, allowed) -> None:
     values = None, 1, 3, "1+3", "1+3+3", 7
