@@ -100,7 +100,8 @@ async def _drain(queue: Store, jobs: list[str]) -> None:
     try:
         async with queue.lock("worker", value="w" * 100, ttl=30, wait=0):
             for job in jobs[:4]:
-                await queue.transact({f"r{job}": [Put(_VALUE[2:])], job: [Delete()]})
+                # The result sorts first and so selects the coordinator, which may not be a replica of the job.
+                await queue.transact({f"d{job}": [Put(_VALUE[2:])], job: [Delete()]})
     except StoreFull as error:
         fail_check("full store cannot drain", str(error))
 
