@@ -13,7 +13,7 @@ from simulation.test_budgets import BUDGET, VALUE, apply, config, fill, present
 
 import kvclient
 from kvclient import Delete, Put, StoreFull
-from kvnode.config import Limits, local
+from kvnode.config import local
 from kvnode.server import messages as m
 from kvnode.server.coordinator.budget.recency import bytes_used_before
 from kvnode.tools.admin import diagnosis
@@ -192,14 +192,14 @@ async def test_evictions_are_noticed_although_a_write_to_another_partition_adds_
 
 
 @pytest.mark.slow
-@inside(lambda: serving(replace(six(), limits=Limits(repair_operations_per_s=1))))
+@cluster()
 async def test_expired_values_go_first_although_the_purge_has_not_removed_them(world):
     async with kvclient.connect(world.addresses) as kv:
         store = kv.store("cache")
         await fill(store, range(6))
         await fill(store, range(6, 20), ttl=1)
         for host in world.hosts:
-            host.node.budget.charge(0, 100)  # the purge now waits for the rate limit
+            host.node.background.purge._running_bytes += 1 << 30  # the purge has no room for another value
         await asyncio.sleep(1)
         assert await used(kv, "cache") > 0.6 * BUDGET
         await fill(store, range(20, 34))
