@@ -17,15 +17,16 @@ from collections import Counter
 from itertools import count
 from pathlib import Path
 
-import kvnode  # first, so that it selects the client of its own release
+import kvnode.testing  # first, so that it selects the client of its own release
 
 # isort: split
 import kvclient
 from kvclient import Kv, Put
 
 sys.path.append(str(Path(__file__).parents[2]))  # last, so that only `scripts` comes from the clone
+kvnode.testing.__path__.append(f"{sys.path[-1]}/kvnode/testing")  # release 0.7 lacks the checker's record of a call
 
-from scripts.harness.promise_workload import PATTERNS, PromiseWorkload
+from scripts.harness.promise_workload import PATTERNS, PromiseWorkload  # noqa: E402
 
 OWN = kvclient.__version__
 assert kvnode.__version__ == OWN
