@@ -72,7 +72,10 @@ class Fuzzer:
         """Return a message with one or two fields changed."""
         shapes = _get_fields(type(message))
         for name in self.rng.choices(list(shapes), k=self.rng.choice((1, 1, 2))):
-            is_new = isinstance(shapes[name], inspect.LiteralType) or self.rng.random() < 0.2
+            is_restricted = (
+                isinstance(shapes[name], inspect.LiteralType) or getattr(shapes[name], "ge", None) is not None
+            )
+            is_new = is_restricted or self.rng.random() < 0.2
             value = self._extreme(shapes[name]) if is_new else self._near(getattr(message, name))
             message = replace(message, **{name: value})
         return message
@@ -82,7 +85,7 @@ class Fuzzer:
         value: Any = {}
         match shape:
             case inspect.IntType():
-                value = rng.choice(NUMBERS)
+                value = rng.choice([number for number in NUMBERS if shape.ge is None or number >= shape.ge])
             case inspect.StrType():
                 value = rng.choice(TEXTS)
             case inspect.BytesType():
