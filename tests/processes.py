@@ -76,13 +76,17 @@ def kvnode(*arguments: str, stdin: bytes = b"", cwd: Path | None = None) -> subp
     return subprocess.CompletedProcess(done.args, done.returncode, *texts)
 
 
+ALL_PORTS = plan.FREE_PORTS
+"""The undivided range. `own_packages` runs once for each module that imports it."""
+
+
 @pytest.fixture(scope="session", autouse=True)
 def own_packages() -> Iterator[None]:
     """Put this checkout on the PYTHONPATH of child processes, and give each pytest-xdist worker its own ports."""
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(plan, "FREE_PORTS", plan.FREE_PORTS[worker % workers :: workers])
+        patch.setattr(plan, "FREE_PORTS", ALL_PORTS[worker % workers :: workers])
         if not is_compiled():  # otherwise the children must run the installed wheel too
             patch.setenv("PYTHONPATH", os.pathsep.join((str(ROOT), str(ROOT / "client"))), prepend=os.pathsep)
         yield
