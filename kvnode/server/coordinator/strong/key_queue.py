@@ -408,7 +408,8 @@ class KeyQueue(KeyRpc):
         `before_ms`. By default, all of them fail.
         """
         for operation in (*self.prewrites.values(), *(self.waiting if self.state is State.BLOCKED else ())):
-            if operation.deadline_ms < before_ms:
+            # An operation without a deadline fails too, or it would query an unreachable primary without a pause.
+            if before_ms == NO_DEADLINE_MS or operation.deadline_ms < before_ms:
                 # mark: blocked-operation-fails
                 fail(operation, code)
         self.prewrites = {name: each for name, each in self.prewrites.items() if each.on_result is not None}

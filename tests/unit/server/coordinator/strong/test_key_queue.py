@@ -11,7 +11,7 @@ from kvnode.core.model.version import ballot_make
 from kvnode.core.paxos.proposer import Round
 from kvnode.server import messages as m
 from kvnode.server.cluster.view import View
-from kvnode.server.coordinator.strong.key_queue import KeyQueue, QueueOwner, State
+from kvnode.server.coordinator.strong.key_queue import NO_DEADLINE_MS, KeyQueue, QueueOwner, State
 from kvnode.server.coordinator.strong.reads import Reading
 
 PLACEMENT = View(local(3), 0).of(b"default\0k")
@@ -89,3 +89,10 @@ def test_an_internal_error_does_not_start_a_ready_queue_twice():
     node.strong.start_ready()
     world.run(1.0)
     assert (len(results), node.strong._queues, node.stats()["defects"]) == (1, {}, 0)
+
+
+def test_giving_up_also_fails_an_operation_without_a_deadline():
+    queue, results = queue_in(State.BLOCKED), []
+    queue.waiting.append(read_operation(0, NO_DEADLINE_MS, results.append, 0))
+    queue.give_up("quorum-unreachable")
+    assert [result.code for result in results] == ["quorum-unreachable"]
