@@ -71,8 +71,8 @@ async def test_writes_lost_in_a_paused_nodes_socket_are_delivered_as_hints(clust
     async with kvclient.connect(cluster.addresses) as kv:
         await asyncio.to_thread(cluster.control, "pause", "n3")
         for number in range(KEYS // 5):
-            # Some of these writes are routed to n3.
-            with contextlib.suppress(kvclient.OutcomeUnknown, kvclient.DeadlineExceeded):
+            # Some of these writes are routed to n3. One may reach its deadline just as the client drops that link.
+            with contextlib.suppress(kvclient.OutcomeUnknown, kvclient.DeadlineExceeded, kvclient.NotConnected):
                 await kv.put(f"key{number}", number, consistency="eventual", timeout=0.5)
                 written[f"key{number}"] = number
         await asyncio.to_thread(cluster.control, "kill", "n3")
