@@ -348,7 +348,7 @@ class Purge:
         # The purge runs at the speed of the slowest replica, and one faulty machine must not slow the writers.
         if is_paused or any(row.degraded in (SLOW_DISK, SLOW_NETWORK) for row in self._peers.health_table.rows):
             pace.excuse()
-        self._defers_tombstones = is_paused or (is_expiring_many and not pace.has_debt)
+        self._defers_tombstones = is_paused or (is_expiring_many and not pace.has_deficit)
         if not (values or self._due):
             pace.batches = 0.0
             return

@@ -97,7 +97,7 @@ def test_a_purge_that_is_stuck_releases_the_writers() -> None:
     assert call.kind is m.Applied
 
 
-def test_writers_advance_while_the_debt_is_far_over_its_limit() -> None:
+def test_writers_advance_while_the_deficit_is_far_over_its_limit() -> None:
     world, at = closed_gate()
     pace = world.hosts[at].node.purge_gate.pace
     fall_behind(pace, 4000, world.scheduler.now_s)
@@ -192,4 +192,4 @@ def test_no_writer_waits_while_a_replica_is_down(monkeypatch: pytest.MonkeyPatch
         calls = [world.write(f"{second}/{number}", b"v", 0, ttl_ms=1000) for number in range(60)]
         world.run(1.0)
         assert {call.kind for call in calls} == {m.Applied}
-    assert world.hosts[0].node.purge_gate.pace.has_debt
+    assert world.hosts[0].node.purge_gate.pace.has_deficit
