@@ -44,6 +44,7 @@ from kvnode.config.tables import (
     StoreConfig,
     is_loopback,
 )
+from kvnode.util.system import is_outdated_mount
 
 DAPR_STORE = "statestore"
 """The store name that Dapr's own examples use. The default local cluster defines a store with this name."""
@@ -242,6 +243,11 @@ class CachedFile:
             return self._cached[1]
         try:
             text = _read_text(self._path)
+            if self._cached is not None and is_outdated_mount(self._path):
+                raise ConfigError(
+                    "it is mounted as a single file, and has been replaced outside the container, so edits do not"
+                    " arrive; mount its directory instead, and recreate the container"
+                )
             if self._cached is None or self._cached[0] != text:
                 self._cached = text, parse(text, self._path.parent)
         except ConfigError as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import resource
 import shutil
 import subprocess
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+_MOUNTS: Final = Path("/proc/self/mountinfo")
 _STATM: Final = Path("/proc/self/statm")
 _SYSCTL_TIMEOUT_S: Final = 10.0
 
@@ -25,6 +27,19 @@ def boot_id() -> str:
 def _sysctl(name: str) -> str:
     command = [shutil.which("sysctl") or "/usr/sbin/sysctl", "-n", name]  # the PATH of a cron job has no /usr/sbin
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=_SYSCTL_TIMEOUT_S).stdout.strip()
+
+
+def is_outdated_mount(path: Path) -> bool:
+    """Return whether `path` is a bind mount of a file that has since been deleted or replaced."""
+    try:
+        if path.stat().st_nlink:
+            return False
+        # Some file systems count no links at all, so the mount must confirm it.
+        mounts = [line.split(b" ")[3:5] for line in _MOUNTS.read_bytes().splitlines()]
+        escaped = re.sub(rb"[ \t\n\\]", lambda found: b"\\%03o" % ord(found[0]), bytes(path.resolve()))
+    except OSError:
+        return False
+    return any(source.endswith(b"//deleted") and target == escaped for source, target in mounts)
 
 
 def resident_bytes() -> int:

@@ -44,7 +44,7 @@ def _limit(name: str, own: Mapping[str, float], others: Mapping[str, float]) -> 
 def _files(reports: Reports) -> Iterator[str]:
     for names, report in _groups(reports, lambda report: report["file_error"]):
         if report["file_error"]:
-            yield f"the cluster file of {names} is invalid, so a restart would fail: {report['file_error']}"
+            yield f"the cluster file of {names} is invalid, so it cannot be loaded: {report['file_error']}"
     for names, report in _groups(reports, lambda each: (each["stores_differ"], _remedy(each))):
         if report["stores_differ"]:
             yield (
