@@ -34,16 +34,23 @@ def zone_spellings(zones: Iterable[str]) -> list[list[str]]:
     return list(groups.values())
 
 
+def has_zones(nodes: Iterable[Location]) -> bool:
+    """Return whether some node has a zone that is not merely named after its host."""
+    return any(host_name(node.zone) not in ("", node.host) for node in nodes)
+
+
 def critical_domains(
     nodes: Sequence[Location],
     preference: Iterable[Sequence[int | None]],
     stores: Collection[Quorums],
     down: Collection[str],
+    *,
+    with_zones: bool | None = None,
 ) -> dict[str, list[str]]:
     """Return the zones, hosts and nodes whose loss would leave some key without a quorum.
 
-    The result maps "zone", "host" and "node" to lists of names. "zone" is omitted if no node has a zone, or if each
-    zone is named after its host. Different spellings of a zone count as one zone.
+    The result maps "zone", "host" and "node" to lists of names. "zone" is included if `with_zones`, which defaults to
+    `has_zones(nodes)`. Different spellings of a zone count as one zone.
 
     `preference` holds each partition's preference list, as indexes into `nodes`, or None for a node that is declared
     dead. `down` names the nodes that are already lost. Stores with one replica are ignored, unless all stores have only
@@ -59,8 +66,9 @@ def critical_domains(
         live = [nodes[index] for index in replicas if index is not None and nodes[index].node not in down]
         counts = Counter(domain for node in (live if len(live) >= quorum else nodes) for domain in _domains(node))
         critical.update(domain for domain, count in counts.items() if len(live) - count < quorum)
-    has_zones = any(host_name(node.zone) not in ("", node.host) for node in nodes)
-    kinds = ("zone", "host", "node") if has_zones else ("host", "node")
+    if with_zones is None:
+        with_zones = has_zones(nodes)
+    kinds = ("zone", "host", "node") if with_zones else ("host", "node")
     return {kind: sorted(name for of_kind, name in critical if of_kind == kind) for kind in kinds}
 
 

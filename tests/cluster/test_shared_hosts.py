@@ -35,7 +35,7 @@ def test_an_old_client_reads_every_key_and_an_old_node_refuses_the_directory(tmp
     with daemon.cluster(config):
         cluster = RealCluster(config)
         status = json.loads(cluster.kvnode("status", "--wait", "100", "--json").stdout)
-        assert (status["survives"], status["critical"]["zone"]) == ({"zone": False, "host": True, "node": True}, ["z"])
+        assert status["critical"] == {"zone": ["z"], "host": ["127.0.0.1"], "node": []}, "the addresses share a kernel"
         with kvclient.sync.connect(cluster.addresses) as kv:
             kv.put_many(KEYS, consistency="strong", raise_errors=True)
         assert "already matches" in old("apply").stderr

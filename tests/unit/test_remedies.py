@@ -11,8 +11,14 @@ from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-STATUS_MODULES = ("admin/diagnosis.py", "admin/file_differences.py", "admin/survival.py", "cli/status.py")
-SUBJECTS = "it|the|strong|no|and|background|anti-entropy|cluster|reads"
+STATUS_MODULES = (
+    "admin/diagnosis.py",
+    "admin/file_differences.py",
+    "admin/locations.py",
+    "admin/survival.py",
+    "cli/status.py",
+)
+SUBJECTS = "it|the|strong|no|and|background|anti-entropy|cluster|reads|according"
 ADVICE = re.compile(rf"`kvnode |[:;] (?!(?:{SUBJECTS})\b)[a-z]")
 """A message states a fact and then its remedy. It advises if it names a command, or a later clause lacks a subject."""
 

@@ -249,6 +249,15 @@ class HotTag(TypedDict):
     per_s: float
 
 
+class LocationStatus(TypedDict):
+    """Where a node's process runs, whatever the cluster file says. A field is empty if the node does not know it."""
+
+    zone: str
+    machine: str
+    boot: str
+    """A digest of the kernel's boot id, which all containers of a machine share."""
+
+
 class NodeStatus(TypedDict, total=False):
     """The status report of one node.
 
@@ -362,6 +371,7 @@ class NodeStatus(TypedDict, total=False):
     pid: int | None
     cpu_s: float
     rss_bytes: int
+    location: LocationStatus
     clients: str
     certificate_ends_s: float
     """When the first certificate in use expires: the node's, its CA's or a user's."""

@@ -28,12 +28,17 @@ class Routes:
         self._node = node
         self._host = node.config.nodes[node.view.local].host.lower()
         self._text, self._made_s = "", -math.inf
+        self.has_left = False
+        """Whether the node has left the cluster and stopped, so that its process only awaits its removal."""
 
     def handle(self, request: Request) -> Response:
         """Return the response to a GET request."""
         match request.path:
             case "/livez":
                 return Response(HTTPStatus.OK, "ok\n")
+            case "/readyz" if self.has_left:
+                # No quorum needs this node, but an unready pod would use up the disruption budget (R152).
+                return Response(HTTPStatus.OK, "this node has left the cluster\n")
             case "/readyz":
                 why_not = self._node.lifecycle.why_not_ready()
                 return Response(HTTPStatus.SERVICE_UNAVAILABLE if why_not else HTTPStatus.OK, f"{why_not or 'ok'}\n")

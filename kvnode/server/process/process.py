@@ -21,13 +21,14 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
+from hashlib import sha256
 from pathlib import Path
 from typing import NoReturn
 
 from kvclient.errors import ConfigError
 from kvclient.net.files import read_json
-from kvclient.wire.status import NodeStatus
+from kvclient.wire.status import LocationStatus, NodeStatus
 from kvnode import __version__, is_compiled
 from kvnode.config import METRICS_VARIABLE, Config, is_loopback
 from kvnode.server.cluster.identity import ProcessIdentity
@@ -49,7 +50,7 @@ from kvnode.server.storage.engine import Engine
 from kvnode.server.storage.errors import DamagedRow, StorageError
 from kvnode.server.storage.rocksdb import RocksEngine
 from kvnode.util import files, logs
-from kvnode.util.system import resident_bytes
+from kvnode.util.system import boot_id, resident_bytes
 
 SWITCH_INTERVAL_S = 0.0005
 """The GIL switch interval. The storage thread needs the GIL briefly after each sync; with the default of 5 ms, a busy
@@ -72,6 +73,11 @@ HOLD_REPAIR_VARIABLE = "KVNODE_HOLD_REPAIR"
 """Environment variable through which `kvnode up --hold-repair` suspends its nodes' background repair (R182)."""
 TRACE_VARIABLE = "KVNODE_TAP"
 """Environment variable that names a file in which the node records its messages for the lab; see `message_trace`."""
+STAY_VARIABLE = "KVNODE_STAY_AFTER_LEAVE"
+"""Environment variable that keeps the process of a node that has left, for platforms that restart any that exits.
+
+It is not an option, because the chart must also start the image of an earlier release.
+"""
 
 _BESIDE_NODES = (
     ".gitignore",
@@ -113,6 +119,8 @@ async def run(
     _warn_of_faults()
     runtime = real_runtime(int(os.environ.get(CLOCK_OFFSET_VARIABLE, "0")))
     metrics_address = _metrics_address(config, node_id)
+    is_repair_held = _is_set(HOLD_REPAIR_VARIABLE, "hold background repair")
+    stays = _is_set(STAY_VARIABLE, "keep the process after the node has left")
     file, config = config, replace(config, limits=fit_limits(config.limits, len(config.nodes)))
     warn_of_memory_limit(config.limits)
     credentials = _credentials(config, node_id)
@@ -139,7 +147,7 @@ async def run(
         identity = ProcessIdentity(node_id, kept.node_id, kept.incarnation, runtime.rng.getrandbits(63))
         peers = partial(_peers, os.environ.get(PEERS_VARIABLE, ""), node_id)
         is_new = not kept.is_bound
-        stopped = asyncio.Event()
+        stopped, signalled = asyncio.Event(), asyncio.Event()
         hooks = ProcessHooks(
             on_listening=lambda: _log_start(built),
             on_serving=lambda: _announce(built, directory),
@@ -152,17 +160,26 @@ async def run(
         )
         built: Node = Node(
             config, identity, engine, runtime, credentials, hooks,
-            is_new=is_new, since=kept.since, dialled=peers, first=first, file=file, is_repair_held=_is_repair_held(),
+            is_new=is_new, since=kept.since, dialled=peers, first=first, file=file, is_repair_held=is_repair_held,
         )  # fmt: skip
         node = built
         directory.set_volatile(bool(node.view.unsynced))  # the cluster may have another durability than the file
         if difference := bootstrap.difference(config, node.view.membership.ring):
             _log.warning("%s", difference)
-        async with _monitored(node, credentials, *metrics_address):
+        routes = Routes(node)
+        async with _monitored(routes, config, credentials, *metrics_address):
+            for number in (signal.SIGTERM, signal.SIGINT):
+                loop.add_signal_handler(number, _set_all, stopped, signalled)
             await _serve(
                 node, loop, stopped, partial(_reload, node, credentials), reread, reload_on_change=reload_on_change
             )
-        directory.mark_clean()
+            directory.mark_clean()
+            if stays and not signalled.is_set():  # without a signal, a node stops only because it has left
+                routes.has_left = True
+                # The node's last timers may find its storage closed, which is no longer a reason to exit.
+                loop.set_exception_handler(lambda _, context: _log.debug("after leaving: %s", context))
+                _log.info("this process stays idle until it is stopped, because %s is set", STAY_VARIABLE)
+                await signalled.wait()
     except (AddressError, ConfigError, StorageError) as error:
         if not isinstance(error, DamagedRow) and (node is None or node.lifecycle.state is not NodeState.STOPPED):
             await _close_unused(directory, engine, node)
@@ -194,7 +211,9 @@ def _metrics_address(config: Config, node_id: str) -> tuple[str, int]:
 
 
 @asynccontextmanager
-async def _monitored(node: Node, credentials: Credentials, host: str, port: int) -> AsyncIterator[None]:
+async def _monitored(
+    routes: Routes, config: Config, credentials: Credentials, host: str, port: int
+) -> AsyncIterator[None]:
     """A context manager that serves /metrics, /livez and /readyz, unless `port` is 0.
 
     The caller starts and stops the node inside it, so that the endpoints also respond during startup and shutdown.
@@ -202,8 +221,8 @@ async def _monitored(node: Node, credentials: Credentials, host: str, port: int)
     if not port:
         yield
         return
-    server = Server(Routes(node).handle, lambda: credentials.accepting, node.config.limits.handshake_timeout_s)
-    with closing(await server.listen(node.config.bind_host(host), port)):
+    server = Server(routes.handle, lambda: credentials.accepting, config.limits.handshake_timeout_s)
+    with closing(await server.listen(config.bind_host(host), port)):
         _log.info("serving /metrics, /livez and /readyz on %s, port %d", host, port)
         yield
 
@@ -215,10 +234,10 @@ def _warn_of_faults() -> None:
             _log.warning("%s=%s: fault injection is enabled on this node; unset it in production", variable, value)
 
 
-def _is_repair_held() -> bool:
-    text = os.environ.get(HOLD_REPAIR_VARIABLE, "")
+def _is_set(variable: str, purpose: str) -> bool:
+    text = os.environ.get(variable, "")
     if text not in ("", "1"):
-        raise ConfigError(f"{HOLD_REPAIR_VARIABLE} is {text!r}; set it to 1 to hold background repair, or unset it")
+        raise ConfigError(f"{variable} is {text!r}; set it to 1 to {purpose}, or unset it")
     return bool(text)
 
 
@@ -301,6 +320,11 @@ def _keep_previous_on_error(failures: list[str], *errors: type[Exception]) -> It
         failures.append(str(error))
 
 
+def _set_all(*events: asyncio.Event) -> None:
+    for event in events:
+        event.set()
+
+
 def _leave(stopped: asyncio.Event, message: str) -> None:
     _log.info("%s", message)
     stopped.set()
@@ -316,8 +340,6 @@ async def _serve(
     reload_on_change: bool,
 ) -> None:
     """Start the node, and serve until `stopped` is set."""
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stopped.set)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     systemd.notify(STATUS="waiting for the other nodes")
     await node.lifecycle.start()
@@ -336,6 +358,7 @@ async def _serve(
         except TimeoutError:
             reload()
     node.file.follow(None)
+    loop.add_signal_handler(signal.SIGHUP, lambda: None)  # a reload could write to the closed storage
     _log.info("draining")
     systemd.notify(STOPPING=1, STATUS="draining")
     await node.lifecycle.stop()
@@ -390,7 +413,7 @@ def _report_state(state: str) -> None:
 
 
 def process_stats() -> NodeStatus:
-    """Return the version, build, pid, CPU seconds and resident bytes of this process."""
+    """Return the version, build, pid, CPU seconds, resident bytes and location of this process."""
     usage = resource.getrusage(resource.RUSAGE_SELF)
     cpu_s = round(usage.ru_utime + usage.ru_stime, 3)
     return {
@@ -399,6 +422,18 @@ def process_stats() -> NodeStatus:
         "pid": os.getpid(),
         "cpu_s": cpu_s,
         "rss_bytes": resident_bytes(),
+        "location": _location(),
+    }
+
+
+@cache
+def _location() -> LocationStatus:
+    """Return where this process runs (R236). Only reports use it, so it never moves data or prevents a start."""
+    boot = boot_id()
+    return {
+        "zone": os.environ.get("KVNODE_MACHINE_ZONE", "").strip(),
+        "machine": os.environ.get("KVNODE_MACHINE", "").strip(),
+        "boot": sha256(boot.encode()).hexdigest()[:16] if boot else "",
     }
 
 

@@ -33,7 +33,7 @@ from kvclient.wire.status import (
     NodeStatus,
 )
 from kvnode.config import is_loopback
-from kvnode.tools.admin import file_differences, survival
+from kvnode.tools.admin import file_differences, locations, survival
 from kvnode.tools.admin.advice import START_HINT
 from kvnode.tools.admin.output import counted, duration, size
 
@@ -103,6 +103,7 @@ def problems(
         *_links(nodes, is_local),
         *file_differences.problems(nodes),
         *survival.similar_zones(table.zones.values() if table else ()),
+        *(locations.mismatches(locations.declared(table), locations.reported(nodes)) if table else ()),
         *_clocks(nodes),
         *(message for node in nodes for message in _load(node)),
         *_versions(nodes),

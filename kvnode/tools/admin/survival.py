@@ -8,8 +8,9 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from kvclient.internal import SERVING, UP, Table, disk_faults, replicas_needed
 from kvclient.wire.status import NodeStatus
-from kvnode.core.failure_domains import Location, critical_domains, host_name, zone_spellings
+from kvnode.core.failure_domains import Location, critical_domains, has_zones, zone_spellings
 from kvnode.core.quorum import Quorums
+from kvnode.tools.admin import locations
 
 SPREAD_ADVICE = "the replicas are placed without regard to the nodes' present hosts: `kvnode apply` spreads them"
 _NAMED_MAX = 3
@@ -27,18 +28,41 @@ def critical_now(table: Table, nodes: Sequence[NodeStatus]) -> Critical:
     """Return the zones, hosts and nodes whose loss would leave some key without a quorum.
 
     Nodes that do not serve, are cut off or cannot store writes count as lost. A quorum must also satisfy the default
-    W and R (R183).
+    W and R (R183). A node counts where it reports that it runs (R236).
     """
-    locations = [
-        Location(table.zones.get(name, ""), host_name(address.host), name)
-        for name, address in zip(table.names, table.addresses, strict=True)
-    ]
     needs = {(each.replicas, replicas_needed(each)) for each in map(table.settings, table.stores)}
     stores = [Quorums(replicas, needed, needed) for replicas, needed in needs]
     serving = {node["node"] for node in nodes if node["state"] == SERVING}
     down = set(table.names) - (serving & _reached(nodes) or serving)
     down.update(disk_faults({node["node"]: node for node in nodes}))
-    return critical_domains(locations, table.preference_with_gaps(), stores, down)
+
+    ring, reports = locations.declared(table), locations.reported(nodes)
+    hosts, real_zones = locations.hosts(ring, reports), locations.zones(reports)
+    zones = {each.node: each.zone for each in ring}
+    # The ring may have other names for the zones, so the two are mixed only for nodes that are lost anyway.
+    knows_zones = bool(real_zones) and zones.keys() - down <= real_zones.keys()
+    if knows_zones:
+        zones = {name: real_zones.get(name, zone) for name, zone in zones.items()}
+    live_hosts = {name: host for name, host in hosts.items() if name not in down}
+    merged = locations.merge_zones(locations.merge_zones(zones, live_hosts), real_zones)
+    spelled = {zone: group[0] for group in zone_spellings(merged.values()) for zone in group}
+    actual = [Location(merged[name], hosts[name], name) for name in table.names]
+    with_zones = knows_zones or has_zones(ring)
+    critical = critical_domains(actual, table.preference_with_gaps(), stores, down, with_zones=with_zones)
+    if with_zones:  # name every zone that was merged into a critical one
+        names = [zone for name, zone in zones.items() if spelled[merged[name]] in critical["zone"]]
+        critical["zone"] = [group[0] for group in zone_spellings(names)]
+    return critical
+
+
+def unverified(critical: Critical, nodes: Sequence[NodeStatus]) -> list[str]:
+    """Return those of "zone" and "host" whose loss the cluster survives only according to the cluster file."""
+    reports = [node.get("location") for node in nodes if node["state"] == SERVING]
+    is_known = {
+        "zone": all(each and each["zone"] for each in reports),
+        "host": all(each and (each["machine"] or each["boot"]) for each in reports),
+    }
+    return [kind for kind in is_known if survives(critical)[kind] and not is_known[kind]]
 
 
 def unseen(nodes: Sequence[NodeStatus]) -> list[str]:
@@ -54,7 +78,7 @@ def _reached(nodes: Sequence[NodeStatus]) -> set[str]:
 def survives(critical: Critical) -> dict[str, bool]:
     """Return a dictionary that maps "zone", "host" and "node" to whether the cluster survives the loss of any one.
 
-    A value is False if that is not known.
+    "zone" is False if there are no zones. `unverified` says which values rest on the cluster file alone.
     """
     return {kind: kind in critical and not critical[kind] for kind in Location._fields}
 
@@ -63,7 +87,14 @@ def describe_now(critical: Critical, nodes: Sequence[NodeStatus]) -> str:
     """Describe the result of `critical_now`, which is only the worst case if some nodes are `unseen`."""
     if unseen(nodes):
         return "which failures the cluster survives is unknown, because some running nodes do not reply here"
-    return describe(critical)
+    assumed = unverified(critical, nodes)
+    text = describe({kind: names for kind, names in critical.items() if kind not in assumed})
+    if not assumed:
+        return text
+    return (
+        f"{text}; according to the cluster file, it also survives that of any one {_any_of(assumed)}, which the nodes"
+        " have not confirmed"
+    )
 
 
 def describe(critical: Critical, subject: str = "the cluster") -> str:

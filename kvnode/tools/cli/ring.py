@@ -20,9 +20,10 @@ import click
 
 from kvclient.wire import client_messages as m
 from kvnode import config as configuration
+from kvnode.core.failure_domains import Location, host_name
 from kvnode.local import statefile
 from kvnode.local.statefile import LocalError
-from kvnode.tools.admin import output, survival, target
+from kvnode.tools.admin import locations, output, survival, target
 from kvnode.tools.admin.advice import START_HINT
 from kvnode.tools.admin.transfer_meter import TransferMeter
 from kvnode.tools.cli.base import command
@@ -216,7 +217,10 @@ def join(node: str, cluster: ClusterOptions, **flags: bool) -> None:
 def leave(
     node: str, cluster: ClusterOptions, dead: bool, also_dead: tuple[str, ...], accept_data_loss: bool, **flags: bool
 ) -> None:
-    """Transfer the data of NODE to the other nodes and remove it from the cluster. Its process then exits."""
+    """Transfer the data of NODE to the other nodes and remove it from the cluster.
+
+    Its process then exits, unless it runs with KVNODE_STAY_AFTER_LEAVE=1.
+    """
     options = m.CHANGE_DEAD * dead | m.CHANGE_ACCEPT_LOSS * accept_data_loss
     ChangeRunner(cluster.target, ChangeRequest("leave", node, options=options, also_dead=also_dead), **flags).run()
 
@@ -305,7 +309,8 @@ class ChangeRunner:
         if not self._as_json:
             output.line(plan_text(planned))
             if "critical" in planned:
-                output.line(survival.describe(planned["critical"], "for strong calls, the planned ring"))
+                subject = "according to the cluster file and for strong calls, the planned ring"
+                output.line(survival.describe(planned["critical"], subject))
         elif self._dry_run:
             output.echo(output.as_json({**planned, **self._extra}))
         if warning := loss_warning(self._request, planned):
@@ -315,8 +320,24 @@ class ChangeRunner:
                 f"warning: {name} is declared dead too, which cannot be undone. Make sure that it is"
                 " stopped: nodes that are only cut off can go on acknowledging writes, which are then lost"
             )
-        for warning in survival.similar_zones(node["zone"] for node in planned["nodes"] if node["stays"]):
+        staying = [node for node in planned["nodes"] if node["stays"]]
+        for warning in (*survival.similar_zones(node["zone"] for node in staying), *self._mismatches(staying)):
             output.notice(f"warning: {warning}")
+
+    def _mismatches(self, nodes: Sequence[Stats]) -> list[str]:
+        """Ask the `nodes` of a planned ring where they run, and return a warning if that ring disagrees (R236)."""
+        from kvnode.tools.admin import probe
+
+        declared, addresses = [], []
+        for node in nodes:
+            host, _, port = node["address"].rpartition(":")
+            declared.append(Location(node["zone"], host_name(host), node["name"]))
+            addresses.append((host, int(port)))
+        if len({each.host for each in declared}) == 1:  # no ring could keep these nodes apart
+            return []
+        replies = asyncio.run(probe.statuses(addresses, self._found.cluster, any_state=True))
+        reports = locations.reported([each for each in replies if not isinstance(each, probe.ProbeError)])
+        return locations.mismatches(declared, reports)
 
     def _show_without_nodes(self, names: Sequence[str]) -> None:
         """Print what else is known of the change in a dry run, which has not started the new nodes `names`."""

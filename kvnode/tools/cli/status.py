@@ -142,6 +142,7 @@ class ClusterStatus:
         if table is not None:
             critical = survival.critical_now(table, nodes)
             self._survival = {"survives": survival.survives(critical), "critical": critical}
+            self._survival["unverified"] = survival.unverified(critical, nodes)
             self._survival["unseen"] = survival.unseen(nodes)
             if diagnosis.has_quorums(table, nodes):
                 self._summary.append(survival.describe_now(critical, nodes))

@@ -226,8 +226,10 @@ def test_status_says_what_the_cluster_survives_now() -> None:
     made = table()
     made.zones = {"n1": "a", "n2": "b", "n3": "c"}
     healthy, reduced = (status.ClusterStatus("c", nodes, made, None) for nodes in (cluster(), cluster(n3="down")))
-    assert "survives the loss of any one zone or node, but not of host 127.0.0.1" in healthy.text(wide=False)
-    assert json.loads(healthy.as_json())["survives"] == {"zone": True, "host": False, "node": True}
+    assert "survives the loss of any one node, but not of zone a, b or c, or of host 127.0.0.1" in healthy.text(
+        wide=False
+    )
+    assert json.loads(healthy.as_json())["survives"] == {"zone": False, "host": False, "node": True}
     assert json.loads(reduced.as_json())["critical"]["zone"] == ["a", "b"]
 
 
@@ -260,7 +262,7 @@ def test_a_line_feed_in_a_name_does_not_start_a_line() -> None:
     made.zones = {"n1": "a\nb", "n2": "a\nb", "n3": "c"}
     ring = {"epoch": 1, "is_joint": False, "nodes": [], "candidates": {}, "differs": "[stores.a\nb] is declared"}
     lines = ClusterStatus("c", nodes, made, None, ring).text(wide=False).splitlines()
-    assert r"but not of zone a\nb, or of host" in lines[1]
+    assert r"but not of zone a\nb or c, or of host" in lines[1]
     assert lines[2:4] == [r'zones: "a\nb" (n1, n2), c (n3)', r"[stores.a\nb] is declared"]
 
 
