@@ -19,7 +19,7 @@ COPY --from=build /opt/kvnode /opt/kvnode
 ENV PATH=/opt/kvnode/bin:/usr/local/bin:/usr/bin:/bin
 # `kvnode restore -` and `kvnode salvage` need a temporary directory, and only the data volume is writable.
 ENV TMPDIR=/var/lib/kvnode
-# Mount cluster.toml here. A node writes only under /var/lib/kvnode, so the container can run with --read-only.
+# Mount the directory of cluster.toml here. A node writes only under /var/lib/kvnode, so it can run with --read-only.
 WORKDIR /etc/kvnode
 USER 10001:10001
 EXPOSE 7401 9401

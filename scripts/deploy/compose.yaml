@@ -1,6 +1,7 @@
 # Three nodes on one machine (docs/how-to/deploy-in-zones.md):
 #   docker compose up --detach --wait
 #   docker compose exec kvnode-0 kvnode status
+# The containers mount this directory, because a mount of cluster.toml alone misses an edit that replaces the file.
 name: kvnode
 
 x-container: &container
@@ -13,30 +14,37 @@ x-node: &node
   <<: *container
   depends_on: { certs: { condition: service_completed_successfully } }
   restart: unless-stopped
+  environment: { KVNODE_STAY_AFTER_LEAVE: "1" }  # or a node that has left would be restarted forever
   stop_grace_period: 30s
 
 services:
   # Creates missing or expiring certificates as the nodes' user, and shares all files except the CA's private key.
+  # ca.pem is public, and `docker compose cp` keeps its mode.
   certs:
     <<: *container
-    entrypoint: [sh, -c, "kvnode certs && find certs -type f ! -name ca.key -exec cp -pu -t /var/lib/kvnode {} +"]
+    entrypoint:
+      - sh
+      - -c
+      - >-
+        kvnode certs && find certs -type f ! -name ca.key -exec cp -pu -t /var/lib/kvnode {} +
+        && chmod 644 /var/lib/kvnode/ca.pem
     healthcheck: { disable: true }
     network_mode: none
-    volumes: ["./cluster.toml:/etc/kvnode/cluster.toml:ro,z", "authority:/etc/kvnode/certs", "certs:/var/lib/kvnode"]
+    volumes: ["./:/etc/kvnode:ro,z", "authority:/etc/kvnode/certs", "certs:/var/lib/kvnode"]
   kvnode-0:
     <<: *node
     command: [node, kvnode-0]
     networks: { default: { aliases: [kvnode-0.kvnode] } }
-    volumes: ["./cluster.toml:/etc/kvnode/cluster.toml:ro,z", "certs:/etc/kvnode/certs:ro", "data-0:/var/lib/kvnode"]
+    volumes: ["./:/etc/kvnode:ro,z", "certs:/etc/kvnode/certs:ro", "data-0:/var/lib/kvnode"]
   kvnode-1:
     <<: *node
     command: [node, kvnode-1]
     networks: { default: { aliases: [kvnode-1.kvnode] } }
-    volumes: ["./cluster.toml:/etc/kvnode/cluster.toml:ro,z", "certs:/etc/kvnode/certs:ro", "data-1:/var/lib/kvnode"]
+    volumes: ["./:/etc/kvnode:ro,z", "certs:/etc/kvnode/certs:ro", "data-1:/var/lib/kvnode"]
   kvnode-2:
     <<: *node
     command: [node, kvnode-2]
     networks: { default: { aliases: [kvnode-2.kvnode] } }
-    volumes: ["./cluster.toml:/etc/kvnode/cluster.toml:ro,z", "certs:/etc/kvnode/certs:ro", "data-2:/var/lib/kvnode"]
+    volumes: ["./:/etc/kvnode:ro,z", "certs:/etc/kvnode/certs:ro", "data-2:/var/lib/kvnode"]
 
 volumes: { authority: {}, certs: {}, data-0: {}, data-1: {}, data-2: {} }

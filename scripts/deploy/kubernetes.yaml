@@ -1,6 +1,6 @@
 # A three-node cluster. Requires your image, the ConfigMap "kvnode" and the Secret "kvnode-certs".
 # Set the image in your copy; see docs/how-to/deploy-on-kubernetes.md.
-# Generated from the Helm chart by scripts/deploy/generate.py (checksum d552622e69249fad).
+# Generated from the Helm chart by scripts/deploy/generate.py (checksum 96a42d785a9e0e19).
 apiVersion: v1
 kind: Service
 metadata:
@@ -75,6 +75,11 @@ spec:
           env:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            - name: KVNODE_MACHINE
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+            - name: KVNODE_MACHINE_ZONE  # empty before Kubernetes 1.35, which copies this label from the machine
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
+            - { name: KVNODE_STAY_AFTER_LEAVE, value: "1" }  # a StatefulSet restarts every container that exits
           ports:
             - { name: kvnode, containerPort: 7401 }
             - { name: metrics, containerPort: 9401 }

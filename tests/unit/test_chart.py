@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 
 import pytest
 import yaml
@@ -82,6 +83,32 @@ def test_the_temporary_directory_of_the_image_is_a_writable_volume_of_each_node(
     assert directory in [mount["mountPath"] for mount in container["volumeMounts"] if not mount.get("readOnly")]
     for service in yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"].values():
         assert any(volume.endswith(f":{directory}") for volume in service["volumes"])
+
+
+def test_compose_mounts_directories_that_contain_their_inner_mount_points():
+    for service in yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"].values():
+        sources = {target: source for source, target, *_ in (each.split(":") for each in service["volumes"])}
+        for inner in (target for target in sources if target.startswith("/etc/kvnode/")):
+            assert (DEPLOY / sources["/etc/kvnode"] / inner.removeprefix("/etc/kvnode/")).is_dir()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can run the commands of the image")
+def test_compose_makes_only_the_certificate_of_the_ca_public(tmp_path, kvnode_program):
+    kvnode_program("umask 077; mkdir certs shared; touch certs/ca.pem certs/ca.key certs/admin.key")
+    line = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]["certs"]["entrypoint"]
+    subprocess.run([word.replace("/var/lib/kvnode", "shared") for word in line], cwd=tmp_path, check=True)
+    modes = {path.name: path.stat().st_mode & 0o777 for path in (tmp_path / "shared").iterdir()}
+    assert modes == {"ca.pem": 0o644, "admin.key": 0o600}
+
+
+def test_a_pod_tells_its_node_where_it_runs():
+    *_, nodes = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
+    (container,) = nodes["spec"]["template"]["spec"]["containers"]
+    paths = {
+        each["name"]: each["valueFrom"]["fieldRef"]["fieldPath"] for each in container["env"] if "value" not in each
+    }
+    assert paths["KVNODE_MACHINE"] == "spec.nodeName"
+    assert paths["KVNODE_MACHINE_ZONE"] == "metadata.labels['topology.kubernetes.io/zone']"
 
 
 def test_the_scheduled_backup_requires_a_snapshot_and_may_only_back_up():

@@ -14,7 +14,8 @@ podAnnotations: {}
 userId: 10001  # also the group; auto: the platform assigns them, as OpenShift does. Choose it before the installation
 
 nodes: 3
-# The zone of each node, in the order of the pods. With [], the machines need no zone label, as in kind and minikube.
+# The zone of each node, in the order of the pods. It does not place them: apply-ring.sh checks it, and prints the
+# right list. With [], the machines need no zone label, as in kind and minikube.
 zones: [a, b, c]
 storage:  # for each node; Kubernetes does not allow an upgrade to change it
   size: 10Gi

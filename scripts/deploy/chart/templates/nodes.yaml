@@ -53,6 +53,11 @@ spec:
           env:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            - name: KVNODE_MACHINE
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+            - name: KVNODE_MACHINE_ZONE  # empty before Kubernetes 1.35, which copies this label from the machine
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
+            - { name: KVNODE_STAY_AFTER_LEAVE, value: "1" }  # a StatefulSet restarts every container that exits
           ports:
             - { name: kvnode, containerPort: 7401 }
             - { name: metrics, containerPort: 9401 }
