@@ -80,6 +80,7 @@ class Rpc:
         "_rpcs",
         "_steps",
         "epoch",
+        "guard",
         "number",
         "owner",
         "pending",
@@ -93,6 +94,8 @@ class Rpc:
         self._is_waiting = False
         self._replies: list[Reply] = []
         self.owner = owner
+        self.guard: Callable[[], bool] | None = None
+        """Asked before each step of the generator. If it returns False, the RPC ends instead."""
         self.epoch = rpcs.peers.view.epoch
         """The epoch that the RPC's requests carry."""
         self.number = 0
@@ -227,6 +230,9 @@ class Rpc:
         """Resume the generator, with `reply` if there is one, and run it until it sleeps, ends, or has to wait."""
         steps = self._steps
         if steps is None or self._rpcs.is_stopped:
+            return
+        if self.guard is not None and not self.guard():
+            self.end()
             return
         self._is_waiting = False
         try:

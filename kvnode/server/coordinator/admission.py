@@ -26,7 +26,7 @@ from kvnode.core.model.version import version_timestamp
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import ClientLink, Link
 from kvnode.server.cluster.restore_time import RestoreTime
-from kvnode.server.cluster.rpc import EXPIRED, NEXT_REPLY, UNSENT, Rpc, RpcTable, Steps
+from kvnode.server.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, UNSENT, Rpc, RpcTable, Steps
 from kvnode.server.cluster.view import BadName, Placement
 from kvnode.server.cluster.write_fence import StoreFenced
 from kvnode.server.coordinator.authorization import Authorizer
@@ -52,6 +52,7 @@ _FORWARD_GRACE_S: Final = 0.25
 _FENCE_POLL_S: Final = 0.05
 _FENCE_WAIT_S: Final = 2.0
 """How long a request for a fenced store is held before it is rejected (R121)."""
+_NOT_SERVING: Final = "this node is starting or shutting down; try another node"
 Callback = Callable[[Result], None]
 
 _fields: Final = astuple
@@ -125,6 +126,7 @@ class Admission:
         self._budgets = budgets
         self._restore_time = restore_time
         self._keyless = keyless
+        self._on_restart: Callable[[Request], None] = self._restart  # bound once (decision 0006)
         self.is_serving = False
 
     def handlers(self) -> dict[type[Message], Callable[[Any, Any], None]]:
@@ -151,26 +153,26 @@ class Admission:
             link.send(m.Failed(message.number, codes.DENIED, "not applied", int(_is_only_attempt(message)), denial))
             self._statistics.on_rejected(_operation_label(message), codes.DENIED)
         else:
-            self._admit(link, message, is_forwarded=False)
+            self._admit(link, message)
 
     def on_forward(self, link: Link, forward: m.Forward) -> None:
         """Handle a request forwarded by another node.
 
         The reply goes to that node; the request is not forwarded again.
         """
-        self._admit(ForwardLink(link, forward.number), forward.request, is_forwarded=True)
+        self._admit(ForwardLink(link, forward.number), forward.request)
 
-    def _admit(self, link: SocketLink | Link, message: Any, *, is_forwarded: bool) -> None:
-        statistics, kind, number = self._statistics, type(message), message.number
+    def _admit(self, link: SocketLink | Link, message: Any) -> None:
+        statistics, kind = self._statistics, type(message)
         if self._backlog.is_shedding and kind in _QUICK and self._backlog.sheds(link):
-            link.send(m.Failed(number, codes.OVERLOADED, "not applied", 0, TEXT))
+            link.send(m.Failed(message.number, codes.OVERLOADED, "not applied", 0, TEXT))
             statistics.on_rejected(_operation_label(message), codes.OVERLOADED)
             return
         statistics.in_flight += 1
         link.requests = requests = link.requests + 1
-        request = Request(link, number, _KINDS[kind], self._monotonic_s(), statistics, is_forwarded)
+        request = Request(link, message, _KINDS[kind], self._monotonic_s(), statistics, self._on_restart)
         if not self.is_serving and not _is_operator_status(link, message):
-            request.fail(codes.NOT_CONNECTED, "this node is starting or shutting down; try another node")
+            request.fail(codes.NOT_CONNECTED, _NOT_SERVING)
         elif requests > self._link_requests_max:
             request.fail(
                 codes.OVERLOADED,
@@ -209,7 +211,7 @@ class Admission:
         """Start an admitted request, or forward it if this node is not a replica of its key.
 
         This is called again for a request that had to wait: for room in its store, for a change of the store's
-        settings, for the purge, or for a place in a window.
+        settings, for the purge, for a place in a window, or for a new ring.
         """
         path = _PATHS.get(type(message))
         try:
@@ -251,7 +253,7 @@ class Admission:
     def _passes_gates(self, request: Request, placement: Placement, message: Any) -> bool:
         """Return whether the purge and the store's budget let a request run now. If not, it waits or was rejected."""
         gate = self._purge_gate
-        must_ask = gate.is_closed and type(message) in _WRITES and not self._windows.is_resumed(request)
+        must_ask = gate.is_closed and type(message) in _WRITES and not request.has_passed_gates
         if must_ask and not gate.admit(request, message, partial(self.begin, request, message)):
             return False
         return not placement.store.bytes_max or self._fits_budget(request, placement, message)
@@ -261,7 +263,7 @@ class Admission:
 
         If the result is False, the request has been rejected, or it will be started again after a wait.
         """
-        if self._windows.is_resumed(request):  # the budgets have counted it before its wait
+        if request.has_passed_gates:  # counted twice, a write could be refused because of its own bytes
             return True
         timeout_s = _timeout_s(message, self._batcher.now_ms())
         return self._budgets.admit(request, placement, message, timeout_s, self.begin)
@@ -270,7 +272,8 @@ class Admission:
         """Count a write's bytes, and return whether it may run now. If not, it waits or has been rejected (R209)."""
         content = write.content
         request.weigh(content)
-        if len(content) <= WEIGHT_BYTES:
+        has_place = request.on_end is not None  # a restarted write keeps its place, or it could wait for itself
+        if len(content) <= WEIGHT_BYTES or has_place:
             return True
         self._fence.check(write.name)  # a write that the fence holds must not occupy a place
         window = self._windows.of_value(len(content))
@@ -285,9 +288,7 @@ class Admission:
 
         If the request has already waited too long, reject it with `reason`.
         """
-        if request.open_writes is not None:  # a transaction whose primary is in another store
-            request.open_writes.count -= 1
-            request.open_writes = None
+        request.leave_fence()  # a transaction's primary may have passed it, and the change would wait for that
         waited_s = self._clock.monotonic_s() - request.started_s
         if waited_s + _FENCE_POLL_S < min(_FENCE_WAIT_S, _timeout_s(message, self._clock.wall_ms()) / 2):
             # mark: write-waits-for-fence
@@ -296,6 +297,31 @@ class Admission:
         else:
             # mark: write-refused-by-fence
             request.fail(codes.NOT_CONNECTED, reason)
+
+    # -- starting again in a new ring (see `ring_change`)
+
+    def _restart(self, request: Request) -> None:
+        """Begin a request again after a pause, in which the nodes can exchange their rings (R242)."""
+        # mark: request-restarts
+        request.has_passed_gates = True
+        request.leave_fence()  # the new ring may change the store's type, so the write must ask again
+        self._rpcs.pause(partial(self._begin_again, request), MOVED_S)
+
+    def _begin_again(self, request: Request) -> None:
+        if self._rpcs.is_stopped or not request.is_open:
+            return
+        message = request.message
+        request.is_restarting = False
+        # An abandoned turn would delay the key's strong writes (R224).
+        self._strong.release(self._peers.view.of(message.name).prefix + message.name, request)
+        # A late strong write must still learn its outcome (R24), and a watch answers at its timeout.
+        can_expire = not isinstance(message, m.Mutate | m.Watch)
+        if not self.is_serving:  # a node that leaves could lose the reply to a forwarded write
+            request.fail(codes.NOT_CONNECTED, _NOT_SERVING)
+        elif can_expire and self._monotonic_s() >= request.started_s + message.timeout_ms / 1000:
+            request.fail(codes.DEADLINE_EXCEEDED)
+        else:
+            self._strong.start_together(partial(self.begin, request, message))
 
     # -- request paths
 
@@ -313,7 +339,7 @@ class Admission:
         if strong:
             request.kind = "strong get"
             min_replies = r if r > placement.voters.read_quorum else 0
-            self._read_strongly(request, key, placement, timeout_ms, request.reply_read_result, min_replies)
+            self._read_strongly(request, key, placement, timeout_ms, request.reply_result, min_replies)
             return
         count = max(r, stalled.replicas_to_consult(self._peers, placement)) if self._health.is_stalled else r
         self._reads.read(request, key, placement, count, r, request.started_s + timeout_ms / 1000)
@@ -325,7 +351,8 @@ class Admission:
         if self._reads.watches.count >= self._limits.watchers_max:
             request.fail(codes.OVERLOADED, f"node limit of {self._limits.watchers_max} watches reached (watchers_max)")
             return
-        self._reads.watch(request, placement.prefix + watch.name, placement, watch.seen, watch.timeout_ms / 1000)
+        left_s = max(0.0, request.started_s + watch.timeout_ms / 1000 - self._monotonic_s())  # it may have restarted
+        self._reads.watch(request, placement.prefix + watch.name, placement, watch.seen, left_s)
 
     def _read_strongly(
         self,
@@ -554,6 +581,7 @@ class Admission:
         timeout_s = _timeout_s(message, self._clock.wall_ms()) + _FORWARD_GRACE_S
         has_effect = isinstance(message, m.Mutate | m.Write | m.Merge)
         request.weigh(_content(message))
+        request.traffic = None  # the replica counts the request, even if it first began here (R134)
         for target in owners:
             request.may_have_effect = has_effect
             known = _for_version(message, self._peers.nodes[target].version)
@@ -626,7 +654,7 @@ def _as_strong_read(get: m.SessionGet) -> m.Get:
 def _reply_after_fallback(request: Request, why: str, result: Result) -> None:
     if result.explanation is not None:
         result = result._replace(explanation={**result.explanation, "session": why})
-    request.reply_read_result(result)
+    request.reply_result(result)
 
 
 def _forward(number: int, epoch: int, message: Any) -> m.Forward:

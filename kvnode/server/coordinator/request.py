@@ -50,20 +50,28 @@ TEXTS: Final = {
 }
 """The default message for each error code. The codes are part of the wire protocol."""
 
+NOT_A_REPLICA: Final = Result(op.NOT_APPLIED, code=codes.QUORUM_UNREACHABLE)
+"""The result of a strong operation that was never proposed, at a node that has lost its key."""
+
+OnRestart = Callable[["Request"], None]
+
 
 class Request:
     """An admitted client request: the link and request number for its reply, and its statistics."""
 
     __slots__ = (
+        "_on_restart",
         "_value_bytes",
+        "has_passed_gates",
         "is_crdt",
         "is_explained",
-        "is_forwarded",
         "is_open",
         "is_read",
+        "is_restarting",
         "kind",
         "link",
         "may_have_effect",
+        "message",
         "number",
         "omits_value",
         "on_end",
@@ -76,18 +84,22 @@ class Request:
     )
 
     def __init__(
-        self, link: Link, number: int, kind: str, started_s: float, statistics: Statistics, is_forwarded: bool
+        self, link: Link, message: Any, kind: str, started_s: float, statistics: Statistics, on_restart: OnRestart
     ) -> None:
         self.link: SocketLink | Link = link
         """The link on which to reply.
 
         It is usually a `SocketLink`, and naming that class lets mypyc call it directly.
         """
-        self.number = number
+        self.message = message
+        self.number: int = message.number
         self.kind = kind
         self.started_s = started_s
         self.statistics = statistics
-        self.is_forwarded = is_forwarded
+        self._on_restart = on_restart
+        self.is_restarting = False
+        self.has_passed_gates = False
+        """Whether the purge gate and the budgets have counted a request that will begin again."""
         self.store_class = NO_STORE
         self.traffic: StoreTraffic | None = None
         self.is_crdt = False
@@ -110,6 +122,24 @@ class Request:
         self.on_end: Callable[[], None] | None = None
         """For a request with a large value, a callback that runs after the reply."""
         self.is_open = True
+
+    @property
+    def is_forwarded(self) -> bool:
+        """Whether another node has forwarded the request, so that it must not be forwarded again."""
+        return isinstance(self.link, ForwardLink)
+
+    def restart(self) -> None:
+        """Hand the request back to `Admission`, because the ring has changed. The caller must drop its work on it."""
+        assert not self.may_have_effect  # it could take effect twice
+        if self.is_open and not self.is_restarting:
+            self.is_restarting = True
+            self._on_restart(self)
+
+    def leave_fence(self) -> None:
+        """Stop counting as an unfinished write, because the request will pass the write fence again."""
+        if self.open_writes is not None:
+            self.open_writes.count -= 1
+            self.open_writes = None
 
     def set_read_flags(self, flags: int) -> None:
         """Apply the GET_* flags of a read."""
@@ -238,12 +268,11 @@ class Request:
             self.fail(codes.INTERNAL)
 
     def reply_result(self, result: Result) -> None:
-        """Reply with the result of a strong write."""
-        self.reply(make_reply(self.number, result))
-
-    def reply_read_result(self, result: Result) -> None:
-        """Reply with the result of a strong read."""
-        self.reply(make_reply(self.number, result, is_write=False))
+        """Reply with the result of a strong read or write, or start again if this node has lost the key."""
+        if result is NOT_A_REPLICA:
+            self.restart()
+        else:
+            self.reply(make_reply(self.number, result, is_write=not self.is_read))
 
 
 def describe_no_quorum(peers: Peers, placement: Placement, needed: int) -> str:

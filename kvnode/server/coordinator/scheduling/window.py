@@ -66,17 +66,18 @@ class Window:
         self._places: dict[Place, None] = {}
         self._waiting: TenantQueues[tuple[float, Callable[[], None]]] = TenantQueues()
         self._is_armed = False
-        self.resumed: Request | None = None
+        self._resumed: Request | None = None
         """The request that is being resumed, and so may pass the waiting ones."""
 
     def admits(self, request: Request) -> bool:
         """Return whether `request` may `enter`. If not, it must `wait`."""
-        return request is self.resumed or (self._weight < self._limit and not self._waiting.count)
+        return request is self._resumed or (self._weight < self._limit and not self._waiting.count)
 
     def wait(self, request: Request, write: AnyWrite, resume: Callable[[], None]) -> None:
         """Call `resume` when it is the turn of `request`, or reject it once half of its timeout has passed."""
         until_s = wait_ends_s(self._rpcs, self._limits, request, write)
         if until_s > self._rpcs.batcher.now_s():
+            request.has_passed_gates = True
             self._waiting.add(request, (until_s, resume))
         else:
             request.fail(codes.OVERLOADED, self._text)
@@ -125,9 +126,9 @@ class Window:
 
     def _resume(self) -> None:
         while self._weight < self._limit and not self._rpcs.is_stopped and (taken := self._waiting.take()) is not None:
-            self.resumed, (_, resume) = taken
+            self._resumed, (_, resume) = taken
             resume()
-        self.resumed = None
+        self._resumed = None
 
     def tick(self, now_s: float) -> None:
         """Free the places of stalled requests, and reject the requests whose wait has ended."""
@@ -160,10 +161,6 @@ class Windows:
     def of_transaction(self, weight: int) -> Window:
         """Return the window for a multi-key transaction."""
         return self._small if weight <= _SMALL_WEIGHT_MAX else self._large
-
-    def is_resumed(self, request: Request) -> bool:
-        """Return whether `request` is being resumed after it has waited for its turn."""
-        return any(request is window.resumed for window in self._all)
 
     def tick(self, now_s: float) -> None:
         """Check the deadlines of all windows."""

@@ -56,7 +56,8 @@ from kvnode.server.cluster.validation import committed_only, parse_promise
 from kvnode.server.cluster.view import RING_PREFIX, Placement
 from kvnode.server.coordinator.contention import Contention
 from kvnode.server.coordinator.hints.handoff import Hints
-from kvnode.server.coordinator.request import describe_no_quorum, no_quorum_result
+from kvnode.server.coordinator.request import NOT_A_REPLICA, describe_no_quorum, no_quorum_result
+from kvnode.server.coordinator.ring_change import is_current, may_coordinate
 from kvnode.server.coordinator.strong.commits import Commits
 from kvnode.server.coordinator.strong.key_queue import (
     BATCH_MAX,
@@ -142,6 +143,7 @@ class Strong(QueueOwner):
         """
         self._rpcs = rpcs
         self._peers = rpcs.peers
+        self._view = rpcs.peers.view
         self._batcher = rpcs.batcher
         self._registers = registers
         self._ceiling = ceiling
@@ -421,15 +423,38 @@ class Strong(QueueOwner):
         queue.close()
         del self._queues[queue.key]
 
-    def _begin_batch(self, queue: KeyQueue) -> bool:
-        if queue.epoch != self._peers.view.epoch:
-            queue.placement = self._peers.view.of_key(queue.key)
+    def _may_begin(self, queue: KeyQueue) -> bool:
+        """Move the queue to the current ring, and return whether this node may start a round or a read there."""
+        view = self._view
+        if not is_current(view, queue.placement):
+            queue.placement = view.of_key(queue.key)
             queue.epoch = queue.placement.epoch
-        if queue.attempts or queue.placement.voters.joining or not _are_reads(queue.batch):
+        if may_coordinate(view, queue.placement):
+            return True
+        # Any node may propose the next ring, even if it has no vote. That key is never deleted (R39).
+        return queue.key.startswith(RING_PREFIX) and queue.epoch == view.epoch
+
+    def _hand_back(self, queue: KeyQueue) -> bool:
+        """End the batch of a key that this node has lost. Its requests start again if they have had no effect."""
+        # mark: coordinator-no-longer-replica
+        for operation in queue.batch:
+            # Another node would take a proposed write for a first try, and could wrongly report it as not applied.
+            if operation.is_read or not operation.was_proposed:
+                operation.complete(NOT_A_REPLICA)
+        return self._give_up(queue, codes.QUORUM_UNREACHABLE)
+
+    def _begin_batch(self, queue: KeyQueue) -> bool:
+        # A failed round may have left a proposal, which only another round can decide.
+        needs_round = queue.attempts > 0 or not _are_reads(queue.batch)
+        if needs_round or not self._may_compare_digests(queue):
             return self._begin_round(queue)
         reading = Reading(queue, queue.key, queue.placement, queue.batch)
         queue.begin_read(reading)
         return self._on_found(queue, reading, self._reads.begin(reading))
+
+    def _may_compare_digests(self, queue: KeyQueue) -> bool:
+        """Return whether a read can avoid a round. Digests are counted in one set, and a joint ring has two."""
+        return self._may_begin(queue) and queue.placement.is_local and not queue.placement.voters.joining
 
     def on_reply(self, queue: KeyQueue, index: int, reply: m.Message | NoReply) -> None:
         """Pass a reply of node `index`, or the reason why there is none, to the queue's round or read."""
@@ -507,6 +532,9 @@ class Strong(QueueOwner):
         return self._begin_round(queue)
 
     def _read_again(self, queue: KeyQueue, reading: Reading) -> bool:
+        if not may_coordinate(self._view, reading.placement):
+            # mark: ring-changes-between-reads
+            return self._begin_batch(queue)
         queue.begin_read(reading)
         return self._on_found(queue, reading, self._reads.begin_again(reading))
 
@@ -582,10 +610,9 @@ class Strong(QueueOwner):
 
     def _begin_round(self, queue: KeyQueue) -> bool:
         """Start a Paxos round for the batch: prepare, then accept. A cached promise skips the prepare (R14-R19)."""
+        if not self._may_begin(queue):
+            return self._hand_back(queue)
         placement, min_replies = queue.placement, queue.batch[0].min_replies
-        if not (placement.is_local or self._decides_next_ring(queue)):  # a round uses the coordinator's own row (R40)
-            # mark: coordinator-no-longer-replica
-            return self._give_up(queue, codes.QUORUM_UNREACHABLE)  # the client retries at one of the new replicas
         if not placement.voters.can_complete_round(self._peers.up, min_replies):
             if not placement.voters.lacks_only_joining(self._peers.up, min_replies):
                 return self._give_up(queue, codes.QUORUM_UNREACHABLE)
@@ -616,10 +643,6 @@ class Strong(QueueOwner):
         queue.until_s = self._until_s(queue)
         return False
 
-    def _decides_next_ring(self, queue: KeyQueue) -> bool:
-        """Return whether the queue's key is the current epoch's ring key, which needs no local replica (R40)."""
-        return queue.key.startswith(RING_PREFIX) and queue.placement.epoch == self._peers.view.epoch
-
     def _on_step(self, queue: KeyQueue, round_: Round, step: Next) -> bool:
         """Carry out a Paxos round's next `step`: wait, propose, retry or finish.
 
@@ -628,7 +651,7 @@ class Strong(QueueOwner):
         if step is _WAIT:
             if round_.defers_local and round_.tally.yes:
                 round_.defers_local = False
-                self._send_accept(queue, round_, (self._peers.view.local,), NO_BALLOT)
+                self._send_accept(queue, round_, (self._view.local,), NO_BALLOT)
             return False
         if step is _PROPOSE:
             self._propose(queue, round_)
@@ -720,9 +743,7 @@ class Strong(QueueOwner):
                 unanswered.append(operation)
                 continue
             if operation.is_explained:
-                responders = [
-                    name for index, name in enumerate(self._peers.view.names) if round_.tally.yes >> index & 1
-                ]
+                responders = [name for index, name in enumerate(self._view.names) if round_.tally.yes >> index & 1]
                 result.explanation = {"path": "round", "answered": responders, "repaired": []}
             if identity == ANCHOR and step is _CHOSEN:
                 result.anchor = round_.anchor()
@@ -745,7 +766,7 @@ class Strong(QueueOwner):
             verdict = self._registers.commit(key, round_.ballot, round_.record)[1]
             self._commits.add(key, round_.ballot, placement)
             # A promise is valid only in its epoch (R40), and the next round needs a local replica to check (R212).
-            is_usable = placement.epoch == self._peers.view.epoch and placement.is_local
+            is_usable = placement.epoch == self._view.epoch and placement.is_local
             if is_usable and identity != ANCHOR and verdict is not _FLOOR:
                 self._promises.keep(key, round_.cached_promise())
             return verdict
