@@ -318,7 +318,7 @@ class Admission:
         can_expire = not isinstance(message, m.Mutate | m.Watch)
         if not self.is_serving:  # a node that leaves could lose the reply to a forwarded write
             request.fail(codes.NOT_CONNECTED, _NOT_SERVING)
-        elif can_expire and self._monotonic_s() >= request.started_s + message.timeout_ms / 1000:
+        elif can_expire and self._monotonic_s() >= request.started_s + _timeout_s(message, self._clock.wall_ms()):
             request.fail(codes.DEADLINE_EXCEEDED)
         else:
             self._strong.start_together(partial(self.begin, request, message))
@@ -402,7 +402,7 @@ class Admission:
         request.kind = "strong put" if is_plain else _ACTIONS.get(action, "first-write")
         if action == m.ATOMIC:
             request.weigh(content)
-            self._transactions.begin(request, mutate, self.begin)
+            self._transactions.begin(request, placement, mutate, self.begin)
             return
         if len(content) > WEIGHED_BYTES and not self._has_place(request, mutate):
             return

@@ -45,6 +45,7 @@ from kvnode.server.cluster.rpc import EXPIRED, NEXT_REPLY, NoReply, Rpc, RpcTabl
 from kvnode.server.cluster.validation import parse_promise, to_key_state
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.request import Request
+from kvnode.server.coordinator.ring_change import may_continue
 from kvnode.server.runtime import Clock
 
 _EXPLAIN_S: Final = 1.0
@@ -67,6 +68,8 @@ class Explanations:
 
     def explain(self, request: Request, placement: Placement, name: bytes) -> None:
         """Read the key's full state from every replica, and reply once all have responded or after a second."""
+        if not may_continue(self._rpcs.peers.view, request, placement):  # it has waited as a slow request
+            return
         if self._open >= _EXPLAINED_MAX:
             request.fail(
                 codes.OVERLOADED, f"node limit of {_EXPLAINED_MAX} concurrent explain requests reached; retry later"

@@ -346,8 +346,9 @@ class Node:
     # -- changes of the ring and of the cluster file
 
     def on_nodes(self) -> None:
-        """Update the peers, hints, identities and outbound links for the nodes of a new ring."""
+        """Update the peers, rounds, hints, identities and outbound links for the nodes of a new ring."""
         self.peers.on_epoch()
+        self.strong.on_epoch()  # its rounds use the new ring at once, even before this node votes there
         self.hints.on_epoch()
         self.identities.on_epoch()
         self.lifecycle.check_membership()
@@ -358,7 +359,6 @@ class Node:
     def on_epoch(self) -> None:
         """Start participating in a new ring, effective from this loop iteration."""
         self.registers.promise_all(self.view.membership.base)
-        self.strong.on_epoch()
         self.lifecycle.waiting_reason = ""
         self.clients.update()
         if not self.view.membership.is_joint:

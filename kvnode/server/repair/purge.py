@@ -42,6 +42,7 @@ from kvnode.core.paxos.register import visible_body
 from kvnode.server.cluster.repair_budget import RepairBudget
 from kvnode.server.cluster.rpc import RpcTable
 from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.ring_change import may_coordinate
 from kvnode.server.coordinator.scheduling.purge_gate import PurgeGate
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.repair.delete_bursts import DeleteBursts
@@ -376,7 +377,7 @@ class Purge:
     def _check(self, key: bytes, *, may_purge: bool, is_late: bool) -> None:
         """Start the next step of a key that is due, or else postpone or forget the key."""
         placement = self._view.of_key(key)
-        if not placement.is_local:  # only a replica starts a round (R40)
+        if not may_coordinate(self._view, placement):  # the key's new primary purges it
             self._forget(key)
             return
         missing = self._missing(placement)

@@ -150,7 +150,7 @@ class PurgeSteps:
         `key_state` must hold a committed tombstone and nothing else. Return False, and send nothing, if the key is busy
         or needs the general Paxos coordinator (`Strong`).
         """
-        ballots = self._strong.ballots_for(key)
+        ballots = self._strong.ballots_for(key, placement)
         if ballots is None:
             return False
         record = bare_tombstone(ballots[0], key_state.committed)

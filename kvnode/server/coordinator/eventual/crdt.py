@@ -39,6 +39,7 @@ from kvnode.server.coordinator.eventual.quorum_reads import QuorumReads
 from kvnode.server.coordinator.eventual.replication import Batch, PendingWrite, Replication
 from kvnode.server.coordinator.eventual.turns import Turns
 from kvnode.server.coordinator.request import Request, error_text
+from kvnode.server.coordinator.ring_change import guarded_rpc
 from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.replica.disk_space import DiskSpace
@@ -120,7 +121,7 @@ class CrdtWrites:
             self._begin(write, crdt_op, b"")
 
     def _begin(self, write: _CrdtWrite, crdt_op: CrdtOp, found: bytes) -> None:
-        rpc = self._rpcs.begin(write.request)
+        rpc = guarded_rpc(self._rpcs, write.request, write.placement)
         rpc.run(self._merge(rpc, write, crdt_op, found if is_crdt(found) else b""))
 
     def _merge(self, rpc: Rpc, write: _CrdtWrite, crdt_op: CrdtOp, found: bytes) -> Steps:
@@ -168,13 +169,6 @@ class CrdtWrites:
     def _apply(self, rpc: Rpc, write: _CrdtWrite, crdt_op: CrdtOp, found: bytes) -> Steps:
         """Apply `crdt_op` to the join of the local state and `found`, and replicate the result."""
         request, key = write.request, write.key
-        if write.placement.epoch != self._peers.view.epoch:
-            placement = write.placement = rpc.place(key)
-            write.w = self._peers.view.copies(placement, write.w)
-            if not placement.is_local:
-                # mark: merge-at-former-replica
-                request.fail_no_quorum(self._peers, placement, write.w, is_write=True)
-                return
         # No other operation may run between this read and the write below, or both would get the same operation number.
         # For the same reason, start from the latest state, even if it is not durable yet.
         register = self._registers.get(key)

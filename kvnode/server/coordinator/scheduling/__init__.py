@@ -21,5 +21,5 @@ A request passes these stages in order. On a node that is not busy, it waits at 
 
 Stages 4 and 5 hold a request for at most half of its timeout, and then check the conditions again. They run only at a
 replica of the key. Any other node forwards the request after stage 3, and the replica continues from stage 2. Messages
-between nodes pass none of the stages.
+between nodes pass none of the stages. A request that starts again in a new ring (`ring_change`) returns to stage 5.
 """

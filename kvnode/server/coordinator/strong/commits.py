@@ -19,6 +19,7 @@ from kvnode.server.cluster.peers import Link, Peers
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.read_repair import ReadRepair
+from kvnode.server.coordinator.ring_change import is_current
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Timers
 
@@ -105,7 +106,7 @@ class Commits:
         else:
             oldest, self._pending = self._pending, {}
         for key, (ballot, placement) in oldest.items():
-            if placement.epoch != view.epoch:  # a node that has just dropped the key would be left with a row for it
+            if not is_current(view, placement):  # a node that has dropped the key would be left with a row for it
                 # mark: commit-follows-new-ring
                 placement = view.of_key(key)
             self._hints.on_send(key, placement.members)

@@ -34,6 +34,7 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps
 from kvnode.server.cluster.timings import RECOVERY_QUERY_S, RECOVERY_S
 from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.ring_change import may_coordinate
 from kvnode.server.coordinator.strong.commits import Commits
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.replica.cached_register import MISSED
@@ -289,7 +290,8 @@ class Recovery:
         placement, now_s = self._peers.view.of_key(key), self._clock.monotonic_s()
         is_quorum = placement.voters.can_read(self._peers.up)
         may_come = self.is_starting and bool(self._registers.get(key).latest.accepted_ballot)
-        if self._until_s(key) > now_s and placement.is_local and (is_quorum or may_come):
+        can_succeed = may_coordinate(self._peers.view, placement) and (is_quorum or may_come)
+        if can_succeed and self._until_s(key) > now_s:
             self._later.append(key)
         else:
             # mark: recovery-given-up

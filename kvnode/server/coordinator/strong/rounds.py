@@ -338,12 +338,13 @@ class Strong(QueueOwner):
         self._start_alone(queue)
         return True
 
-    def ballots_for(self, key: bytes) -> tuple[Ballot, Ballot] | None:
+    def ballots_for(self, key: bytes, placement: Placement) -> tuple[Ballot, Ballot] | None:
         """Return a ballot for a Paxos round that the caller runs itself, and the ballot for the round after it.
 
-        Return None if the key is busy. The key's cached promise is dropped, because the caller's round invalidates it.
+        Return None if the key is busy, or if this node may not start a round. The key's cached promise is dropped,
+        because the caller's round invalidates it.
         """
-        if key in self._queues:
+        if key in self._queues or not may_coordinate(self._view, placement):
             return None
         cached = self._promises.take(key)
         return self._ceiling.ballot(cached.ballot if cached else NO_BALLOT, self._batcher.now_ms())
@@ -577,9 +578,9 @@ class Strong(QueueOwner):
 
     def current_intent(self, queue: KeyQueue) -> Intent | None:
         """Return the transaction intent that locks the queue's key, as far as this node knows, or None."""
-        if not queue.placement.is_local:  # the row may be outdated, and `_begin_round` fails the operations (R40)
-            return None
-        return latest_intent(self._registers.get(queue.key).latest) or queue.holder
+        intent = latest_intent(self._registers.get(queue.key).latest) or queue.holder
+        # Nobody resolves the intent in a former replica's row, so the operations would wait until their deadline.
+        return intent if intent is not None and may_coordinate(self._view, self._view.of_key(queue.key)) else None
 
     def _take_more(self, queue: KeyQueue) -> None:
         """Add newly queued operations to a batch of reads that is falling back to a Paxos round (R20)."""
@@ -766,8 +767,7 @@ class Strong(QueueOwner):
             verdict = self._registers.commit(key, round_.ballot, round_.record)[1]
             self._commits.add(key, round_.ballot, placement)
             # A promise is valid only in its epoch (R40), and the next round needs a local replica to check (R212).
-            is_usable = placement.epoch == self._view.epoch and placement.is_local
-            if is_usable and identity != ANCHOR and verdict is not _FLOOR:
+            if may_coordinate(self._view, placement) and identity != ANCHOR and verdict is not _FLOOR:
                 self._promises.keep(key, round_.cached_promise())
             return verdict
         if not round_.base_ballot or round_.is_settled:

@@ -31,6 +31,7 @@ from kvnode.server.cluster.timings import INTENT_DOUBLINGS_MAX, INTENT_GRACE_S, 
 from kvnode.server.cluster.view import BadName, Placement
 from kvnode.server.cluster.write_fence import OpenWrites
 from kvnode.server.coordinator.request import describe_no_quorum, make_reply, no_quorum_result, parse_reply
+from kvnode.server.coordinator.ring_change import may_coordinate
 from kvnode.server.coordinator.strong.key_queue import NO_DEADLINE_MS
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.coordinator.validation import BadField, Edits
@@ -200,8 +201,8 @@ class IntentResolver:
             placement = view.of_key(key)
         except BadName:
             return False
-        is_current = key.startswith(placement.prefix) and placement.epoch == view.epoch and placement.is_local
-        if not is_current or placement.voters.joining or not placement.voters.can_complete_round(self._peers.up):
+        may_run = key.startswith(placement.prefix) and may_coordinate(view, placement)
+        if not may_run or placement.voters.joining or not placement.voters.can_complete_round(self._peers.up):
             return False
         if self._peers.health_table.order(placement.owners)[0] != view.local:
             return False
@@ -314,15 +315,10 @@ class IntentResolver:
         if not view.is_row_key(key):
             raise m.MessageError("invalid row key in a transaction message")
         placement = view.of_key(key)
-        if message.epoch != view.epoch or not placement.is_local:
+        if message.epoch != view.epoch or not may_coordinate(view, placement):
             # mark: transaction-step-from-other-epoch
-            link.send(
-                m.Refused(
-                    number,
-                    codes.STALE_EPOCH,
-                    f"wrong epoch or not a replica of the key; the epoch here is {view.epoch}",
-                )
-            )
+            text = f"wrong epoch or not a replica of the key; the epoch here is {view.epoch}"
+            link.send(m.Refused(number, codes.STALE_EPOCH, text))  # `_call` then places the step again
             return
         callback: Callable[[Result], None] = partial(_send_result, link, number)
         if self._strong.contention.clients:

@@ -48,7 +48,9 @@ from kvnode.core.txn.participant import ATTEMPT_MAX, CheckTxnStatus, CommitPrima
 from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.server.cluster.timings import TXN_LAST_QUERY_MS
+from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.request import Request, make_reply
+from kvnode.server.coordinator.ring_change import may_continue
 from kvnode.server.coordinator.scheduling.window import WEIGHT_BYTES, Place, Window, Windows
 from kvnode.server.coordinator.strong.key_queue import NO_DEADLINE_MS
 from kvnode.server.coordinator.strong.rounds import Strong
@@ -159,7 +161,9 @@ class Transactions:
         self.recovering_keys = 0
         """The total number of secondaries in the running calls of `resolve_secondaries`."""
 
-    def begin(self, request: Request, mutate: m.Mutate, resume: Callable[[Request, m.Mutate], None]) -> None:
+    def begin(
+        self, request: Request, placement: Placement, mutate: m.Mutate, resume: Callable[[Request, m.Mutate], None]
+    ) -> None:
         """Validate and start a multi-key transaction (ATOMIC). Raises BadField, BadName or StoreFenced.
 
         If the transaction must wait for its turn, it is later passed to `resume`, or rejected (R209).
@@ -179,7 +183,7 @@ class Transactions:
         work = _Work(mutate, self._clock.monotonic_s() + left_s, request.link in self._strong.contention.clients)
         self._read(work, since_ms, parts)
         rpc = self._rpcs.begin(request)
-        rpc.run(_in_window(window, weight, work, self._coordinate(rpc, request, work)))
+        rpc.run(_in_window(window, weight, work, self._coordinate(rpc, request, placement, work)))
 
     def _read(self, work: _Work, since_ms: int, parts: list[tuple[bytes, int, bytes]]) -> None:
         """Validate the keys and steps of the request, and fill in `work`."""
@@ -213,10 +217,12 @@ class Transactions:
 
     # -- coordination
 
-    def _coordinate(self, rpc: Rpc, request: Request, work: _Work) -> Steps:
+    def _coordinate(self, rpc: Rpc, request: Request, placement: Placement, work: _Work) -> Steps:
         """Run a transaction from the prewrites to the resolution of its intents, and reply to the client."""
         if work.mutate.attempt == 1 and (body := (yield from self._sure_conflict(rpc, work))) is not None:
             request.reply(m.ConflictAt(request.number, 0, body))
+        # A former replica of the primary would lock the secondaries, and then be unable to commit.
+        if not may_continue(self._peers.view, request, placement):
             return
         txn = TxnStateMachine(work.mutate.attempt, len(work.keys))
         request.may_have_effect = True
@@ -279,9 +285,6 @@ class Transactions:
         again = identity_read(ACCEPT_AGAIN, copies, self._clock.wall_ms(), TXN_LAST_QUERY_MS / 1000, results.put)
         self._strong.execute(work.keys[0], placement, again)
         return not (yield from results.get()).code
-
-    def _now_s(self) -> float:
-        return self._clock.monotonic_s()
 
     def _sure_conflict(self, rpc: Rpc, work: _Work) -> Waiting[bytes | None]:
         """Check the precondition on a transaction's primary key before the transaction starts.
@@ -379,7 +382,7 @@ class Transactions:
 
     def _schedule_cleanup(self, key: bytes, cleanup: Operation) -> None:
         self._strong.piggybacked[key] = cleanup
-        now_s = self._now_s()
+        now_s = self._clock.monotonic_s()
         if not 0 < len(self._cleanups) < _CLEANUPS_MAX or now_s >= self._gathers_until_s:
             self._cleanups, self._gathers_until_s = [], now_s + _CLEANUP_GATHER_S
             drop = partial(self._drop_commit_records, self._cleanups)

@@ -17,7 +17,9 @@ from kvnode.server.cluster.epochs import Epochs
 from kvnode.server.cluster.identity import Identities
 from kvnode.server.cluster.view import View, ring_key
 from kvnode.server.coordinator.hints.handoff import Hints
+from kvnode.server.coordinator.ring_change import is_current
 from kvnode.server.coordinator.scan import Scans
+from kvnode.server.coordinator.strong import rounds
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.rebalance.batches import Batch
 from kvnode.server.rebalance.reconfiguration import Reconfiguration
@@ -261,14 +263,10 @@ def returning_replica_keeps_old_rows(patch: Patcher) -> None:
 def purge_runs_during_joint_ring(patch: Patcher) -> None:
     """Purge during a joint ring, contacting only the old replicas and not the new ones."""
 
-    class StableMembership:
-        is_joint, dead = False, ()
-
     class OldRingView:
-        membership = StableMembership
-
         def __init__(self, view: View) -> None:
             self._view = view
+            self.membership = view.membership._replace(next=None, dead=())
 
         def __getattr__(self, name: str) -> Any:
             return getattr(self._view, name)
@@ -296,8 +294,8 @@ def former_replica_accepts_key(patch: Patcher) -> None:
 
 
 def former_replica_runs_rounds(patch: Patcher) -> None:
-    """Every key gets the exception that is meant for the key of the next ring."""
-    patch.setattr(Strong, "_decides_next_ring", lambda strong, queue: queue.epoch == strong._peers.view.epoch)
+    """The gate for rounds checks only the epoch."""
+    patch.setattr(rounds, "may_coordinate", is_current)
 
 
 def former_replica_trusts_its_intent(patch: Patcher) -> None:
@@ -386,8 +384,6 @@ def ring_is_used_before_sync(patch: Patcher) -> None:
 
 
 def promise_cache_survives_ring_change(patch: Patcher) -> None:
-    from kvnode.server.coordinator.strong.rounds import Strong
-
     patch.setattr(Strong, "on_epoch", lambda strong: None)
 
 

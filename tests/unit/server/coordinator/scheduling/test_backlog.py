@@ -89,7 +89,7 @@ class Busy:
     def _admit(self, user: str) -> tuple[Call, Request]:
         self.calls.append(call := Call(len(self.calls), user=make_user(user, []) if user else None))
         self.statistics.in_flight += 1
-        return call, Request(call, call.number, "put", self.clock.now_s, self.statistics, is_forwarded=False)
+        return call, Request(call, m.Status(call.number), "put", self.clock.now_s, self.statistics, lambda _: None)
 
     def pass_s(self, seconds: float, rate: float, user: str = "") -> Counter[str]:
         """Submit `rate` requests a second for `seconds` while running the loop. Return the number of each outcome."""
