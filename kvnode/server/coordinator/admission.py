@@ -126,7 +126,7 @@ class Admission:
         self._budgets = budgets
         self._restore_time = restore_time
         self._keyless = keyless
-        self._on_restart: Callable[[Request], None] = self._restart  # bound once (decision 0006)
+        self._on_restart = self._restart  # bound once (decision 0006)
         self.is_serving = False
 
     def handlers(self) -> dict[type[Message], Callable[[Any, Any], None]]:
@@ -192,10 +192,10 @@ class Admission:
             or kind not in _QUICK
             or self._backlog.open(request)
         ):
-            self.begin(request, message)
+            self.begin(request)
         else:
             request.weigh(_content(message))
-            self._backlog.take(request, message, _max_wait_s(message, self._batcher.now_ms()))
+            self._backlog.take(request, _max_wait_s(message, self._batcher.now_ms()))
 
     def _exceeds_bytes(self, message: Message) -> bool:
         """Return whether to reject a request because too many bytes of values are in flight (R231).
@@ -207,12 +207,13 @@ class Admission:
             return self._statistics.large_bytes_in_flight > self._large_bytes_max
         return size_bytes > WEIGHED_BYTES and self._statistics.value_bytes_in_flight > self._total_bytes_max
 
-    def begin(self, request: Request, message: Any) -> None:
+    def begin(self, request: Request) -> None:
         """Start an admitted request, or forward it if this node is not a replica of its key.
 
         This is called again for a request that had to wait: for room in its store, for a change of the store's
         settings, for the purge, for a place in a window, or for a new ring.
         """
+        message = request.message
         path = _PATHS.get(type(message))
         try:
             if path is None:
@@ -252,21 +253,16 @@ class Admission:
 
     def _passes_gates(self, request: Request, placement: Placement, message: Any) -> bool:
         """Return whether the purge and the store's budget let a request run now. If not, it waits or was rejected."""
-        gate = self._purge_gate
-        must_ask = gate.is_closed and type(message) in _WRITES and not request.has_passed_gates
-        if must_ask and not gate.admit(request, message, partial(self.begin, request, message)):
-            return False
-        return not placement.store.bytes_max or self._fits_budget(request, placement, message)
-
-    def _fits_budget(self, request: Request, placement: Placement, message: Any) -> bool:
-        """Return whether the store's size limit lets a request run now (R130).
-
-        If the result is False, the request has been rejected, or it will be started again after a wait.
-        """
         if request.has_passed_gates:  # counted twice, a write could be refused because of its own bytes
             return True
-        timeout_s = _timeout_s(message, self._batcher.now_ms())
-        return self._budgets.admit(request, placement, message, timeout_s, self.begin)
+        may_outrun_purge = self._purge_gate.is_closed and type(message) in _WRITES
+        if may_outrun_purge and not self._purge_gate.admit(request, message, partial(self.begin, request)):
+            return False
+        # The other keys of a transaction may be in stores with a budget (R130).
+        spans_stores = isinstance(message, _MUTATE) and message.action == m.ATOMIC
+        if not (placement.store.bytes_max or (spans_stores and self._peers.view.has_budgets)):
+            return True
+        return self._budgets.admit(request, placement, _timeout_s(message, self._batcher.now_ms()), self.begin)
 
     def _has_place(self, request: Request, write: AnyWrite) -> bool:
         """Count a write's bytes, and return whether it may run now. If not, it waits or has been rejected (R209)."""
@@ -278,7 +274,7 @@ class Admission:
         self._fence.check(write.name)  # a write that the fence holds must not occupy a place
         window = self._windows.of_value(len(content))
         if not window.admits(request):
-            window.wait(request, write, partial(self.begin, request, write))
+            window.wait(request, write, partial(self.begin, request))
             return False
         request.on_end = partial(window.leave, window.enter(write, 1 + len(content) // WEIGHT_BYTES))
         return True
@@ -293,7 +289,7 @@ class Admission:
         if waited_s + _FENCE_POLL_S < min(_FENCE_WAIT_S, _timeout_s(message, self._clock.wall_ms()) / 2):
             # mark: write-waits-for-fence
             request.weigh(_content(message))
-            self._rpcs.pause(partial(self.begin, request, message), _FENCE_POLL_S)
+            self._rpcs.pause(partial(self.begin, request), _FENCE_POLL_S)
         else:
             # mark: write-refused-by-fence
             request.fail(codes.NOT_CONNECTED, reason)
@@ -321,7 +317,7 @@ class Admission:
         elif can_expire and self._monotonic_s() >= request.started_s + _timeout_s(message, self._clock.wall_ms()):
             request.fail(codes.DEADLINE_EXCEEDED)
         else:
-            self._strong.start_together(partial(self.begin, request, message))
+            self._strong.start_together(partial(self.begin, request))
 
     # -- request paths
 
@@ -334,7 +330,7 @@ class Admission:
         if not 0 <= r <= 1 or self._counts.grown:
             r = self._copies("r", r, placement)
         if self._unsynced.lacks(key):
-            self._unsynced.read(request, key, get, partial(self.begin, request, get))
+            self._unsynced.read(request, key, get, partial(self.begin, request))
             return
         if strong:
             request.kind = "strong get"
@@ -378,7 +374,7 @@ class Admission:
         request.set_read_flags(get.explain)
         key = placement.prefix + get.name
         if self._unsynced.lacks(key):
-            self._unsynced.read(request, key, _as_strong_read(get), partial(self.begin, request, get))
+            self._unsynced.read(request, key, _as_strong_read(get), partial(self.begin, request))
         elif reason := self._reads.try_local_read(request, key, get.seen):
             request.kind = "session get, sent on"
             why = f"{self._peers.view.names[self._peers.view.local]} could not serve the read locally: {reason}"
@@ -393,10 +389,6 @@ class Admission:
         self._check_times(issued_at_ms, deadline_ms)
         if attempt > 1 and self._restore_time.is_after(issued_at_ms):
             request.reply_unknown(codes.BEFORE_RESTORE)
-            return
-        # the other keys of a transaction may be in stores with a budget
-        is_unchecked = self._peers.view.has_budgets and action == m.ATOMIC and not placement.store.bytes_max
-        if is_unchecked and not self._fits_budget(request, placement, mutate):
             return
         is_plain = action in (m.PUT, m.PUT_KEEP_TTL, m.TOUCH) and check == CHECK_NONE
         request.kind = "strong put" if is_plain else _ACTIONS.get(action, "first-write")
@@ -545,9 +537,6 @@ class Admission:
                 codes.NOT_CONNECTED, "this node is not a replica of the key; the ring may have changed, so retry"
             )
             return
-        # a session read is served only by a replica's own copy, so forward it as a strong read
-        if isinstance(message, m.SessionGet):
-            message = _as_strong_read(message)
         peers = self._peers
         # not joining nodes
         serving = tuple(index for index in placement.owners if placement.voters.members >> index & 1)
@@ -571,13 +560,14 @@ class Admission:
             return False  # only `_unsynced` knows which replica has the key's latest write (R29)
         if substitutes := stalled.substitutes(self._peers, placement):
             request.kind = _operation_label(message)
-            forwarded = _as_strong_read(message) if isinstance(message, m.SessionGet) else message
             rpc = self._rpcs.begin(request)
-            rpc.run(self._relay(rpc, request, substitutes, forwarded))
+            rpc.run(self._relay(rpc, request, substitutes, message))
         return bool(substitutes)
 
     def _relay(self, rpc: Rpc, request: Request, owners: tuple[int, ...], message: Any) -> Steps:
         """Forward a request to the first reachable replica, and relay the reply to the client."""
+        if isinstance(message, m.SessionGet):  # only the replica that the client asked may answer from its own copy
+            message = _as_strong_read(message)
         timeout_s = _timeout_s(message, self._clock.wall_ms()) + _FORWARD_GRACE_S
         has_effect = isinstance(message, m.Mutate | m.Write | m.Merge)
         request.weigh(_content(message))

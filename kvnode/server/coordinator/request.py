@@ -53,7 +53,8 @@ TEXTS: Final = {
 NOT_A_REPLICA: Final = Result(op.NOT_APPLIED, code=codes.QUORUM_UNREACHABLE)
 """The result of a strong operation that was never proposed, at a node that has lost its key."""
 
-OnRestart = Callable[["Request"], None]
+Resume = Callable[["Request"], None]
+"""Takes back a request that must begin again."""
 
 
 class Request:
@@ -84,7 +85,7 @@ class Request:
     )
 
     def __init__(
-        self, link: Link, message: Any, kind: str, started_s: float, statistics: Statistics, on_restart: OnRestart
+        self, link: Link, message: Any, kind: str, started_s: float, statistics: Statistics, on_restart: Resume
     ) -> None:
         self.link: SocketLink | Link = link
         """The link on which to reply.

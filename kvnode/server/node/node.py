@@ -301,8 +301,8 @@ class Node:
             self.restore_time, keyless,
         )  # fmt: skip
 
-    def _begin_request(self, request: Request, message: Message) -> None:
-        self.admission.begin(request, message)
+    def _begin_request(self, request: Request) -> None:
+        self.admission.begin(request)
 
     def _on_record_restore(self, request: Request, message: m.RecordRestore) -> None:
         self.restore_time.learn(message.time_ms)

@@ -11,6 +11,7 @@ at most `_WAIT_S`, and `requests_in_flight_max` bounds the number of such writes
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from kvclient.wire import codes
@@ -34,7 +35,7 @@ from kvnode.server.coordinator.budget.lock_allowance import LockAllowance
 from kvnode.server.coordinator.budget.lock_records import is_lock_record
 from kvnode.server.coordinator.budget.recency import partition_of
 from kvnode.server.coordinator.budget.store_budget import POLL_S, StoreBudget
-from kvnode.server.coordinator.request import Request
+from kvnode.server.coordinator.request import Request, Resume
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.coordinator.validation import BadField, is_token_counter
 from kvnode.server.replica.register_cache import Registers
@@ -51,12 +52,9 @@ It is enough for about 150,000 keys of 40 bytes.
 _DELETE: Final = "delete keys"
 _WRITE_LESS: Final = "write less at once"
 
-Resume = Callable[[Request, Any], None]
-
 
 class _Waiting(NamedTuple):
     request: Request
-    message: Any
     growth_bytes: int
     until_s: float
     resume: Resume
@@ -169,13 +167,14 @@ class Budgets:
         if evictor is not None:
             evictor.on_change(key, before, after)
 
-    def admit(self, request: Request, placement: Placement, message: Any, timeout_s: float, resume: Resume) -> bool:
+    def admit(self, request: Request, placement: Placement, timeout_s: float, resume: Resume) -> bool:
         """Return whether the stores' size limits let a request run now.
 
         If the result is False, the request has been rejected, or it will be passed to the callback `resume` after a
         wait. Raises BadField or BadName.
         """
         self._follow_settings()
+        message = request.message
         if not isinstance(message, m.Mutate | m.Write | m.Merge):
             evictor = self._budgets[placement.store.name].evictor
             if evictor is not None and isinstance(message, m.Get | m.SessionGet):
@@ -196,12 +195,12 @@ class Budgets:
                 # mark: full-store-fetches-sizes
                 request.weigh(message.content)
                 rpc = self._rpcs.begin(request)
-                rpc.run(self._fetch(rpc, request, message, remote, self._clock.monotonic_s() + wait_s / 2, resume))
+                rpc.run(self._fetch(rpc, request, remote, self._clock.monotonic_s() + wait_s / 2, resume))
                 return False
             until_s = request.started_s + wait_s
             if must_wait and remedy in ("", _DELETE) and self._clock.monotonic_s() < until_s:
                 request.weigh(message.content)
-                self._wait(budget, _Waiting(request, message, demand.growth_bytes, until_s, resume))
+                self._wait(budget, _Waiting(request, demand.growth_bytes, until_s, resume))
                 return False
             if remedy:
                 self._refuse(budget, request, size_bytes, demand, remedy)
@@ -304,13 +303,7 @@ class Budgets:
         return leader if leader in replicas else replicas[0] if replicas else -1
 
     def _fetch(
-        self,
-        rpc: Rpc,
-        request: Request,
-        message: Any,
-        remote: list[tuple[Step, Placement, int]],
-        until_s: float,
-        resume: Resume,
+        self, rpc: Rpc, request: Request, remote: list[tuple[Step, Placement, int]], until_s: float, resume: Resume
     ) -> Steps:
         """Fetch the sizes of a transaction's keys from other replicas, and then check its size limits again.
 
@@ -321,12 +314,12 @@ class Budgets:
         for step, placement, replica in remote:
             if self._clock.monotonic_s() < until_s:
                 fetched[step.name] = yield from fetch_held_bytes(rpc, step.name, placement, replica, until_s)
-        self._resume_fetched(request, message, fetched, resume)
+        self._resume_fetched(request, fetched, resume)
 
-    def _resume_fetched(self, request: Request, message: Any, fetched: dict[bytes, int], resume: Resume) -> None:
+    def _resume_fetched(self, request: Request, fetched: dict[bytes, int], resume: Resume) -> None:
         self._fetched[request] = fetched
         try:
-            resume(request, message)
+            resume(request)
         finally:
             del self._fetched[request]
         self._strong.start_ready()
@@ -336,7 +329,7 @@ class Budgets:
     def _wait(self, budget: StoreBudget, waiting: _Waiting) -> None:
         if budget not in self._waiting:
             self._waiting[budget] = []
-            self._rpcs.pause(lambda: self._resume(budget), POLL_S)
+            self._rpcs.pause(partial(self._strong.start_together, partial(self._resume, budget)), POLL_S)
         self._waiting[budget].append(waiting)
 
     def _resume(self, budget: StoreBudget) -> None:
@@ -344,13 +337,8 @@ class Budgets:
         if self._rpcs.is_stopped:
             return
         now_s, size_bytes = self._clock.monotonic_s(), budget.gauge.size_bytes()
-        self._rpcs.batcher.hold()
-        try:
-            for each in self._waiting.pop(budget):
-                if now_s < each.until_s and not budget.is_stopped and budget.must_wait(size_bytes, each.growth_bytes):
-                    self._wait(budget, each)
-                else:
-                    each.resume(each.request, each.message)
-            self._strong.start_ready()
-        finally:
-            self._rpcs.batcher.release()
+        for each in self._waiting.pop(budget):
+            if now_s < each.until_s and not budget.is_stopped and budget.must_wait(size_bytes, each.growth_bytes):
+                self._wait(budget, each)
+            else:
+                each.resume(each.request)

@@ -38,7 +38,6 @@ from kvnode.server.cluster.error_boundary import ErrorBoundary
 from kvnode.server.cluster.peers import Link
 from kvnode.server.coordinator.request import Request, RequestHandlers
 from kvnode.server.coordinator.scheduling.tenant_queues import TenantQueues
-from kvnode.server.messages import Message
 from kvnode.server.replica.load_meter import LoadMeter
 from kvnode.server.runtime import Runtime
 
@@ -98,7 +97,7 @@ class Backlog:
         self,
         runtime: Runtime,
         errors: ErrorBoundary,
-        begin: Callable[[Request, Message], None],
+        begin: Callable[[Request], None],
         rounds: Rounds,
         loads: LoadMeter,
     ) -> None:
@@ -116,8 +115,8 @@ class Backlog:
         self._runtime = runtime
         self._begin = begin
         self._errors = errors
-        self._quick: TenantQueues[tuple[Message, float]] = TenantQueues()
-        """The queued requests for single keys, each with its message and its monotonic deadline."""
+        self._quick: TenantQueues[float] = TenantQueues()
+        """The queued requests for single keys, each with its monotonic deadline."""
         self._slow: TenantQueues[tuple[Work, bool]] = TenantQueues()
         """The queued slow requests, such as scans, each with its work and whether that is usually short."""
         self._is_slow_busy = False
@@ -183,7 +182,7 @@ class Backlog:
         self.until_s = request.started_s + SHARE_S
         return True
 
-    def take(self, request: Request, message: Message, timeout_s: float) -> None:
+    def take(self, request: Request, timeout_s: float) -> None:
         """Start, queue or reject a request for a single key. Call this if the request arrives after `until_s`.
 
         Requests that arrive before `until_s` bypass the queue. If the queue is idle, this request starts at once too,
@@ -192,7 +191,7 @@ class Backlog:
         """
         now_s = request.started_s
         if self.open(request):
-            self._begin(request, message)
+            self._begin(request)
             return
         self.until_s = 0.0
         wait_s = self._expected_wait_s(request.link)
@@ -203,7 +202,7 @@ class Backlog:
         if is_shed or wait_s > timeout_s / 2:
             request.fail(codes.OVERLOADED, TEXT)
         else:
-            self._quick.add(request, (message, now_s + timeout_s))
+            self._quick.add(request, now_s + timeout_s)
             if not self._is_armed:
                 self._arm()
 
@@ -246,11 +245,11 @@ class Backlog:
         now_s, begun = clock.monotonic_s(), 0
         end_s = now_s + _SHARE_S_MAX
         while begun < self._share and not self._is_loading() and (taken := quick.take()) is not None:
-            request, (message, deadline_s) = taken
+            request, deadline_s = taken
             if now_s + takes_s >= deadline_s:
                 request.fail(codes.DEADLINE_EXCEEDED)
             else:
-                self._begin(request, message)
+                self._begin(request)
                 begun += 1
             now_s = clock.monotonic_s()
             if now_s > end_s:  # large sets and transactions take long to parse (R221)

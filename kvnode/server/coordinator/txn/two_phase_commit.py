@@ -49,7 +49,7 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.server.cluster.timings import TXN_LAST_QUERY_MS
 from kvnode.server.cluster.view import Placement
-from kvnode.server.coordinator.request import Request, make_reply
+from kvnode.server.coordinator.request import Request, Resume, make_reply
 from kvnode.server.coordinator.ring_change import may_continue
 from kvnode.server.coordinator.scheduling.window import WEIGHT_BYTES, Place, Window, Windows
 from kvnode.server.coordinator.strong.key_queue import NO_DEADLINE_MS
@@ -161,9 +161,7 @@ class Transactions:
         self.recovering_keys = 0
         """The total number of secondaries in the running calls of `resolve_secondaries`."""
 
-    def begin(
-        self, request: Request, placement: Placement, mutate: m.Mutate, resume: Callable[[Request, m.Mutate], None]
-    ) -> None:
+    def begin(self, request: Request, placement: Placement, mutate: m.Mutate, resume: Resume) -> None:
         """Validate and start a multi-key transaction (ATOMIC). Raises BadField, BadName or StoreFenced.
 
         If the transaction must wait for its turn, it is later passed to `resume`, or rejected (R209).
@@ -176,7 +174,7 @@ class Transactions:
         weight = len(parts) + len(mutate.content) // WEIGHT_BYTES
         window = self._windows.of_transaction(weight)
         if not window.admits(request):
-            window.wait(request, mutate, partial(resume, request, mutate))
+            window.wait(request, mutate, partial(resume, request))
             return
         request.open_writes = self._peers.view.fence.admit(mutate.name)
         left_s = (mutate.deadline_ms - self._clock.wall_ms()) / 1000

@@ -58,7 +58,7 @@ class Busy:
         self.begun: list[float] = []
         """The queueing time of each started request."""
 
-    def _begin(self, request: Request, message: Any) -> None:
+    def _begin(self, request: Request) -> None:
         self.begun.append(self.clock.now_s - request.started_s)
         self.clock.now_s += EACH_S
         request.reply(m.Applied(request.number, b"", 0))
@@ -70,9 +70,9 @@ class Busy:
         """Submit one request in the same way as `Admission`, on a connection of its own."""
         call, request = self._admit(user)
         if request.started_s < self.backlog.until_s:
-            self._begin(request, ())
+            self._begin(request)
         else:
-            self.backlog.take(request, (), timeout_s)
+            self.backlog.take(request, timeout_s)
         return call
 
     def submit_slow(self, takes_s: float, user: str = "", is_short: bool = False) -> Call:
