@@ -76,6 +76,7 @@ class Admission:
 
     def __init__(
         self,
+        *,
         rpcs: RpcTable,
         strong: Strong,
         eventual: Eventual,

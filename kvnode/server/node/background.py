@@ -48,6 +48,7 @@ class BackgroundTasks:
 
     def __init__(
         self,
+        *,
         config: Config,
         rpcs: RpcTable,
         epochs: Epochs,

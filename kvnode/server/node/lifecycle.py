@@ -95,6 +95,7 @@ class Lifecycle:
 
     def __init__(
         self,
+        *,
         identities: Identities,
         restore_time: RestoreTime,
         listener: Listener,

@@ -172,11 +172,29 @@ class Node:
         self._table.update(self._handlers())
         self._table.update(sliced(self._table, self.rpcs, self.registers, self.background.streaming.is_filling))
         self.lifecycle = Lifecycle(
-            self.identities, self.restore_time, self.listener, self.dialer, self.rpcs, self._table, self.admission,
-            self.strong, self.commits, self.hints, self.registers, engine, self.background, self.store_file,
-            self._readiness, self.clients,
-            self.statistics, runtime.timers, limits, hooks, self._addresses, self._tick,
-        )  # fmt: skip
+            identities=self.identities,
+            restore_time=self.restore_time,
+            listener=self.listener,
+            dialer=self.dialer,
+            rpcs=self.rpcs,
+            handlers=self._table,
+            admission=self.admission,
+            strong=self.strong,
+            commits=self.commits,
+            hints=self.hints,
+            registers=self.registers,
+            engine=engine,
+            background=self.background,
+            store_file=self.store_file,
+            readiness=self._readiness,
+            clients=self.clients,
+            statistics=self.statistics,
+            timers=runtime.timers,
+            limits=limits,
+            hooks=hooks,
+            addresses=self._addresses,
+            start_ticking=self._tick,
+        )
 
     def _build_network(self, dialled: Callable[[], Mapping[str, tuple[str, int]]]) -> None:
         """Create the listener, the dialer, the loopback link and the RPC layer."""
@@ -267,9 +285,24 @@ class Node:
         self.tombstones = Tombstones(acceptor, registers, view, self.generation, clock)
         self.purge_gate = PurgeGate(rpcs, registers, strong, limits)
         self.background = BackgroundTasks(
-            config, rpcs, self.epochs, self.identities, engine, registers, acceptor, self.tombstones, self.usage, hints,
-            strong, recovery, self.transactions, budget, self.purge_gate, runtime, self.audit,
-        )  # fmt: skip
+            config=config,
+            rpcs=rpcs,
+            epochs=self.epochs,
+            identities=self.identities,
+            engine=engine,
+            registers=registers,
+            acceptor=acceptor,
+            tombstones=self.tombstones,
+            usage=self.usage,
+            hints=hints,
+            strong=strong,
+            recovery=recovery,
+            transactions=self.transactions,
+            budget=budget,
+            purge_gate=self.purge_gate,
+            runtime=runtime,
+            audit=self.audit,
+        )
         registers.special_listeners.append(self.epochs.on_change)
         self.catch_up = CatchUp(
             peers, registers, hints, self.background.anti_entropy, recovery, clock, limits, self.health.on_behind,
@@ -296,10 +329,24 @@ class Node:
             **backlog.as_slow(StatusReplies(view, statistics, clock, self.stats).requests()),
         }
         self.admission = Admission(
-            rpcs, strong, eventual, self.reads, crdts, self.transactions, Explanations(rpcs, clock), backlog,
-            self.windows, self.purge_gate, statistics, runtime, limits, self._authorizer, self.budgets,
-            self.restore_time, keyless,
-        )  # fmt: skip
+            rpcs=rpcs,
+            strong=strong,
+            eventual=eventual,
+            reads=self.reads,
+            crdts=crdts,
+            transactions=self.transactions,
+            explanations=Explanations(rpcs, clock),
+            backlog=backlog,
+            windows=self.windows,
+            purge_gate=self.purge_gate,
+            statistics=statistics,
+            runtime=runtime,
+            limits=limits,
+            authorizer=self._authorizer,
+            budgets=self.budgets,
+            restore_time=self.restore_time,
+            keyless=keyless,
+        )
 
     def _begin_request(self, request: Request) -> None:
         self.admission.begin(request)
