@@ -165,6 +165,7 @@ class Admission:
 
     def _admit(self, link: SocketLink | Link, message: Any) -> None:
         statistics, kind = self._statistics, type(message)
+        # Reject before any bookkeeping, or the rejections themselves would keep the node overloaded.
         if self._backlog.is_shedding and kind in _QUICK and self._backlog.sheds(link):
             link.send(m.Failed(message.number, codes.OVERLOADED, "not applied", 0, TEXT))
             statistics.on_rejected(_operation_label(message), codes.OVERLOADED)
@@ -172,29 +173,21 @@ class Admission:
         statistics.in_flight += 1
         link.requests = requests = link.requests + 1
         request = Request(link, message, _KINDS[kind], self._monotonic_s(), statistics, self._on_restart)
+        has_time_left = request.started_s < self._backlog.until_s and not self._backlog.loads.is_full
         if not self.is_serving and not _is_operator_status(link, message):
             request.fail(codes.NOT_CONNECTED, _NOT_SERVING)
         elif requests > self._link_requests_max:
-            request.fail(
-                codes.OVERLOADED,
-                f"connection limit of {self._link_requests_max} requests in flight reached; retry later",
-            )
+            text = f"connection limit of {self._link_requests_max} requests in flight reached; retry later"
+            request.fail(codes.OVERLOADED, text)
         elif statistics.value_bytes_in_flight > self._large_bytes_max and self._exceeds_bytes(message):
-            request.fail(
-                codes.OVERLOADED, f"{statistics.value_bytes_in_flight} bytes of values are in flight; retry later"
-            )
+            text = f"{statistics.value_bytes_in_flight} bytes of values are in flight; retry later"
+            request.fail(codes.OVERLOADED, text)
         elif statistics.in_flight > self._in_flight_max and not self._backlog.make_room(link):
-            request.fail(
-                codes.OVERLOADED,
-                f"node limit of {self._in_flight_max} requests in flight reached; retry later",
-            )
-        elif (
-            (request.started_s < self._backlog.until_s and not self._backlog.loads.is_full)
-            or kind not in _QUICK
-            or self._backlog.open(request)
-        ):
+            text = f"node limit of {self._in_flight_max} requests in flight reached; retry later"
+            request.fail(codes.OVERLOADED, text)
+        elif has_time_left or kind not in _QUICK or self._backlog.open(request):  # slow requests have their own queue
             self.begin(request)
-        else:
+        else:  # starting more work in this loop iteration would delay the replies to the work that has begun
             request.weigh(_content(message))
             self._backlog.take(request, _max_wait_s(message, self._batcher.now_ms()))
 
@@ -287,6 +280,7 @@ class Admission:
         """
         request.leave_fence()  # a transaction's primary may have passed it, and the change would wait for that
         waited_s = self._clock.monotonic_s() - request.started_s
+        # The request keeps half of its timeout to run, or it could expire with an unknown outcome.
         if waited_s + _FENCE_POLL_S < min(_FENCE_WAIT_S, _timeout_s(message, self._clock.wall_ms()) / 2):
             # mark: write-waits-for-fence
             request.weigh(_content(message))
@@ -331,6 +325,7 @@ class Admission:
         if not 0 <= r <= 1 or self._counts.grown:
             r = self._copies("r", r, placement)
         if self._unsynced.lacks(key):
+            # The local copy would miss a write that this node has acknowledged (R29).
             self._unsynced.read(request, key, get, partial(self.begin, request))
             return
         if strong:
@@ -338,6 +333,7 @@ class Admission:
             min_replies = r if r > placement.voters.read_quorum else 0
             self._read_strongly(request, key, placement, timeout_ms, request.reply_result, min_replies)
             return
+        # A replica with a stalled disk has rejected writes, so it must not answer alone (R186).
         count = max(r, stalled.replicas_to_consult(self._peers, placement)) if self._health.is_stalled else r
         self._reads.read(request, key, placement, count, r, request.started_s + timeout_ms / 1000)
 
@@ -388,6 +384,7 @@ class Admission:
         ) = cast(_MutateFields, _fields(mutate))  # fmt: skip
         _check_operation_id(series, sequence, attempt, first_incomplete)
         self._check_times(issued_at_ms, deadline_ms)
+        # The record of an earlier attempt was lost with the old cluster, so a retry could apply the write twice.
         if attempt > 1 and self._restore_time.is_after(issued_at_ms):
             request.reply_unknown(codes.BEFORE_RESTORE)
             return
@@ -429,7 +426,7 @@ class Admission:
         write.content, write.ttl_ms = content, ttl_ms
         if is_token_counter(name):
             self._write_token_counter(request, placement, message)
-        elif not placement.is_local:
+        elif not placement.is_local:  # `_forward` found no replica for a write with w="any"
             self._eventual.keep(write)
         elif self._restore_time.is_recent and self._predates_restore(timestamp):
             request.reply_unknown(codes.BEFORE_RESTORE)
@@ -448,7 +445,7 @@ class Admission:
         The strong write keeps the larger of the old and the new value, so that locks' fencing tokens never repeat.
         Taking a maximum is idempotent, so a retry does not need the operation id of the first attempt.
         """
-        if not placement.is_local:
+        if not placement.is_local:  # a hint would deliver it as an eventual write, which could lower the counter
             request.fail_no_quorum(self._peers, placement, placement.quorums.q2, is_write=True)
             return
         step = Edit(CHECK_NONE, NO_VERSION, message.content, 0, never_lowers=True)
@@ -489,6 +486,7 @@ class Admission:
             raise BadField(f"store {placement.store.name!r} holds CRDTs and does not accept plain writes")
         if len(token) not in (0, VERSION_BYTES):
             raise BadField(f"token must be {VERSION_BYTES} bytes long, got {len(token)}")
+        # The write must exceed its token, and a version from the future would hide all writes until then.
         if token and not is_plausible(version_timestamp(token), self._batcher.now_ms()):
             raise BadField("invalid token: its timestamp is too far in the future to have been issued by a node")
         write = EventualWrite(request, placement.prefix + name, placement, deadline_s, w, token)
@@ -502,6 +500,7 @@ class Admission:
         `w` is the number of acknowledgements that the write needs. Raises BadField.
         """
         self._check_timeout(timeout_ms)
+        # Clients need time to learn that a store has become strong-only (R120).
         if placement.store.mix == "strong-only" and placement.store.name not in self._peers.view.newly_strong_only:
             raise BadField(f'store {placement.store.name!r} accepts only strong writes (mix = "strong-only")')
         if not 0 <= w <= 1 or self._counts.grown:
@@ -521,6 +520,7 @@ class Admission:
             raise BadField(f"invalid {name}={count}: this store has {replicas} replicas")
         count = min(count, max(replicas, voters.joining_quorums.n))
         raised = self._counts.raised(store.name, voters, count)
+        # If N was 1, a count of 1 may mean "quorum" or the default level, which must work without a majority.
         may_be_default = count == 1 and store.consistency != "quorum"
         return count if may_be_default and not voters.includes_at_least(self._peers.responsive, raised) else raised
 
@@ -532,6 +532,7 @@ class Admission:
 
     def _forward(self, request: Request, placement: Placement, message: Any) -> None:
         request.kind = _operation_label(message)
+        # Two nodes with different rings could pass a request back and forth. A watch would occupy both for long.
         if request.is_forwarded or isinstance(message, m.Watch):
             # mark: request-at-former-replica
             request.fail(
@@ -539,10 +540,11 @@ class Admission:
             )
             return
         peers = self._peers
-        # not joining nodes
+        # A joining node would refuse the request, because it may not have the key yet.
         serving = tuple(index for index in placement.owners if placement.voters.members >> index & 1)
         owners = peers.health_table.order(serving)
-        if isinstance(message, m.Write) and message.w == 0 and not message.stamp:  # with w="any", a hint is enough
+        is_hint_enough = isinstance(message, m.Write) and message.w == 0 and not message.stamp  # w="any"
+        if is_hint_enough:
             owners = tuple(index for index in serving if peers.responsive >> index & 1)
             if not owners:
                 self._write(request, placement, message)
@@ -584,7 +586,7 @@ class Admission:
             elif reply is UNSENT:
                 request.may_have_effect = False
                 continue
-            elif has_effect:
+            elif has_effect:  # the replica may have applied it, so asking the next one could apply it twice
                 # mark: forwarded-write-unanswered
                 request.reply_unknown()
             else:

@@ -39,7 +39,7 @@ from kvnode.server.coordinator.eventual.quorum_reads import QuorumReads
 from kvnode.server.coordinator.eventual.replication import Batch, PendingWrite, Replication
 from kvnode.server.coordinator.eventual.turns import Turns
 from kvnode.server.coordinator.request import Request, error_text
-from kvnode.server.coordinator.ring_change import guarded_rpc
+from kvnode.server.coordinator.ring_change import guarded_rpc, is_from_other_ring
 from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.replica.disk_space import DiskSpace
@@ -112,6 +112,7 @@ class CrdtWrites:
     ) -> None:
         """Apply `crdt_op` locally, and reply with the new item once `w` replicas have it (R29)."""
         write = _CrdtWrite(request, key, placement, deadline_s, w)
+        # Once the operation is applied here, a failure has an unknown outcome, and the client cannot retry it.
         if not placement.voters.includes_at_least(self._peers.up, w):
             request.fail_no_quorum(self._peers, placement, w, is_write=True)
         elif w > 1 and placement.voters.is_majority(w):
@@ -139,23 +140,21 @@ class CrdtWrites:
             yield from self._strong.until_free(rpc, key, deadline_s)
         # A strong put writes the old elements again, so a removal that overlapped it would remove none of them (R224).
         # Such a put could also begin while the removal waits for other work.
-        takes_turn = crdt_op.action != m.ADD and (
-            self._work.is_full or self._turns.is_changing(key, self._registers.get(key).latest)
-        )
+        may_overlap = self._work.is_full or self._turns.is_changing(key, self._registers.get(key).latest)
+        takes_turn = crdt_op.action != m.ADD and may_overlap
         if takes_turn:
             yield from self._turns.take(rpc, write)
-        # only a Paxos round can expire the value on all replicas; operations that it missed then count towards a new
-        # value
+        # An operation on an expired value would expire with it. Only a Paxos round ends that value on all replicas.
         if self._has_expired(key, found):
             # mark: merge-finds-expired-value
             left_s = deadline_s - self._clock.monotonic_s()
             result = yield from self._strong.read(rpc, key, write.placement, max(0, int(left_s * 1000)))
-            # the expired value may not be durable yet, so the read may have missed it
+            # The read misses an expired value that is not durable yet.
             if result.code or self._has_expired(key, found):
                 # mark: merge-cannot-expire-value
                 request.fail(result.code or codes.OVERLOADED, error_text(result, is_write=True) if result.code else "")
                 return
-        if self._work.is_full:
+        if self._work.is_full:  # a burst of large operations would otherwise block the event loop (R221)
             turn: Inbox[bool] = Inbox(rpc)
             self._work.when_free(partial(turn.put, True))
             yield from turn.get()
@@ -177,7 +176,7 @@ class CrdtWrites:
         timestamp = self._hlc.issue(self._clock.wall_ms(), version_timestamp(body_version(before)))
         try:
             body = apply_op(before, crdt_op, Origin(self._hlc.writer, self._since, timestamp))
-        except LimitExceeded:
+        except LimitExceeded:  # show only the durable state, because a crash could undo the rest
             request.reply(m.Conflict(request.number, join(visible_body(register.durable), found)))
             return
         # Any value but the committed one is replicated even if unchanged: it may not be durable, or only on one node.
@@ -188,13 +187,13 @@ class CrdtWrites:
         write.entry = make_overlay_entry(body)
         batch = Batch(write, self._peers.view.local_bit, may_be_kept=True)
         self._replication.store_locally(rpc, batch)
-        # rejected locally; other replicas must not get an operation that this node lacks
+        # If only other replicas stored the operation, this node would give its number to the next one too.
         if entry_version(register.latest.overlay) != body_version(body):
             # mark: merge-refused-locally
             _, refusal = yield NEXT_REPLY
-            is_elsewhere = rpc.has_moved(refusal)  # this node is not active in the current ring yet
+            # A node that does not vote in the new ring yet may need long to clear its old rows, so do not wait (R42).
             code = refusal.code if isinstance(refusal, m.Refused) else codes.OVERLOADED
-            request.fail(codes.QUORUM_UNREACHABLE if is_elsewhere else code)
+            request.fail(codes.QUORUM_UNREACHABLE if is_from_other_ring(refusal) else code)
             return
         request.may_have_effect = True
         yield from self._replication.complete(rpc, batch)  # joining the same state twice changes nothing

@@ -283,6 +283,7 @@ class KeyQueue(KeyRpc):
             else:
                 self.prewrites[name] = operation
         elif isinstance(part, (CheckTxnStatus, ResolveIntent)):
+            # A prewrite that ran after its own rollback would lock the key for an aborted transaction.
             if isinstance(part, ResolveIntent) and not part.is_applied:
                 self._fence(name, part.run)
             self.endings.append(operation)
@@ -359,6 +360,7 @@ class KeyQueue(KeyRpc):
         if not self.waiting:
             return True
         first, prewrite = self.waiting[0], self._oldest_prewrite()
+        # By age, the batch that was just postponed would run first again (R27).
         if Setback.SLOW_REPLICA in self.setbacks:
             return prewrite.min_replies < first.min_replies
         return not may_share_round(first, prewrite) and prewrite.created_at_ms < first.created_at_ms
@@ -379,7 +381,9 @@ class KeyQueue(KeyRpc):
         """
         own = self.prewrites.pop(intent.name, None)
         self.batch = [own] if own is not None else []
-        if own is None and not intent.body and self.holder is None:
+        # If only a round has found the intent, reads could meet it again and repeat that round without a pause.
+        may_read = not intent.body and self.holder is None
+        if own is None and may_read:
             self.take_reads()
 
     def take_reads(self) -> None:

@@ -174,6 +174,7 @@ class Recovery:
         is_quorum = placement.voters.can_read(responders)
         while True:
             if is_quorum:
+                # A round can now decide the keys, so a silent replica must not delay them for long.
                 rpc.until_s = min(rpc.until_s, sent_s + RECOVERY_QUERY_S)
                 may_have_hints = rpc.pending & self._registers.awaited
                 self._evaluate(left, lacking, replies, placement.voters, may_have_hints)
@@ -289,6 +290,7 @@ class Recovery:
         """
         placement, now_s = self._peers.view.of_key(key), self._clock.monotonic_s()
         is_quorum = placement.voters.can_read(self._peers.up)
+        # After a power failure, the proposal may be an acknowledged write whose other replicas are still starting.
         may_come = self.is_starting and bool(self._registers.get(key).latest.accepted_ballot)
         can_succeed = may_coordinate(self._peers.view, placement) and (is_quorum or may_come)
         if can_succeed and self._until_s(key) > now_s:

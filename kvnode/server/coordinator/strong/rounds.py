@@ -194,6 +194,7 @@ class Strong(QueueOwner):
             operation.complete(Result(NOT_APPLIED, code=codes.OVERLOADED))
             return
         queue.waiting.append(operation)
+        # A read need not wait for a turn, or for a transaction that only checks the key.
         if queue.state is State.BLOCKED and operation.is_read:
             self._unblock(queue)
 
@@ -321,6 +322,7 @@ class Strong(QueueOwner):
         active keys.
         """
         queue = self._queues.get(key)
+        # Background rounds leave half of the queues to clients.
         if queue is None and len(self._queues) < self._queues_max // 2:
             queue = self._queues[key] = KeyQueue(self, key, placement)
         elif queue is not None and queue.state is State.BLOCKED:
@@ -406,6 +408,7 @@ class Strong(QueueOwner):
         is_resumed = window.is_turn_of(key)
         if is_resumed:
             self._commits.flush()  # while the replicas still have the previous keys' rows in memory
+        # Loading another large row now would block the event loop. A resumed key has already waited for its turn.
         if registers.loads.is_full and registers.peek(key) is None and not is_resumed:
             registers.loads.when_free(partial(self._resume, queue, queue.ticket, None))
         else:
@@ -461,6 +464,7 @@ class Strong(QueueOwner):
         """Pass a reply of node `index`, or the reason why there is none, to the queue's round or read."""
         round_, reading = queue.round, queue.reading
         if queue.state is State.PAUSED:
+            # If every replica refuses a failed round, its outcome is "not applied" instead of unknown (R21).
             if round_ is not None and not isinstance(reply, m.Accepted | NoReply):
                 # mark: refusal-after-failed-round
                 round_.on_refused(index)
@@ -498,7 +502,7 @@ class Strong(QueueOwner):
         return False
 
     def _resume(self, queue: KeyQueue, ticket: int, then: Callable[[], bool] | None) -> None:
-        if ticket != queue.ticket or self._rpcs.is_stopped:
+        if ticket != queue.ticket or self._rpcs.is_stopped:  # with another ticket, the paused batch has ended
             return
         queue.start()
         self._batcher.hold()
@@ -525,6 +529,7 @@ class Strong(QueueOwner):
             return True
         if isinstance(found, str):
             return self._give_up(queue, found, is_quorum_read=True)
+        # A round would preempt the write that made the digests differ, so first give that write time to finish.
         if found is AGAIN and not reading.is_second:
             # mark: quorum-read-repeated
             self.contention.mark(queue.key)  # another coordinator is writing
@@ -543,7 +548,7 @@ class Strong(QueueOwner):
         """Select the next batch. Return False if the queue is empty or everything in it is blocked by a transaction."""
         if queue.is_idle:
             return False
-        if queue.endings:
+        if queue.endings:  # they remove the lock, so behind it they would wait forever
             queue.batch, queue.endings, queue.holder = queue.endings, [], None
             return True
         intent = self.current_intent(queue)
@@ -614,7 +619,9 @@ class Strong(QueueOwner):
         if not self._may_begin(queue):
             return self._hand_back(queue)
         placement, min_replies = queue.placement, queue.batch[0].min_replies
+        # A proposal that cannot win would only turn "not applied" into an unknown outcome.
         if not placement.voters.can_complete_round(self._peers.up, min_replies):
+            # A node that has just been admitted needs a moment to connect, which must not fail requests.
             if not placement.voters.lacks_only_joining(self._peers.up, min_replies):
                 return self._give_up(queue, codes.QUORUM_UNREACHABLE)
             # mark: round-waits-for-joining-node
@@ -650,6 +657,7 @@ class Strong(QueueOwner):
         Returns whether the caller may start the key's next batch at once.
         """
         if step is _WAIT:
+            # Accepted only here, a proposal that has missed a majority write could still be chosen later (R212).
             if round_.defers_local and round_.tally.yes:
                 round_.defers_local = False
                 self._send_accept(queue, round_, (self._view.local,), NO_BALLOT)
@@ -666,12 +674,10 @@ class Strong(QueueOwner):
     def _make_round(self, queue: KeyQueue) -> Round:
         """Create a Paxos round for the queue's current batch. A usable cached promise lets the round skip phase 1."""
         placement, cached = queue.placement, self._promises.take(queue.key)
-        if (
-            self.piggybacked
-            and not (queue.batch[0].min_replies or queue.batch[0].runs_alone)
-            and (cleanup := self.piggybacked.pop(queue.key, None)) is not None
-        ):
-            queue.batch.append(cleanup)
+        # A cleanup must not wait for more replicas than it needs, or join an operation that runs alone.
+        cleanup = self.piggybacked.get(queue.key) if self.piggybacked else None
+        if cleanup is not None and may_share_round(queue.batch[0], cleanup):
+            queue.batch.append(self.piggybacked.pop(queue.key))
         now_ms = self._batcher.now_ms()
         ballot, next_ballot = self._ceiling.ballot(cached.ballot if cached else queue.seen, now_ms)
         if cached is not None:
@@ -715,6 +721,7 @@ class Strong(QueueOwner):
         if isinstance(reply, m.Nack):
             return round_.on_nack(index, reply.promised)
         if isinstance(reply, NoReply):
+            # No rival has outbid the round, so the replicas are slow, and an equally short retry would fail too.
             if reply is EXPIRED and round_.seen == round_.ballot:
                 # mark: round-times-out
                 queue.note(Setback.TIMEOUT)
@@ -807,7 +814,8 @@ class Strong(QueueOwner):
             queue.requeue(queue.batch)
             queue.batch = []
             return self._back_off(queue, round_, self._backoff_s(queue, round_), (deadline_ms - now_ms) / 1000)
-        if code == codes.OVERLOADED and any(op.may_be_chosen and not op.is_read for op in queue.batch):
+        is_in_doubt = any(op.may_be_chosen and not op.is_read for op in queue.batch)
+        if code == codes.OVERLOADED and is_in_doubt:  # the last refusal can still prove that nothing was stored
             # mark: round-awaits-last-refusal
             return self._pause(queue, _LAST_REFUSAL_S, partial(self._end_failed, queue, round_, code))
         return self._end_failed(queue, round_, code)
@@ -869,6 +877,7 @@ class Strong(QueueOwner):
             # the disks may be full, and then still take reads and deletes (R68)
             queue.note(Setback.FULL_DISK)
             return ""
+        # One replica with a full disk or a wrong clock must not fail a round that the others can complete.
         if voters.can_complete_round(~queue.refusers, round_.operations[0].min_replies):
             return ""
         horizon_ms = self._clock.wall_ms() + self._limits.max_offset_ms
@@ -942,6 +951,7 @@ class Strong(QueueOwner):
                     if queue.state is State.BLOCKED and queue.is_idle:
                         self._close(queue)
                         continue
+                # A stream of eventual writes must not hold back the strong ones forever (R224).
                 if queue.state is State.BLOCKED and now_s >= queue.held_until_s:
                     # mark: hold-expires
                     queue.unblock()
@@ -954,6 +964,7 @@ class Strong(QueueOwner):
                         _expire(operation)
                 if queue.awaits_slow_replica():
                     queue.until_s = max(queue.until_s, queue.since_s + _SLACK * self._round_timeout_s)
+                # A quorum read has no timeout of its own, so it would occupy the key after its clients have gone.
                 is_abandoned_read = queue.until_s == inf and not any(op.on_result for op in queue.batch)
                 overdue_s = now_s - min(queue.until_s, self._split_vote_until_s(queue))
                 is_overdue = overdue_s > 0 and not self._peers.is_delayed_by_links(queue.pending, overdue_s)
