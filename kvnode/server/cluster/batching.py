@@ -204,6 +204,12 @@ class Batcher:
             self._holds -= 1
             self._now_ms, self._now_s = 0, -1.0
 
+    def __enter__(self) -> None:
+        self.hold()
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        self.release()
+
     def send(self, rpc: KeyRpc, nodes: tuple[int, ...], kind: RequestKind, item: Item, size_bytes: int) -> None:
         """End the current request of `rpc`, and queue a new one for `nodes`."""
         rpc.end()

@@ -336,11 +336,8 @@ class Purge:
             self._pace.excuse()
         if not (may_purge or self._has_budgets):
             return
-        self._rpcs.batcher.hold()  # the rounds share their messages (R97)
-        try:
+        with self._rpcs.batcher:  # the rounds share their messages (R97)
             self._begin_due(now_s, may_purge=may_purge)
-        finally:
-            self._rpcs.batcher.release()
         self._gate.follow_pace()
 
     def _begin_due(self, now_s: float, *, may_purge: bool) -> None:

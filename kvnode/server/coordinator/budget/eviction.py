@@ -160,8 +160,7 @@ class Evictor:
         recency.expire(now_ms)
         if excess_bytes <= 0 or self.gauge.awaits_reports or self._is_behind():
             return True
-        self._rpcs.batcher.hold()
-        try:
+        with self._rpcs.batcher:
             for _ in range(_CHECKED_MAX):
                 if self._running_bytes >= self._running_bytes_max or self._running >= _RUNNING_MAX or self._is_paused:
                     return True
@@ -178,8 +177,6 @@ class Evictor:
                     break
             self._wake()
             return True
-        finally:
-            self._rpcs.batcher.release()
 
     def _bytes_ahead(self) -> int:
         """Return the total size of the keys that other nodes would evict before this node's next key."""

@@ -296,12 +296,9 @@ class Strong(QueueOwner):
 
     def start_together(self, submit: Callable[[], None]) -> None:
         """Call `submit`, and start the operations that it submits, so that their rounds share messages (R97)."""
-        self._batcher.hold()
-        try:
+        with self._batcher:
             submit()
             self.start_ready()
-        finally:
-            self._batcher.release()
 
     def on_epoch(self) -> None:
         """Discard the cached promises, which were made in the previous epoch (R40)."""
@@ -373,11 +370,8 @@ class Strong(QueueOwner):
             self._rpcs.errors.take(error, queue)
 
     def _start_alone(self, queue: KeyQueue) -> None:
-        self._batcher.hold()
-        try:
+        with self._batcher:
             self._start(queue)
-        finally:
-            self._batcher.release()
 
     # -- serving one key
     #
@@ -505,14 +499,12 @@ class Strong(QueueOwner):
         if ticket != queue.ticket or self._rpcs.is_stopped:  # with another ticket, the paused batch has ended
             return
         queue.start()
-        self._batcher.hold()
-        try:
-            if then is None or then():
-                self._work(queue)
-        except Exception as error:
-            self._rpcs.errors.take(error, queue)
-        finally:
-            self._batcher.release()
+        with self._batcher:
+            try:
+                if then is None or then():
+                    self._work(queue)
+            except Exception as error:
+                self._rpcs.errors.take(error, queue)
 
     def _on_found(self, queue: KeyQueue, reading: Reading, found: Found) -> bool:
         """Act on the result so far of a quorum read, and return whether the key's next batch can start (R20).
@@ -931,14 +923,11 @@ class Strong(QueueOwner):
 
     def tick(self, now_s: float) -> None:
         """Fail the operations whose deadline has passed, and time out rounds that lack replies (R18)."""
-        self._batcher.hold()
-        try:
+        with self._batcher:
             if self._queues:
                 self._check_deadlines(now_s, self._clock.wall_ms())
             self._window.tick(now_s)
             self._allowance.tick()
-        finally:
-            self._batcher.release()
 
     def _check_deadlines(self, now_s: float, now_ms: int) -> None:
         for queue in list(self._queues.values()):
