@@ -29,6 +29,7 @@ from kvnode.server.coordinator.budget.gate import Budgets
 from kvnode.server.coordinator.eventual.read_fanout import LATE_REPLY_S, ReadFanout
 from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.server.coordinator.request import Request, RequestHandlers
+from kvnode.server.coordinator.ring_change import may_coordinate
 from kvnode.server.coordinator.strong.commits import Commits
 from kvnode.server.coordinator.strong.reads import StrongReads
 from kvnode.server.replica.register_cache import Registers
@@ -200,8 +201,7 @@ class BatchReads:
                 view.check_name(name)
         except (BadName, StoreFenced):
             return None
-        is_replica = placement.is_local and placement.epoch == view.epoch
-        return placement if is_replica and 0 <= r <= len(placement.owners) else None
+        return placement if may_coordinate(view, placement) and 0 <= r <= len(placement.owners) else None
 
     def _shares(self, reads: list[_KeyRead]) -> dict[int, list[_KeyRead]]:
         """Return, by node, the keys whose digests it must send for a strong read."""

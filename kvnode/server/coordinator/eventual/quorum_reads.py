@@ -13,11 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from kvclient.wire import codes
-from kvclient.wire.values import (
-    Version,
-    body_header,
-)
+from kvclient.wire.values import Version, body_header
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.operation import Result, read_operation
 from kvnode.core.model.record import KeyState, expiry_ms
@@ -32,6 +28,7 @@ from kvnode.server.coordinator.eventual.read_fanout import EventualRead, ReadFan
 from kvnode.server.coordinator.eventual.watches import Watches
 from kvnode.server.coordinator.read_repair import ReadRepair
 from kvnode.server.coordinator.request import Request, error_text
+from kvnode.server.coordinator.ring_change import guarded_rpc, may_continue
 from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.metrics import Statistics
@@ -43,7 +40,7 @@ _ITEM_REPLY: Final = m.ItemReply
 
 
 class QuorumReads:
-    """Coordinates eventual reads."""
+    """Chooses who answers an eventual read: the local replica, R replicas, or a strong read."""
 
     def __init__(
         self,
@@ -74,7 +71,9 @@ class QuorumReads:
         """
         register = self._registers.get(key)
         key_state = register.durable
-        if register.needs_recovery or self._registers.awaited or self._peers.health.is_stalled:
+        # `seen` protects only what this session has observed. Any other value could be arbitrarily old here.
+        is_behind = bool(register.needs_recovery or self._registers.awaited) or self._peers.health.is_stalled
+        if is_behind:
             return "it has missed writes and has not caught up yet"
         if not (reason := local_read_obstacle(key_state, seen, self._clock.wall_ms())):
             self._reply(request, key_state.committed.body)
@@ -88,7 +87,7 @@ class QuorumReads:
         if r <= 1:
             self._read_locally(request, key, placement, deadline_s, is_watch=False)
         elif placement.voters.includes_at_least(self._peers.up, r):
-            self.fanout.begin(EventualRead(request, key, r, asked, deadline_s), placement)
+            self.fanout.begin(EventualRead(request, key, placement, r, asked, deadline_s))
         else:
             request.fail_no_quorum(self._peers, placement, r, is_write=False)
 
@@ -102,9 +101,9 @@ class QuorumReads:
         then: Callable[[bytes], None],
     ) -> None:
         """Call `then` with the result of `r` replicas, even if it has expired, or fail `request` as not applied."""
-        read = EventualRead(request, key, r, r, deadline_s)
+        read = EventualRead(request, key, placement, r, r, deadline_s)
         read.on_body = then
-        self.fanout.begin(read, placement)
+        self.fanout.begin(read)
 
     def tick(self, now_s: float) -> None:
         """Fail the reads that still lack replies at their deadline."""
@@ -121,7 +120,8 @@ class QuorumReads:
         def reply() -> None:
             statistics.in_flight += 1
             deadline_s = self._clock.monotonic_s() + RECOVERY_S
-            errors.run(request, partial(self._read_locally, request, key, placement, deadline_s, is_watch=True))
+            if may_continue(self._peers.view, request, placement):
+                errors.run(request, partial(self._read_locally, request, key, placement, deadline_s, is_watch=True))
 
         statistics.in_flight -= 1
         if statistics.on_idle is not None and not statistics.in_flight:
@@ -134,12 +134,14 @@ class QuorumReads:
         self, request: Request, key: bytes, placement: Placement, deadline_s: float, *, is_watch: bool
     ) -> None:
         register = self._registers.get(key)
+        # The copy may lack a value that it served before a restart (R65), or that of a committed transaction (R56).
         must_wait = bool(register.needs_recovery) or has_write_intent(register.latest)
         if must_wait or register.durable.accepted_ballot:
+            # A proposal may be an acknowledged strong write. A watch can ignore it, because its commit wakes the next.
             must_settle = not is_watch and must_include_strong_writes(placement.voters, 1, placement.store.w)
             if must_wait or must_settle:
-                rpc = self._rpcs.begin(request)
-                rpc.run(self._read_in_doubt(rpc, EventualRead(request, key, 1, 1, deadline_s), must_settle))
+                rpc = guarded_rpc(self._rpcs, request, placement)
+                rpc.run(self._read_in_doubt(rpc, EventualRead(request, key, placement, 1, 1, deadline_s), must_settle))
                 return
         self._reply_from_local(request, register)
 
@@ -152,12 +154,9 @@ class QuorumReads:
         if self._registers.get(key).needs_recovery:
             # mark: local-read-waits-for-recovery
             yield from self._recovery.until_learned(rpc, key, read.deadline_s)
+        # This wait is brief, so a read that must include the transaction uses the strong read below instead.
         if not must_settle and has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, read.deadline_s)
-        if not self._peers.view.of_key(key).is_local:  # the local copy may have been dropped (R43)
-            # mark: local-read-at-former-replica
-            read.request.fail(codes.QUORUM_UNREACHABLE)
-            return
         register = self._registers.get(key)
         if must_settle and may_miss_strong_write([register.durable], exposed_body(register.durable)):
             # mark: local-read-finds-proposal
@@ -167,7 +166,8 @@ class QuorumReads:
 
     # -- several replicas
 
-    def _on_quorum(self, read: EventualRead, placement: Placement, states: list[KeyState], body: bytes) -> None:
+    def _on_quorum(self, read: EventualRead, states: list[KeyState], body: bytes) -> None:
+        placement = read.placement
         if not may_miss_strong_write(states, body):
             self._reply(read.request, body, read)
         elif must_include_strong_writes(placement.voters, read.asked, placement.store.w):
@@ -176,9 +176,10 @@ class QuorumReads:
             self._read_strongly(read, read.asked if any(state.overlay for state in states) else 0)
         elif not read.has_awaited_intent and any(has_write_intent(state) for state in states):
             # mark: eventual-read-finds-intent
-            rpc = self._rpcs.begin(read.request)
+            # The client may know that the transaction has committed. One wait is the limit, to stay available (R56).
+            rpc = guarded_rpc(self._rpcs, read.request, placement)
             rpc.run(self._read_after_intent(rpc, read))
-        else:
+        else:  # with so small an R, the client accepts that the read can miss a strong write
             self._reply(read.request, body, read)
 
     def _read_after_intent(self, rpc: Rpc, read: EventualRead) -> Steps:
@@ -190,7 +191,7 @@ class QuorumReads:
 
     def _read_strongly(self, read: EventualRead, r: int) -> None:
         """Answer with a strong read that includes the eventual writes of a read quorum, or of `r` replicas if more."""
-        placement, on_result = self._peers.view.of_key(read.key), partial(self._on_result, read)
+        placement, on_result = read.placement, partial(self._on_result, read)
         min_replies = min(r, len(placement.owners)) if r > placement.voters.read_quorum else 0
         left_ms = max(0, int(1000 * (read.deadline_s - self._clock.monotonic_s())))
         self._strong.execute(
@@ -198,6 +199,8 @@ class QuorumReads:
         )
 
     def _on_result(self, read: EventualRead, result: Result) -> None:
+        if not may_continue(self._peers.view, read.request, read.placement):
+            return
         if result.code:
             read.request.fail(result.code, error_text(result, is_write=read.on_body is not None))
         else:
@@ -209,7 +212,7 @@ class QuorumReads:
             read.on_body(body)
             return
         if body and 0 < expiry_ms(body) <= self._batcher.now_ms():
-            # expired: the key is absent, but the reader still gets its version as a token
+            # The value has expired. Without its version, the reader's next write could be ordered before it.
             body = body_header(body)
         explanation = {}
         if request.is_explained:

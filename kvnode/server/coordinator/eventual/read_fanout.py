@@ -1,7 +1,7 @@
 """Sends an eventual read with R > 1 to all replicas, and carries out the decisions of `core.read_quorum` (R31).
 
 A read normally requests digests, and reads that arrive together share one message for each node (R97). It requests all
-states instead if the local copy is in doubt, if too few replicas sent a digest, or after a change of the ring.
+states instead if the local copy is in doubt, or if too few replicas sent a digest.
 
 After its answer, a read waits up to `LATE_REPLY_S` for the remaining replies, to repair their replicas. It omits that
 wait if the node has many reads or holds many states.
@@ -26,11 +26,12 @@ from kvnode.core.paxos.register import exposed_body, make_digest
 from kvnode.core.read_quorum import Newest, ReadReplies, ReadVerdict, newest
 from kvnode.server import messages as m
 from kvnode.server.cluster.batching import KeyRpc, RequestKind
-from kvnode.server.cluster.rpc import MOVED_S, NoReply, RpcTable
+from kvnode.server.cluster.rpc import NoReply, RpcTable
 from kvnode.server.cluster.validation import parse_promise, to_key_state
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.read_repair import ReadRepair
 from kvnode.server.coordinator.request import Request
+from kvnode.server.coordinator.ring_change import is_from_other_ring, may_continue, may_coordinate
 from kvnode.server.coordinator.strong.reads import DIGESTS
 from kvnode.server.replica.load_meter import JOINED_BYTES_MIN
 from kvnode.server.replica.register_cache import Registers
@@ -47,9 +48,12 @@ LATE_REPLY_S: Final = 5.0
 class EventualRead:
     """A client's read of one key from `r` replicas."""
 
-    def __init__(self, request: Request, key: bytes, r: int, asked: int, deadline_s: float) -> None:
+    def __init__(
+        self, request: Request, key: bytes, placement: Placement, r: int, asked: int, deadline_s: float
+    ) -> None:
         self.request = request
         self.key = key
+        self.placement = placement
         self.r = r
         self.asked = asked
         """The client's R, which a stalled disk may have raised to `r` (R186)."""
@@ -64,26 +68,25 @@ class EventualRead:
         """Receives the result instead of the client, if the read is the first step of a write (R220)."""
 
 
-OnQuorum = Callable[[EventualRead, Placement, list[KeyState], bytes], None]
-"""Receives a read that R replicas have answered, with its placement, the states that were read, and their result."""
+OnQuorum = Callable[[EventualRead, list[KeyState], bytes], None]
+"""Receives a read that R replicas have answered, with the states that were read and their result."""
 
 
 class _Attempt(KeyRpc):
-    """The requests of one read under one ring."""
+    """One request of a read to all replicas, with the fetches that follow from their replies."""
 
-    def __init__(self, fanout: ReadFanout, read: EventualRead, placement: Placement, uses_digests: bool) -> None:
+    def __init__(self, fanout: ReadFanout, read: EventualRead, uses_digests: bool) -> None:
+        placement = read.placement
         KeyRpc.__init__(self, placement.epoch)
         self._fanout = fanout
         self.read = read
-        self.placement = placement
         self.uses_digests = uses_digests
         """Whether the other replicas send digests. The local state is then looked up when needed, and not fetched."""
         self.replies = ReadReplies(placement.voters, read.r, not placement.is_crdt)
         self.fetched: list[KeyState] = []
         self.fetched_bytes = self.crdt_bytes = 0
         self.until_s = read.deadline_s
-        self.has_moved = False
-        """Whether a replica is in another epoch."""
+        self.has_met_other_ring = False
         self.is_answered = False
 
     def on_ack(self, index: int, ack: bytes) -> None:
@@ -114,41 +117,36 @@ class ReadFanout:
 
     # -- requests
 
-    def begin(self, read: EventualRead, placement: Placement) -> None:
-        """Ask the key's replicas, of which this node must be one."""
-        register = self._registers.get(read.key)
+    def begin(self, read: EventualRead) -> None:
+        """Ask the other replicas for digests, or all replicas for states if the local copy is in doubt."""
+        register, others = self._registers.get(read.key), read.placement.others
         state = register.durable
-        if register.needs_recovery or state.accepted_ballot or has_write_intent(state) or not placement.others:
+        # Only the others' states can show whether a local proposal or intent has been decided.
+        is_in_doubt = bool(register.needs_recovery or state.accepted_ballot) or has_write_intent(state)
+        if is_in_doubt or not others:  # without other replicas, no digest would arrive to end the read
             self.request_states(read)
         else:
-            self._request_digests(read, placement, self._registers.digest(register))
+            self._request_digests(read)
 
     def repair(self, request: Request, key: bytes) -> None:
         """Compare and repair the replicas of `key`, for a `request` that is already answered."""
         placement = self._view.of_key(key)
-        if placement.is_local and self._has_room():
-            read = EventualRead(request, key, 1, 1, self._batcher.now_s() + LATE_REPLY_S)
-            self._request_digests(read, placement, self._local_digest(key)).is_answered = True
+        if may_coordinate(self._view, placement) and self._has_room():
+            read = EventualRead(request, key, placement, 1, 1, self._batcher.now_s() + LATE_REPLY_S)
+            self._request_digests(read).is_answered = True
 
-    def _request_digests(self, read: EventualRead, placement: Placement, local_digest: bytes) -> _Attempt:
-        attempt = _Attempt(self, read, placement, uses_digests=True)
-        attempt.replies.on_state(self._view.local, local_digest)
-        self._send(attempt, placement.others, DIGESTS)
+    def _request_digests(self, read: EventualRead) -> _Attempt:
+        attempt = _Attempt(self, read, uses_digests=True)
+        attempt.replies.on_state(self._view.local, self._local_digest(read.key))
+        self._send(attempt, read.placement.others, DIGESTS)
         return attempt
 
     def _local_digest(self, key: bytes) -> bytes:
         return self._registers.digest(self._registers.get(key))
 
     def request_states(self, read: EventualRead) -> None:
-        """Ask the key's replicas in the current ring for their whole states."""
-        placement = self._place(read)
-        self._send(_Attempt(self, read, placement, uses_digests=False), placement.owners, _STATES)
-
-    def _place(self, read: EventualRead) -> Placement:
-        """Return the key's placement in the current ring, and adapt the read's R to it."""
-        placement = self._view.of_key(read.key)
-        read.r, read.asked = self._view.copies(placement, read.r), self._view.copies(placement, read.asked)
-        return placement
+        """Ask all replicas, including this one, which first recovers the key if it must (R65)."""
+        self._send(_Attempt(self, read, uses_digests=False), read.placement.owners, _STATES)
 
     def _send(self, attempt: _Attempt, replicas: tuple[int, ...], kind: RequestKind) -> None:
         self._attempts[attempt] = None
@@ -166,13 +164,15 @@ class ReadFanout:
 
     def _reserve_join(self, attempt: _Attempt) -> bool:
         """Return whether `attempt` may fetch states. If not, end it, and queue its read unless that is answered."""
-        read, placement = attempt.read, attempt.placement
-        if attempt.crdt_bytes or not (placement.is_crdt and placement.is_local):
+        read = attempt.read
+        if attempt.crdt_bytes or not read.placement.is_crdt:  # it has its room already, or has nothing to join
             return True
         size_bytes = len(exposed_body(self._registers.get(read.key).durable))
         if size_bytes < JOINED_BYTES_MIN:
             return True
-        if read.is_next or (self._crdt_bytes < STEP_BYTES_MAX and not self._waiting):
+        # A new read must not pass the waiting ones, or they could starve.
+        is_free = self._crdt_bytes < STEP_BYTES_MAX and not self._waiting
+        if read.is_next or is_free:
             attempt.crdt_bytes, read.is_next = size_bytes, False
             self._crdt_bytes += size_bytes
             return True
@@ -184,19 +184,14 @@ class ReadFanout:
     def _begin_waiting(self) -> None:
         while self._waiting and self._crdt_bytes < STEP_BYTES_MAX and not self._rpcs.is_stopped:
             read = self._waiting.popleft()
-            self._rpcs.errors.run(read.request, partial(self._begin_again, read))
-
-    def _begin_again(self, read: EventualRead) -> None:
-        placement, read.is_next = self._place(read), True
-        if placement.is_local:
-            self.begin(read, placement)
-        else:  # the local copy may have been dropped (R43)
-            self.request_states(read)
+            if may_continue(self._view, read.request, read.placement):
+                read.is_next = True
+                self._rpcs.errors.run(read.request, partial(self.begin, read))
 
     # -- replies
 
     def on_digest(self, attempt: _Attempt, index: int, digest: bytes) -> None:
-        """Handle the digest of node `index`."""
+        """Count a digest. A malformed one closes its link, and the read continues with the other replicas."""
         try:
             attempt.replies.on_digest(index, digest)
         except ValueError as error:
@@ -214,13 +209,13 @@ class ReadFanout:
             self._states_bytes += held_bytes(state)
         else:
             attempt.replies.on_failed(index)
-            attempt.has_moved = attempt.has_moved or (isinstance(reply, m.Refused) and reply.code == codes.STALE_EPOCH)
+            attempt.has_met_other_ring |= is_from_other_ring(reply)
         self._advance(attempt)
 
     def _advance(self, attempt: _Attempt) -> None:
         replies = attempt.replies
-        if attempt.epoch != self._view.epoch and (attempt.uses_digests or attempt.is_answered):
-            self._give_up(attempt)  # the local copy may have been dropped (R43)
+        if not self._may_continue(attempt):
+            self.end(attempt)
             return
         if attempt.uses_digests and not replies.agree:
             # mark: eventual-digests-differ
@@ -236,8 +231,15 @@ class ReadFanout:
         elif verdict is ReadVerdict.FAIL:
             self._give_up(attempt)
         elif attempt.fetched and self._states_bytes > _STATES_BYTES_MAX:
+            # While a replica is silent, the waiting reads of large values would fill the memory.
             self.end(attempt)
             attempt.read.request.fail(codes.OVERLOADED)
+
+    def _may_continue(self, attempt: _Attempt) -> bool:
+        read = attempt.read
+        if attempt.is_answered:  # the request may have gone on as a write, which a restart would apply twice
+            return may_coordinate(self._view, read.placement)
+        return may_continue(self._view, read.request, read.placement)
 
     def _answer(self, attempt: _Attempt) -> None:
         read, replies, states = attempt.read, attempt.replies, self._states(attempt)
@@ -250,7 +252,7 @@ class ReadFanout:
         read.responders, attempt.is_answered = replies.counted, True
         attempt.until_s = self._batcher.now_s() + LATE_REPLY_S
         self._await_late_replies(attempt)
-        self._on_quorum(read, attempt.placement, states, body)
+        self._on_quorum(read, states, body)
 
     def _repair_late(self, attempt: _Attempt) -> None:
         if not attempt.replies.agree:
@@ -266,7 +268,8 @@ class ReadFanout:
     def _await_late_replies(self, attempt: _Attempt) -> None:
         # Answered reads leave half of the step free, so that a slow replica does not delay new ones.
         is_in_the_way = attempt.crdt_bytes > 0 and self._crdt_bytes > STEP_BYTES_MAX // 2
-        if is_in_the_way or not (attempt.replies.awaited & self._peers.responsive and self._has_room()):
+        expects_reply = attempt.replies.awaited & self._peers.responsive
+        if is_in_the_way or not (expects_reply and self._has_room()):
             self.end(attempt)
 
     def _has_room(self) -> bool:
@@ -280,20 +283,17 @@ class ReadFanout:
     # -- endings
 
     def _give_up(self, attempt: _Attempt) -> None:
-        """End an attempt, and repeat or fail its read unless that is answered."""
+        """Repeat or fail a read for which too few replicas remain."""
         self.end(attempt)
-        read, has_moved = attempt.read, attempt.has_moved or attempt.epoch != self._view.epoch
-        if attempt.is_answered:
-            return
-        if has_moved and self._batcher.now_s() < read.deadline_s:
-            # mark: eventual-read-follows-new-ring
-            self._rpcs.pause(partial(self._rpcs.errors.run, read.request, partial(self.request_states, read)), MOVED_S)
+        read = attempt.read
+        if attempt.has_met_other_ring:  # the replicas are there, and will answer once the nodes have the same ring
+            read.request.restart()
         elif attempt.uses_digests:
             # mark: eventual-digests-too-few
             self.request_states(read)  # a batch of digests also fails because of another key
         else:
             # mark: eventual-read-loses-quorum
-            read.request.fail_no_quorum(self._peers, attempt.placement, read.r, is_write=read.on_body is not None)
+            read.request.fail_no_quorum(self._peers, read.placement, read.r, is_write=read.on_body is not None)
 
     def end(self, attempt: _Attempt) -> None:
         """Drop further replies to `attempt`, and release its states."""
@@ -303,6 +303,7 @@ class ReadFanout:
             self._crdt_bytes -= attempt.crdt_bytes
             attempt.end()
             if attempt.crdt_bytes and self._waiting:
+                # Starting them here would put their joins into the same loop iteration as this attempt's.
                 self._rpcs.pause(self._begin_waiting, 0.0)
 
     def tick(self, now_s: float) -> None:
@@ -316,4 +317,5 @@ class ReadFanout:
                 if not attempt.is_answered:
                     attempt.read.request.fail(codes.DEADLINE_EXCEEDED)
             elif not (attempt.is_answered or attempt.replies.agree):
+                # The one replica that was asked for its state may have gone silent since it sent its digest.
                 self._fetch(attempt, hedge=True)

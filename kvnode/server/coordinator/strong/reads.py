@@ -32,6 +32,7 @@ from kvnode.server.cluster.rpc import RpcTable
 from kvnode.server.cluster.validation import parse_promise
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.read_repair import ReadRepair
+from kvnode.server.coordinator.ring_change import is_from_other_ring
 from kvnode.server.coordinator.strong.commits import Commits
 from kvnode.server.metrics import Statistics
 from kvnode.server.replica.register_cache import Registers
@@ -168,9 +169,6 @@ class StrongReads:
 
         If this is the read's second try, request it from all replicas.
         """
-        if not reading.placement.is_local:  # the local digest counts towards the quorum (R40)
-            # mark: quorum-read-at-former-replica
-            return codes.QUORUM_UNREACHABLE
         now_s, rpc = self._batcher.now_s(), reading.rpc
         reading.local = self._registers.digest(self._registers.get(reading.key))
         if reading.is_second:
@@ -186,15 +184,12 @@ class StrongReads:
         count = len(reading.placement.others) if reading.is_second else reading.needed - 1
         if self._query(reading, count) + 1 < reading.needed:
             return codes.QUORUM_UNREACHABLE
-        if reading.is_second or not count:
+        if reading.is_second or not count:  # with a quorum of one, no reply would arrive to end the read
             return self._evaluate(reading, self._begin_proof(reading))
         return WAIT
 
     def begin_again(self, reading: Reading) -> Found:
         """Start a read's second try, which queries all replicas, after the first try was inconclusive."""
-        if reading.placement.epoch != self._peers.view.membership.number:
-            # mark: ring-changes-between-reads
-            return ROUND  # the ring has changed, and the local copy may have been dropped (R40)
         reading.queried, reading.proof, reading.missing = 0, None, NO_BALLOT
         reading.is_second = reading.is_hedged = True
         return self.begin(reading)
@@ -217,10 +212,10 @@ class StrongReads:
         if reply is _SLOW:
             self._hedge(reading)
             return WAIT
-        if reply is _STALLED or (isinstance(reply, m.Refused) and reply.code == codes.STALE_EPOCH):
+        if reply is _STALLED or is_from_other_ring(reply):
             # mark: quorum-read-stalls
-            return ROUND  # a round retries until this node has the newer ring
-        if reply is UNSENT:
+            return ROUND  # a round needs no particular replica, and is retried until the nodes have the same ring
+        if reply is UNSENT:  # the link is up but full, so `_without` would choose this replica again, forever
             reading.unsent |= 1 << index
         return codes.DEADLINE_EXCEEDED if reply is EXPIRED else self._without(reading, index)
 
@@ -292,6 +287,7 @@ class StrongReads:
         if verdict is Evidence.UNPROVED:
             # mark: quorum-read-unproved
             return AGAIN
+        # A further replica may hold the vote or the commit that completes the proof, which would save a round.
         if proof.is_inconclusive and not self._query(reading, len(placement.others)):
             return self._on_no_candidates(reading)
         return WAIT
@@ -308,7 +304,8 @@ class StrongReads:
         if queried + 1 < reading.needed:
             # mark: quorum-read-loses-quorum
             return codes.QUORUM_UNREACHABLE
-        return AGAIN if reading.proof is not None and reading.proof.replies > queried else WAIT
+        have_all_replied = reading.proof is not None and reading.proof.replies > queried
+        return AGAIN if have_all_replied else WAIT
 
     # -- fetching the record
 
@@ -322,6 +319,7 @@ class StrongReads:
             return self._result(reading, b"")
         key_state = self._registers.get(key).durable
         if key_state.committed_ballot >= ballot:
+            # A settled tombstone is hidden, because a recreated key may have a smaller version (R38).
             return self._result(reading, b"" if key_state.settled else key_state.committed.body)
         if key_state.accepted_ballot == ballot:
             # mark: quorum-read-commits-proposal
@@ -346,14 +344,14 @@ class StrongReads:
         if state.committed_ballot >= missing:
             if state.settled:
                 # mark: fetched-tombstone-settled
-                return self._result(reading, b"")  # R38
+                return self._result(reading, b"")  # storing the tombstone here would undo its purge (R38)
             ballot, record = state.committed_ballot, state.committed
         elif state.accepted_ballot == missing:
             # mark: fetched-record-only-accepted
             ballot, record = missing, state.accepted
         else:
             # mark: fetched-state-lacks-record
-            return WAIT
+            return WAIT  # all replicas were asked, and `_check_hedges` ends the wait if none sends the record
         if self._registers.commit(reading.key, ballot, record)[1] is Verdict.FLOOR:
             # mark: fetched-record-below-floor
             return ROUND
@@ -361,9 +359,11 @@ class StrongReads:
         return self._result(reading, record.body)
 
     def _result(self, reading: Reading, body: bytes) -> Found:
-        if body and 0 < expiry_ms(body) <= self._batcher.now_ms() and not body_is_absent(body):
+        has_expired = 0 < expiry_ms(body) <= self._batcher.now_ms() and not body_is_absent(body)
+        if has_expired:
             # mark: quorum-read-finds-expired-value
-            return ROUND  # expired by the local clock; a round decides by its ballot's time (R63)
+            # If this clock decided, a node with a slower one could return the value again afterwards (R63).
+            return ROUND
         self._completed += 1
         if not self._completed & 7 and not reading.is_second:
             was_first = not reading.is_hedged or reading.first >> reading.latest & 1
@@ -375,14 +375,11 @@ class StrongReads:
         return Result(VALUE, NO_VERSION, body, "", False, explanation)
 
     def _explain(self, reading: Reading) -> dict[str, Any]:
-        names, queried = (
-            self._peers.view.names,
-            reading.queried & ~reading.rpc.pending,
-        )  # the replicas that have replied
+        names, replied = self._peers.view.names, reading.queried & ~reading.rpc.pending
         if reading.proof is not None:
             responders = reading.proof.responders
         else:
-            responders = [self._local, *(index for index in range(len(names)) if queried >> index & 1)]
+            responders = [self._local, *(index for index in range(len(names)) if replied >> index & 1)]
         return {
             "path": "digests, asked twice" if reading.is_second else "digests",
             "answered": [names[index] for index in responders],

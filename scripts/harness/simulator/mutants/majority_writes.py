@@ -36,11 +36,11 @@ def majority_read_gives_up_on_an_intent(patch: Patcher) -> None:
     """The read waits a second for the transaction, as a read of a minority does, and then returns the old value."""
     on_quorum = quorum_reads.QuorumReads._on_quorum
 
-    def mutated(reads: Any, read: Any, placement: Any, states: Any, body: bytes) -> None:
+    def mutated(reads: Any, read: Any, states: Any, body: bytes) -> None:
         with Patcher() as inner:
             if any(map(has_write_intent, states)):
                 inner.setattr(quorum_reads, "must_include_strong_writes", lambda voters, r, store_w: False)
-            on_quorum(reads, read, placement, states, body)
+            on_quorum(reads, read, states, body)
 
     patch.setattr(quorum_reads.QuorumReads, "_on_quorum", mutated)
 
