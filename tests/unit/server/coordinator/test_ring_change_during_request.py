@@ -26,7 +26,7 @@ def joining(**options) -> tuple[MembershipWorld, str, int, list[int]]:
     return world, key, former, [index for index in world.owners(key) if index not in (former, 3)]
 
 
-@pytest.mark.reaches("quorum-read-at-former-replica")
+@pytest.mark.reaches("coordinator-no-longer-replica", "request-restarts")
 def test_the_copy_of_a_former_replica_is_no_vote_in_a_strong_read() -> None:
     """The last read is still queued when its coordinator learns that the ring has changed."""
     world, key, former, (lagging, current) = joining()
@@ -41,36 +41,11 @@ def test_the_copy_of_a_former_replica_is_no_vote_in_a_strong_read() -> None:
             assert shows(finished(world, read), b"new"), read.value
 
 
-@pytest.mark.reaches("local-read-at-former-replica")
-def test_an_eventual_read_that_waited_is_not_answered_from_a_dropped_copy() -> None:
-    world, key, former, _ = joining()
-    put(world, b"v", former, key)
-    settle(world)
-    world.register(former, key).needs_recovery = MISSED
-    queries = catch(world, m.ReadBatch, source=former)
-    read = world.get(key, former, strong=False)
-    world.run()
-    world.finish_change(*range(4))
-    queries.stop()
-    assert shows(finished(world, read), b"v")
-
-
-@pytest.mark.reaches("merge-at-former-replica")
-def test_a_counter_add_that_waited_is_not_applied_at_a_former_replica() -> None:
-    world, key, former, _ = joining(store=StoreConfig("default", type="counter", replicas=3))
-    world.register(former, key).needs_recovery = MISSED
-    queries = catch(world, m.ReadBatch, source=former)
-    add = world.request(former, m.Merge, name_of(key), 1, 5000, m.ADD, b"\x011", 0, b"")
-    world.run()
-    world.finish_change(*range(4))
-    queries.stop()
-    assert (finished(world, add).code, add.outcome) == (codes.QUORUM_UNREACHABLE, "not applied")
-
-
-@pytest.mark.reaches("eventual-read-follows-new-ring", "read-from-other-epoch")
+@pytest.mark.reaches("request-restarts", "read-from-other-epoch")
 def test_an_eventual_quorum_read_is_repeated_in_the_new_ring() -> None:
     world, a, b, c, d = four()
     world.exchange(c, d, b, c, d)
+    world.register(a, "k").needs_recovery = MISSED  # the read then asks for whole states
     read = world.get("k", a, strong=False, r=2)
     world.run(0.015)
     world.adopt(world.membership, a)

@@ -142,7 +142,7 @@ def test_users_are_served_in_turn_and_each_in_arrival_order() -> None:
     """R135."""
     node, order = Busy(), []
     node.submit()
-    node.backlog._begin = lambda request, _: order.append(request.number)
+    node.backlog._begin = lambda request: order.append(request.number)
     for user in "aaaabbc":
         node.submit(user=user)
     node.loop.iterate()
