@@ -19,7 +19,7 @@ from kvnode.tools.admin import output
 from scripts.benchmarks.command import Option, Report, UsageError
 
 COMMANDS = {
-    "compare": ("comparison", "Compare kvnode with etcd, NATS and Redis."),
+    "compare": ("comparison", "Compare kvnode with PostgreSQL, etcd, NATS and Redis."),
     "workloads": ("workloads", "Measure the throughput and latency of each kind of request."),
     "large": ("large", "Time the operations that move or read a whole data set."),
     "memory": ("memory", "Measure the memory and speed of a full store."),

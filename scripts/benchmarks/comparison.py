@@ -10,7 +10,8 @@ skips a missing store and prints the command that installs it.
 With `--many-keys`, it measures listings, batches and transactions instead, on kvnode and etcd (`many_keys.py`).
 
 With `--ycsb`, it runs YCSB's workloads (`ycsb.py`). Loading takes long, so the stores are started and loaded once, and
-then take turns. Each turn begins when the store's files are in the page cache and the machine is idle.
+then take turns. Each turn begins when the store's files are in the page cache and the machine is idle. It measures
+the latency of one caller's reads and writes, each for a third of `--seconds`, and then the workloads.
 
     scripts/compare.py --ycsb A E --only kvnode-quorum postgres
     scripts/compare.py --many-keys list-10 txn-3
@@ -29,7 +30,7 @@ import signal
 import statistics
 import tempfile
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -143,9 +144,11 @@ async def _ycsb_turn(name: str, arguments: argparse.Namespace, running: AsyncExi
         await asyncio.to_thread(ycsb.warm_page_cache, Path(directory))
         await ycsb.until_idle(arguments.seconds)
         try:
-            return await driver.measure(arguments.ycsb or [*ycsb.WORKLOADS], arguments.concurrency, arguments.seconds)
+            latencies = await driver.measure_latencies(arguments.seconds / 3)
+            rates = await driver.measure(arguments.ycsb or [*ycsb.WORKLOADS], arguments.concurrency, arguments.seconds)
         except ycsb.WrongResult as error:
             raise ycsb.WrongResult(f"{PEERS[name].title}: {error}") from None
+        return rates | latencies
 
     return turn
 
@@ -162,9 +165,11 @@ async def compare(names: Sequence[str], arguments: argparse.Namespace) -> dict[s
     suite = _suite(vars(arguments))
     settings = {key: getattr(arguments, key) for key in ("concurrency", "value_bytes", "seconds", "keys", "rounds")}
     turns: dict[str, Turn]
+    measures: Collection[str]
     async with AsyncExitStack() as running:
         if suite == "ycsb":
-            measures, details = arguments.ycsb or ycsb.WORKLOADS, {suite: {"records": arguments.records}}
+            measures = [*(arguments.ycsb or ycsb.WORKLOADS), *ycsb.LATENCIES]
+            details = {suite: {"records": arguments.records}}
             settings |= {"keys": arguments.records, "value_bytes": ycsb.RECORD_BYTES}
             turns = {name: await _ycsb_turn(name, arguments, running) for name in names}
         elif suite == "many_keys":
@@ -241,18 +246,22 @@ def many_keys_table(figures: Mapping[str, Any]) -> tuple[tuple[str, ...], list[t
 
 
 def ycsb_table(figures: Mapping[str, Any], *, is_summary: bool) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
-    """Return the headers and rows for `--ycsb`. A summary has neither versions nor ranges."""
+    """Return the headers and rows for `--ycsb`. A summary has neither ranges nor the clients' versions."""
+
+    def cell(rounds: Sequence[float]) -> str:
+        return spread([statistics.median(rounds)] if is_summary and rounds else rounds)
+
     stores = list(figures["stores"].values())
-    titles = [f"{name}: {ycsb.WORKLOADS[name].title}" for name in stores[0]["rounds"]]
-    lines = [
-        (
-            store["title"] if is_summary else f"{store['title']} ({store['versions']})",
-            *(spread([statistics.median(rates)] if is_summary else rates) for rates in store["rounds"].values()),
-            store["put"],
-        )
-        for store in stores
-    ]
-    return ("calls/s", *titles, "an acknowledged write is"), lines
+    workloads = [name for name in stores[0]["rounds"] if name in ycsb.WORKLOADS]
+    lines = []
+    for store in stores:
+        versions = store["versions"].partition(",")[0] if is_summary else store["versions"]
+        rates = [cell(store["rounds"][name]) for name in workloads]
+        # Figures that release 0.7 has saved have no latencies.
+        latencies = " / ".join(cell(store["rounds"].get(name, ())) for name in ycsb.LATENCIES)
+        lines.append((f"{store['title']} ({versions})", *rates, latencies, store["put"]))
+    titles = [f"{name}: {ycsb.WORKLOADS[name].title}" for name in workloads]
+    return ("calls/s", *titles, "one caller's read / write, ms", "an acknowledged write is"), lines
 
 
 def _tables(figures: Mapping[str, Any]) -> list[tuple[tuple[str, ...], list[tuple[str, ...]]]]:

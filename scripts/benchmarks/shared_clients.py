@@ -3,8 +3,48 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any
+
+
+class Batcher:
+    """Merges the calls of one event-loop iteration into one request, as kvnode's client merges them into one frame.
+
+    `send` takes the calls' arguments, and returns their results in the same order. While `requests_max` requests are
+    in flight, the next batch keeps growing. A call never joins a request that was sent, whose result could be stale.
+    """
+
+    def __init__(self, send: Callable[[list[Any]], Awaitable[Sequence[object]]], requests_max: int = 64) -> None:
+        self._send = send
+        self._slots = asyncio.Semaphore(requests_max)
+        self._queued: list[tuple[object, asyncio.Future[object]]] = []
+        self._senders: set[asyncio.Task[None]] = set()
+
+    def call(self, argument: object) -> asyncio.Future[object]:
+        """Add a call to the next request."""
+        if not self._queued:
+            sender = asyncio.create_task(self._send_queued())
+            self._senders.add(sender)
+            sender.add_done_callback(self._senders.discard)
+        result = asyncio.get_running_loop().create_future()
+        self._queued.append((argument, result))
+        return result
+
+    async def _send_queued(self) -> None:
+        async with self._slots:
+            batch, self._queued = self._queued, []
+            try:
+                replies = await self._send([argument for argument, _ in batch])
+            except Exception as error:
+                replies = [error] * len(batch)
+        for (_, result), reply in zip(batch, replies, strict=True):
+            if result.cancelled():
+                continue
+            if isinstance(reply, Exception):
+                result.set_exception(reply)
+            else:
+                result.set_result(reply)
 
 
 class PostgresPool:
@@ -35,30 +75,14 @@ class GlidePair:
         self.reader = reader
         self._writer = writer
         self._new_pipeline = new_pipeline
-        self._queued: list[tuple[list[str | bytes], asyncio.Future[object]]] = []
-        self._sender: asyncio.Task[None] | None = None
+        self._writes = Batcher(partial(self.execute, replicas=1), requests_max=1)
 
     def write(self, *command: str | bytes) -> asyncio.Future[object]:
-        """Queue a command. Its result is available once a replica has received it."""
-        result = asyncio.get_running_loop().create_future()
-        self._queued.append((list(command), result))
-        if self._sender is None or self._sender.done():
-            self._sender = asyncio.create_task(self._send_queued())
-        return result
-
-    async def _send_queued(self) -> None:
-        while self._queued:
-            batch, self._queued = self._queued, []
-            try:
-                replies = await self.execute([command for command, _ in batch], replicas=1)
-            except Exception as error:
-                replies = [error] * len(batch)
-            for (_, result), reply in zip(batch, replies, strict=True):
-                if not result.cancelled():
-                    (result.set_exception if isinstance(reply, Exception) else result.set_result)(reply)
+        """Queue a command. Its result is available once a replica has acknowledged it."""
+        return self._writes.call(list(command))
 
     async def execute(self, commands: list[list[str | bytes]], replicas: int) -> list[Any]:
-        """Run `commands`, and return their results once `replicas` replicas have received them."""
+        """Run `commands`, and return their results once `replicas` replicas have acknowledged them."""
         pipeline = self._new_pipeline()
         for command in commands:
             pipeline.custom_command(command)

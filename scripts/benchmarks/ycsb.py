@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
+import statistics
 import string
 import time
 from bisect import bisect_left
@@ -75,6 +76,15 @@ class Driver:
     async def measure(self, names: Sequence[str], workers: int, seconds: float) -> dict[str, float]:
         """Run each of the named workloads after a short warm-up, and return their calls per second."""
         return {name: await self._rate(WORKLOADS[name], workers, seconds) for name in names}
+
+    async def measure_latencies(self, seconds: float) -> dict[str, float]:
+        """Return the median milliseconds of each operation in `LATENCIES`, for a single caller."""
+        return {name: await self._latency_ms(operation, seconds) for name, operation in LATENCIES.items()}
+
+    async def _latency_ms(self, operation: Callable[[Driver], Awaitable[None]], seconds: float) -> float:
+        # A few slow calls at the start do not move a median, so it needs no warm-up.
+        samples = await closed_loop([lambda rng, key: operation(self)], seconds, warm_up=False)
+        return statistics.median(samples.latencies_s) * 1e3
 
     async def _rate(self, workload: Workload, workers: int, seconds: float) -> float:
         def call(rng: random.Random, key: str) -> Awaitable[None]:
@@ -165,6 +175,7 @@ WORKLOADS = {
     "E": Workload("scans", Driver.scan, Driver.insert, 0.05),
     "F": Workload("read-modify-write", Driver.read, Driver.modify, 0.5),
 }
+LATENCIES = {"get_ms": Driver.read, "put_ms": Driver.update}
 
 
 def warm_page_cache(directory: Path) -> None:

@@ -144,7 +144,9 @@ TABLES: Mapping[str, Callable[[Calls], Table]] = {
     "kvnode-quorum": _Kvnode,
     "kvnode": _Kvnode,
     "postgres": _Postgres,
+    "postgres-merged": _Postgres,
     "glide": _Glide,
+    "glide-merged": _Glide,
     "etcd": _Etcd,
 }
 """The tables by the names of `other_stores.PEERS`."""

@@ -64,4 +64,4 @@ def test_compare_runs_ycsb_and_writes_its_summary(tmp_path: Path) -> None:
     command = [sys.executable, SCRIPTS / "compare.py", "--ycsb", "A", "E", "F", "--only", "kvnode-quorum", *small]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert re.search(r"\| kvnode, quorum( \| [\d,.]+){3} \| synced on 2 of 3", page.read_text())
+    assert re.search(r"\| kvnode, quorum \(.*\)( \| [\d,.]+){4} / [\d,.]+ \| synced on 2 of 3", page.read_text())

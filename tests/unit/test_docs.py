@@ -147,8 +147,9 @@ def test_the_protocol_index_lists_each_rule_once_with_its_page() -> None:
 
 
 def test_the_readme_figures_match_the_performance_page() -> None:
-    headlines = re.findall(r"^\| [^|]+(?:\| [\d,.]+ ){6}.*", (ROOT / "README.md").read_text(), re.MULTILINE)
-    medians = re.sub(r" \(.*?\)", "", (ROOT / "docs/explanation/performance.md").read_text())
+    pages = ROOT / "README.md", ROOT / "docs/explanation/performance.md"
+    readme, medians = (re.sub(r" \(.*?\)", "", page.read_text()) for page in pages)
+    headlines = re.findall(r"^\| [^|]+(?:\| [\d,.]+ ){6}.*", readme, re.MULTILINE)
     assert headlines
     assert set(headlines) <= set(medians.splitlines())
 
