@@ -7,8 +7,8 @@ nodes are never delayed, because they belong to work that has already started.
 *Slow* requests (SCAN, STATUS, EXPLAIN, repair) run one per event-loop iteration, or immediately if their class is idle.
 While other requests are waiting, each slow request is followed by a pause of its own duration. That leaves half of the
 time for other work. Some slow requests are usually short, such as a page of keys. These run back to back for
-up to `_SLICE_S`. If they really were short, the next ones start in the next iteration, without a pause. Slow requests
-are never rejected to shed load.
+`_SLICE_S`, or longer if other work has delayed them. If they really were short, the next ones start in the next
+iteration, without a pause. Slow requests are never rejected to shed load.
 
 *Quick* requests are the requests for one key. A limited number of them start in each iteration, and those that start
 together share Paxos rounds (R14). A quick request is rejected (NOT_APPLIED, nothing was sent) if its expected wait
@@ -71,6 +71,7 @@ TEXT: Final = "this node is overloaded; retry later and reduce the request rate"
 _SHARE_S_MAX: Final = 0.1
 _SMOOTHING: Final = 0.1
 _SLICE_S: Final = 0.001
+_SLICE_S_MAX: Final = 0.05
 _SLICE_REQUESTS_MAX: Final = 32
 """Maximum number of slow requests, such as scans, that run back to back before other work gets a turn."""
 
@@ -126,6 +127,7 @@ class Backlog:
 
         A run is a series of slow requests with no pause between them.
         """
+        self._slice_s_max = _SLICE_S
         self._is_armed = False
         self._share = SHARE_MAX
         self._usual_s = 0.0
@@ -307,16 +309,20 @@ class Backlog:
             work()
             may_continue = is_short
         finally:
-            self._slice_s += clock.monotonic_s() - started_s
+            now_s = clock.monotonic_s()
+            self._slice_s += now_s - started_s
             self._slice_requests += 1
-            if may_continue and self._slice_s < _SLICE_S and self._slice_requests < _SLICE_REQUESTS_MAX:
+            if may_continue and self._slice_s < self._slice_s_max and self._slice_requests < _SLICE_REQUESTS_MAX:
                 self._is_slow_busy = False
             elif self._slow.count and not (may_continue and self._slice_s < 2 * _SLICE_S):
-                timers.call_later(self._slice_s, self._next_slow)
+                timers.call_later(self._slice_s, partial(self._next_slow, now_s + self._slice_s))
             else:
-                timers.call_soon(self._next_slow)
+                timers.call_soon(partial(self._next_slow, now_s))
 
-    def _next_slow(self) -> None:
+    def _next_slow(self, due_s: float) -> None:
+        # With a fixed slice, scans would starve on a node whose iterations are long, such as one that purges.
+        delay_s = self._runtime.clock.monotonic_s() - due_s if self._slow.count else 0.0
+        self._slice_s_max = min(_SLICE_S_MAX, max(_SLICE_S, delay_s / 2))
         self._is_slow_busy, self._slice_s, self._slice_requests = False, 0.0, 0
         self._drain_slow()
 

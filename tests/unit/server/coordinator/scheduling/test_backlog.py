@@ -259,6 +259,16 @@ def test_short_slow_requests_run_back_to_back_within_one_slice(takes_s: float, a
     assert sum(call.reply is not None for call in calls) == 2 * at_once
 
 
+@pytest.mark.parametrize(("other_work_s", "pages"), [(0.003, 1), (0.05, 9), (10.0, 17)])
+def test_pages_get_a_share_of_long_iterations(other_work_s: float, pages: int) -> None:
+    """R135. With one page for each iteration of 50 ms, a node could not serve more than 20 pages a second."""
+    node = Busy()
+    _, *calls = [node.submit_slow(0.003, is_short=True) for _ in range(100)]
+    node.clock.now_s += other_work_s
+    node.loop.iterate()
+    assert sum(call.reply is not None for call in calls) == pages
+
+
 def test_a_request_never_waits_behind_the_other_cost_class() -> None:
     """R135."""
     node = Busy()
