@@ -149,7 +149,7 @@ class AimedWorkload:
 
     async def _transact(self, store: Store, key: str) -> None:
         values = {each: next(self._numbers) for each in _under_prefix(key)}
-        with self.log.calling(_WRITER, "write", values, "strong") as indexes:
+        with self.log.calling(_WRITER, "write", values, "strong", may_be_intent=True) as indexes:
             await store.transact({each: Put(values[each], create=False) for each in values}, timeout=self._timeout_s)
             for index in indexes:
                 self.log.ok(index)

@@ -71,6 +71,7 @@ class Recorder:
         session: str = "",
         max_age_ms: int = 0,
         copies: int | None = None,
+        may_be_intent: bool = False,
     ) -> int:
         """Record that `client` is about to send a request. Return the index to pass when recording its completion."""
         free = self._free[client]
@@ -93,6 +94,7 @@ class Recorder:
             session=session,
             max_age_ms=max_age_ms,
             copies=copies,
+            may_be_intent=may_be_intent,
         )
         self._operations.append(operation)
         self._open[index] = client

@@ -34,6 +34,7 @@ def invoke_line(operation: Operation) -> str:
         "client": operation.client,
         "session": operation.session,
         "max_age_ms": operation.max_age_ms,
+        "intent": operation.may_be_intent,
     }
     line.update((name, value) for name, value in optional.items() if value)
     if operation.copies is not None:
@@ -127,6 +128,7 @@ class Reader:
                 session=self._text(line, "session"),
                 max_age_ms=self._integer(line, "max_age_ms") if line.get("max_age_ms") else 0,
                 copies=None if line.get("copies") is None else self._integer(line, "copies"),
+                may_be_intent=bool(line.get("intent")),
             )
         )
 

@@ -64,6 +64,8 @@ class Operation:
     """The W of a write or the R of a read, unless `mode` implies it. It is 0 for `w="any"`."""
     expires_ns: int | None = None
     """The expiry of the value that a read returned, if it was recorded; 0 means never."""
+    may_be_intent: bool = False
+    """Whether this is part of a transaction on several keys, whose outcome may reach this key after the response."""
 
     @property
     def is_strong(self) -> bool:

@@ -29,7 +29,9 @@ class Access(NamedTuple):
     is_majority: bool
     """Whether the access is strong or waits for a majority."""
     awaits_outcome: bool
-    """False for a default call on one replica, which gives up on an unfinished transaction even if N is 1 (R215)."""
+    """False for a default call on one replica, which gives up on an unfinished transaction even if N is 1 (R56)."""
+    may_be_intent: bool
+    """Whether this is a transaction's write that its replicas may still hold as an intent after the acknowledgement."""
     copies: int
     """The number of replicas that a read is sure to consult, or on which a write is sure to be."""
     spare: int
@@ -45,7 +47,8 @@ class Access(NamedTuple):
 
     def meets(self, earlier: Access) -> bool:
         """Return whether this access consults a majority that is sure to show `earlier`."""
-        return self.is_majority and earlier.copies > self.spare and (self.awaits_outcome or not earlier.is_strong)
+        may_give_up = earlier.may_be_intent and not self.awaits_outcome
+        return self.is_majority and earlier.copies > self.spare and not may_give_up
 
 
 class Rule(NamedTuple):
@@ -144,6 +147,7 @@ class Setup:
             is_strong=is_strong,
             is_majority=is_strong or (copies >= majority and copies + q2 > self.replicas),
             awaits_outcome=is_strong or copies > 1 or operation.mode == "quorum",
+            may_be_intent=is_write and operation.may_be_intent,
             copies=copies,
             spare=self.replicas - copies,
             is_exposed=is_write and (not is_strong or operation.copies is not None),

@@ -258,7 +258,7 @@ def _transact(recorder: Recorder, store: Store, method: str, given: Arguments, r
     parts = [store._part(*each) for each in steps]
 
     async def work() -> Any:
-        with _transaction(recorder, method, parts, operation_id=given.get("operation_id")) as begun:
+        with _transaction(recorder, method, parts, given.get("lease"), given.get("operation_id")) as begun:
             result = await run()
         items = result if isinstance(key, Mapping) else {key: result}
         for part, pending in begun.items():
@@ -288,7 +288,7 @@ def _atomically(recorder: Recorder, store: Store, method: str, given: Arguments,
             if len(parts) > 1:
                 recorder.log.skip(_SEVERAL_KEYS)
             return await commit()
-        with _transaction(recorder, "atomically", parts) as begun:
+        with _transaction(recorder, "atomically", parts, given.get("lease")) as begun:
             is_committed = await commit()
         for part, pending in begun.items():
             if not is_committed:
@@ -303,7 +303,7 @@ def _atomically(recorder: Recorder, store: Store, method: str, given: Arguments,
 
 @contextmanager
 def _transaction(
-    recorder: Recorder, method: str, parts: Sequence[KeySteps], operation_id: object = None
+    recorder: Recorder, method: str, parts: Sequence[KeySteps], lease: object, operation_id: object = None
 ) -> Iterator[dict[KeySteps, Pending]]:
     """A context manager that begins one operation for each key of a transaction, and records the block's error."""
     if len(parts) > 1:
@@ -320,6 +320,7 @@ def _transaction(
             "value": short_value(content),
             "etag": etag if check == CHECK_ETAG else None,
             "ttl_ms": ttl_ms,
+            "may_be_intent": len(parts) > 1 or lease is not None,  # the lock is a key of the transaction too
         }
         begun[part] = recorder.begin(method, f, part.name, operation_id, **fields)
     try:

@@ -55,6 +55,10 @@ class Call:
         self._open: dict[str, list[int]] = {key: [] for key in step.keys}
         """For each key, the operations without a result. A result belongs to the last of them."""
 
+    def is_secondary(self, key: str) -> bool:
+        """Return whether the call is a transaction whose primary, its least key, may be another key than `key`."""
+        return self.step.name in TRANSACTIONS and (key > min(self.step.keys) or "lease" in self.step.also)
+
     def retry(self, earlier: Call) -> None:
         """Make this call another attempt of `earlier`, with the same id and conditions."""
         self.operation_id, self.expected, self.attempts = str(earlier.operation_id), earlier.expected, earlier.attempts
@@ -400,5 +404,6 @@ CALLS: Final = {
 """Every method of `kvclient.Store` that reads or writes values, by its name."""
 KEEPS_TTL: Final = ("put", "put_many", "update", "transact")
 """The calls that accept `ttl="keep"` on plain values."""
+TRANSACTIONS: Final = ("transact", "atomically")
 LISTINGS: Final = ("scan", "count", "delete_prefix")
 """The calls in which the client itself contacts the replicas, so that it must reach several nodes."""

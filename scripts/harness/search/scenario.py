@@ -27,7 +27,7 @@ from kvnode.testing.checker.report import Finding
 from kvnode.testing.checker.rules import RULES, ExtraRule, Setup
 from kvnode.testing.simulation.world import SimHost
 from scripts.harness.search.attempts import join_attempts
-from scripts.harness.search.calls import CALLS, Call, expiry_ns
+from scripts.harness.search.calls import CALLS, TRANSACTIONS, Call, expiry_ns
 from scripts.harness.search.cluster import PLAIN_CLIENT, Cluster
 from scripts.harness.search.crdt_rules import CrdtCheck
 from scripts.harness.search.holds import Chooser, Holds
@@ -94,6 +94,11 @@ class Scenario:
         """Whether a call has not returned yet."""
         return not all(task.done() for task in self._tasks)
 
+    @property
+    def _is_healthy(self) -> bool:
+        """Whether the steps so far have had no fault, hold or delay."""
+        return all(step.name in (*CALLS, "wait") and not (held or step.delay) for step, held in self._played)
+
     def results(self) -> dict[int, str]:
         """Describe the outcome of each call, by the index of its step."""
         operations = self._recorder.operations
@@ -106,6 +111,10 @@ class Scenario:
         """Return the operations. A transaction counts as committed on all keys once a call has seen its value."""
         operations = self._recorder.operations
         for call in self._calls.values():
+            for at in call.indexes:
+                # Without a fault, every call learns the outcome of an intent in time (R56).
+                if call.is_secondary(operations[at].key) and not self._is_healthy:
+                    operations[at] = replace(operations[at], may_be_intent=True)
             if call.has_warned:
                 operations[call.indexes[0]] = replace(operations[call.indexes[0]], mode="eventual", copies=0)
             if len(call.attempts) > 1 and call is call.attempts[0]:
@@ -230,12 +239,11 @@ class Scenario:
 
     def _has_one_order(self) -> bool:
         """Return whether nothing has failed, and one replica has coordinated all calls on plain values (R224)."""
-        is_healthy = all(step.name in (*CALLS, "wait") and not (step.hold or step.delay) for step in self.steps)
         coordinators = set(self.holds.coordinators)
-        if any(step.name in ("transact", "atomically") for step in self.steps):
+        if any(step.name in TRANSACTIONS for step in self.steps):
             coordinators |= {self.cluster.owners(key)[0].name for key in self._keys}  # these run the prewrites
         is_replica = all(coordinators <= self.cluster.rows(key).keys() for key in self._keys)
-        return is_healthy and is_replica and len(coordinators) == 1 and self.cluster.start.type == "value"
+        return self._is_healthy and is_replica and len(coordinators) == 1 and self.cluster.start.type == "value"
 
     def violation(self, history: list[Operation]) -> Finding | None:
         """Return the first violation of the rules for the store's type."""

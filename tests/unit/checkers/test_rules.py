@@ -60,6 +60,16 @@ def test_a_read_follows_a_write_exactly_if_their_quorums_overlap(n) -> None:
             assert bool(broken_rule(calls, Setup(n))) == (w + r > n)
 
 
+@pytest.mark.parametrize("misses", [[at(3, "eventual read", saw=1)], [at(3, "eventual write", 3), final(2)]])
+def test_with_n_of_one_a_default_call_can_miss_only_an_intent(misses) -> None:
+    """R56."""
+    intent = at(1, "strong write", 2, may_be_intent=True)
+    assert not broken_rule([OLD, intent, *misses], Setup(1))
+    assert broken_rule([OLD, at(1, "strong write", 2), *misses], Setup(1)) == "quorum"
+    assert broken_rule([OLD, intent, at(2, "strong read", saw=2), *misses], Setup(1)) == "quorum"
+    assert broken_rule([OLD, intent, replace(misses[0], mode="quorum"), *misses[1:]], Setup(1)) == "quorum"
+
+
 def test_one_replica_shows_a_conditional_write_only_if_the_stores_w_is_n() -> None:
     assert broken_rule([at(1, "eventual create", 1, copies=3), at(2, "eventual read")]) == "overlap"
     assert not broken_rule([at(1, "strong write", 1), at(2, "eventual read")], Setup(3, 1, 3))
