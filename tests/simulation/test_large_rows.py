@@ -331,3 +331,11 @@ def test_a_stored_value_is_read_repaired_and_deleted_after_the_limit_is_lowered(
             await kv.delete("k")
 
     run(world, main())
+
+
+@pytest.mark.slow
+@pytest.mark.patches
+def test_a_limit_on_stored_values_is_caught(monkeypatch):
+    large_rows.lowered_limit_applies_to_stored_values(monkeypatch)
+    with pytest.raises(AssertionError):
+        test_a_stored_value_is_read_repaired_and_deleted_after_the_limit_is_lowered()

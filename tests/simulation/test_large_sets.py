@@ -12,6 +12,7 @@ from kvclient.testing import Simulator
 from kvnode.config import local
 from kvnode.core.model import crdt
 from kvnode.core.paxos.key_state import WorkingState
+from scripts.harness.simulator.mutants import large_rows
 
 pytestmark = [pytest.mark.slow, pytest.mark.patches]
 
@@ -52,6 +53,12 @@ def test_adds_run_in_bounded_steps(level, keys, steps, monkeypatch):
             assert len((await sets.get("0")).value) == len(ELEMENTS) + CALLS // keys
 
     simulate(scenario, seeds=1)
+
+
+def test_a_round_without_a_bound_is_caught(monkeypatch):
+    large_rows.round_runs_any_amount_of_work(monkeypatch)
+    with pytest.raises(AssertionError):
+        test_adds_run_in_bounded_steps("strong", 1, 1, monkeypatch)
 
 
 def test_quorum_reads_of_equal_replicas_share_one_round_trip():

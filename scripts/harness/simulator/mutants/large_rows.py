@@ -1,8 +1,10 @@
-"""Mutants that load any number of large rows at once (R192, R193)."""
+"""Mutants that mishandle large rows: they take on too many at once, or cannot send them (R192, R193, R221, R232)."""
 
 from __future__ import annotations
 
+from kvnode.core.paxos import change
 from kvnode.server.coordinator.strong.row_window import RowWindow
+from kvnode.server.net import connection
 from kvnode.server.net.connection import SocketLink
 from kvnode.server.replica.register_cache import Registers
 from scripts.harness.simulator.patching import Patcher
@@ -21,3 +23,12 @@ def peers_never_wait(patch: Patcher) -> None:
 def repairs_are_not_sliced(patch: Patcher) -> None:
     """Apply each batch of repairs at once."""
     patch.setattr(Registers, "preload", lambda self, keys: len(keys))
+
+
+def round_runs_any_amount_of_work(patch: Patcher) -> None:
+    patch.setattr(change, "STEP_BYTES_MAX", 1 << 60)
+
+
+def lowered_limit_applies_to_stored_values(patch: Patcher) -> None:
+    """Treat every receiver as one that takes no message beyond the current `value_bytes_max`."""
+    patch.setattr(connection, "MIN_VERSION_ANY_STORED_SIZE", 1 << 30)

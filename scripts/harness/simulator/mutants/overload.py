@@ -11,6 +11,8 @@ from kvclient.ops.retry import WriteRetryLoop
 from kvnode.core.purge_pace import PurgePace
 from kvnode.server.cluster.peers import Peers
 from kvnode.server.cluster.rpc import EXPIRED, NoReply, Waiting
+from kvnode.server.coordinator.admission import Admission
+from kvnode.server.coordinator.scheduling.purge_gate import PurgeGate
 from kvnode.server.coordinator.scheduling.window import Window, Windows
 from kvnode.server.coordinator.txn.intent_resolver import IntentResolver
 from kvnode.server.coordinator.txn.two_phase_commit import Transactions
@@ -25,6 +27,16 @@ def windows_admit_everything(patch: Patcher) -> None:
 def writers_never_wait_for_the_purge(patch: Patcher) -> None:
     """R230. tests/unit/server/repair/test_purge_pace.py catches this one."""
     patch.setattr(PurgePace, "admits", lambda pace, keys: True)
+
+
+def peers_ignore_a_late_purge(patch: Patcher) -> None:
+    """R230. tests/unit/server/repair/test_purge_pace.py catches this one."""
+    patch.setattr(PurgeGate, "on_behind", lambda gate, link, report: None)
+
+
+def values_in_flight_have_no_limit(patch: Patcher) -> None:
+    """R231. tests/unit/server/coordinator/test_admission.py catches this one."""
+    patch.setattr(Admission, "_exceeds_bytes", lambda admission, message: False)
 
 
 def limit_is_fixed(patch: Patcher) -> None:

@@ -14,6 +14,7 @@ from kvnode.config import Limits, StoreConfig
 from kvnode.core.acl import make_user
 from kvnode.server import messages as m
 from kvnode.server.coordinator.admission import _PATHS
+from scripts.harness.simulator.mutants.overload import values_in_flight_have_no_limit
 
 NAME = name_of("k")
 KIB = 1024
@@ -473,6 +474,13 @@ def test_values_count_as_in_flight_at_any_size_wherever_they_wait(where: str, va
     world.run(1.0)
     assert {call.kind for call in (*admitted, *others)} == {m.Applied}
     assert node.statistics.value_bytes_in_flight == node.statistics.large_bytes_in_flight == 0
+
+
+@pytest.mark.patches
+def test_a_node_without_a_limit_of_bytes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    values_in_flight_have_no_limit(monkeypatch)
+    with pytest.raises(AssertionError):
+        test_values_count_as_in_flight_at_any_size_wherever_they_wait("running", 60_000)
 
 
 @pytest.mark.patches

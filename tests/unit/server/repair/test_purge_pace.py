@@ -11,7 +11,7 @@ from kvnode.config import Limits, StoreConfig
 from kvnode.core.purge_pace import STEPS_PER_KEY, PurgePace
 from kvnode.server import messages as m
 from kvnode.server.repair import purge
-from scripts.harness.simulator.mutants.overload import writers_never_wait_for_the_purge
+from scripts.harness.simulator.mutants.overload import peers_ignore_a_late_purge, writers_never_wait_for_the_purge
 
 KEYS_MAX = 64
 
@@ -152,6 +152,13 @@ def test_another_coordinator_holds_the_primarys_keys_while_the_primary_says_so()
     world.run(0.4)
     assert calls[1].kind is m.Applied
     assert not world.hosts[other].node.purge_gate.is_closed
+
+
+@pytest.mark.patches
+def test_a_peer_that_ignores_the_primary_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    peers_ignore_a_late_purge(monkeypatch)
+    with pytest.raises(AssertionError):
+        test_another_coordinator_holds_the_primarys_keys_while_the_primary_says_so()
 
 
 def slow_purge(patch: pytest.MonkeyPatch, nodes: int) -> World:
