@@ -151,3 +151,27 @@ def test_a_write_that_waits_for_its_turn_is_not_hedged(monkeypatch: pytest.Monke
     turns.waiting_write_is_hedged(monkeypatch)
     world = serving()
     assert run(world, resets_lost_to_slow_rounds(world)) > 0
+
+
+async def coordinators_after_quick_puts(world: SimWorld, call: Any) -> int:
+    """Return how many distant nodes a client sends `call` to, after it has grown used to the speed of default puts."""
+    for source, target in permutations(world.hosts, 2):
+        world.network.wire(source.name, target.name).latency_s = 0.035
+    async with kvclient.connect(world.addresses) as kv:
+        for number in range(60):
+            await after(0.011, kv.put(f"quick{number}", 0))
+        before = {link: link.requests.count for link in kv._pool.links.values()}
+        await call(kv, "k")
+        return sum(link.requests.count > count for link, count in before.items())
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("name", ["quorum delete", "incr"])
+def test_a_write_that_waits_for_distant_replicas_keeps_its_coordinator(
+    monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    world, call = serving(), (WRITES | INCREMENTS)[name]
+    assert run(world, coordinators_after_quick_puts(world, call)) == 1
+    turns.quick_writes_make_others_overdue(monkeypatch)
+    world = serving()
+    assert run(world, coordinators_after_quick_puts(world, call)) > 1

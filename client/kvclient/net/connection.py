@@ -22,7 +22,7 @@ from kvclient.errors import NotConnected, Overloaded
 from kvclient.net.addresses import Address
 from kvclient.net.framing import FLUSH_BYTES, FramedProtocol
 from kvclient.net.hedge_timer import HedgeTimer
-from kvclient.net.hedging import NEVER, READ, WRITE
+from kvclient.net.hedging import LOCAL_WRITE, NEVER, READ, WRITE
 from kvclient.net.liveness import DEAD_TICKS, IDLE_TICKS, TICK_S, WATCH_TICKS, Action, Liveness
 from kvclient.net.node_clock import NodeClock
 from kvclient.net.node_health import NodeHealth
@@ -178,7 +178,7 @@ class NodeConnection(FramedProtocol):
             requests.weigh(number, size)
         if size > FLUSH_BYTES:
             entry.waited_s = -size / BYTES_PER_S_MIN
-        elif hedges.needs_sample and hedge in (READ, WRITE):
+        elif hedges.needs_sample and hedge in (READ, WRITE, LOCAL_WRITE):
             hedges.needs_sample, entry.sent_s = False, self.loop.time()
         was_alone, self._is_alone = self._is_alone, others <= self.watchers
         self._send(message, (was_alone and self._is_alone) or size > FLUSH_BYTES)

@@ -25,7 +25,7 @@ from kvclient.net import threads
 from kvclient.net.connection import NodeConnection
 from kvclient.net.credentials import Credentials
 from kvclient.net.direct_connection import DirectConnection
-from kvclient.net.hedging import READ, WRITE
+from kvclient.net.hedging import LOCAL_WRITE, READ, WRITE
 from kvclient.net.replies import LOST, UNSENT, ClientRequest, Pending, Reply
 from kvclient.net.welcome import hello
 from kvclient.runtime import monotonic_s
@@ -153,7 +153,7 @@ class DirectPool:
             if reply is not UNSENT:
                 if hedge:
                     link.hedges.count()
-                if hedge in (READ, WRITE):
+                if hedge in (READ, WRITE, LOCAL_WRITE):
                     link.health.note_latency(hedge, now_s - began_s)
                 return reply
         await asyncio.sleep(0)
@@ -191,7 +191,7 @@ class DirectPool:
     ) -> asyncio.Future[Reply]:
         """Hand a pending request over from a calling thread to the event loop, and return a future for its reply."""
         entry.waited_s = monotonic_s() - began_s
-        entry.sent_s = began_s if entry.hedge in (READ, WRITE) else 0.0
+        entry.sent_s = began_s if entry.hedge in (READ, WRITE, LOCAL_WRITE) else 0.0
         number = _adopt(node.link, entry)
         if connection.deferred_ms:
             node.link.requests.defer(number, connection.deferred_ms)

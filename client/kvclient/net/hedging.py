@@ -21,7 +21,14 @@ It is used for requests that must not be repeated, or that are expected to wait.
 """
 READ: Final = 1
 WRITE: Final = 2
-TRANSACTION: Final = 3
+"""A strong write, or an eventual one with W > 1."""
+LOCAL_WRITE: Final = 3
+"""An eventual write that waits for no other node than its coordinator.
+
+Its latency is kept apart. If the links between the nodes are slow, it would make every other write look overdue. Those
+would then move to another coordinator, where they take no order with the key's other calls (R224).
+"""
+TRANSACTION: Final = 4
 """A multi-key transaction, which is hedged only from an avoided node.
 
 On a healthy node it is slow because of its size, a queue or a lock, and a second coordinator would add to that load.
@@ -91,7 +98,7 @@ class Hedging:
 
     def __init__(self) -> None:
         self.delays_s = [DELAY_S_INITIAL] * TRANSACTION + [TRANSACTION_DELAY_S]
-        """The seconds after which a request is overdue and may be hedged, indexed by READ, WRITE or TRANSACTION."""
+        """The seconds after which a request is overdue and may be hedged, indexed by the kind of request."""
         self.requests = 0
         """Number of requests sent since the hedging budget was last updated. Each one earns a fraction of a hedge."""
         self.has_healthy_node = False
@@ -101,11 +108,13 @@ class Hedging:
         """The timers of the connections on which no request has ended since a `GetMany` was overdue (R201)."""
         self._budget = BUDGET_MAX
 
-    def adapt(self, reads: list[Latency], writes: list[Latency]) -> None:
+    def adapt(self, reads: list[Latency], writes: list[Latency], local_writes: list[Latency]) -> None:
         """Recompute the delays from the latencies of all nodes."""
         read_s = max(_delay_s(reads), min(DELAY_S_MAX, READ_TRIPS * self.distance_s))
-        write_s = max(_delay_s(writes), min(DELAY_S_MAX, WRITE_TRIPS * self.distance_s))
-        self.delays_s = [DELAY_S_INITIAL, read_s, write_s, TRANSACTION_DELAY_S]
+        least_s = min(DELAY_S_MAX, WRITE_TRIPS * self.distance_s)
+        write_s = max(_delay_s(writes), least_s)
+        local_write_s = max(_delay_s(local_writes, unmeasured_s=write_s), least_s)
+        self.delays_s = [DELAY_S_INITIAL, read_s, write_s, local_write_s, TRANSACTION_DELAY_S]
 
     def note_overload(self) -> None:
         """Empty the budget after a rejection for overload. Hedges would add to the load that delays the replies."""
@@ -122,14 +131,14 @@ class Hedging:
         return True
 
 
-def _delay_s(latencies: list[Latency]) -> float:
+def _delay_s(latencies: list[Latency], unmeasured_s: float = DELAY_S_INITIAL) -> float:
     """Return the delay before a request is hedged, which is twice the median of the nodes' `Latency.bound_s`.
 
     The median is used so that one slow node cannot raise the delay.
     """
     bounds = sorted(latency.bound_s for latency in latencies if latency.samples >= SAMPLES_MIN)
     if not bounds:
-        return DELAY_S_INITIAL
+        return unmeasured_s
     return min(DELAY_S_MAX, max(DELAY_S_MIN, 2 * bounds[(len(bounds) - 1) // 2]))
 
 

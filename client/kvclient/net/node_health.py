@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvclient.net.hedging import READ, Latency, Outlier
+from kvclient.net.hedging import READ, WRITE, Latency, Outlier
 
 BURST: Final = 4096
 """Number of overload rejections that the client retries regardless of the rejection rate.
@@ -35,6 +35,7 @@ class NodeHealth:
         self.outlier = Outlier()
         self.read_latency = Latency()
         self.write_latency = Latency()
+        self.local_write_latency = Latency()
         self.overloads = 0
         """Number of requests that the node has rejected as overloaded in the current period."""
         self._requests_before_period = 0
@@ -61,8 +62,13 @@ class NodeHealth:
         self._has_served = self._has_served or is_serving
 
     def note_latency(self, hedge: int, latency_s: float) -> None:
-        """Record the latency of a request. `hedge` is the kind of the request: READ or WRITE."""
-        (self.read_latency if hedge == READ else self.write_latency).note(latency_s)
+        """Record the latency of a request. `hedge` is the kind of the request: READ, WRITE or LOCAL_WRITE."""
+        if hedge == READ:
+            self.read_latency.note(latency_s)
+        elif hedge == WRITE:
+            self.write_latency.note(latency_s)
+        else:
+            self.local_write_latency.note(latency_s)
 
     def is_overloaded(self, requests: int) -> bool:
         """Return whether the node has recently rejected so many requests as overloaded that retries should stop.

@@ -94,7 +94,11 @@ class Router:
         """
         self._ticks += 1
         links = self.links.values()
-        self.hedging.adapt([link.health.read_latency for link in links], [link.health.write_latency for link in links])
+        self.hedging.adapt(
+            [link.health.read_latency for link in links],
+            [link.health.write_latency for link in links],
+            [link.health.local_write_latency for link in links],
+        )
         if not self._ticks % PIN_TICKS:
             self._adds = {}
         if self._pins:

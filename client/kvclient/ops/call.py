@@ -15,7 +15,7 @@ from typing import Final, Generic, TypeVar, cast
 from kvclient.errors import DeadlineExceeded, KvError
 from kvclient.item import Item, item_from_body
 from kvclient.net.connection import NodeConnection
-from kvclient.net.hedging import NEVER, READ, TRANSACTION, WRITE
+from kvclient.net.hedging import LOCAL_WRITE, NEVER, READ, TRANSACTION, WRITE
 from kvclient.net.replies import ClientRequest, Reply
 from kvclient.operation_ids import OperationId
 from kvclient.ops import connection_checks, refusal, results
@@ -89,15 +89,17 @@ def send_write(
     size = len(message.content)
     if not may_repeat:
         return send(context, link, message, deadline_s, size, NEVER, True)
+    if isinstance(message, Mutate):
+        return send(context, link, message, deadline_s, size, TRANSACTION if message.action == ATOMIC else WRITE)
+    hedge = WRITE if message.w > 1 else LOCAL_WRITE
     if type(message) is Write and not message.stamp:
         stamp: GetTimestamp
         if message.w > 1 and link.version >= MIN_VERSION_QUORUM_TIMESTAMP:
             stamp = GetQuorumTimestamp(0, message.name, message.timeout_ms, message.token, message.w)
         else:
             stamp = GetTimestamp(0, message.name, message.timeout_ms, message.token)
-        return send(context, link, stamp, deadline_s, size, WRITE, False, message)
-    is_transaction = isinstance(message, Mutate) and message.action == ATOMIC
-    return send(context, link, message, deadline_s, size, TRANSACTION if is_transaction else WRITE)
+        return send(context, link, stamp, deadline_s, size, hedge, False, message)
+    return send(context, link, message, deadline_s, size, hedge)
 
 
 def can_get_timestamp(context: ClientContext, name: bytes, w: int) -> bool:
@@ -394,7 +396,7 @@ class EventualWrite(Call[Item]):
                 return None  # `write.run` checks the connection first (R196)
             return send_write(self.context, link, message, self.deadline_s, self.may_repeat)
         stamp = GetTimestamp(0, self.name, self._timeout_ms, self._token)  # as `send_write`, with fewer lookups
-        return send(self.context, link, stamp, self.deadline_s, self.size, WRITE, False, message)
+        return send(self.context, link, stamp, self.deadline_s, self.size, LOCAL_WRITE, False, message)
 
     def is_answer(self, reply: Reply) -> bool:
         """Return whether the write was acknowledged."""

@@ -51,7 +51,7 @@ async def cancel_once(simulation: Simulation, kv: kvclient.Kv, name: str, fault:
     task = asyncio.create_task(CALLS[name](kv))
     if fault == "hedge":
         for _ in range(6):
-            kv._pool.router.hedging.delays_s = [0.02] * 4  # each tick computes them again
+            kv._pool.router.hedging.delays_s = [0.02] * 5  # each tick computes them again
             await asyncio.sleep(0.01)
         seen["hedged"] += any(entry.is_reported for entry in pending(kv))
     elif fault == "retry":

@@ -50,7 +50,7 @@ def test_calls_on_one_key_do_not_need_the_event_loop(warm: kvclient.sync.Kv, mon
     blocked = threading.Event()
     thread._loop.call_soon_threadsafe(lambda: (blocked.set(), release.wait(60)))
     assert blocked.wait(10)
-    thread.kv._pool.router.hedging.delays_s = [60.0] * 4
+    thread.kv._pool.router.hedging.delays_s = [60.0] * 5
     try:
         first = warm.put("k", 1)
         assert warm.put("k", 2, etag=first.etag) == warm.get("k", consistency="strong")

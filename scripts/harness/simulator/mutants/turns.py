@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from kvclient.net.hedging import WRITE
 from kvclient.ops.retry import WriteRetryLoop
 from kvclient.wire.values import stamp_replaceable
 from kvnode.server.coordinator.eventual.turns import Turns
@@ -21,6 +22,10 @@ def offered_version_is_not_reserved(patch: Patcher) -> None:
 
 def waiting_write_is_hedged(patch: Patcher) -> None:
     patch.setattr(Turns, "announce_wait", lambda *arguments: None)
+
+
+def quick_writes_make_others_overdue(patch: Patcher) -> None:
+    patch.setattr("kvclient.ops.call.LOCAL_WRITE", WRITE)
 
 
 def turns_starve_strong_writes(patch: Patcher) -> None:

@@ -24,7 +24,7 @@ def ejected() -> Outlier:
 
 def test_one_slow_node_does_not_raise_the_delay_but_a_slow_majority_does() -> None:
     policy = Hedging()
-    policy.adapt(latencies(0.001, 0.001, 2.0), latencies(0.001, 0.25, 0.25))
+    policy.adapt(latencies(0.001, 0.001, 2.0), latencies(0.001, 0.25, 0.25), latencies(0.001, 0.001, 0.001))
     assert (policy.delays_s[READ], policy.delays_s[WRITE]) == (hedging.DELAY_S_MIN, 0.5)
 
 
