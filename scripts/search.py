@@ -5,6 +5,7 @@
     scripts/search.py --scenarios 30000 --jobs 2   draw scenarios with a fresh seed
     scripts/search.py --enumerated all             also play every enumerated scenario
     scripts/search.py --seed 1                     repeat a search exactly
+    scripts/search.py --seed 1 --parts 12-         resume it with the same options
     scripts/search.py FILE... [--trace]            play scripts
     scripts/search.py --mutant NAME                inject a known bug, which must be caught
 
@@ -14,8 +15,10 @@ Exit status: 0 if all checks passed (with --mutant: if every mutant was caught),
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
+import re
 import secrets
 import sys
 from collections.abc import Iterator
@@ -23,7 +26,6 @@ from contextlib import closing
 from functools import partial
 from itertools import chain, zip_longest
 from pathlib import Path
-from typing import Final
 
 import click
 
@@ -36,12 +38,10 @@ else:
 
 from kvnode import is_compiled
 from scripts.harness.search.enumeration import FAMILIES, enumerate_scripts
+from scripts.harness.search.parts import Part, by_start, in_order
 from scripts.harness.search.runner import EXCEPTION, Runner
 from scripts.harness.search.script import Script, parse
 from scripts.harness.simulator.mutants import find_mutant
-
-SCENARIOS_PER_SEED: Final = 2500
-"""A longer search continues with the next seed. This bounds its memory, and lets it use several cores."""
 
 
 @click.command(help=__doc__, context_settings={"help_option_names": ["-h", "--help"]})
@@ -50,8 +50,9 @@ SCENARIOS_PER_SEED: Final = 2500
 @click.option("--enumerated", metavar="COUNT|all", help="How many to enumerate. By default none, or all with --family.")
 @click.option("--family", "families", multiple=True, type=click.Choice(list(FAMILIES)), help="Enumerate only these.")
 @click.option("--seed", type=int, help="The first seed. By default, a random one.")
-@click.option("--jobs", type=click.IntRange(1), default=1, help="How many seeds or mutants to run at once.")
-@click.option("--failures", type=click.IntRange(1), default=1, help="End a seed after this many failures.")
+@click.option("--parts", "span", default="1-", metavar="FIRST-[LAST]", help="Play only these parts of the search.")
+@click.option("--jobs", type=click.IntRange(1), default=1, help="How many parts or mutants to run at once.")
+@click.option("--failures", type=click.IntRange(1), default=1, help="End a part after this many failures.")
 @click.option("--mutant", "mutants", multiple=True, metavar="NAME", help="Inject this bug. Can be repeated.")
 @click.option("--shrink/--no-shrink", default=None, help="Shrink failures. By default, only those of a search.")
 @click.option("--trace", is_flag=True, help="Print the messages and rows of the scripts in FILES.")
@@ -62,6 +63,7 @@ def main(
     enumerated: str | None,
     families: tuple[str, ...],
     seed: int | None,
+    span: str,
     jobs: int,
     failures: int,
     mutants: tuple[str, ...],
@@ -87,14 +89,16 @@ def main(
         scripts = select(enumerated or ("all" if families else "0"), families)
         if not (scenarios or scripts):
             raise click.UsageError("there is nothing to play: raise --scenarios, or pass --enumerated")
-        sizes = [min(SCENARIOS_PER_SEED, left) for left in range(scenarios, 0, -SCENARIOS_PER_SEED)]
-        shares = [scripts[at : at + SCENARIOS_PER_SEED] for at in range(0, len(scripts), SCENARIOS_PER_SEED)]
-        parts = list(enumerate(zip_longest(sizes, shares), first))
-        tasks = [(name, number, size or 0, share or []) for name in names for number, (size, share) in parts]
+        parts = numbered((in_order if mutants else by_start)(scripts, first, scenarios), span)
         click.echo(f"Searching {scenarios:,} scenarios from seed {first}, and {len(scripts):,} enumerated", err=True)
-        with multiprocessing.get_context("fork").Pool(jobs) as pool:
+        # A mutant's parts share a task, so that it ends with the first catch.
+        tasks = [(name, parts) for name in mutants] or [("", [part]) for part in parts]
+        # A fresh process for each task stays small, which keeps its forks cheap.
+        gc.freeze()
+        with multiprocessing.get_context("fork").Pool(jobs, maxtasksperchild=1) as pool:
             found = pool.starmap(partial(search, failures=failures, shrink=shrink is not False), tasks, 1)
         checks = [(task[0], check) for task, each in zip(tasks, found, strict=True) for check in each]
+        click.echo(f"In all, {len(checks)} scenarios failed, in {cpu_s():.0f} CPU s")
     if survivors := sorted(set(mutants) - {name for name, check in checks if check != EXCEPTION}):
         sys.exit(f"not caught: {', '.join(survivors)}")
     sys.exit(bool(checks) and not mutants)
@@ -105,6 +109,16 @@ def select(count: str, families: tuple[str, ...]) -> list[Script]:
     if count != "all" and not count.isdecimal():
         raise click.UsageError(f'--enumerated takes a number or "all", not {count!r}')
     return [] if count == "0" else enumerate_scripts(families or FAMILIES)[: None if count == "all" else int(count)]
+
+
+def numbered(parts: list[Part], span: str) -> list[Part]:
+    """Return the parts that `span` selects, each with its number in its title."""
+    bounds, total = re.fullmatch(r"(\d+)-(\d*)", span), len(parts)
+    first, last = (int(bounds[1]), int(bounds[2] or total)) if bounds else (0, 0)
+    if not 1 <= first <= last <= total:
+        raise click.UsageError(f"--parts takes FIRST-LAST or FIRST-, within 1-{total} for this search, not {span!r}")
+    titled = [part._replace(title=f"part {at} of {total} ({part.title})") for at, part in enumerate(parts, 1)]
+    return titled[first - 1 : last]
 
 
 def play(mutant: str, files: tuple[Path, ...], *, shrink: bool, trace: bool) -> Iterator[str]:
@@ -118,19 +132,35 @@ def play(mutant: str, files: tuple[Path, ...], *, shrink: bool, trace: bool) -> 
                 yield outcome.check
 
 
-def search(mutant: str, seed: int, scenarios: int, scripts: list[Script], *, failures: int, shrink: bool) -> list[str]:
-    """Play `scripts` and the draws of one seed in turns. Print the failures, and return the failed checks."""
-    label, began_s, checks, count = f"{mutant} seed {seed}".lstrip(), cpu_s(), [], 0
+def search(mutant: str, parts: list[Part], *, failures: int, shrink: bool) -> list[str]:
+    """Play `parts` until one has a wrong result, and return the failed checks."""
+    checks: list[str] = []
+    for part in parts:
+        checks += search_part(mutant, part, failures=failures, shrink=shrink)
+        if set(checks) - {EXCEPTION}:
+            break
+    return checks
+
+
+def search_part(mutant: str, part: Part, *, failures: int, shrink: bool) -> list[str]:
+    """Play one part. Print its failures, and return the failed checks."""
+    label, began_s, checks, count = f"{mutant} {part.title}".lstrip(), cpu_s(), list[str](), 0
     with closing(Runner(mutant)) as runner:
-        turns = zip_longest(map(runner.run, scripts), runner.search(seed, scenarios))
+        turns = zip_longest(runner.run_all(part.scripts), runner.search(part.seed, part.draws))
         for count, outcome in enumerate(filter(None, chain.from_iterable(turns)), 1):
-            if outcome.failure:
-                heading = f"# {label}: scenario {count:,} fails after {cpu_s() - began_s:.0f} CPU s"
-                click.echo(f"{heading}\n{runner.shrink(outcome) if shrink else outcome}")
-                checks.append(outcome.check)
-                if len(checks) == failures:
-                    break
-    click.echo(f"{label}: {len(checks)} of {count:,} scenarios failed, in {cpu_s() - began_s:.0f} CPU s")
+            # An exception does not catch a mutant, so the search shows the first one and goes on.
+            is_side_effect = mutant and outcome.check == EXCEPTION
+            if not outcome.failure or (is_side_effect and EXCEPTION in checks):
+                continue
+            heading = f"# {label}: scenario {count:,} fails after {cpu_s() - began_s:.0f} CPU s"
+            click.echo(f"{heading}\n{runner.shrink(outcome) if shrink else outcome}")
+            checks.append(outcome.check)
+            failures -= not is_side_effect
+            if not failures:
+                break
+    left = len(part.scripts) + part.draws - count
+    unplayed = f"; {left:,} were not played" if left else ""
+    click.echo(f"{label}: {len(checks)} of {count:,} scenarios failed, in {cpu_s() - began_s:.0f} CPU s{unplayed}")
     return checks
 
 

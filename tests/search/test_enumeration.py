@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 import kvclient
 from kvclient.transaction import Operation
-from scripts.harness.search import enumeration
+from scripts.harness.search import enumeration, parts
 from scripts.harness.search.arguments import parameters
 from scripts.harness.search.calls import CALLS
 from scripts.harness.search.cluster import Cluster
@@ -101,3 +101,18 @@ def test_each_write_loses_its_request_or_reply_and_is_then_retried(runner) -> No
         outcome = runner.run(script)
         assert "unknown" in outcome.results[0], str(outcome)
         assert "unknown" not in outcome.results[2], str(outcome)
+
+
+@pytest.mark.slow
+def test_scripts_that_share_a_fork_have_the_outcomes_that_they_have_alone(runner, monkeypatch) -> None:
+    monkeypatch.setattr("scripts.harness.search.runner._FORKS_PER_COPY", 1)
+    scripts = list(islice(enumeration.minorities("value"), 6))
+    assert list(runner.run_all(scripts)) == [runner.run(script) for script in scripts]
+
+
+@pytest.mark.parametrize("divide", [parts.by_start, parts.in_order])
+def test_the_parts_have_each_script_and_each_seed_once(divide) -> None:
+    scripts = list(enumeration.purges("value"))
+    divided = divide(scripts, 7, 3000)
+    assert sorted(repr(script) for part in divided for script in part.scripts) == sorted(map(repr, scripts))
+    assert [(part.seed, part.draws) for part in divided if part.draws] == [(7, 2500), (8, 500)]

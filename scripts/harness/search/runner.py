@@ -7,7 +7,8 @@ import logging
 import os
 import signal
 import traceback
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from random import Random
 from typing import Final, NamedTuple
 
@@ -31,6 +32,9 @@ EXCEPTION: Final = "exception"
 _CPU_S_MAX: Final = 60
 _SCENARIOS_PER_SHAPE: Final = 50
 """How often the search draws another cluster. Warming one up costs as much as several scenarios."""
+_FORKS_PER_COPY: Final = 3
+"""About this many forks cost as much as warming up another copy of a cluster."""
+_COPIES_MAX: Final = 32
 
 
 class Outcome(NamedTuple):
@@ -54,35 +58,76 @@ class Outcome(NamedTuple):
 
 
 class Runner:
-    """Keeps one warm cluster for each start state. The named mutant, if any, is in place until `close`."""
+    """Keeps warm clusters for each start state. The named mutant, if any, is in place until `close`."""
 
     def __init__(self, mutant: str = "") -> None:
         self._patch = Patcher()
         if mutant:
             find_mutant(mutant)(self._patch)
-        self._clusters: dict[Start, Cluster] = {}
-        self._decoder = msgpack.Decoder(Outcome)
+        self._clusters: dict[Start, list[Cluster]] = {}
+        """Identical copies. In a fork, each can play one scenario."""
+        self._shortages: Counter[Start] = Counter()
+        """How many forks have ended for lack of another copy."""
+        self._unreachable: dict[Start, Outcome] = {}
+        self._decoder = msgpack.Decoder(list[Outcome])
 
     def close(self) -> None:
         """Dispose of the clusters, and remove the mutant."""
         while self._clusters:
-            self._clusters.popitem()[1].world.close()
+            for cluster in self._clusters.popitem()[1]:
+                cluster.world.close()
         self._patch.close()
 
     def run(self, script: Script, seed: int | None = None, *, is_traced: bool = False) -> Outcome:
         """Play `script` and, with a seed, a few random steps after it."""
-        if script.start not in self._clusters:
+        if not (copies := self._copies(script.start)):
+            return self._unreachable[script.start]
+        return self._fork([(copies[0], script)], seed, is_traced=is_traced)[0]
+
+    def run_all(self, scripts: Iterable[Script]) -> Iterator[Outcome]:
+        """Yield the same outcomes as `run`, in order, but play several scripts in each fork.
+
+        A fork, with the pages that it then copies, costs more than a short scenario.
+        """
+        batch: list[tuple[Cluster, Script]] = []
+        for script in scripts:
+            copies = self._copies(script.start)
+            used = sum(cluster in copies for cluster, _ in batch)
+            if used == len(copies):
+                self._shortages[script.start] += 1
+                yield from self._fork(batch)
+                batch, used = [], 0
+            if copies:
+                batch.append((copies[used], script))
+            else:
+                yield self._unreachable[script.start]
+        yield from self._fork(batch)
+
+    def _copies(self, start: Start) -> list[Cluster]:
+        """Return the clusters of a start state, or none if it is unreachable. One that is in demand gets more."""
+        copies = self._clusters.setdefault(start, [])
+        wanted = min(_COPIES_MAX, 1 + self._shortages[start] // _FORKS_PER_COPY)
+        if len(copies) < wanted and start not in self._unreachable:
             try:
-                self._clusters[script.start] = Cluster(script.start)
+                copies.append(Cluster(start))
             except Exception as error:
-                return Outcome(Script(script.start), _describe(error), {}, [])
+                self._unreachable[start] = Outcome(Script(start), _describe(error), {}, [])
+        return copies
+
+    def _fork(
+        self, batch: list[tuple[Cluster, Script]], seed: int | None = None, *, is_traced: bool = False
+    ) -> list[Outcome]:
+        """Play each script on its cluster, in a child process that leaves this one's clusters as they are."""
+        if not batch:
+            return []
         source, sink = os.pipe()
         if not (child := os.fork()):
             try:
                 gc.disable()  # a collection would copy every page of the parent
                 signal.setitimer(signal.ITIMER_VIRTUAL, _CPU_S_MAX)
+                outcomes = [_run(cluster, script, seed, is_traced=is_traced) for cluster, script in batch]
                 with open(sink, "wb") as out:
-                    out.write(msgpack.encode(_run(self._clusters[script.start], script, seed, is_traced=is_traced)))
+                    out.write(msgpack.encode(outcomes))
             except Exception:
                 traceback.print_exc()
             finally:
@@ -91,9 +136,11 @@ class Runner:
         with open(source, "rb") as pipe:
             data = pipe.read()
         status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-        if not data:
-            return Outcome(script, f"{EXCEPTION}: the process ended with status {status} and no result", {}, [])
-        return self._decoder.decode(data)
+        if data:
+            return self._decoder.decode(data)
+        if len(batch) > 1:  # find the script that ends the process
+            return [self.run(script) for _, script in batch]
+        return [Outcome(batch[0][1], f"{EXCEPTION}: the process ended with status {status} and no result", {}, [])]
 
     def search(self, seed: int, scenarios: int) -> Iterator[Outcome]:
         """Yield the outcomes of random scenarios. Most continue an earlier one from a rare situation."""
@@ -167,14 +214,15 @@ def _run(cluster: Cluster, script: Script, seed: int | None, *, is_traced: bool)
     listings = logging.getLogger("kvclient.ops.scan")
     listings.setLevel(logging.WARNING)
     listings.addFilter(note_warning)
-    scenario, failure = Scenario(cluster, Holds(cluster, Patcher())), ""
-    situations: list[Situation] = []
-    if is_traced:
-        trace(scenario)
-    try:
-        cluster.world.run(_play(scenario, script, seed, situations))
-    except Exception as error:
-        failure = _describe(error)
+    failure, situations = "", list[Situation]()
+    with Patcher() as patch:
+        scenario = Scenario(cluster, Holds(cluster, patch))
+        if is_traced:
+            trace(scenario)
+        try:
+            cluster.world.run(_play(scenario, script, seed, situations))
+        except Exception as error:
+            failure = _describe(error)
     return Outcome(Script(script.start, scenario.steps), failure, scenario.results(), situations)
 
 
