@@ -104,6 +104,20 @@ def strong_get_after_default_put() -> RecordedWorld:
 
 
 @scenario
+def quorum_put() -> RecordedWorld:
+    world = cluster()
+    world.set_clock(N2, 300)
+    loss = catch(world, m.Entry, target=N1)
+    applied(world, world.write(KEY, b"red", N2, w=2))
+    loss.stop()
+    world.show_syncs(KEY)
+    world.note('n1 has missed the quorum put of "red" through n2, whose clock is ahead. A client puts "green".')
+    stamp = finished(world, world.request(N1, m.GetQuorumTimestamp, name_of(KEY), 5000, b"", 2)).reply.stamp
+    applied(world, world.write(KEY, b"green", N1, w=2, stamp=stamp))
+    return world
+
+
+@scenario
 def coordinator_crash() -> RecordedWorld:
     world = cluster(b"red")
     world.note('A client puts "green". The accept for n3 and the reply of n2 are lost.')

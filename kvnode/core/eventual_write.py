@@ -6,7 +6,7 @@ stores the write.
 
 from __future__ import annotations
 
-from kvclient.wire.values import NO_BASE_BALLOT, NO_VERSION, Ballot, Version, body_version
+from kvclient.wire.values import NO_BASE_BALLOT, Ballot, Version, body_version
 from kvnode.core.model.dedup import decode_txn_state, has_write_intent
 from kvnode.core.model.hlc import HybridClock
 from kvnode.core.model.record import KeyState, Record, entry_is_absent_based, entry_version
@@ -21,7 +21,7 @@ from kvnode.core.model.version import (
     version_supersedes_nothing,
     version_timestamp,
 )
-from kvnode.core.paxos.register import Digest, Register
+from kvnode.core.paxos.register import Register
 
 
 def placeholder_base(ballot: Ballot, placeholder: Record) -> Ballot:
@@ -87,26 +87,6 @@ def new_version(key_state: KeyState, token: Version, hlc: HybridClock, now_ms: i
     of_records = max(version_timestamp(committed), version_timestamp(key_state.accepted.version))
     timestamp = hlc.issue(now_ms, max(of_entries, of_records))
     return version_eventual(version_base_ballot(base), timestamp, hlc.writer), is_absent
-
-
-def version_to_exceed(digests: list[Digest], key_state: KeyState) -> tuple[Version, bool]:
-    """Return the version that a write must exceed to follow the replicas' `digests`, and whether that suffices (R178).
-
-    It does not suffice if a transaction may have changed the key, or if a digest shows a strong write that the local
-    `key_state` lacks. The caller must then also read the key strongly. The version's base is always chosen.
-    """
-    decided = proposed = NO_VERSION
-    is_locked = False
-    for digest in digests:
-        decided = max(decided, digest.overlay_version)
-        if not digest.is_settled:  # R38
-            decided = max(decided, digest.committed_version)
-        proposed = max(proposed, digest.accepted_version)
-        is_locked = is_locked or digest.is_locked
-    greatest = max(decided, proposed)
-    if is_locked or is_unconfirmed(greatest, key_state):
-        return decided, False
-    return greatest, True
 
 
 def is_overtaken(version: Version, key_state: KeyState) -> bool:

@@ -116,7 +116,7 @@ CASES = [
 test_holds, test_breaks_without_the_rule = both_ways(CASES)
 
 
-@pytest.mark.reaches("version-query-follows-new-ring")
+@pytest.mark.reaches("request-restarts")
 def test_the_query_is_repeated_in_a_new_ring() -> None:
     world, a, b, c, d = four()
     world.exchange(c, d, b, c, d)

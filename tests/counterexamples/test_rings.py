@@ -328,7 +328,7 @@ def a_commit_rejected_for_its_epoch_gets_a_hint() -> None:
     claim(read_local(world, b) == b"new", "a replica never received a chosen record")
 
 
-@pytest.mark.reaches("write-follows-new-ring", "replication-follows-new-ring")
+@pytest.mark.reaches("replication-follows-new-ring")
 def test_an_inactive_node_coordinates_writes_during_a_join() -> None:
     """The coordinator is itself a new replica of some keys, and is not connected to the joining node."""
     world = MembershipWorld(store=StoreConfig("default", replicas=2))

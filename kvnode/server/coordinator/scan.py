@@ -19,14 +19,13 @@ from itertools import islice
 from typing import Final
 
 from kvclient.wire import codes
-from kvclient.wire.values import NO_VERSION
 from kvnode.config import Limits
 from kvnode.server import messages as m
 from kvnode.server.cluster.error_boundary import ErrorBoundary
 from kvnode.server.cluster.peers import Link
 from kvnode.server.cluster.rpc import MOVED_S, NEXT_REPLY, Rpc, RpcTable, Steps, sleep
 from kvnode.server.coordinator.count import count_keys
-from kvnode.server.coordinator.eventual.lww import Eventual, EventualWrite
+from kvnode.server.coordinator.eventual.lww import Eventual
 from kvnode.server.coordinator.page import PageReader
 from kvnode.server.coordinator.partition_sets import PartitionSets
 from kvnode.server.coordinator.request import Request, RequestHandlers
@@ -206,7 +205,7 @@ class Scans:
             self._recover(request, scan, fresh, attempted)
             return
         if scan.options & m.SCAN_TIMESTAMPS:
-            page = [(listed, self._timestamp(request, f"{scan.store}\0{listed}".encode())) for listed, _ in page]
+            page = [(listed, self._timestamp(f"{scan.store}\0{listed}".encode())) for listed, _ in page]
         if more == m.MORE_AFTER_CURSOR:
             if scan.options & m.SCAN_STEPS:
                 page.append((reader.reached, b""))
@@ -221,11 +220,9 @@ class Scans:
                 return
         request.reply(m.Page(request.number, page, more))
 
-    def _timestamp(self, request: Request, name: bytes) -> bytes:
+    def _timestamp(self, name: bytes) -> bytes:
         """Return a timestamp for an eventual write of the key `name`, or empty bytes if none can be issued now."""
-        placement = self._view.of(name)
-        write = EventualWrite(request, placement.prefix + name, placement, request.started_s, 1, NO_VERSION)
-        return self._eventual.timestamp_if_clear(write)
+        return self._eventual.timestamp_if_clear(self._view.of(name).prefix + name)
 
     def _count(self, request: Request, scan: m.Scan, attempted: frozenset[bytes]) -> None:
         """Reply with the number of keys that `scan` selects, up to the work limit (R107).

@@ -453,7 +453,6 @@ class Node:
         self.purge_gate.tick(now_s)
         self.recovery.tick(now_s)
         self.reads.tick(now_s)
-        self.eventual.tick(now_s)
         self.registers.tick(now_s)
         self.snapshots.tick(now_s)
         self.background.tick(now_s, is_serving=self.admission.is_serving)
@@ -546,6 +545,8 @@ class Node:
     def _end_frame(self) -> None:
         """Start the rounds for a frame's operations, and send their requests in batches (R97)."""
         try:
+            if self.eventual.queries.forming:
+                self.eventual.queries.flush()
             if self.strong.ready:
                 self.strong.start_ready()
             self._flush_eventual()

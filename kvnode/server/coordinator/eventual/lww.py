@@ -1,23 +1,31 @@
-"""Eventual writes: assigns the versions by which the last write wins (R7, R25, R29).
+"""An eventual put or delete at its coordinator: gives it the version by which the last write wins (R7, R25, R29).
 
-A replica stores a key's latest eventual write beside the key's Paxos state (see `core.paxos.register`). The write's
-version has two parts: a *base* and a hybrid logical clock timestamp. The base is the ballot of the latest strong write
-that the eventual write has seen. An eventual write therefore never overrides a strong write that it has not seen (R7).
+A version has two parts: a *base* and a hybrid logical clock timestamp. The base is the ballot of the latest strong
+write that the eventual write has seen. An eventual write therefore never overrides a strong write that it has not seen.
 
-A write is stored with only one timestamp, from a replica (R25), because a resend with another would be a second
-write (C2). The base must have been chosen by Paxos, so a write waits briefly for any undecided proposal of its key. For
-the same reason, a client-supplied version is used only once its base is known to be chosen (R7).
+A client normally sends two requests. The first only obtains a version, and the second carries it with the value. Every
+retry then has the same version, and so is the same write (R25). With `exactly_once=False`, one request does both.
 
-A write to a majority first asks that many replicas for their versions, and gets a greater one (R178).
+    State             Does                                                     Waits, if it must, in
+    -- the request for a version
+    CHECK_BASE        makes sure that the key's latest strong write is known   `_await_base`
+    QUERY_VERSIONS    asks W replicas for their versions, if W is a majority   `version_queries`
+    ASSIGN_VERSION    picks a greater version, and returns it to the client
+    -- the request with the value
+    CONFIRM_VERSION   makes sure that the version's base is real               `_confirm_version`
+    TAKE_TURN         lets a running strong write of the key finish            `_take_turn`
+    REPLICATE         sends the write to all N replicas, and waits for W       `replication`
 
-`turns` orders a write with the strong writes that overlap it (R224), and `replication` sends it.
+`Eventual._advance` runs these states from top to bottom. Nothing is stored before the last, so until then a failure
+means "not applied", and a change of the ring starts the request again (see `ring_change`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import Enum, auto
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 from kvclient.wire import codes
 from kvclient.wire.values import (
@@ -31,29 +39,28 @@ from kvclient.wire.values import (
     stamp_unpack,
 )
 from kvnode.config import Limits
-from kvnode.core.eventual_write import is_overtaken, is_past, is_unconfirmed, new_version, version_to_exceed
+from kvnode.core.eventual_write import is_overtaken, is_past, is_unconfirmed, new_version
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.hlc import HybridClock, is_plausible, timestamp_to_ms
-from kvnode.core.model.record import KeyState, entry_make
-from kvnode.core.model.version import (
-    version_base_ballot,
-    version_eventual,
-    version_timestamp,
-)
-from kvnode.core.paxos.register import digest_parse
+from kvnode.core.model.record import entry_make
+from kvnode.core.model.version import version_base_ballot, version_eventual, version_timestamp
+from kvnode.core.paxos.register import Digest
+from kvnode.core.version_quorum import version_to_exceed
 from kvnode.server import messages as m
-from kvnode.server.cluster.rpc import MOVED_S, Inbox, Rpc, RpcTable, Steps, Waiting, sleep
+from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.server.cluster.timings import undecided_wait_s
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.eventual.replication import PendingWrite, Replication
 from kvnode.server.coordinator.eventual.turns import Turns
 from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
-from kvnode.server.coordinator.eventual.version_queries import VersionQuery
+from kvnode.server.coordinator.eventual.version_queries import VersionQueries
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.request import Request, error_text
+from kvnode.server.coordinator.ring_change import guarded_rpc
 from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.metrics import STATUS
+from kvnode.server.replica.cached_register import CachedRegister
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Runtime
 
@@ -61,20 +68,44 @@ _TIMESTAMP_REPLY: Final = m.TimestampReply
 _UNDECIDED_STEP_S: Final = 0.005
 
 
+class State(Enum):
+    """What a write does next. The module's docstring describes each state."""
+
+    CHECK_BASE = auto()
+    QUERY_VERSIONS = auto()
+    ASSIGN_VERSION = auto()
+    CONFIRM_VERSION = auto()
+    TAKE_TURN = auto()
+    REPLICATE = auto()
+
+
 class EventualWrite(PendingWrite):
     """A last-write-wins put or delete."""
 
-    __slots__ = ("consults", "content", "token", "ttl_ms")
+    __slots__ = ("consults", "content", "only_needs_version", "stamp", "state", "token", "ttl_ms", "version")
 
     def __init__(
         self, request: Request, key: bytes, placement: Placement, deadline_s: float, w: int, token: Version
     ) -> None:
         PendingWrite.__init__(self, request, key, placement, deadline_s, w)
+        self.state = State.CHECK_BASE
+        self.only_needs_version = False
+        """True for the first of a client's two requests, which has no value."""
         self.token = token
+        """The greatest version that the write has seen, and must exceed. At first it is the client's (R50)."""
+        self.stamp = b""
+        """The encoded version with which the client has sent the write, if any."""
+        self.version = NO_VERSION
         self.content = b""
         self.ttl_ms = 0
         self.consults = 0
-        """The number of replicas whose versions the write must exceed even if W is no majority."""
+        """The number of replicas whose versions the write must exceed even if W is no majority (R186)."""
+
+    def replicas_to_query(self) -> int:
+        """Return from how many replicas the write needs versions, or 0 if the local state is enough."""
+        # A minority need not overlap the replicas of an earlier write, so its versions would guarantee nothing.
+        is_majority = self.w > 1 and self.placement.voters.is_majority(self.w)
+        return max(self.consults, self.w if is_majority else 0)
 
     def assign(self, version: Version, is_absent: bool) -> None:
         """Give the write its version, and store the encoded write in `entry`, ready to send to the replicas.
@@ -82,13 +113,10 @@ class EventualWrite(PendingWrite):
         `version` contains the ballot of the key's latest strong write. `is_absent` is true if the key has had no strong
         write, or if the latest one left it without a value.
         """
+        self.version = version
         created_ms = timestamp_to_ms(version_timestamp(version))
         expires_ms = created_ms + self.ttl_ms if self.ttl_ms and self.content else 0
         self.entry = entry_make(body_pack(version, expires_ms, created_ms, self.content), absent=is_absent)
-
-
-Proceed = Callable[[EventualWrite], None]
-"""Gives a write its version, and then submits the write or replies with the version."""
 
 
 class Eventual:
@@ -120,251 +148,112 @@ class Eventual:
         self._recovery = recovery
         self._hints = hints
         self._clock = runtime.clock
-        self._queries: dict[VersionQuery, tuple[EventualWrite, Proceed]] = {}
-
-    # -- writes
-
-    def write(self, write: EventualWrite, timestamp: bytes) -> None:
-        """Send a write to all replicas, and reply once W of them have it on disk (R29).
-
-        `timestamp` is the version that `get_timestamp` assigned to the write earlier, or empty to assign one now.
-        """
-        if not self._can_reach(write):
-            return
-        if timestamp:
-            version, is_absent = stamp_unpack(timestamp)
-            if not self._is_in_range(write, version):
-                return
-            write.assign(version, is_absent)
-            key_state = self._registers.get(write.key).latest
-            if is_unconfirmed(version, key_state):
-                # mark: timestamp-unconfirmed
-                rpc = self._rpcs.begin(write.request)
-                rpc.run(self._write_when_confirmed(rpc, write, version, timestamp))
-            else:
-                self._submit_stamped(write, key_state, version, timestamp)
-        elif write.w > 1 or write.consults:
-            self._consult(write, self._stamp_and_submit)
-        elif self._is_clear(write.key, write.token):
-            self._stamp_and_submit(write)
-        else:
-            rpc = self._rpcs.begin(write.request)
-            rpc.run(self._when_clear(rpc, write, self._stamp_and_submit))
+        self.queries = VersionQueries(rpcs, registers, self._on_versions)
 
     def get_timestamp(self, write: EventualWrite) -> None:
         """Reply with the version that the write would get, without writing anything (R25)."""
-        if not self._can_reach(write):
-            return
-        if write.w > 1 or write.consults:
-            self._consult(write, self._reply_consulted)
-        elif self._is_clear(write.key, write.token):
-            self._reply_timestamp(write)
-        else:
-            rpc = self._rpcs.begin(write.request)
-            rpc.run(self._when_clear(rpc, write, self._reply_timestamp))
+        write.only_needs_version = True
+        self._advance(write)
 
-    def timestamp_if_clear(self, write: EventualWrite) -> bytes:
-        """Return the encoded version that `write` would get now, without writing anything (R107).
+    def write(self, write: EventualWrite, stamp: bytes) -> None:
+        """Send a write to all replicas, and reply once W of them have it on disk (R29).
 
-        Return empty bytes if a stalled disk, an undecided strong write or a transaction prevents assigning a version.
+        `stamp` is the version that `get_timestamp` returned for the write, on any replica, or empty to assign one now.
         """
-        if self._peers.health.is_stalled or not self._is_clear(write.key, write.token):
-            return b""
-        key_state = self._registers.get(write.key).latest
-        version, is_absent = new_version(key_state, write.token, self._hlc, self._batcher.now_ms())
-        return stamp_pack(version, is_absent)
+        if stamp:
+            version, is_absent = stamp_unpack(stamp)
+            if not self._is_in_range(write, version):
+                return
+            write.assign(version, is_absent)
+            write.stamp, write.state = stamp, State.CONFIRM_VERSION
+        self._advance(write)
 
-    def _stamp_and_submit(self, write: EventualWrite) -> None:
-        key_state = self._registers.get(write.key).latest
-        version, is_absent = new_version(key_state, write.token, self._hlc, self._batcher.now_ms())
-        write.assign(version, is_absent)
-        if self._turns.is_needed(write.key, key_state, version):
-            rpc = self._rpcs.begin(write.request)
-            rpc.run(self._in_turn(rpc, write, version, self._replace_version))
-        else:
-            self._replication.submit(write)
-
-    def _submit_stamped(self, write: EventualWrite, key_state: KeyState, version: Version, stamp: bytes) -> None:
-        # A turn is of no use to a client that must keep its version.
-        if self._turns.is_needed(write.key, key_state, version) and stamp_is_replaceable(stamp):
-            rpc = self._rpcs.begin(write.request)
-            rpc.run(self._in_turn(rpc, write, version, self._offer_version))
-        else:
-            self._replication.submit(write)
-        self._turns.on_arrived(write.key, version)
-
-    def _reply_timestamp(self, write: EventualWrite) -> None:
-        key_state = self._registers.get(write.key).latest
-        version, is_absent = new_version(key_state, write.token, self._hlc, self._batcher.now_ms())
-        write.request.reply(_TIMESTAMP_REPLY(write.request.number, stamp_pack(version, is_absent)))
-
-    # -- writes that overlap a strong write (R224)
-
-    def _in_turn(self, rpc: Rpc, write: EventualWrite, version: Version, if_overtaken: Proceed) -> Steps:
-        """Wait for the key's running strong write. Then submit the write, unless its `version` has been overtaken."""
-        yield from self._turns.take(rpc, write)
-        if write.request.is_open and self._can_reach(write):
-            if is_overtaken(version, self._registers.get(write.key).latest):
-                write.token = version  # it already exceeds the client's token and the quorum's versions (R50, R178)
-                if_overtaken(write)
-            else:
-                self._replication.submit(write)
-        self._turns.end(write)
-
-    def _replace_version(self, write: EventualWrite) -> None:
-        """Submit the write with a new version, which is safe because its first one has never left this node."""
-        # mark: overtaken-write-gets-new-version
-        key_state = self._registers.get(write.key).latest
-        version, is_absent = new_version(key_state, write.token, self._hlc, self._batcher.now_ms())
-        write.assign(version, is_absent)
-        self._replication.submit(write)
-
-    def _offer_version(self, write: EventualWrite) -> None:
-        """Store nothing, and offer a new version. Only the client knows whether another attempt has the old one."""
-        # mark: overtaken-write-refused
-        key_state = self._registers.get(write.key).latest
-        version, is_absent = new_version(key_state, write.token, self._hlc, self._batcher.now_ms())
-        self._turns.reserve(write, refused=write.token, offered=version)
-        write.request.kind = STATUS  # the `Write` that follows is counted instead
-        write.request.reply(_TIMESTAMP_REPLY(write.request.number, stamp_pack(version, is_absent)))
-
-    # -- versions from a quorum
-
-    def _reply_consulted(self, write: EventualWrite) -> None:
-        write.request.kind = STATUS  # the `Write` that follows is counted instead
-        self._reply_timestamp(write)
-
-    def _consult(self, write: EventualWrite, proceed: Proceed) -> None:
-        """Call `proceed` once the write's token covers the versions of a quorum, or fail as not applied (R178)."""
-        if self._is_clear(write.key, write.token):
-            self._query(proceed, write)
-        else:
-            rpc = self._rpcs.begin(write.request)
-            rpc.run(self._when_clear(rpc, write, partial(self._query, proceed)))
-
-    def _query(self, proceed: Proceed, write: EventualWrite) -> None:
-        count = max(write.consults, write.w if write.placement.voters.is_majority(write.w) else 0)
-        if not count:
-            proceed(write)
-            return
-        query = VersionQuery(self._batcher, write, count, self._on_versions)
-        self._queries[query] = write, proceed
+    def _advance(self, write: EventualWrite) -> None:
+        """Take a write through its states until it has to wait. Each wait ends by calling this method again."""
+        # A wait may have answered the request, or outlasted a replica.
+        if not (write.request.is_open and self._can_reach(write)):
+            return None
         register = self._registers.get(write.key)
-        digest = self._registers.digest(register)
-        if register.durable.accepted_ballot or has_write_intent(register.durable):
-            query.digests.append(digest_parse(digest))  # `new_version` covers only the rest of the local state
-        query.start(self._peers, digest)
 
-    def _on_versions(self, query: VersionQuery) -> None:
-        write, proceed = self._queries.pop(query)
-        if query.epoch != self._peers.view.epoch or (query.has_moved and not query.won):
-            # mark: version-query-follows-new-ring
-            rpc = self._rpcs.begin(write.request)
-            rpc.run(self._query_again(write, proceed))
-        elif not query.won:
-            # mark: version-query-loses-quorum
-            write.request.fail_no_quorum(self._peers, write.placement, query.count, is_write=True)
-        elif not query.digests:
-            proceed(write)
-        else:
-            version, is_enough = version_to_exceed(query.digests, self._registers.get(write.key).latest)
-            write.token = max(write.token, version)
-            if is_enough:
-                proceed(write)
-            else:
-                # mark: version-query-needs-strong-read
-                rpc = self._rpcs.begin(write.request)
-                rpc.run(self._after_strong_read(rpc, write, proceed))
+        if write.state is State.CHECK_BASE:
+            write.state = State.QUERY_VERSIONS
+            # A version on an outdated base would lose to a strong write that was acknowledged earlier (R7).
+            if not self._is_clear(register, write.token):
+                return self._wait(write, self._await_base)
 
-    def _query_again(self, write: EventualWrite, proceed: Proceed) -> Steps:
-        yield from sleep(MOVED_S)
-        if self._clock.monotonic_s() > write.deadline_s:
-            write.request.fail(codes.DEADLINE_EXCEEDED)
-        elif self._can_reach(write):
-            self._query(proceed, write)
+        if write.state is State.QUERY_VERSIONS:
+            write.state = State.ASSIGN_VERSION
+            # This replica may have missed an acknowledged write, which would then outrank the new one (R178).
+            if count := write.replicas_to_query():
+                return self.queries.submit(write, count)  # continues in `_on_versions`
 
-    def _after_strong_read(self, rpc: Rpc, write: EventualWrite, proceed: Proceed) -> Steps:
-        yield from self._read_strongly(rpc, write)
-        if write.request.is_open and self._can_reach(write):
-            proceed(write)
+        if write.state is State.ASSIGN_VERSION:
+            write.state = State.TAKE_TURN
+            version, is_absent = self._new_version(register, write.token)
+            if write.only_needs_version:
+                return _reply_version(write.request, version, is_absent)
+            write.assign(version, is_absent)
 
-    def tick(self, now_s: float) -> None:
-        """Fail the queries for versions that are past their deadline, and hedge the others."""
-        for query in [late for late, waiting in self._queries.items() if waiting[0].deadline_s < now_s]:
-            query.end()
-            self._queries.pop(query)[0].request.fail(codes.DEADLINE_EXCEEDED)
-        for query in self._queries:
-            query.hedge()
+        if write.state is State.CONFIRM_VERSION:
+            write.state = State.TAKE_TURN
+            # The version has come through the client, and an invented base could outrank every future write (R7).
+            if is_unconfirmed(write.version, register.latest):
+                # mark: timestamp-unconfirmed
+                return self._wait(write, self._confirm_version)
 
-    # -- timestamps
+        if write.state is State.TAKE_TURN:
+            write.state = State.REPLICATE
+            # A strong write that has not seen this one would hide it, although both are acknowledged (R224).
+            if self._needs_turn(write, register):
+                return self._wait(write, self._take_turn)
 
-    def _is_clear(self, key: bytes, token: Version) -> bool:
-        """Return whether an eventual write to `key` can be given its version now.
+        assert write.state is State.REPLICATE
+        self._replication.submit(write)
+        return self._turns.end_reservation(write.key, write.version)
 
-        The version contains the ballot of the key's latest strong write. The local replica must therefore know that
-        this strong write was chosen. In addition, no transaction may hold a tentative write on the key (R7, R56).
-        """
-        register = self._registers.get(key)
+    def _wait(self, write: EventualWrite, steps: Callable[[Rpc, EventualWrite], Steps]) -> None:
+        rpc = guarded_rpc(self._rpcs, write.request, write.placement)
+        rpc.run(steps(rpc, write))
+
+    def _can_reach(self, write: EventualWrite) -> bool:
+        """Return whether W replicas are connected. If not, fail the write while its outcome is still definite (R67)."""
+        if write.placement.voters.includes_at_least(self._peers.up, write.w):
+            return True
+        write.request.fail_no_quorum(self._peers, write.placement, write.w, is_write=True)
+        return False
+
+    # -- CHECK_BASE
+
+    def _is_clear(self, register: CachedRegister, token: Version) -> bool:
+        """Return whether nothing suggests a later strong write than the one that this replica has committed."""
         latest = register.latest
-        return not (
-            latest.accepted_ballot
-            or register.needs_recovery
-            or is_unconfirmed(token, latest)
-            or has_write_intent(latest)
-        )
+        is_undecided = bool(latest.accepted_ballot) or bool(register.needs_recovery)
+        return not (is_undecided or has_write_intent(latest) or is_unconfirmed(token, latest))
 
-    def _when_clear(self, rpc: Rpc, write: EventualWrite, proceed: Proceed) -> Steps:
-        """Wait for any undecided proposal or write intent on the key, then call `proceed` unless the request failed."""
+    def _await_base(self, rpc: Rpc, write: EventualWrite) -> Steps:
+        """Resolve each doubt of `_is_clear` once. A busy key may never be clear, but its later writes only overlap."""
         key, request = write.key, write.request
         self._turns.announce_wait(write)
         yield from self._until_decided(rpc, write)
+        # The transaction's client may already know that it has committed (R56).
         if request.is_open and has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, write.deadline_s)
+        # The client has seen a strong write that this replica lacks, and must not lose to it (R50).
         if request.is_open and is_unconfirmed(write.token, self._registers.get(key).latest):
             # mark: token-unconfirmed
             chosen = yield from self._read_strongly(rpc, write)
             if not self._may_be_base(key, write.token, chosen):
                 # mark: token-dropped
                 write.token = NO_VERSION  # it is from another cluster, or from before a restore
-        if request.is_open and self._can_reach(write):
-            proceed(write)
-
-    def _may_be_base(self, key: bytes, version: Version, chosen: Version) -> bool:
-        """Return whether an eventual write may use the client-supplied `version` (R7).
-
-        A version contains the ballot of a strong write, which the local replica must have reached. Call this after a
-        strong read of the key, which returned the version `chosen`. A replica with a full disk has not stored that.
-        """
-        if version_base_ballot(version) == version_base_ballot(chosen):
-            return True
-        register = self._registers.get(key)
-        return not is_unconfirmed(version, register.latest) or is_past(version, register)
-
-    def _can_reach(self, write: EventualWrite) -> bool:
-        """Return whether W replicas in the current ring are connected.
-
-        If not, fail the request as not applied (R67).
-        """
-        placement = write.placement
-        if placement.epoch != self._peers.view.epoch:
-            # mark: write-follows-new-ring
-            placement = write.placement = self._peers.view.of_key(write.key)
-            write.w = self._peers.view.copies(placement, write.w)
-        if placement.is_local and placement.voters.includes_at_least(self._peers.up, write.w):
-            return True
-        write.request.fail_no_quorum(self._peers, placement, write.w, is_write=True)
-        return False
+        self._advance(write)
 
     def _until_decided(self, rpc: Rpc, write: EventualWrite) -> Steps:
-        """Wait until the key's accepted proposal is decided (R7, R65).
-
-        The commit notification usually arrives within moments. If it does not, or if the proposal predates a restart,
-        query the other replicas.
-        """
+        """Wait for the outcome of the key's proposal, which cannot be a base because it may never be chosen (R7)."""
         register, now_s = self._registers.get(write.key), self._clock.monotonic_s()
         awaited = max(register.latest.accepted_ballot, register.needs_recovery)
         grace_until_s = now_s + self._undecided_wait_s
         while register.latest.committed_ballot < awaited:
+            # No commit will arrive if this node has missed it, or if the proposal's coordinator has crashed (R65).
             if register.needs_recovery or now_s >= grace_until_s:
                 # mark: write-queries-undecided-proposal
                 yield from self._recovery.until_learned(rpc, write.key, write.deadline_s)
@@ -390,10 +279,54 @@ class Eventual:
             write.request.fail(result.code, error_text(result, is_write=True))
         return body_version(result.body)
 
+    def _may_be_base(self, key: bytes, version: Version, chosen: Version) -> bool:
+        """Return whether an eventual write may use the client-supplied `version` (R7).
+
+        A version contains the ballot of a strong write, which the local replica must have reached. Call this after a
+        strong read of the key, which returned the version `chosen`. A replica with a full disk has not stored that.
+        """
+        if version_base_ballot(version) == version_base_ballot(chosen):
+            return True
+        register = self._registers.get(key)
+        return not is_unconfirmed(version, register.latest) or is_past(version, register)
+
+    # -- QUERY_VERSIONS
+
+    def _on_versions(self, pending: PendingWrite, digests: list[Digest] | None) -> None:
+        write, has_base = cast(EventualWrite, pending), True
+        if digests is not None:
+            version, has_base = version_to_exceed(digests, self._registers.get(write.key).latest)
+            write.token = max(write.token, version)
+        if has_base:
+            self._advance(write)
+        else:
+            # A replica has a strong write that this one lacks, and only a strong read can tell whether it is chosen.
+            # mark: version-query-needs-strong-read
+            self._wait(write, self._fetch_base)
+
+    def _fetch_base(self, rpc: Rpc, write: EventualWrite) -> Steps:
+        yield from self._read_strongly(rpc, write)
+        self._advance(write)
+
+    # -- ASSIGN_VERSION
+
+    def _new_version(self, register: CachedRegister, above: Version) -> tuple[Version, bool]:
+        return new_version(register.latest, above, self._hlc, self._batcher.now_ms())
+
+    def timestamp_if_clear(self, key: bytes) -> bytes:
+        """Return an encoded version for a key that a scan lists, or empty bytes if that would need a wait (R107)."""
+        # A replica with a stalled disk has rejected writes, so its versions may be too low (R186).
+        if self._peers.health.is_stalled or not self._is_clear(register := self._registers.get(key), NO_VERSION):
+            return b""
+        version, is_absent = self._new_version(register, NO_VERSION)
+        return stamp_pack(version, is_absent)
+
+    # -- CONFIRM_VERSION
+
     def _is_in_range(self, write: EventualWrite, version: Version) -> bool:
         """Return whether the timestamp of the client-supplied `version` is plausible. If it is not, fail the request.
 
-        The timestamp must be neither older than the store's `gc_grace` nor too far in the future.
+        An old one could revive a purged key (R37), and one in the far future would leave none for later writes (R2).
         """
         request, timestamp, now_ms = write.request, version_timestamp(version), self._batcher.now_ms()
         if now_ms - timestamp_to_ms(timestamp) > 1000 * write.placement.store.gc_grace_s:
@@ -404,24 +337,43 @@ class Eventual:
             )
         return request.is_open
 
-    def _write_when_confirmed(self, rpc: Rpc, write: EventualWrite, version: Version, stamp: bytes) -> Steps:
-        """Check the client-supplied `version` with a strong read of the key, and submit the write if it is valid.
-
-        Clients supply a version so that they can resend a write any number of times (R25). The version contains the
-        ballot of a strong write. If no replica has reached that ballot, the write is rejected, because an invented
-        ballot could outrank every future one (R7).
-        """
+    def _confirm_version(self, rpc: Rpc, write: EventualWrite) -> Steps:
         chosen = yield from self._read_strongly(rpc, write)
-        if not (write.request.is_open and self._can_reach(write)):
+        if not write.request.is_open:
             return
-        if self._may_be_base(write.key, version, chosen):
+        if self._may_be_base(write.key, write.version, chosen):
             # mark: timestamp-confirmed
-            self._submit_stamped(write, self._registers.get(write.key).latest, version, stamp)
+            self._advance(write)
         else:
             # mark: timestamp-rejected
             write.request.fail(
                 codes.INVALID_REQUEST, "invalid timestamp: it refers to a strong write that no replica has"
             )
+
+    # -- TAKE_TURN
+
+    def _needs_turn(self, write: EventualWrite, register: CachedRegister) -> bool:
+        is_at_risk = self._turns.is_needed(write.key, register.latest, write.version)
+        # A turn is of no use to a client that must keep its version.
+        return is_at_risk and (not write.stamp or stamp_is_replaceable(write.stamp))
+
+    def _take_turn(self, rpc: Rpc, write: EventualWrite) -> Steps:
+        yield from self._turns.take(rpc, write)
+        register = self._registers.get(write.key)
+        if is_overtaken(write.version, register.latest):
+            # The old version exceeds the client's token and the quorum's versions, so no second query is needed.
+            version, is_absent = self._new_version(register, write.version)
+            if write.stamp:
+                # Under two versions, a write could take effect twice. Only the client knows whether another attempt
+                # has stored the old one, so the request ends with an offer of the new one.
+                # mark: overtaken-write-refused
+                self._turns.reserve(write, refused=write.version, offered=version)
+                _reply_version(write.request, version, is_absent)
+            else:
+                # mark: overtaken-write-gets-new-version
+                write.assign(version, is_absent)
+        self._advance(write)
+        self._turns.end(write)
 
     # -- writes at a node that is not a replica
 
@@ -454,3 +406,8 @@ class Eventual:
             request.reply(m.Applied(request.number, version, 0))
         else:
             request.reply_unknown()
+
+
+def _reply_version(request: Request, version: Version, is_absent: bool) -> None:
+    request.kind = STATUS  # the `Write` that follows is counted instead
+    request.reply(_TIMESTAMP_REPLY(request.number, stamp_pack(version, is_absent)))

@@ -5,6 +5,9 @@ batch has one deadline, and needs one message and one reply for each replica. A 
 acknowledgements is split, and each write continues alone with its own deadline and placement. Resending is always safe,
 because the same version is the same write (R25).
 
+Of a batch's writes of one key, only the greatest version is sent, because a replica would keep no other. Its
+acknowledgements count for all of them, and each client still gets its own version.
+
 A write of more than `BATCH_BYTES_MAX` bytes travels alone, so that small ones never queue as a large message (R103).
 
 With W = 1, only the local replica replies. While a sync of the local disk is taking too long, another replica's
@@ -13,6 +16,7 @@ acknowledgement counts in its place (see `core.write_quorum`), and `unsynced` fo
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from typing import Final
 
 from kvclient.wire import codes
@@ -23,15 +27,17 @@ from kvnode.core.write_quorum import WriteAcks
 from kvnode.server import messages as m
 from kvnode.server.cluster.batching import BATCH_BYTES_MAX
 from kvnode.server.cluster.peers import Link
-from kvnode.server.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, UNSENT, NoReply, Rpc, RpcTable, Steps, sleep
+from kvnode.server.cluster.rpc import EXPIRED, NEXT_REPLY, UNSENT, NoReply, Rpc, RpcTable, Steps
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.request import Request
+from kvnode.server.coordinator.ring_change import follow
 from kvnode.server.replica.acceptor import Acceptor
 from kvnode.server.runtime import Runtime
 
 _APPLIED: Final = m.Applied
+_ENTRIES_MAX: Final[int] = m.ENTRIES_MAX
 _REFUSALS: Final = (codes.CLOCK_SKEW, codes.OVERLOADED)
 
 
@@ -49,7 +55,7 @@ class PendingWrite:
         self.entry = NO_ENTRY
         """The write in the form in which replicas store it. It is set before the write is submitted."""
         self.superseded = 0
-        """1 once a replica has reported that it holds a greater version than this write's; otherwise 0."""
+        """1 once a replica is known to hold a greater version than this write's; otherwise 0."""
 
     def reply_applied(self) -> None:
         """Tell the client that the write is durable."""
@@ -60,35 +66,61 @@ class PendingWrite:
         self.request.reply_unknown()
 
 
+class Awaiting(Enum):
+    """Whose acknowledgements a batch has asked for. It is sent to all replicas in each of these states."""
+
+    LOCAL_DISK = auto()
+    """W is 1, so the other replicas can save their replies."""
+    REPLICAS = auto()
+    """W is above 1, or the local replica cannot store the batch."""
+    STAND_INS = auto()
+    """The local disk is slow, so the other replicas also store hints, and may count in its place."""
+
+
 class Batch:
     """Writes with the same replicas and the same W, which are sent and acknowledged together."""
 
     def __init__(self, first: PendingWrite, local: int, may_be_kept: bool = False) -> None:
         self.writes = [first]
+        self.newest = {first.key: first}
+        """Each key's write with the greatest version. Only these are sent."""
         self.placement = first.placement
         self.w = first.w
         self.deadline_s = first.deadline_s
         """The earliest deadline among the writes."""
         self.size_bytes = len(first.key) + len(first.entry)
         self.acks = WriteAcks(first.placement.voters, first.w, local, may_be_kept)
-        self.asks_others = first.w > 1
-        """Whether the other replicas must acknowledge the batch. With W = 1, normally only the local replica does."""
-        self.asks_stand_ins = False
-        self.has_moved = False
+        self.awaiting = Awaiting.REPLICAS if first.w > 1 else Awaiting.LOCAL_DISK
+        self.ring_changed = False
         """Whether a replica has failed to acknowledge because the ring is changing."""
         self.refusal = ""
         """The code of the latest rejection."""
+
+    def add(self, write: PendingWrite) -> bool:
+        """Add the write of a plain value, and return False if there is no room for it."""
+        rival = self.newest.get(write.key)
+        if len(self.writes) == _ENTRIES_MAX:
+            return False
+        # Clients obtain their versions beforehand, so the last write to arrive need not be the newest.
+        if rival is None or entry_version(write.entry) > entry_version(rival.entry):
+            added_bytes = len(write.entry) + (len(write.key) if rival is None else -len(rival.entry))
+            if self.size_bytes + added_bytes > BATCH_BYTES_MAX:
+                return False
+            self.size_bytes += added_bytes
+            self.newest[write.key] = write
+        self.writes.append(write)
+        self.deadline_s = min(self.deadline_s, write.deadline_s)
+        return True
 
     def message(self, number: int, epoch: int, stand_in: bool = False) -> m.Message:
         """Build the message that sends the batch's writes to a replica.
 
         `stand_in` asks the replica to store hints for the others too, because this node's disk is stalled.
         """
-        writes = self.writes
-        if len(writes) == 1 and not stand_in:
-            return m.Entry(number, epoch, writes[0].key, writes[0].entry)
-        keys = [write.key for write in writes]
-        entries: list[bytes] = [write.entry for write in writes]
+        keys = list(self.newest)
+        entries: list[bytes] = [write.entry for write in self.newest.values()]
+        if len(keys) == 1 and not stand_in:
+            return m.Entry(number, epoch, keys[0], entries[0])
         return m.Entries(number, epoch, keys, entries, int(stand_in))
 
     def on_internal_error(self) -> None:
@@ -127,20 +159,14 @@ class Replication:
     def submit(self, write: PendingWrite) -> None:
         """Add a write to the next batch. `flush` sends the batch, at the latest in the next event-loop iteration."""
         group = write.placement.voters, write.w, body_is_absent(write.entry, ENTRY_BODY_AT)
-        size_bytes = len(write.key) + len(write.entry)
         batch = self.forming.get(group)
         if batch is None:
             if not self.forming:
                 self._timers.call_soon(self.flush)
             self.forming[group] = Batch(write, self._view.local_bit)
-        elif len(batch.writes) == m.ENTRIES_MAX or batch.size_bytes + size_bytes > BATCH_BYTES_MAX:
+        elif not batch.add(write):
             self.forming[group] = Batch(write, self._view.local_bit)
             self._begin(batch)
-        else:
-            batch.writes.append(write)
-            batch.size_bytes += size_bytes
-            if write.deadline_s < batch.deadline_s:
-                batch.deadline_s = write.deadline_s
 
     def flush(self) -> None:
         """Send all batches that are still collecting writes."""
@@ -163,32 +189,12 @@ class Replication:
     def store_locally(self, rpc: Rpc, batch: Batch) -> None:
         """Pass the batch to the local replica, which applies or rejects it before this call returns."""
         view, members = self._view, batch.placement.members
-        for write in batch.writes:
-            self._hints.on_send(write.key, members)
-        batch.acks.abandon()
-        batch.acks.awaited = members & view.local_bit
+        for key in batch.newest:
+            self._hints.on_send(key, members)
+        batch.acks.abandon()  # this request cancels the replies to any earlier one
+        batch.acks.awaited = members & view.local_bit  # in a new ring, this node may no longer be a replica
         rpc.epoch = batch.placement.epoch
         rpc.send((view.local,) if batch.acks.awaited else (), batch.deadline_s, batch.message)
-
-    def _send_to_others(self, rpc: Rpc, batch: Batch) -> None:
-        others, acks = batch.placement.others, batch.acks
-        batch.asks_stand_ins = self._is_sync_overdue
-        if batch.asks_stand_ins or self._acceptor.disk.is_write_stalled:
-            batch.asks_others = True
-        if not batch.asks_others:
-            if self._peers.send(others, batch.message(0, rpc.epoch)):
-                acks.may_be_kept = True
-            return
-        reached = rpc.send_some(others, len(others), batch.message, batch.asks_stand_ins)
-        for index in others:
-            acks.awaited |= 1 << index
-            if not reached >> index & 1:
-                rpc.notify((index, UNSENT))
-
-    def _resend(self, rpc: Rpc, batch: Batch) -> None:
-        batch.asks_others = True
-        self.store_locally(rpc, batch)
-        self._send_to_others(rpc, batch)
 
     def complete(self, rpc: Rpc, batch: Batch) -> Steps:
         """Send the batch to the other replicas, collect their acknowledgements, and reply to each write's client.
@@ -201,91 +207,118 @@ class Replication:
             while True:
                 index, reply = yield NEXT_REPLY
                 acks = batch.acks
-                if reply is NoReply.SLOW:
-                    if acks.awaits_local and not batch.asks_stand_ins:
+                if reply is NoReply.SLOW:  # from `tick`: without stand-ins, the clients would wait for the local disk
+                    if acks.awaits_local and batch.awaiting is not Awaiting.STAND_INS:
                         # mark: write-asks-for-stand-ins
                         self._resend(rpc, batch)
                     continue
-                if reply is EXPIRED and len(batch.writes) > 1:  # the other writes may still wait for the local disk
+                if reply is EXPIRED and len(batch.writes) > 1:  # only the earliest deadline has passed
                     # mark: expired-batch-split
-                    acks.abandon()
-                    self._split(batch)
-                    return
+                    return self._split(batch)
+
                 self._count(rpc, batch, index, reply)
                 if acks.won:
-                    self._acknowledge(batch)
-                    return
-                # The remaining replies of a lost count still matter if they can prove that nothing was stored (R21).
-                if not acks.lost or (acks.awaited and not acks.may_be_kept and not batch.has_moved):
+                    return self._acknowledge(batch)
+                # If all remaining replies are rejections too, the client learns that nothing was stored (R21).
+                may_prove_no_effect = acks.awaited != 0 and not acks.may_be_kept and not batch.ring_changed
+                if not acks.lost or may_prove_no_effect:
                     continue
-                acks.abandon()
-                if len(batch.writes) > 1:
+
+                if len(batch.writes) > 1:  # one write may be the cause, and a new ring may separate the keys
                     # mark: failed-batch-split
-                    self._split(batch)
-                    return
-                if self._clock.monotonic_s() >= batch.deadline_s or (batch.asks_others and not batch.has_moved):
-                    self._give_up(batch)
-                    return
-                if batch.has_moved:
+                    return self._split(batch)
+                acks.abandon()
+                # A resend helps only if there are replicas that have not been asked to acknowledge yet.
+                can_retry = batch.awaiting is Awaiting.LOCAL_DISK or batch.ring_changed
+                if not can_retry or self._clock.monotonic_s() >= batch.deadline_s:
+                    return self._give_up(batch)
+                if batch.ring_changed:
                     # mark: replication-follows-new-ring
-                    yield from sleep(MOVED_S)
                     write = batch.writes[0]
-                    write.placement = rpc.place(write.key)
-                    write.w = self._view.copies(write.placement, write.w)
+                    write.placement, write.w = yield from follow(self._view, write.key, write.w)
                     batch = Batch(write, self._view.local_bit, acks.may_be_kept)  # the count starts again (R40)
                 self._resend(rpc, batch)
         finally:
             del self._waiting[rpc]
 
+    def _send_to_others(self, rpc: Rpc, batch: Batch) -> None:
+        others, acks = batch.placement.others, batch.acks
+        if self._is_sync_overdue:
+            batch.awaiting = Awaiting.STAND_INS
+        elif self._acceptor.disk.is_write_stalled:  # the local replica rejects the batch, so others must confirm it
+            batch.awaiting = Awaiting.REPLICAS
+        if batch.awaiting is Awaiting.LOCAL_DISK:
+            if self._peers.send(others, batch.message(0, rpc.epoch)):  # the number 0 asks for no reply
+                acks.may_be_kept = True
+            return
+        reached = rpc.send_some(others, len(others), batch.message, batch.awaiting is Awaiting.STAND_INS)
+        for index in others:
+            acks.awaited |= 1 << index
+            if not reached >> index & 1:
+                rpc.notify((index, UNSENT))
+
+    def _resend(self, rpc: Rpc, batch: Batch) -> None:
+        batch.awaiting = Awaiting.REPLICAS
+        self.store_locally(rpc, batch)
+        self._send_to_others(rpc, batch)
+
     def _count(self, rpc: Rpc, batch: Batch, index: int, reply: m.Message | NoReply) -> None:
-        acks, writes = batch.acks, batch.writes
+        acks = batch.acks
         if isinstance(reply, m.EntriesReply):
             self._count_outcomes(rpc, batch, index, reply)
-        elif isinstance(reply, m.Written) and len(writes) == 1:
-            writes[0].superseded |= reply.superseded
+        elif isinstance(reply, m.Written) and len(batch.newest) == 1:
+            batch.newest[batch.writes[0].key].superseded |= reply.superseded
             acks.on_stored(index, False)
         elif reply is EXPIRED:
             acks.abandon()
         else:
             if reply is UNSENT or isinstance(reply, m.Refused):
                 acks.on_rejected(index)
-            else:
+            else:  # the link was lost, possibly after the batch had arrived
                 acks.on_unknown(index)
-            if rpc.has_moved(reply) or (reply is UNSENT and batch.placement.voters.lacks_only_joining(self._peers.up)):
-                batch.has_moved = True
-                for write in writes:
-                    self._hints.note(write.key, 1 << index)
+            # A node that has just joined has no link yet, which is no reason to fail the write.
+            awaits_new_node = reply is UNSENT and batch.placement.voters.lacks_only_joining(self._peers.up)
+            if rpc.has_moved(reply) or awaits_new_node:
+                batch.ring_changed = True
+                for key in batch.newest:  # if the others suffice for W, no resend will reach this replica
+                    self._hints.note(key, 1 << index)
             elif isinstance(reply, m.Refused):
                 batch.refusal = reply.code
 
     def _count_outcomes(self, rpc: Rpc, batch: Batch, index: int, reply: m.EntriesReply) -> None:
-        writes, outcomes = batch.writes, reply.outcomes
-        if len(outcomes) != len(writes):
-            rpc.protocol_error = m.MessageError(f"invalid reply to {len(writes)} entries: {len(outcomes)} outcomes")
+        sent, outcomes = batch.newest, reply.outcomes
+        if len(outcomes) != len(sent):
+            rpc.protocol_error = m.MessageError(f"invalid reply to {len(sent)} entries: {len(outcomes)} outcomes")
             batch.acks.on_unknown(index)
-        elif m.ENTRY_STALE in outcomes:
+        elif m.ENTRY_STALE in outcomes:  # the replica has stored only a part, and the writes share one count
             # mark: batch-has-stale-entry
             batch.acks.on_unknown(index)
         else:
             batch.acks.on_stored(index, reply.is_standing_in != 0)
             if m.ENTRY_SUPERSEDED in outcomes:
-                for write, outcome in zip(writes, outcomes, strict=True):
+                for write, outcome in zip(sent.values(), outcomes, strict=True):
                     write.superseded |= outcome == m.ENTRY_SUPERSEDED
 
     def _acknowledge(self, batch: Batch) -> None:
         acks = batch.acks
-        if not acks.holders & self._view.local_bit and (acks.stand_ins or self._is_sync_overdue):
-            for write in batch.writes:
+        is_on_local_disk = acks.holders & self._view.local_bit != 0
+        is_disk_slow = acks.stand_ins != 0 or self._is_sync_overdue
+        if is_disk_slow and not is_on_local_disk:  # the client's next read here would return the previous value
+            for write in batch.newest.values():
                 # mark: write-acknowledged-before-local-sync
                 self._unsynced.add(write.key, entry_version(write.entry), acks.holders)
         for write in batch.writes:
+            sent = batch.newest[write.key]
+            if sent is not write:  # an equal entry is another attempt of the same write
+                write.superseded |= sent.superseded if sent.entry == write.entry else 1
             write.reply_applied()
 
     def _split(self, batch: Batch) -> None:
+        batch.acks.abandon()
         now_s = self._clock.monotonic_s()
         for write in batch.writes:
             alone = Batch(write, self._view.local_bit, batch.acks.may_be_kept)
-            alone.asks_others, alone.refusal = True, batch.refusal
+            alone.awaiting, alone.refusal = Awaiting.REPLICAS, batch.refusal
             if now_s < write.deadline_s:
                 self._begin(alone)
             else:
@@ -293,7 +326,7 @@ class Replication:
 
     def _give_up(self, batch: Batch) -> None:
         write = batch.writes[0]
-        if batch.acks.may_be_kept:
+        if batch.acks.may_be_kept:  # repair spreads even a single copy, so the write may still take effect (R21)
             # mark: write-outcome-unknown
             write.reply_unknown()
         elif batch.refusal in _REFUSALS:

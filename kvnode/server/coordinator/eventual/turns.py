@@ -64,8 +64,9 @@ class Turns:
         """
         request, health = write.request, self._rpcs.peers.health
         link = request.link
-        if request.is_forwarded or health.degraded or health.sync_overdue:  # a hedge may be needed to avoid this node
+        if health.degraded or health.sync_overdue:  # the client may need its hedge to avoid this node
             return
+        # A forwarding node relays only one reply, and an older client would close its connection.
         is_understood = isinstance(link, SocketLink) and link.greeting.get("version", 1) >= m.MIN_VERSION_DEFERRED
         if is_understood and (wait_s := self._wait_s(write)):
             link.send(m.Deferred(request.number, int(wait_s * 1000)))
@@ -73,6 +74,7 @@ class Turns:
     def _wait_s(self, write: PendingWrite) -> float:
         """Return how long `write` may still wait for a strong write of its key, or 0 if it need not or must not."""
         key, started_s = write.key, write.request.started_s
+        # Without a quorum the strong write cannot end, and a default write must not depend on one.
         has_quorum = write.placement.voters.can_complete_round(self._rpcs.peers.responsive)
         if not (has_quorum and self.is_changing(key, self._registers.get(key).latest)):
             return 0.0
@@ -87,14 +89,16 @@ class Turns:
     def reserve(self, write: PendingWrite, refused: Version, offered: Version) -> None:
         """Keep the key's strong writes back until the client has had time to resend the write as `offered`."""
         batcher = self._rpcs.batcher
+        # Since it was issued, the refused version has made one round trip to the client, and has waited here.
         age_s = (batcher.now_ms() - version_stamp_ms(refused)) / 1000
         round_trip_s = max(0.0, age_s - (batcher.now_s() - write.request.started_s))
         self._hold(write.key, offered, min(HOLD_S_MAX, _RETURN_S_MIN + _RETURN_TRIPS * round_trip_s))
+        self.end_reservation(write.key, refused)  # it may have been an offer too
 
-    def on_arrived(self, key: bytes, version: Version) -> None:
-        """End the reservation for `version`, if there is one."""
+    def end_reservation(self, key: bytes, version: Version) -> None:
+        """Stop waiting for the client that was offered `version`, if any, because its write has arrived."""
         self._strong.release(key, version)
 
     def _hold(self, key: bytes, holder: object, limit_s: float) -> None:
         self._strong.hold(key, holder)
-        self._rpcs.pause(partial(self._strong.release, key, holder), limit_s)
+        self._rpcs.pause(partial(self._strong.release, key, holder), limit_s)  # the holder may never return

@@ -81,14 +81,14 @@ class UnsyncedWrites:
         """
         keys = self.keys
         earlier = keys.get(key)
-        if earlier is not None and earlier.version > version:
+        if earlier is not None and earlier.version > version:  # acknowledgements can arrive out of order
             return
         is_first = not keys
         keys[key] = _Unsynced(version, holders, self._barriers + 1)
         keys.move_to_end(key)
         if len(keys) > KEYS_MAX:
             keys.popitem(last=False)
-        if is_first:
+        if is_first:  # otherwise a barrier is running, and its end begins the next
             self._begin_barrier()
 
     def _begin_barrier(self) -> None:
@@ -143,8 +143,10 @@ class UnsyncedWrites:
                 # mark: unsynced-read-expires
                 request.fail(codes.DEADLINE_EXCEEDED)
                 return
+            # Two nodes with slow disks could otherwise pass the read back and forth.
             untried = 0 if request.is_forwarded else unsynced.holders & self._peers.up & ~tried
             if not untried and not is_pending:
+                # The disk has rejected the write, so waiting for the disk would not bring it.
                 # mark: unsynced-read-falls-back
                 del self._passed[key]
                 break
@@ -153,13 +155,16 @@ class UnsyncedWrites:
                 tried = 0
                 yield from sleep(_POLL_S)
                 continue
-            target = (untried & ~self._peers.health_table.suspected or untried).bit_length() - 1
+            unsuspected = untried & ~self._peers.health_table.suspected
+            target = _last_node(unsuspected or untried)  # all of them have the write, so any will do
             tried |= 1 << target
             rpc.send((target,), min(deadline_s, now_s + _REPLY_S + 2 * self._peers.round_trip_s(target)), _forward, get)
             _, reply = yield NEXT_REPLY
             if not isinstance(reply, m.ForwardReply):
                 continue
-            if isinstance(reply.answer, m.ItemReply) or (is_pending and isinstance(reply.answer, m.Failed)):
+            # Once the disk has caught up, the local copy is a better answer than another replica's failure.
+            is_final_failure = is_pending and isinstance(reply.answer, m.Failed)
+            if isinstance(reply.answer, m.ItemReply) or is_final_failure:
                 # mark: unsynced-read-relayed
                 _relay(request, reply)
                 return
@@ -170,14 +175,13 @@ class UnsyncedWrites:
 
         Return False if no other replica is healthy, or if the request was already forwarded once.
         """
-        healthy = (
-            placement.voters.members & self._peers.up & ~self._peers.health_table.avoided & ~self._peers.view.local_bit
-        )
+        others = placement.voters.members & ~self._peers.view.local_bit
+        healthy = others & self._peers.up & ~self._peers.health_table.avoided
         if request.is_forwarded or not healthy:
             return False
         # mark: merge-forwarded
         rpc = self._rpcs.begin(request)
-        rpc.run(self._merge(rpc, request, key, healthy.bit_length() - 1, merge))
+        rpc.run(self._merge(rpc, request, key, _last_node(healthy), merge))
         return True
 
     def _merge(self, rpc: Rpc, request: Request, key: bytes, target: int, merge: m.Merge) -> Steps:
@@ -191,8 +195,13 @@ class UnsyncedWrites:
         elif reply is UNSENT:
             request.fail(codes.OVERLOADED)
         else:
+            # The other replica may have applied it, and a retry would apply it twice (R88).
             # mark: forwarded-merge-unanswered
             request.reply_unknown(codes.NOT_RETRYABLE)
+
+
+def _last_node(nodes: int) -> int:
+    return nodes.bit_length() - 1
 
 
 def _relay(request: Request, reply: m.ForwardReply) -> None:

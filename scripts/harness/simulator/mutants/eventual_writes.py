@@ -6,7 +6,7 @@ from typing import Any
 
 from kvnode.core.write_quorum import WriteAcks
 from kvnode.server import messages as m
-from kvnode.server.coordinator.eventual.replication import Replication
+from kvnode.server.coordinator.eventual.replication import Batch, Replication
 from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.server.replica.acceptor import Acceptor
 from scripts.harness.simulator.patching import Patcher
@@ -31,6 +31,25 @@ def batch_takes_w_of_its_first_write(patch: Patcher) -> None:
         submit(replication, write)
 
     patch.setattr(Replication, "submit", mutated)
+
+
+def _batch_sends_by_arrival(patch: Patcher, position: int) -> None:
+    add = Batch.add
+
+    def mutated(batch: Batch, write: Any) -> bool:
+        if is_added := add(batch, write):
+            batch.newest[write.key] = [each for each in batch.writes if each.key == write.key][position]
+        return is_added
+
+    patch.setattr(Batch, "add", mutated)
+
+
+def batch_sends_the_first_write_of_a_key(patch: Patcher) -> None:
+    _batch_sends_by_arrival(patch, 0)
+
+
+def batch_sends_the_last_write_of_a_key(patch: Patcher) -> None:
+    _batch_sends_by_arrival(patch, -1)
 
 
 def unsynced_write_is_read_locally(patch: Patcher) -> None:

@@ -7,10 +7,10 @@ from typing import Any
 from kvclient import options
 from kvclient.ops.retry import WriteRetryLoop
 from kvclient.store import base
-from kvnode.core.eventual_write import version_to_exceed
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.quorum import Voters
 from kvnode.core.read_quorum import must_include_strong_writes
+from kvnode.core.version_quorum import version_to_exceed
 from kvnode.server.cluster.replica_counts import ReplicaCounts
 from kvnode.server.coordinator import get_many
 from kvnode.server.coordinator.eventual import lww, quorum_reads

@@ -65,8 +65,8 @@ def eventual_write_builds_on_unchosen_proposal(patch: Patcher) -> None:
 
 
 def eventual_write_ignores_undecided_proposal(patch: Patcher) -> None:
-    def mutated(eventual: Any, key: bytes, token: Any) -> bool:
-        return not is_unconfirmed(token, eventual._registers.get(key).latest)
+    def mutated(eventual: Any, cached: Any, token: Any) -> bool:
+        return not is_unconfirmed(token, cached.latest)
 
     patch.setattr(Eventual, "_is_clear", mutated)
     patch.setattr(Eventual, "_until_decided", lambda eventual, rpc, write: iter(()))

@@ -395,6 +395,7 @@ MUTANTS: Final = (
     ),
     Mutant(overlay.fast_read_ignores_overlays, "R15, R20, M8d", STALE),
     Mutant(eventual_writes.entries_are_acknowledged_before_sync, "R29, R99", LOST, 100, WRITE_BURSTS),
+    Mutant(eventual_writes.batch_sends_the_first_write_of_a_key, "R99", LOST, 100, WRITE_BURSTS),
     Mutant(eventual_writes.batch_takes_w_of_its_first_write, "R29, R99", LOST, 100, WRITE_BURSTS),
     Mutant(eventual_writes.unsynced_write_is_read_locally, "R29, R66", OWN_WRITE_MISSED, 100, STAND_INS),
     Mutant(

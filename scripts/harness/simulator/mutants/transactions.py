@@ -6,7 +6,7 @@ from typing import Any
 
 from kvclient.wire import codes
 from kvclient.wire.values import TOMBSTONE, body_expires_ms
-from kvnode.core import eventual_write, read_quorum
+from kvnode.core import eventual_write, read_quorum, version_quorum
 from kvnode.core.model.dedup import DedupTable
 from kvnode.core.model.operation import APPLIED, FENCED, Result
 from kvnode.core.model.record import NO_ENTRY, Record
@@ -280,7 +280,7 @@ def strong_reads_ignore_intents(patch: Patcher) -> None:
 
 
 def eventual_operations_ignore_intents(patch: Patcher) -> None:
-    for module in (eventual_write, lww, quorum_reads, read_fanout, read_quorum):
+    for module in (eventual_write, lww, quorum_reads, read_fanout, read_quorum, version_quorum):
         patch.setattr(module, "has_write_intent", lambda key_state: False)
 
 
