@@ -23,6 +23,7 @@ from unittest.mock import patch
 
 import kvclient
 from kvclient import runtime
+from kvclient.options import Consistency
 from kvnode.config import local
 from kvnode.server.storage.rocksdb import RocksEngine
 from kvnode.server.storage.worker import Worker
@@ -36,8 +37,9 @@ from scripts.benchmarks import callgrind
 
 COMPONENTS = ("client", "coordinator", "replica", "log", "timers")
 CLIENT, COORDINATOR, REPLICA, LOG, TIMERS = range(len(COMPONENTS))
-WORKLOADS = ("strong-put", "strong-get", "default-put", "default-get", "new-put", "idle")
+WORKLOADS = ("strong-put", "strong-get", "quorum-put", "quorum-get", "default-put", "default-get", "new-put", "idle")
 IDLE_S = 4
+_STORES: dict[str, Consistency] = {"strong": "strong", "quorum": "quorum", "default": "eventual"}
 _KEYS, _VALUE = 256, b"v" * 100
 _LATENCY_S, _SYNC_S, _STEP_S = 0.0003, 0.0005, 1e-9
 _SIMULATED = {
@@ -132,7 +134,7 @@ class Driver:
     async def run(self, workload: str, in_flight: int, *, is_counted: bool) -> None:
         """Run a workload once."""
         level, _, call = workload.partition("-")
-        store = self._kv.store(level, consistency="eventual" if level == "default" else "strong")
+        store = self._kv.store(level, consistency=_STORES.get(level, "strong"))
         count = operations(in_flight)
         old_keys = (f"key{number % _KEYS}" for number in range(count))
         keys = iter(list(itertools.islice(self._new_keys, count) if level == "new" else old_keys))
@@ -185,7 +187,8 @@ def main(folder: Path, only: str, runs: list[tuple[str, int]]) -> None:
         for name in ("fraction", "random_bytes", "now_s", "slept_s"):
             setattr(runtime, name, callgrind.uncounted(getattr(runtime, name)))
         async with kvclient.connect(world.addresses) as kv:
-            for store in kv.store("strong", consistency="strong"), kv.store("default"):
+            for name, level in _STORES.items():
+                store = kv.store(name, consistency=level)
                 await store.put_many({f"key{number}": _VALUE for number in range(_KEYS)}, raise_errors=True)
             await asyncio.sleep(3)
             driver = Driver(world, meter, kv)
