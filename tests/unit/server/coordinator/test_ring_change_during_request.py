@@ -7,7 +7,6 @@ from membership_changes import MembershipWorld, four, neighbour, shows
 from schedule import catch, finished, isolated, put, read_local, settle, write
 from world import name_of, put_over
 
-from kvclient.wire import codes
 from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership
 from kvnode.core.model.dedup import has_txn_state
@@ -126,7 +125,8 @@ def test_a_former_replica_gives_up_the_recovery_of_a_key_at_once() -> None:
     put(world, b"newer", a)
     queries.release()
     world.run(0.5)
-    assert call.refusal == (codes.QUORUM_UNREACHABLE, "not applied", 0)
+    assert call.kind is m.Applied
+    assert world.read("k", a) == b"mine"
 
 
 def test_the_new_replica_removes_a_commit_record_that_was_written_while_it_joined() -> None:
