@@ -4,7 +4,7 @@ A typical shutdown handler cancels everything in `asyncio.all_tasks()`, as `asyn
 blocks of the program then still need their connections and locks. The client therefore keeps its tasks out of that
 set. Ignoring the cancellation would not do, because the handler also waits for the tasks.
 
-Whoever starts such a task must keep a reference to it, and must end it. `AtLoopEnd` does so for a client that the
+Code that starts such a task must keep a reference to it, and must end it. `AtLoopEnd` does so for a client that the
 program never closes.
 """
 

@@ -515,7 +515,7 @@ def a_reordered_retry_does_not_abort_a_commit() -> None:
 
 
 def a_late_abort_spares_the_intent_of_another_primary() -> None:
-    """K17: two nodes resolve the first attempt's intent, and one hears of the fence after the retry has committed."""
+    """K17: two nodes resolve the first attempt's intent, and one learns of the fence after the retry has committed."""
     world, first, second = pair()
     name, third = shared_id(world), key_at(world, 2)
     stalled, delayed = catch(world, m.Prewrite, source=0, target=1), catch(world, m.Prewrite, source=1, target=2)

@@ -151,7 +151,7 @@ async def put_on_one_side(sim, kv, other, history):
 
 
 @pytest.mark.slow
-def test_a_stale_read_is_told_with_its_calls_faults_and_remedy():
+def test_a_stale_read_is_reported_with_its_calls_faults_and_remedy():
     async def program(sim, kv, other, history):
         sim.faults.slow("n2", delay=0.001)
         sim.faults.heal()
@@ -213,7 +213,7 @@ def test_overlapping_gets_and_puts_lose_updates_at_any_level(tasks, lost):
     assert ["only with update()" in text for text in report_of(program).lost_updates] == [True] * lost
 
 
-def test_what_cannot_be_judged_is_named_and_does_not_pass():
+def test_what_cannot_be_checked_is_named_and_does_not_pass():
     async def program(sim, kv, other, history):
         await kv.put("shared", 1)
         await other.put("shared", 2)

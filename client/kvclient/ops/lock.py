@@ -92,7 +92,7 @@ class Lease:
             reject writes with a smaller token there, for example inside `update`.
         lost: Becomes truthy before any other client can acquire the lock. Test it with `if lease.lost`, or wait for the
             loss with `await lease.lost`. The exception is a forward step of most nodes' clocks, which can end the lease
-            before the holder hears of it.
+            before the holder is notified.
     """
 
     def __init__(

@@ -181,14 +181,14 @@ async def _rows(reader: ScanReader, partitions: Sequence[int] = ()) -> AsyncGene
 
 async def headers(
     pool: ConnectionPool, store: str, prefix: str, timeout_s: float,
-    *, plan: ReadPlan, timestamps: bool = False, patient: bool = True,
+    *, plan: ReadPlan, timestamps: bool = False, waits_for_replicas: bool = True,
 ) -> AsyncGenerator[list[Row], None]:  # fmt: skip
     """Yield pages of (key, metadata) tuples for the keys under `prefix`, without the internal keys of locks (R107).
 
     The metadata depends on the options:
 
     - If `plan` asks for several replicas, the metadata is the key's encoded version and times, or is empty if the key
-      needs a read of its own. Unless `patient` is set, the scan waits only briefly for connections to those replicas.
+      needs a read of its own. Without `waits_for_replicas`, the scan waits only briefly for them to connect.
     - With only `timestamps`, the metadata may be a timestamp for a later eventual write of the key.
     - With neither, the metadata is empty.
     """
@@ -196,7 +196,7 @@ async def headers(
     listing = ScanReader(pool, store, prefix, options, None, timeout_s, pool.table.settings(store).type != "value")
     if plan != ONE_REPLICA:
         listing.consult(plan)
-    listing.wait_s = math.inf if patient else QUORUM_WAIT_S
+    listing.wait_s = math.inf if waits_for_replicas else QUORUM_WAIT_S
     async with aclosing(_rows(listing)) as batches:
         async for rows in batches:
             yield listing.listed(rows)

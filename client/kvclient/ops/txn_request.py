@@ -37,7 +37,7 @@ async def run(
         else:
             made = await lease.run(by_name, timeout_s, operation_id)
     except EtagMismatch as mismatch:
-        # If several conditions fail, a program expects to hear of the one that it put first, such as the marker key
+        # If several conditions fail, a program expects the error of the one it put first, such as the marker key
         # that says that its work is already done. The nodes check their primary first, which may be another key.
         first = _primary(parts)
         was_checked_first = lease is None and first is _primary(by_name)

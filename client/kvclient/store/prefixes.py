@@ -133,7 +133,7 @@ class PrefixCalls(BatchCalls[V]):
             check, is_required = self._check(plan, timeout_s), complete is not None
             try:
                 return await key_ops.count_complete(
-                    context, own, self._name, prefix, timeout_s, plan, check, patient=is_required
+                    context, own, self._name, prefix, timeout_s, plan, check, waits_for_replicas=is_required
                 )
             except scans.QUORUM_ERRORS as error:
                 if is_required:

@@ -89,8 +89,8 @@ class Incumbents:
         the heartbeats are recent.
         """
         for link in self._listener.links:
-            is_heard = link.kind == "node" and link.quiet_s < 2 * self._limits.heartbeat_s
-            if is_heard and _is_other_process(link.greeting, fields) and _address(link.greeting) != _address(fields):
+            is_alive = link.kind == "node" and link.quiet_s < 2 * self._limits.heartbeat_s
+            if is_alive and _is_other_process(link.greeting, fields) and _address(link.greeting) != _address(fields):
                 return Refusal(codes.BUSY, f"{_describe(link.greeting)} is still connected; stop one of the two")
         return None
 

@@ -1,7 +1,7 @@
 """Decide whether a membership change can finish with the nodes that are up, and name a remedy if it cannot (R39).
 
 Suppose that a key is on n1, n2 and n3, and that n2 and n3 are lost. The replacement of n2 needs the data of both n1 and
-n3 (R42), so it would wait for ever, and would block the replacement of n3. It can finish once n3 is declared dead too.
+n3 (R42), so it would wait forever, and would block the replacement of n3. It can finish once n3 is declared dead too.
 Only the operator may declare that, because a node that is merely down can hold the last copy of a write.
 """
 

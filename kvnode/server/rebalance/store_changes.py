@@ -421,14 +421,14 @@ def _check_no_data(reports: Reports, current: Tables, wanted: Tables) -> None:
                     " type",
                     store,
                 )
-            what, fate = ("type", "be read as the new type") if key == "type" else ("setting", "be found afterwards")
+            what, access = ("type", "be read as the new type") if key == "type" else ("setting", "be found afterwards")
             remedy = f"set {key} = {json.dumps(was)} in [stores.{store}] of the cluster file"
             if store in wanted:
                 remedy += f", and use another store for the new {what}"
                 remedy += " (`kvnode export` and `import` can copy the values)"
             raise StoreHasData(
                 f'the {key} of store "{store}" cannot change from {json.dumps(was)} to {json.dumps(now)}, because the'
-                f" store has data on {', '.join(holders)}, which could not {fate} (deleted keys count until they are"
+                f" store has data on {', '.join(holders)}, which could not {access} (deleted keys count until they are"
                 f" purged); {remedy}",
                 store,
             )

@@ -1,4 +1,4 @@
-"""`kvnode.History`: records the calls of a user's program, and judges them. Its stages are, in order:
+"""`kvnode.History`: records the calls of a user's program, and checks them. Its stages are, in order:
 
 1. `clients` finds the asyncio client behind any client, and `calls` wraps the methods of its stores.
 2. `log` keeps the calls of each key.

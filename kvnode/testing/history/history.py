@@ -57,7 +57,7 @@ class History:
         return client
 
     def check(self) -> HistoryReport:
-        """Judge the calls so far. It needs no cluster, and the recording goes on.
+        """Check the calls so far. It needs no cluster, and the recording goes on.
 
         Returns:
             The report. A violation raises no exception until you call its `assert_passed`.

@@ -100,7 +100,7 @@ class Log:
         self.why_stopped = self.why_stopped or why
 
     def skip(self, why: str) -> None:
-        """Count a call that cannot be judged."""
+        """Count a call that cannot be checked."""
         with self.lock:
             self.skipped[why] += 1
 

@@ -5,7 +5,7 @@ their calls. Where a version is missing, the value keeps its plain name, and the
 
 A value that no recorded call wrote is from before the recording if its version is below that of the first recorded
 write. It then gets a write at the start, which no replica is sure to have. Otherwise another client has written it, and
-the key cannot be judged.
+the key cannot be checked.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ REPLACES_EARLIER: Final = Rule(
 
 
 class UncheckableError(Exception):
-    """A key cannot be judged. The message says why."""
+    """A key cannot be checked. The message says why."""
 
 
 def prepared(key: Key, zero_ns: int) -> list[Call]:

@@ -32,7 +32,7 @@ class Results:
     """What a check has found."""
 
     calls: Mapping[str, Sequence[Call]]
-    """The calls of each key that could be judged."""
+    """The calls of each key that could be checked."""
     checkers: Sequence[CheckerResult]
     violations: Sequence[Finding]
     stale_reads: Sequence[Finding]
@@ -59,7 +59,7 @@ class HistoryReport:
         self.unknown: list[str] = [f"Key {key}: {why}." for key, why in results.unknown.items()]
         """The keys whose check ran out of budget."""
         self.unchecked: list[str] = results.unchecked
-        """The calls and keys that could not be judged, grouped by the reason."""
+        """The calls and keys that could not be checked, grouped by the reason."""
 
     @property
     def verdict(self) -> Literal["violated", "unknown", "incomplete", "passed"]:

@@ -62,7 +62,7 @@ def starts_with_wrapper(head: str) -> bool:
     with suppress(InvalidRequest):
         for _ in Wrappers(json, []).items():
             return starts_with_item(json.upcoming(len(head)))
-        names = first_object(head)[0].keys()  # a reply without items has only its field names to go by
+        names = first_object(head)[0].keys()  # only its field names identify a reply without items
         return names >= {"Items", "ScannedCount"} or names >= {"Responses", "UnprocessedKeys"}
     return False
 

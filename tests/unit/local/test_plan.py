@@ -302,9 +302,9 @@ def test_init_names_the_settings_of_an_earlier_file_that_it_omits(capsys) -> Non
     served(plan.make())
     run_init("again.toml")
     assert Path("again.toml").read_text() + edits == text
-    said = capsys.readouterr().out
-    assert "[stores.cache] is removed" in said
-    assert "[gateway] http_port has its default" in said
+    printed = capsys.readouterr().out
+    assert "[stores.cache] is removed" in printed
+    assert "[gateway] http_port has its default" in printed
 
 
 def test_an_invalid_store_is_refused_also_for_a_stored_cluster() -> None:

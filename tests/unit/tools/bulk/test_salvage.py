@@ -297,7 +297,7 @@ def test_a_salvaged_backup_keeps_the_hash_tags_of_its_stores(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_clusters_with_the_same_name_are_told_apart_by_node_ids(tmp_path: Path) -> None:
+def test_clusters_with_the_same_name_are_distinguished_by_node_ids(tmp_path: Path) -> None:
     one, two, three = member(tmp_path / "1", 1, 2), member(tmp_path / "2", 2, 1, 3), member(tmp_path / "3", 3, 4)
     assert salvage([one, three, two], tmp_path / "out.gz").outdated == []
     for foreign in (member(tmp_path / "foreign", 7, 8, 9), member(tmp_path / "single", 6)):

@@ -101,7 +101,7 @@ def test_w_and_r_overlap_while_replicas_fall(world, monkeypatch, ending):
 
 
 @pytest.mark.parametrize("dry_run", [False, True])
-def test_nothing_to_change_is_told_from_a_refusal(world, capsys, dry_run):
+def test_nothing_to_change_is_distinguished_from_a_refusal(world, capsys, dry_run):
     assert apply(CONFIG, dry_run=dry_run) == 4
     assert capsys.readouterr().err.startswith("kvnode: nothing to change: ring 1 already matches")
     assert apply(CONFIG, dry_run=dry_run, unchanged_ok=True, as_json=True) == 0
