@@ -23,7 +23,8 @@ ENV TMPDIR=/var/lib/kvnode
 WORKDIR /etc/kvnode
 USER 10001:10001
 EXPOSE 7401 9401
-HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["python", "-c", \
+# Without -I, a file such as email.py beside cluster.toml would be imported in place of the standard module.
+HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["python", "-I", "-c", \
     "import http.client as h; c = h.HTTPConnection('127.0.0.1:9401'); c.request('GET', '/readyz'); exit(c.getresponse().status != 200)"]
 ENTRYPOINT ["kvnode"]
 CMD ["--help"]

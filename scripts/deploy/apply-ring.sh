@@ -36,14 +36,16 @@ pods, machines, labels = (sys.argv[first::3] for first in (1, 2, 3))
 in_file = {node["id"]: node.get("zone", "") for node in tomllib.load(sys.stdin.buffer)["nodes"]}
 declared = [in_file.get(pod, "") for pod in pods]
 real = [label or machine for label, machine in zip(labels, machines)]
-has_same_groups = len(set(declared)) == len(set(real)) == len(set(zip(declared, real)))
+# Within one zone, pods that share a machine need the machines as zones, or they could hold the same key.
+wanted = machines if len(set(real)) == 1 < len(set(machines)) < len(pods) else real
+has_same_groups = len(set(declared)) == len(set(wanted)) == len(set(zip(declared, wanted)))
 spreads_over_machines = declared == machines and len(set(real)) == 1
 if any(declared) and not has_same_groups and not spreads_over_machines:
-    print("rejected: the zones in the cluster file are not those of the pods.", file=sys.stderr)
+    print("rejected: the zones in the cluster file do not match where the pods run.", file=sys.stderr)
     for row in zip(pods, declared, real, machines):
         print("  {} is declared in zone {}, but runs in zone {}, on machine {}".format(*row), file=sys.stderr)
     print("Put this line into your values, upgrade the release, and run this script again:", file=sys.stderr)
-    print("zones:", json.dumps(real))
+    print("zones:", json.dumps(wanted))
 '
 
 replicas=$(kube get "statefulset/$name" --output 'jsonpath={.spec.replicas}')
@@ -52,7 +54,7 @@ for number in $(seq 0 "$((replicas - 1))"); do
     pod=$name-$number
     await "$pod has a machine" is_scheduled "$pod"
     # This precedes a rejection, because the upgrade that corrects the zones needs the new nodes for its plan.
-    await "$pod asks to join; if it has left, lower nodes instead" is_known "$pod"
+    await "$pod asks to join; if it has left, lower nodes, or delete it and its claim" is_known "$pod"
     zone=$(kube get "node/$machine" --output 'jsonpath={.metadata.labels.topology\.kubernetes\.io/zone}')
     set -- "$@" "$pod" "$machine" "$zone"
 done

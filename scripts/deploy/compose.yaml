@@ -2,6 +2,7 @@
 #   docker compose up --detach --wait
 #   docker compose exec kvnode-0 kvnode status
 # The containers mount this directory, because a mount of cluster.toml alone misses an edit that replaces the file.
+# They can read all of it, and SELinux relabels all of it, so give a copy of this file a directory of its own.
 name: kvnode
 
 x-container: &container

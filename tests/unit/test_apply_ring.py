@@ -56,6 +56,7 @@ def test_zones_that_fit_are_applied_once_the_nodes_and_the_file_are_there(tmp_pa
     [
         ("abcab", "a1 c1 b1 b2 c2", "acbbc"),
         ("abc", "x1 x2 x3", "xxx"),
+        ("xxxx", "x1 x2 x3 x1", ["x1", "x2", "x3", "x1"]),
         ("aab", "x1 y1 z1", "xyz"),
         ("abc", "1 2 1", "121"),
     ],
@@ -63,5 +64,5 @@ def test_zones_that_fit_are_applied_once_the_nodes_and_the_file_are_there(tmp_pa
 def test_other_zones_are_rejected_with_values_that_are_accepted(tmp_path, zones, machines, real):
     done = run(tmp_path, zones, machines)
     assert (done.returncode, yaml.safe_load(done.stdout)) == (4, {"zones": list(real)})
-    assert f"kv-1 is declared in zone {zones[1]}, but runs in zone {real[1]}" in done.stderr
+    assert f"kv-1 is declared in zone {zones[1]}, but runs in zone {real[1][0]}" in done.stderr
     assert run(tmp_path, real, machines).returncode == 0
