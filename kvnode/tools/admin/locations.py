@@ -89,5 +89,5 @@ def mismatches(ring: Sequence[Location], reports: Reports) -> list[str]:
     return [
         f"the ring's zones do not match where the nodes run: {found}. One {kind} can hold several replicas of a key;"
         " set each node's zone in the cluster file to that of its machine, or to the machine's name if there is only"
-        " one zone, and run `kvnode apply` (on Kubernetes, apply-ring.sh prints the zones)"
+        " one zone, and run `kvnode apply` (on Kubernetes, follow docs/how-to/deploy-on-kubernetes.md instead)"
     ]

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from kvclient.internal import SERVING, UP, Table, disk_faults, replicas_needed
 from kvclient.wire.status import NodeStatus
+from kvnode.config import is_loopback
 from kvnode.core.failure_domains import Location, critical_domains, has_zones, zone_spellings
 from kvnode.core.quorum import Quorums
 from kvnode.tools.admin import locations
@@ -44,7 +45,9 @@ def critical_now(table: Table, nodes: Sequence[NodeStatus]) -> Critical:
     if knows_zones:
         zones = {name: real_zones.get(name, zone) for name, zone in zones.items()}
     live_hosts = {name: host for name, host in hosts.items() if name not in down}
-    merged = locations.merge_zones(locations.merge_zones(zones, live_hosts), real_zones)
+    # A local cluster has zones only to rehearse their loss, and its file already says that they share a machine.
+    is_local = len({each.host for each in ring}) == 1 and is_loopback(ring[0].host)
+    merged = locations.merge_zones(zones if is_local else locations.merge_zones(zones, live_hosts), real_zones)
     spelled = {zone: group[0] for group in zone_spellings(merged.values()) for zone in group}
     actual = [Location(merged[name], hosts[name], name) for name in table.names]
     with_zones = knows_zones or has_zones(ring)
@@ -123,6 +126,15 @@ def similar_zones(zones: Iterable[str]) -> list[str]:
         for group in zone_spellings(zones)
         if len(group) > 1
     ]
+
+
+def zone_lines(table: Table, nodes: Sequence[NodeStatus]) -> list[str]:
+    """Return a line for the ring's zones, if any, and one for those that the nodes report, if they differ."""
+    lines = [describe_zones(table.zones)] if has_zones(locations.declared(table)) else []
+    real = locations.zones(locations.reported(nodes))
+    if any(zone != table.zones.get(name) for name, zone in real.items()):
+        lines.append(f"reported {describe_zones(real)}")
+    return lines
 
 
 def describe_zones(zones: Mapping[str, str]) -> str:

@@ -148,8 +148,7 @@ class ClusterStatus:
                 self._summary.append(survival.describe_now(critical, nodes))
             if any("writable" in node for node in nodes):
                 self._summary.append("whether the nodes' cluster files agree is unknown, except to an administrator")
-            if "zone" in critical:
-                self._summary.append(survival.describe_zones(zones))
+            self._summary += survival.zone_lines(table, nodes)
             self._survival["quorums"] = {name: store_summary.quorums(each) for name, each in table.store_fields.items()}
         if ring is not None:
             if not ring.get("is_spread", True) and not ring["is_joint"]:

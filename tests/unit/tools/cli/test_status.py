@@ -221,15 +221,32 @@ def test_sessions_watchers_and_crdts_are_reported_only_when_in_use() -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    ("declared", "expected"),
+    [
+        ("xxy", ["zones: x (n1, n2), y (n3)"]),
+        ("aab", ["zones: a (n1, n2), b (n3)", "reported zones: x (n1, n2), y (n3)"]),
+        (["", "", ""], ["reported zones: x (n1, n2), y (n3)"]),
+    ],
+)
+def test_status_lists_the_nodes_of_a_zone_that_it_cannot_lose(declared, expected) -> None:
+    made, nodes = table(), cluster()
+    made.zones = dict(zip(made.names, declared, strict=True))
+    for node, zone in zip(nodes, "xxy", strict=True):
+        node["location"] = {"zone": zone, "machine": node["node"], "boot": ""}
+    text = ClusterStatus("c", nodes, made, None).text(wide=False)
+    assert "but not of zone x" in text
+    assert [line for line in text.splitlines() if "zones: " in line] == expected
+
+
 def test_status_says_what_the_cluster_survives_now() -> None:
     """R125."""
     made = table()
     made.zones = {"n1": "a", "n2": "b", "n3": "c"}
     healthy, reduced = (status.ClusterStatus("c", nodes, made, None) for nodes in (cluster(), cluster(n3="down")))
-    assert "survives the loss of any one node, but not of zone a, b or c, or of host 127.0.0.1" in healthy.text(
-        wide=False
-    )
-    assert json.loads(healthy.as_json())["survives"] == {"zone": False, "host": False, "node": True}
+    assert "any one node, but not of host 127.0.0.1; according to the cluster file" in healthy.text(wide=False)
+    assert json.loads(healthy.as_json())["survives"] == {"zone": True, "host": False, "node": True}
+    assert json.loads(healthy.as_json())["unverified"] == ["zone"]
     assert json.loads(reduced.as_json())["critical"]["zone"] == ["a", "b"]
 
 
@@ -262,7 +279,7 @@ def test_a_line_feed_in_a_name_does_not_start_a_line() -> None:
     made.zones = {"n1": "a\nb", "n2": "a\nb", "n3": "c"}
     ring = {"epoch": 1, "is_joint": False, "nodes": [], "candidates": {}, "differs": "[stores.a\nb] is declared"}
     lines = ClusterStatus("c", nodes, made, None, ring).text(wide=False).splitlines()
-    assert r"but not of zone a\nb or c, or of host" in lines[1]
+    assert r"but not of zone a\nb, or of host" in lines[1]
     assert lines[2:4] == [r'zones: "a\nb" (n1, n2), c (n3)', r"[stores.a\nb] is declared"]
 
 
