@@ -946,7 +946,7 @@ class Strong(QueueOwner):
                     queue.unblock()
                     self._start(queue)
                     continue
-                for operation in queue.batch:
+                for operation in queue.batch + queue.endings:  # a status check may wait behind a silent round
                     # A retry may arrive long after its deadline, to learn the operation's outcome.
                     needs_outcome = operation.attempt > 1 and queue.attempts < _LATE_ROUNDS
                     if operation.deadline_ms < now_ms and not needs_outcome:
