@@ -16,6 +16,7 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.epochs import Epochs
 from kvnode.server.cluster.identity import Identities
 from kvnode.server.cluster.view import View, ring_key
+from kvnode.server.coordinator import ring_change
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.ring_change import is_current
 from kvnode.server.coordinator.scan import Scans
@@ -296,6 +297,20 @@ def former_replica_accepts_key(patch: Patcher) -> None:
 def former_replica_runs_rounds(patch: Patcher) -> None:
     """The gate for rounds checks only the epoch."""
     patch.setattr(rounds, "may_coordinate", is_current)
+
+
+def waiting_request_keeps_old_ring(patch: Patcher) -> None:
+    patch.setattr(ring_change, "may_continue", lambda view, request, placement: request.is_open)
+
+
+def sent_write_starts_again(patch: Patcher) -> None:
+    may_continue = ring_change.may_continue
+
+    def mutated(view: View, request: Any, placement: Any) -> bool:
+        request.may_have_effect &= is_current(view, placement)
+        return may_continue(view, request, placement)
+
+    patch.setattr(ring_change, "may_continue", mutated)
 
 
 def former_replica_trusts_its_intent(patch: Patcher) -> None:

@@ -1,4 +1,4 @@
-"""R21, R40: every kind of request is interrupted at every wait, by a new ring, the loss of its replica or its deadline.
+"""R21, R40, R242: a new ring, the loss of its replica or its deadline interrupts each kind of request at each wait.
 
 The tests know nothing of the coordinator's waits. Messages and disk writes take time, and a copy of the request starts
 on a new key at every step. When the first copy is answered, each wait of the request therefore holds a later copy. The
@@ -225,6 +225,16 @@ class Run(MembershipWorld):
         return {key: self.values(read.reply)[0] for key, read in reads.items()}
 
 
+def may_fail(run: Run, interrupt: Callable[[Run], None], call: Call) -> bool:
+    """Return whether the node may leave the retry to the client."""
+    if interrupt is not lost_replica:
+        return interrupt is deadline
+    if run.kind.message is m.Mutate and run.kind.writes:
+        # The youngest copy has proposed nothing, but a transaction begins with its prewrites.
+        return call is not list(run.calls.values())[-1] or run.kind is KINDS["transaction"]
+    return run.kind.message in (m.Watch, m.Scan)  # these are never forwarded
+
+
 def test_the_table_has_every_kind_of_request() -> None:
     assert {kind.message for kind in KINDS.values()} == set(m.CLIENT_REQUESTS) - NEVER_PLACED
 
@@ -248,6 +258,7 @@ def test_an_interrupted_request_gets_one_true_answer(name: str, obstacle: Any, i
     for key, value in run.final_values().items():
         call = run.calls[key]
         assert set(run.values(call.reply)) <= {after}, key
+        assert call.outcome == "applied" or may_fail(run, interrupt, call), (key, call.reply)
         assert value in allowed[call.outcome], (key, call.reply)
     node = run.hosts[HERE].node
     node.view.fence.set_wanted(["default"])
