@@ -247,7 +247,7 @@ class Request:
 
     def fail_no_quorum(self, peers: Peers, placement: Placement, needed: int, *, is_write: bool) -> None:
         """Reply that nothing was applied because fewer than `needed` replicas are reachable."""
-        result = no_quorum_result(describe_no_quorum(peers, placement, needed))
+        result = no_quorum_result(peers, placement, needed)
         self.fail(codes.QUORUM_UNREACHABLE, error_text(result, is_write=is_write))
 
     def reply_unknown(self, why: str = codes.IN_DOUBT) -> None:
@@ -276,27 +276,23 @@ class Request:
             self.reply(make_reply(self.number, result, is_write=not self.is_read))
 
 
-def describe_no_quorum(peers: Peers, placement: Placement, needed: int) -> str:
-    """Return an error message with the number of reachable replicas and the names of the others.
+def no_quorum_result(peers: Peers, placement: Placement, needed: int) -> Result:
+    """Return a "not applied" result whose text has the number of reachable replicas and the names of the others.
 
     It also names this node, which cannot tell whether they are down or it is cut off.
 
-    Returns "" if `needed` of the current replicas are connected, because the failure then has another cause.
+    The text is empty if `needed` of the current replicas are connected, because the failure then has another cause.
     """
     replicas = [index for index in placement.owners if placement.voters.members >> index & 1]
     down = sorted(peers.view.names[index] for index in replicas if not peers.up >> index & 1)
     reachable, needed = len(replicas) - len(down), min(needed, len(replicas))
     if reachable >= needed:
-        return ""
+        return Result(op.NOT_APPLIED, code=codes.QUORUM_UNREACHABLE)
     missing = down[0] if len(down) == 1 else f"{', '.join(down[:-1])} or {down[-1]}"
     local = peers.view.names[peers.view.local]
     total = f"{len(replicas)} replica{'' if len(replicas) == 1 else 's'}"
-    return f"no quorum: {reachable} of {total} reachable, {needed} needed ({local} cannot reach {missing})"
-
-
-def no_quorum_result(description: str) -> Result:
-    """Return a "not applied" result with the code "quorum-unreachable" and `description` as its error message."""
-    return Result(op.NOT_APPLIED, code=codes.QUORUM_UNREACHABLE, text=description)
+    text = f"no quorum: {reachable} of {total} reachable, {needed} needed ({local} cannot reach {missing})"
+    return Result(op.NOT_APPLIED, code=codes.QUORUM_UNREACHABLE, text=text)
 
 
 def error_text(result: Result, *, is_write: bool) -> str:

@@ -185,16 +185,11 @@ class Backlog:
         return True
 
     def take(self, request: Request, timeout_s: float) -> None:
-        """Start, queue or reject a request for a single key. Call this if the request arrives after `until_s`.
+        """Queue or reject a request for a single key that has arrived after `until_s`, and that `open` has declined.
 
-        Requests that arrive before `until_s` bypass the queue. If the queue is idle, this request starts at once too,
-        and `until_s` is extended. Otherwise the request is rejected if its expected wait exceeds half of `timeout_s`,
-        or exceeds `WAIT_S_MAX` under sustained overload.
+        It is rejected if its expected wait exceeds half of `timeout_s`, or `WAIT_S_MAX` under sustained overload.
         """
         now_s = request.started_s
-        if self.open(request):
-            self._begin(request)
-            return
         self.until_s = 0.0
         wait_s = self._expected_wait_s(request.link)
         is_shed = self._is_persistent and wait_s > WAIT_S_MAX

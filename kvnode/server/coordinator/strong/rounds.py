@@ -56,8 +56,8 @@ from kvnode.server.cluster.validation import committed_only, parse_promise
 from kvnode.server.cluster.view import RING_PREFIX, Placement
 from kvnode.server.coordinator.contention import Contention
 from kvnode.server.coordinator.hints.handoff import Hints
-from kvnode.server.coordinator.request import NOT_A_REPLICA, describe_no_quorum, no_quorum_result
-from kvnode.server.coordinator.ring_change import is_current, may_coordinate
+from kvnode.server.coordinator.request import NOT_A_REPLICA, no_quorum_result
+from kvnode.server.coordinator.ring_change import may_coordinate
 from kvnode.server.coordinator.strong.commits import Commits
 from kvnode.server.coordinator.strong.key_queue import (
     BATCH_MAX,
@@ -187,33 +187,27 @@ class Strong(QueueOwner):
 
         Operations that are submitted before `start_ready`, or while the key is busy, share the next round.
         """
-        queue = self._queues.get(key) or self._open(key, placement, operation)
+        queue = self._queues.get(key)
         if queue is None:
-            return
-        if len(queue.waiting) >= self._waiting_max:
-            operation.complete(Result(NOT_APPLIED, code=codes.OVERLOADED))
-            return
-        queue.waiting.append(operation)
-        # A read need not wait for a turn, or for a transaction that only checks the key.
-        if queue.state is State.BLOCKED and operation.is_read:
-            self._unblock(queue)
-
-    def submit_part(self, key: bytes, placement: Placement, operation: Operation) -> None:
-        """Queue one key's step of a multi-key transaction.
-
-        The caller calls `start_ready` after its batch of messages.
-        """
-        queue = self._queues.get(key) or self._open(key, placement, operation)
-        if queue is not None:
+            if len(self._queues) >= self._queues_max:  # a stalled disk keeps queues alive past their deadlines
+                operation.complete(Result(NOT_APPLIED, code=codes.OVERLOADED))
+                return
+            queue = self._queues[key] = KeyQueue(self, key, placement)
+            self.ready.append(queue)
+        if operation.part is not None:
             queue.add_part(operation, self._waiting_max)
-            self._unblock(queue)
+            self._unblock(queue)  # a transaction's step may end the lock, or wound its holder
+        elif len(queue.waiting) >= self._waiting_max:
+            operation.complete(Result(NOT_APPLIED, code=codes.OVERLOADED))
+        else:
+            queue.waiting.append(operation)
+            # A read need not wait for a turn, or for a transaction that only checks the key.
+            if queue.state is State.BLOCKED and operation.is_read:
+                self._unblock(queue)
 
     def execute(self, key: bytes, placement: Placement, operation: Operation) -> None:
         """Queue an operation or a transaction step of this node, and start it unless the key is busy."""
-        if operation.part is None:
-            self.submit(key, placement, operation)
-        else:
-            self.submit_part(key, placement, operation)
+        self.submit(key, placement, operation)
         self.start_ready()
 
     def read(self, rpc: Rpc, key: bytes, placement: Placement, timeout_ms: int) -> Waiting[Result]:
@@ -221,16 +215,6 @@ class Strong(QueueOwner):
         results: Inbox[Result] = Inbox(rpc)
         self.execute(key, placement, read_operation(self._clock.wall_ms(), timeout_ms, results.put))
         return (yield from results.get())
-
-    def _open(self, key: bytes, placement: Placement, operation: Operation) -> KeyQueue | None:
-        """Create the key's queue. If the node has too many queues, reject `operation` and return None."""
-        # a stalled disk keeps queues alive past their deadlines
-        if len(self._queues) >= self._queues_max:
-            operation.complete(Result(NOT_APPLIED, code=codes.OVERLOADED))
-            return None
-        queue = self._queues[key] = KeyQueue(self, key, placement)
-        self.ready.append(queue)
-        return queue
 
     def on_ended(self, key: bytes, code: str = "") -> None:
         """Resume the operations that wait for a transaction's lock on `key`, or fail them if `code` is not empty.
@@ -334,7 +318,7 @@ class Strong(QueueOwner):
         queue.batch = [self._identity_read(identity, copies, callback)]
         if identity == EVICT:
             queue.batch[0].steps = (Edit(CHECK_ETAG, version, b"", 0),)
-        self._start_alone(queue)
+        self._start_alone(queue, partial(self._begin_round, queue))
         return True
 
     def ballots_for(self, key: bytes, placement: Placement) -> tuple[Ballot, Ballot] | None:
@@ -359,19 +343,20 @@ class Strong(QueueOwner):
         now_ms, timeout_s = self._clock.wall_ms(), self._limits.timeout_s
         return identity_read(identity, copies, now_ms, timeout_s, callback or (lambda result: None))
 
-    def _start(self, queue: KeyQueue) -> None:
+    def _start(self, queue: KeyQueue, first: Callable[[], bool] | None = None) -> None:
+        """Serve a queue. `first` advances a batch that it already has, and returns whether that batch has ended."""
         if self._rpcs.is_stopped:
             return
         queue.start()
         try:
-            if not queue.batch or self._begin_round(queue):
+            if first is None or first():
                 self._work(queue)
         except Exception as error:
             self._rpcs.errors.take(error, queue)
 
-    def _start_alone(self, queue: KeyQueue) -> None:
+    def _start_alone(self, queue: KeyQueue, first: Callable[[], bool] | None = None) -> None:
         with self._batcher:
-            self._start(queue)
+            self._start(queue, first)
 
     # -- serving one key
     #
@@ -424,13 +409,13 @@ class Strong(QueueOwner):
     def _may_begin(self, queue: KeyQueue) -> bool:
         """Move the queue to the current ring, and return whether this node may start a round or a read there."""
         view = self._view
-        if not is_current(view, queue.placement):
-            queue.placement = view.of_key(queue.key)
-            queue.epoch = queue.placement.epoch
         if may_coordinate(view, queue.placement):
             return True
+        queue.placement = view.of_key(queue.key)
+        queue.epoch = queue.placement.epoch
         # Any node may propose the next ring, even if it has no vote. That key is never deleted (R39).
-        return queue.key.startswith(RING_PREFIX) and queue.epoch == view.epoch
+        decides_next_ring = queue.key.startswith(RING_PREFIX) and queue.epoch == view.epoch
+        return decides_next_ring or may_coordinate(view, queue.placement)
 
     def _hand_back(self, queue: KeyQueue) -> bool:
         """End the batch of a key that this node has lost. Its requests start again if they have had no effect."""
@@ -496,15 +481,8 @@ class Strong(QueueOwner):
         return False
 
     def _resume(self, queue: KeyQueue, ticket: int, then: Callable[[], bool] | None) -> None:
-        if ticket != queue.ticket or self._rpcs.is_stopped:  # with another ticket, the paused batch has ended
-            return
-        queue.start()
-        with self._batcher:
-            try:
-                if then is None or then():
-                    self._work(queue)
-            except Exception as error:
-                self._rpcs.errors.take(error, queue)
+        if ticket == queue.ticket:  # otherwise the paused batch has ended
+            self._start_alone(queue, then)
 
     def _on_found(self, queue: KeyQueue, reading: Reading, found: Found) -> bool:
         """Act on the result so far of a quorum read, and return whether the key's next batch can start (R20).
@@ -890,7 +868,7 @@ class Strong(QueueOwner):
         if code == codes.QUORUM_UNREACHABLE and queue.batch:
             quorums = queue.placement.quorums
             needed = max(quorums.read if is_quorum_read else max(quorums.q1, quorums.q2), queue.batch[0].min_replies)
-            result = no_quorum_result(describe_no_quorum(self._peers, queue.placement, needed))
+            result = no_quorum_result(self._peers, queue.placement, needed)
         for operation in queue.batch:
             fail(operation, code, result=result)
         queue.forget_failures()

@@ -30,7 +30,7 @@ from kvnode.server.cluster.rpc import EXPIRED, MOVED_S, NEXT_REPLY, Inbox, NoRep
 from kvnode.server.cluster.timings import INTENT_DOUBLINGS_MAX, INTENT_GRACE_S, TXN_CHECK_S, TXN_DEGRADED_S, TXN_STEP_S
 from kvnode.server.cluster.view import BadName, Placement
 from kvnode.server.cluster.write_fence import OpenWrites
-from kvnode.server.coordinator.request import describe_no_quorum, make_reply, no_quorum_result, parse_reply
+from kvnode.server.coordinator.request import make_reply, no_quorum_result, parse_reply
 from kvnode.server.coordinator.ring_change import may_coordinate
 from kvnode.server.coordinator.strong.key_queue import NO_DEADLINE_MS
 from kvnode.server.coordinator.strong.rounds import Strong
@@ -248,7 +248,7 @@ class IntentResolver:
             placement = rpc.place(key)
             if not placement.voters.can_complete_round(self._peers.up):
                 needed = max(placement.quorums.q1, placement.quorums.q2)
-                return no_quorum_result(describe_no_quorum(self._peers, placement, needed))
+                return no_quorum_result(self._peers, placement, needed)
             owners = tuple(index for index in placement.owners if placement.voters.members >> index & 1)
             if is_near:
                 owners = self._strong.contention.own_zone_first(key, owners)
@@ -355,7 +355,7 @@ class IntentResolver:
         )  # fmt: skip
         if isinstance(message, m.PrewriteWithW):
             operation.min_replies = placement.voters.min_replies(message.w)
-        self._strong.submit_part(key, placement, operation)
+        self._strong.submit(key, placement, operation)
 
 
 def _status_request(intent: Intent, is_older: bool) -> MakeRequest:

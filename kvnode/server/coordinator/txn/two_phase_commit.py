@@ -392,7 +392,7 @@ class Transactions:
         for key, cleanup in cleanups:
             if self._strong.piggybacked.get(key) is cleanup:
                 del self._strong.piggybacked[key]
-                self._strong.submit_part(key, self._peers.view.of_key(key), cleanup)
+                self._strong.submit(key, self._peers.view.of_key(key), cleanup)
         cleanups.clear()
 
 

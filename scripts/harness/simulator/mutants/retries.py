@@ -101,7 +101,7 @@ def condition_is_checked_on_local_replica_only(patch: Patcher) -> None:
 
     def mutated(strong: Any, key: bytes, placement: Any, operation: Any) -> None:
         body = strong._registers.get(key).durable.committed.body
-        step = operation.steps[0] if operation.steps else None
+        step = operation.steps[0] if operation.steps and operation.part is None else None
         if step is not None and step.check == CHECK_ETAG and body and step.version != body[:44]:
             operation.complete(Result(CONFLICT, body=body))
         else:

@@ -69,7 +69,7 @@ class Busy:
     def submit(self, timeout_s: float = 5.0, user: str = "") -> Call:
         """Submit one request in the same way as `Admission`, on a connection of its own."""
         call, request = self._admit(user)
-        if request.started_s < self.backlog.until_s:
+        if request.started_s < self.backlog.until_s or self.backlog.open(request):
             self._begin(request)
         else:
             self.backlog.take(request, timeout_s)
