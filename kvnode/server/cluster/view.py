@@ -290,10 +290,6 @@ class View:
             RING_PREFIX, owners, owners, members, quorums, store, others, self.local in owners, voters, self.epoch
         )
 
-    def copies(self, placement: Placement, count: int) -> int:
-        """Return the R or W with which a request that began with `count` continues in a new ring (R179)."""
-        return self.counts.raised(placement.store.name, placement.voters, count) if count > 1 else count
-
     def placements(self, partition: int) -> list[Placement]:
         """Return the placements of `partition` in all stores."""
         return [table[partition] for table in self._tables.values()]
