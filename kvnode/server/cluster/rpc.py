@@ -189,7 +189,7 @@ class Rpc:
         self.until_s = until_s
         self.pending = 0
 
-    def has_moved(self, reply: m.Message | NoReply) -> bool:
+    def ring_changed(self, reply: m.Message | NoReply) -> bool:
         """Return whether `reply` means that the request failed because the ring changed.
 
         This is the case if the other node rejected the request's epoch. It is also the case if the link to that node is

@@ -48,9 +48,9 @@ class ClientUpdates:
         self._stale: set[Link] = set()
         """Clients that have not been sent the current ring yet."""
         own = config.nodes[view.local]
-        self.has_moved = view.membership.addresses.get(own.id, (own.host, own.port)) != (own.host, own.port)
+        self.address_changed = view.membership.addresses.get(own.id, (own.host, own.port)) != (own.host, own.port)
         """Whether this node has started at another address than its stored ring has, so that it may be a clone."""
-        self._listed = {node.id: (node.host, node.port) for node in config.nodes if self.has_moved}
+        self._listed = {node.id: (node.host, node.port) for node in config.nodes if self.address_changed}
         """The addresses of the cluster file, which a node that has moved gives to clients until each peer connects.
 
         The stored addresses of a clone would lead its clients to the original cluster (R188).

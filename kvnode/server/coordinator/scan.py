@@ -153,7 +153,7 @@ class Scans:
                 outstanding -= 1
                 if isinstance(reply, m.BatchReply):
                     agreeing |= 1 << index
-                is_changing = is_changing or rpc.has_moved(reply)
+                is_changing = is_changing or rpc.ring_changed(reply)
             if not lacking and view.is_active and not view.is_fenced(scan.store):
                 self._backlog.take_slow(request, partial(self._dispatch, request, scan))
                 return

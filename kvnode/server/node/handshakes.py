@@ -69,7 +69,7 @@ class Handshakes:
             text = f"this is cluster {self._config.cluster_name!r}, not {hello['cluster']!r}; check the addresses"
             callback(Refusal(codes.WRONG_CLUSTER, text))
             return
-        if self._clients.has_moved and self._identities.awaits_peers:
+        if self._clients.address_changed and self._identities.awaits_peers:
             callback(Refusal(codes.NOT_CONNECTED, "this node is starting at a new address; try again"))
             return
         callback(self._clients.welcome(link.user))

@@ -278,7 +278,7 @@ class Replication:
                 acks.on_unknown(index)
             # A node that has just joined has no link yet, which is no reason to fail the write.
             awaits_new_node = reply is UNSENT and batch.placement.voters.lacks_only_joining(self._peers.up)
-            if rpc.has_moved(reply) or awaits_new_node:
+            if rpc.ring_changed(reply) or awaits_new_node:
                 batch.ring_changed = True
                 for key in batch.newest:  # if the others suffice for W, no resend will reach this replica
                     self._hints.note(key, 1 << index)

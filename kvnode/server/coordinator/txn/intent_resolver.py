@@ -263,7 +263,7 @@ class IntentResolver:
                 return parse_reply(reply.answer)
             if reply is not EXPIRED:
                 # mark: participant-call-retried
-                refusals += not rpc.has_moved(reply)
+                refusals += not rpc.ring_changed(reply)
                 yield from sleep(MOVED_S)
         return Result(NOT_APPLIED, code=codes.DEADLINE_EXCEEDED)
 
