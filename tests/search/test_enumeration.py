@@ -104,6 +104,15 @@ def test_each_write_loses_its_request_or_reply_and_is_then_retried(runner) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("family", "store_type"), [("purges", "value"), ("retries", "siblings")])
+def test_a_first_step_reaches_one_of_its_holds(runner, family, store_type) -> None:
+    scripts = [each for each in enumeration.FAMILIES[family](store_type) if each.steps[0].hold]
+    simplest = {(each.start, each.steps[0].name, each.steps[0].hold): each for each in reversed(scripts)}
+    for outcome in runner.run_all(simplest.values()):
+        assert outcome.script.steps[0].hold, str(outcome)
+
+
+@pytest.mark.slow
 def test_scripts_that_share_a_fork_have_the_outcomes_that_they_have_alone(runner, monkeypatch) -> None:
     monkeypatch.setattr("scripts.harness.search.runner._FORKS_PER_COPY", 1)
     scripts = list(islice(enumeration.minorities("value"), 6))

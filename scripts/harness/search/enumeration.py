@@ -128,15 +128,24 @@ def overlaps(store_type: StoreType) -> Iterator[Script]:
             yield from _in_both_roles(start, _first(first, "n1", us=us), _second(second, "n1", by="zone-n1"))
 
 
+def _losses(write: Step) -> Iterator[tuple[str, ...]]:
+    """Yield no points, those of a write's request, and those of its reply."""
+    yield ()
+    yield tuple(f"only-n1>n1:{kind}" for kind in ("Mutate", "Write", "Merge"))
+    # An eventual CRDT operation returns an item, and so does the read with which an update begins.
+    item = "ItemReply:2" if write.name == "update" else "ItemReply"
+    yield tuple(f"n1~only-n1:{kind}" for kind in (*_REPLIES, item))
+
+
 def retries(store_type: StoreType) -> Iterator[Script]:
     """A write loses its request or reply, or neither, and other clients retry it once or twice under its id.
 
     Another write precedes each retry, so that a second effect shows. One before the first attempt fails its condition.
     """
-    losses = (), ("only-n1>n1:Mutate",), tuple(f"n1~only-n1:{kind}" for kind in _REPLIES)
     between = Step("put" if store_type == "siblings" else "add", "a", by="plain", level="strong")
     writes = [form for form in all_writes(store_type) if "operation_id" in parameters(form.name)]
-    for write, held, origin in product(writes, losses, (None, "new", "old")):
+    losses = [(write, held) for write in writes for held in _losses(write)]
+    for (write, held), origin in product(losses, (None, "new", "old")):
         if write.level == "quorum" or (origin and write.level) or not (origin or held):
             continue  # an id makes every level strong; without one, only an error supplies an id
         first = _first(write, "n1", id=origin, hold=held, timeout=_SHORT_TIMEOUT_S)
@@ -281,13 +290,12 @@ def rivals(store_type: StoreType) -> Iterator[Script]:
 
 def purges(store_type: StoreType) -> Iterator[Script]:
     """A replica misses a put or a step of the purge, or is down, while the key is purged and written again."""
-    states: tuple[State, ...] = "anchoring", "settling"
+    # Only these messages follow each state at once, so a hold of any other would match nothing.
+    states: dict[State, tuple[str, ...]] = {"anchoring": ("anchor",), "settling": ("settle", "remove")}
     for state, level, (writer, node, links) in product(states, LEVELS[:3], _lags(3)):
         put, wait = _first(Step("put", "a", level=level), writer), Step("wait", ms=100)
         schedules: list[tuple[Step, ...]] = [(replace(put, hold=links), wait), (Step("kill", node, ms=100), put)]
-        schedules += [
-            (replace(wait, hold=(f"n1>{node}:{step}",)), put) for step in ("settle", "remove") if node != "n1"
-        ]
+        schedules += [(replace(wait, hold=(f"n1>{node}:{step}",)), put) for step in states[state] if node != "n1"]
         if node != "n1":  # the step arrives in the middle of a put that the lagging replica coordinates
             slow = replace(
                 put, by=f"only-{node}", delay=tuple(f"{node}>{each}" for each in _NODES if each != node), ms=5
