@@ -10,6 +10,7 @@ from traceback import walk_tb
 from typing import Any, Final, NoReturn
 
 from kvnode.server.monitoring import server as metrics_server
+from kvnode.server.process.mark_log import log_new_marks
 from kvnode.util import logs
 
 _LOG_PERIOD_S: Final = 10.0
@@ -21,6 +22,7 @@ _log = logging.getLogger("kvnode")
 def die(reason: str) -> NoReturn:
     """Log `reason` if the log can be written, and exit without flushing data or marking the directory clean."""
     try:
+        log_new_marks()  # the last branches may explain the error
         _log.critical("fatal error, stopping this node: %s", reason)
         logs.flush()
     finally:

@@ -38,7 +38,7 @@ from kvnode.server.net.listener import AddressError
 from kvnode.server.node.incumbents import IS_CLONE
 from kvnode.server.node.lifecycle import NodeState, ProcessHooks
 from kvnode.server.node.node import Node
-from kvnode.server.process import bootstrap, systemd
+from kvnode.server.process import bootstrap, mark_log, systemd
 from kvnode.server.process.fatal import ExceptionHandler, die
 from kvnode.server.process.fd_limits import fit_limits
 from kvnode.server.process.memory_limit import tune_allocator, warn_of_memory_limit
@@ -341,6 +341,7 @@ async def _serve(
 ) -> None:
     """Start the node, and serve until `stopped` is set."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+    mark_log.log_periodically(loop)
     systemd.notify(STATUS="waiting for the other nodes")
     await node.lifecycle.start()
     loop.add_signal_handler(signal.SIGHUP, reload, reread)
@@ -362,6 +363,7 @@ async def _serve(
     _log.info("draining")
     systemd.notify(STOPPING=1, STATUS="draining")
     await node.lifecycle.stop()
+    mark_log.log_new_marks()  # the process may exit before the next period ends
 
 
 def _log_start(node: Node) -> None:

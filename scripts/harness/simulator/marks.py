@@ -26,6 +26,7 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
 import kvnode
+from kvnode.core import marks as product
 
 _COMMENT: Final = re.compile(r"# mark:(.*)")
 _NAME: Final = re.compile(r" [a-z0-9]+(-[a-z0-9]+)*")
@@ -74,7 +75,7 @@ def product_marks() -> dict[str, Mark]:
     root, sources = Path(kvnode.__file__).parent, {}
     for path in sorted(root.rglob("*.py")):
         module = ".".join(path.relative_to(root.parent).with_suffix("").parts).removesuffix(".__init__")
-        sources[module] = path.read_text("utf-8")
+        sources[module] = re.sub(r'(?m)^( +)mark\("(.*)"\)$', r"\1# mark: \2", path.read_text("utf-8"))
     return find_marks(sources)
 
 
@@ -90,11 +91,11 @@ def install() -> None:
 def counting() -> Iterator[Counter[str]]:
     """Yield a counter that, after the block, holds how often the block reached each mark."""
     install()
-    before, reached = _counts.copy(), Counter[str]()
+    before, reached = _counts + product.mark_counts(), Counter[str]()
     try:
         yield reached
     finally:
-        reached.update(_counts - before)
+        reached.update(_counts + product.mark_counts() - before)
 
 
 def instrument(module: ModuleType, marks: list[Mark]) -> None:
@@ -102,6 +103,7 @@ def instrument(module: ModuleType, marks: list[Mark]) -> None:
     path = Path(inspect.getfile(module))
     source = path.read_text("utf-8")
     lines = source.split("\n")
+    marks = [mark for mark in marks if _COMMENT.search(lines[mark.line - 1])]  # a call counts by itself
     # A counter takes the place of its comment, so the parser rejects a mark that is not between statements.
     for mark in marks:
         lines[mark.line - 1] = _COMMENT.sub(f"{_COUNTS_NAME}[{mark.name!r}] += 1", lines[mark.line - 1])
