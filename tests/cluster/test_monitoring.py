@@ -242,3 +242,16 @@ def test_metrics_require_a_user_and_hot_keys_require_read_access(tmp_path: Path)
                 admin.store("orders").get(name)
             seen = [[hot["key"] for hot in kv.status()["n1"]["hot"]] for kv in (admin, shop)]
         assert seen == [["us-1", "eu-1"], ["eu-1"]]
+
+
+def test_at_debug_level_a_node_logs_its_marks_without_keys_or_values(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("KVNODE_LOG_LEVEL", "debug")
+    log = tmp_path / "cluster/logs/n1.log"
+    with run_cluster(tmp_path / "cluster", nodes=1) as cluster, kvclient.sync.connect(cluster.addresses) as kv:
+        operation_id = kv.new_operation_id()
+        for _ in range(2):
+            kv.put("secret-key", "secret-value", operation_id=operation_id)
+        until(lambda: "retry-finds-result=" in log.read_text())
+        kv.put("secret-key", "secret-value", operation_id=operation_id)  # the node stops before its next period ends
+    assert len(re.findall(r"DEBUG +n1 marks: .*retry-finds-result=", log.read_text())) >= 2
+    assert "secret" not in log.read_text()

@@ -26,6 +26,7 @@ from kvclient.wire.values import (
     body_version,
     content_tag,
 )
+from kvnode.core.marks import mark
 from kvnode.core.model import crdt, dedup
 from kvnode.core.model.crdt import STEP_BYTES_MAX
 from kvnode.core.model.dedup import Completed
@@ -93,17 +94,17 @@ def apply(
     if is_settled:
         key.settled_version = key.version
     if key.is_locked:  # A locked key keeps its value: no fold and no expiry (R54).
-        # mark: entry-not-folded-under-lock
+        mark("entry-not-folded-under-lock")
         entry = NO_ENTRY
     elif entry:
-        # mark: entry-folded
+        mark("entry-folded")
         _fold(key, NO_RECORD if is_settled else base, entry)
     if key.content and not key.is_locked and 0 < expiry_ms(key.body) <= key.ballot_ms:
         if content_tag(key.content) in crdt.DELETES:
-            # mark: crdt-expired-in-round
+            mark("crdt-expired-in-round")
             key.do(crdt.DELETES[content_tag(key.content)])
         else:
-            # mark: value-expired-in-round
+            mark("value-expired-in-round")
             key.follow(TOMBSTONE, 0, key.ballot_ms)
     key.dedup_table.expire(key.ballot_ms)
     results = [_run(key, operation) for operation in operations]
@@ -112,9 +113,9 @@ def apply(
         _hide_settled(results, base)
     if is_settled and needs_accept and not (key.changes or entry):
         if all(operation.is_read for operation in operations):
-            # mark: settled-tombstone-not-accepted-again
+            mark("settled-tombstone-not-accepted-again")
             return Change(base, results, False)
-        # mark: placeholder-replaces-settled-tombstone
+        mark("placeholder-replaces-settled-tombstone")
         key.body = PURGE_PLACEHOLDER  # The deduplication table needs a record, but the tombstone must not spread.
     # The deduplication table needs a record to hold it. This tombstone is not a change (R7), so it supersedes nothing.
     if needs_accept and not key.body:
@@ -146,7 +147,7 @@ def _hide_settled(results: list[Result], tombstone: Record) -> None:
     """
     for result in results:
         if result.body == tombstone.body:
-            # mark: settled-tombstone-hidden-in-round
+            mark("settled-tombstone-hidden-in-round")
             result.body = b""
 
 
@@ -160,7 +161,7 @@ def _run(key: WorkingState, operation: Operation) -> Result:
         return operation.part.do(key, operation)
     if operation.is_read:
         if key.is_locked and not operation.identity:
-            # mark: read-finds-lock
+            mark("read-finds-lock")
             return LOCKED
         if operation.identity == ACCEPT_AGAIN or (operation.identity == ANCHOR and key.body and not key.content):
             key.must_accept = True  # Also for an absent key; otherwise an abandoned proposal would remain (R65).
@@ -176,7 +177,7 @@ def evict(key: WorkingState, version: Version) -> None:
     An eviction is idempotent, so it is not recorded in the deduplication table.
     """
     if key.content and key.version == version and not key.is_locked:
-        # mark: value-evicted
+        mark("value-evicted")
         key.follow(TOMBSTONE, 0, max(key.ballot_ms, key.now_ms))  # a cached ballot may be old (R19)
 
 
@@ -196,10 +197,10 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
             result = Result(APPLIED, filled_version(operation.steps[0], operation.created_at_ms, known.version))
         return _with_expiry(key, result.payload) if result.kind == APPLIED and _keeps_expiry(operation) else result
     if key.dedup_table.is_acknowledged(operation.series, operation.sequence):
-        # mark: operation-already-completed
+        mark("operation-already-completed")
         return Result(UNKNOWN, code=codes.ALREADY_COMPLETED)
     if key.is_locked:
-        # mark: mutation-finds-lock
+        mark("mutation-finds-lock")
         return LOCKED
     if key.work_bytes >= STEP_BYTES_MAX and operation.part is None:
         return LOCKED  # More work would block the node, so the operation waits for the next round (R221).
@@ -210,7 +211,7 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
     if not key.dedup_table.make_room(
         operation.series, operation.first_incomplete, operation.created_at_ms, key.ballot_ms
     ):
-        # mark: deduplication-table-full
+        mark("deduplication-table-full")
         # An earlier Accept for this operation may be in flight, so NOT_APPLIED is safe only once a record is chosen at
         # a higher ballot (R17, R21).
         key.must_accept = key.must_accept or not operation.is_first_try
@@ -223,10 +224,10 @@ def _repeat(key: WorkingState, known: Completed) -> Result:
 
     The round must then run its accept phase, because the record that holds the result may not be chosen yet (R18).
     """
-    # mark: retry-finds-result
+    mark("retry-finds-result")
     key.must_accept = True
     if known.result == dedup.REFUSED:
-        # mark: retry-finds-conflict
+        mark("retry-finds-conflict")
         return Result(CONFLICT, body=key.body)
     is_known = known.result in (dedup.APPLIED, dedup.ADDED)
     return Result(APPLIED, known.version if is_known else key.reported_version)
@@ -239,18 +240,18 @@ def _reject_late(key: WorkingState, operation: Operation) -> Result:
     run yet, and that this Paxos round prevents any from running later. Otherwise the result is UNKNOWN.
     """
     if operation.is_first_try:
-        # mark: first-attempt-late
+        mark("first-attempt-late")
         return Result(NOT_APPLIED, code=codes.DEADLINE_EXCEEDED, is_final=True)
     is_forgotten = key.dedup_table.may_have_forgotten(operation.created_at_ms, operation.deadline_ms, key.ballot_ms)
     if is_forgotten or key.ballot_ms >= operation.deadline_ms + dedup.KEEP_AFTER_DEADLINE_MS:
-        # mark: late-retry-outcome-expired
+        mark("late-retry-outcome-expired")
         return Result(UNKNOWN, code=codes.OUTCOME_EXPIRED)
     if key.ballot_ms <= operation.deadline_ms:
-        # mark: retry-late-by-local-clock
+        mark("retry-late-by-local-clock")
         # Late only by this node's clock. A node whose clock is behind could still run it at a higher ballot with the
         # same time.
         return Result(UNKNOWN, code=codes.IN_DOUBT)
-    # mark: late-retry-rejected
+    mark("late-retry-rejected")
     key.must_accept = True
     return Result(NOT_APPLIED, code=codes.DEADLINE_EXCEEDED, is_final=True)
 
@@ -261,9 +262,9 @@ def _reject_evicted(operation: Operation) -> Result:
     The table can then no longer show whether the operation has already run, although its deadline has not passed.
     """
     if operation.is_first_try:
-        # mark: first-attempt-behind-eviction
+        mark("first-attempt-behind-eviction")
         return Result(NOT_APPLIED, code=codes.OVERLOADED, is_final=True)
-    # mark: retry-outcome-evicted
+    mark("retry-outcome-evicted")
     return Result(UNKNOWN, code=codes.OUTCOME_EVICTED)
 
 

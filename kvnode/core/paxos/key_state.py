@@ -20,6 +20,7 @@ from kvclient.wire.values import (
     body_pack,
     body_version,
 )
+from kvnode.core.marks import mark
 from kvnode.core.model import crdt, dedup
 from kvnode.core.model.dedup import NO_VERSION_PADDED, DedupTable
 from kvnode.core.model.hlc import timestamp_from_ms
@@ -121,7 +122,7 @@ class WorkingState:
         eventual write.
         """
         if self.version.startswith(self.ballot):  # no eventual write can be based on this round yet
-            # mark: successor-within-round
+            mark("successor-within-round")
             self.set(content, expires_at_ms, created_at_ms)
             return
         self.version = version_successor(self.version)

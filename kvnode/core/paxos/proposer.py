@@ -26,6 +26,7 @@ from enum import IntEnum
 from typing import ClassVar
 
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot
+from kvnode.core.marks import mark
 from kvnode.core.model.crdt import combine_entries
 from kvnode.core.model.operation import Operation, Result
 from kvnode.core.model.record import ENTRY_BODY_AT, NO_ENTRY, NO_RECORD, Entry, Record, entry_version, expiry_ms
@@ -198,7 +199,7 @@ class Round:
             }
         entry, stale = entry_to_fold(reports, base, is_absent, self.ballot)
         if stale:
-            # mark: promise-has-newer-entry
+            mark("promise-has-newer-entry")
             self.seen = max(self.seen, stale)
             return Next.RETRY
         outcome = change.apply(
@@ -248,10 +249,10 @@ class Round:
             if entry_counts(candidate, base.version, False):
                 entry = combine_entries(base.body, entry, candidate)
             elif entry_is_above(candidate, base.version):
-                # mark: cached-promise-behind-entry
+                mark("cached-promise-behind-entry")
                 return Next.RETRY
         if 0 < base.expires_at_ms <= now_ms or (entry and 0 < expiry_ms(entry, ENTRY_BODY_AT) <= now_ms):
-            # mark: cached-promise-behind-expiry
+            mark("cached-promise-behind-expiry")
             return Next.RETRY  # The cached ballot's time may be too old to apply the expiry (R63).
         if self.operations[0].min_replies and depends_on_value(self.operations):
             return Next.RETRY  # Only a prepare consults the further replicas before the outcome is decided (R27).
@@ -322,7 +323,7 @@ class Round:
 
     def on_nack(self, replica: int, promised: Ballot) -> Next:
         """Handle a rejection due to the greater ballot `promised`. Return RETRY once a quorum is impossible (R18)."""
-        # mark: round-preempted
+        mark("round-preempted")
         self.seen = max(self.seen, promised)
         step = self.on_refused(replica)
         return Next.RETRY if self.defers_local else step  # the local replica's Nack cannot end the wait for the others
@@ -356,7 +357,7 @@ class Round:
         """
         if not reached & ~self.refused:
             for operation in self._newly_proposed:
-                # mark: proposal-refused-by-all
+                mark("proposal-refused-by-all")
                 operation.may_be_chosen = False
 
     def invariants(self) -> None:

@@ -19,6 +19,7 @@ from collections.abc import Collection, Mapping
 from enum import IntEnum
 
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version
+from kvnode.core.marks import mark
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.record import Entry, KeyState
 from kvnode.core.model.version import entry_counts, entry_is_above, version_is_absent
@@ -83,13 +84,13 @@ def local_read_obstacle(state: KeyState, seen: Version, now_ms: int) -> str:
     if not state.committed_ballot or state.settled:
         return "it has no record of the key"
     if committed.version < seen:
-        # mark: session-read-behind-session
+        mark("session-read-behind-session")
         return "the session has seen a later version"
     if state.overlay:
-        # mark: session-read-finds-entry
+        mark("session-read-finds-entry")
         return "it has an eventual write that is newer than its record"
     if has_write_intent(state):
-        # mark: session-read-finds-intent
+        mark("session-read-finds-intent")
         return "a transaction may have changed the key"
     return "its record has expired" if 0 < committed.expires_at_ms <= now_ms else ""
 
@@ -143,7 +144,7 @@ class FastRead:
         - A transaction holds an intent on the key, and so may already have changed it (R56).
         """
         if any(digest.is_locked and digest.greatest == ballot for digest in self._digests.values()):
-            # mark: quorum-read-finds-intent
+            mark("quorum-read-finds-intent")
             return True
         entries = [digest for digest in self._digests.values() if digest.overlay_version]
         if not entries:
@@ -214,6 +215,6 @@ class FastRead:
         copying it to other replicas would undo the purge (R38).
         """
         if any(digest.is_settled and digest.committed_ballot == self.ballot for digest in self._digests.values()):
-            # mark: quorum-read-finds-settled-tombstone
+            mark("quorum-read-finds-settled-tombstone")
             return []
         return [replica for replica, digest in self._digests.items() if digest.greatest < self.ballot]

@@ -23,6 +23,7 @@ from enum import IntEnum
 
 from kvclient.wire import codes
 from kvclient.wire.values import NO_VERSION, Version
+from kvnode.core.marks import mark
 from kvnode.core.model.operation import APPLIED, CONFLICT, FENCED, NOT_APPLIED, UNKNOWN, Result
 from kvnode.core.txn.participant import RUN_MAX, first_run, last_run
 
@@ -95,7 +96,7 @@ class TxnStateMachine:
         """
         assert 0 < position < len(self.versions)
         if run != self.run or not self._is_prewriting:
-            # mark: prewrite-result-outdated
+            mark("prewrite-result-outdated")
             return Next.WAIT
         if result.kind is not APPLIED:
             return self._on_refusal(position, result)
@@ -112,18 +113,18 @@ class TxnStateMachine:
         if result.kind is APPLIED:
             return self._on_applied(result)
         if result.kind is CONFLICT:  # The conflict is recorded, so no run can ever commit.
-            # mark: primary-conflicts
+            mark("primary-conflicts")
             self.failure, self.refused_up_to = (0, result), RUN_MAX
             return Next.REFUSED
         if result.kind is not UNKNOWN:
-            # mark: primary-refuses-commit
+            mark("primary-refuses-commit")
             return self._on_refusal(0, result)
         self._is_sure, self._is_in_doubt = False, True
         self.failure = (0, result)
         if result.code != codes.IN_DOUBT:
-            # mark: commit-outcome-unknown
+            mark("commit-outcome-unknown")
             return Next.UNKNOWN
-        # mark: commit-in-doubt
+        mark("commit-in-doubt")
         self.failure, self.run_to_fence = None, self.run
         return Next.CHECK_STATUS
 
@@ -134,13 +135,13 @@ class TxnStateMachine:
             return self._on_applied(result)
         # It may have committed, but the outcome is no longer on record (R24), or lies with another primary (R216).
         if result.kind is FENCED and not result.is_final:
-            # mark: transaction-outcome-expired
+            mark("transaction-outcome-expired")
             self.failure = (0, Result(UNKNOWN, code=result.code or codes.OUTCOME_EXPIRED))
             return Next.UNKNOWN
         if result.kind is not FENCED:
             if self.failure is None or self._is_in_doubt or self.failure[1].kind is not NOT_APPLIED:
                 self.failure = (0, Result(UNKNOWN, code=codes.IN_DOUBT))
-            # mark: status-check-fails
+            mark("status-check-fails")
             return Next.UNKNOWN  # A NOT_APPLIED failure covers only this attempt; others may have taken effect.
         assert result.run >= self.run, "the current run is not fenced, and could still commit"
         self.refused_up_to = result.run
@@ -162,7 +163,7 @@ class TxnStateMachine:
             assert not self._is_in_doubt, "an earlier run could still commit"
             self.refused_up_to = last_run(self._attempt)
             return Next.REFUSED
-        # mark: refusal-needs-status-check
+        mark("refusal-needs-status-check")
         # A later retry must get the same conflict.
         self.run_to_fence = RUN_MAX if result.kind is CONFLICT else self.run
         return Next.CHECK_STATUS
@@ -176,10 +177,10 @@ class TxnStateMachine:
         """
         run = 1 + (self.run if fence == RUN_MAX else max(self.run, fence))
         if run > last_run(self._attempt):
-            # mark: transaction-taken-over
+            mark("transaction-taken-over")
             self.failure = (0, Result(UNKNOWN, code=codes.IN_DOUBT))
             return Next.UNKNOWN
-        # mark: transaction-restarts
+        mark("transaction-restarts")
         self.run, self._is_prewriting = run, True
         self._ready.clear()
         return Next.PREWRITE

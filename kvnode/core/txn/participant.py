@@ -24,6 +24,7 @@ from typing import ClassVar, Final
 
 from kvclient.wire import codes
 from kvclient.wire.values import NO_VERSION, TOMBSTONE, Version, body_pack, body_version
+from kvnode.core.marks import mark
 from kvnode.core.model import dedup
 from kvnode.core.model.intents import Intent, TxnId, make_commit_record
 from kvnode.core.model.operation import (
@@ -107,10 +108,10 @@ class Prewrite(ValueObject):
         if intent is not None and intent.name == operation.name:
             return self._renew(key, operation, intent)
         if key.is_locked:
-            # mark: prewrite-finds-lock
+            mark("prewrite-finds-lock")
             return LOCKED
         if code := _rejection_code(key, operation):
-            # mark: prewrite-rejected
+            mark("prewrite-rejected")
             return Result(NOT_APPLIED, code=code)
         before, changes = key.body, key.changes
         outcome, _ = key.edit(operation.steps, operation.created_at_ms)
@@ -135,7 +136,7 @@ class Prewrite(ValueObject):
             return Result(CONFLICT, body=key.body)
         if known.result == dedup.FENCED:
             return Result(FENCED, run=known.run) if self.run <= known.run else None
-        # mark: prewrite-after-resolution
+        mark("prewrite-after-resolution")
         return Result(APPLIED, _recorded_version(key, known))
 
     def _renew(self, key: WorkingState, operation: Operation, intent: Intent) -> Result:
@@ -147,7 +148,7 @@ class Prewrite(ValueObject):
         if intent.digest != self.digest:
             return Result(NOT_APPLIED, code=codes.OPERATION_ID_REUSED)
         if self.run > intent.run:
-            # mark: intent-renewed
+            mark("intent-renewed")
             key.dedup_table.intent = intent._replace(run=self.run)
         key.must_accept = True
         return _ready(key, operation, intent.body)
@@ -225,15 +226,15 @@ class CommitPrimary(ValueObject):
         table, name = key.dedup_table, operation.name
         known = table.find(operation.series, operation.sequence)
         if known is None and name in table.commit_records:
-            # mark: commit-record-outlives-result
+            mark("commit-record-outlives-result")
             key.must_accept = True
             return Result(APPLIED)
         if known is not None and known.result == dedup.FENCED:
             if self.run <= known.run:
-                # mark: commit-fenced
+                mark("commit-fenced")
                 key.must_accept = True
                 return Result(FENCED, run=known.run)
-            # mark: commit-above-fence
+            mark("commit-above-fence")
             known = None
         if (
             known is None
@@ -294,15 +295,15 @@ class CheckTxnStatus(ValueObject):
         # Even if nothing is recorded: a commit accepted by one replica could otherwise be chosen later.
         key.must_accept = True
         if has_committed(table, name):
-            # mark: status-check-finds-commit
+            mark("status-check-finds-commit")
             return Result(APPLIED, _recorded_version(key, known))
         if known is None and self._is_forgotten(key, operation):
-            # mark: status-check-finds-no-outcome
+            mark("status-check-finds-no-outcome")
             return Result(FENCED, run=RUN_MAX)
         # Every later round of this key is past the deadline too, so not even a run above the fence can commit (R24).
         code = codes.DEADLINE_EXCEEDED if key.ballot_ms > self.deadline_ms else ""
         if known is not None and known.result == dedup.REFUSED:
-            # mark: status-check-finds-conflict
+            mark("status-check-finds-conflict")
             return Result(FENCED, run=RUN_MAX, code=code, is_final=True)
         assert known is None or known.result == dedup.FENCED, "a fence would replace an outcome"
         may_commit_elsewhere = _is_secondary(table, name)
@@ -319,7 +320,7 @@ class CheckTxnStatus(ValueObject):
         # Two attempts may each hold the other's primary. The fence lets them part, but decides only this key's runs.
         if may_commit_elsewhere:
             return Result(FENCED, run=run, code=codes.IN_DOUBT)
-        # mark: status-check-fences
+        mark("status-check-fences")
         return Result(FENCED, run=run, code=code, is_final=True)
 
     def _is_forgotten(self, key: WorkingState, operation: Operation) -> bool:
@@ -364,7 +365,7 @@ class ResolveIntent(ValueObject):
         table, intent = key.dedup_table, key.dedup_table.intent
         key.must_accept = True
         if intent is None or intent.name != operation.name:
-            # mark: intent-already-resolved
+            mark("intent-already-resolved")
             return Result(APPLIED, _recorded_version(key, table.find(operation.series, operation.sequence)))
         if self.is_applied:
             outcome = dedup.APPLIED if intent.body else dedup.UNCHANGED
@@ -374,7 +375,7 @@ class ResolveIntent(ValueObject):
             done = dedup.completed(outcome, intent.issued_ms, intent.deadline_ms, version)
             table.record(intent.series, intent.first_incomplete, intent.sequence, done)
         elif intent.run > self.run or self.txn_primary not in (b"", intent.txn_primary):
-            # mark: abort-spares-later-intent
+            mark("abort-spares-later-intent")
             return Result(APPLIED)
         table.intent = None
         return Result(APPLIED, key.reported_version if self.is_applied else NO_VERSION)

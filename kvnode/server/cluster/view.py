@@ -28,6 +28,7 @@ from xxhash import xxh3_64_digest, xxh3_64_intdigest
 from kvclient.wire.crdt import TYPES
 from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX, tag_name
 from kvnode.config import DEFAULT_STORE, Config, StoreConfig, store_tables
+from kvnode.core.marks import mark
 from kvnode.core.membership import Epoch
 from kvnode.core.model.unsigned import u64_modulo
 from kvnode.core.placement import spread_over_hosts
@@ -307,7 +308,7 @@ class View:
         if not key.startswith(RING_PREFIX):
             placement = self.of(key[2:])
             if self._retagged and not key.startswith(placement.prefix):
-                # mark: stale-row-key
+                mark("stale-row-key")
                 return _without_replicas(placement)
             return placement
         number = key[len(RING_PREFIX) + len(_RINGS) :]

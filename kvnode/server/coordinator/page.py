@@ -20,6 +20,7 @@ from typing import Final
 
 from kvclient.wire.bitmaps import rows_within, to_bitmap
 from kvclient.wire.values import body_without_payload
+from kvnode.core.marks import mark
 from kvnode.core.merkle import FRAMING_BYTES
 from kvnode.core.model.crdt import dated
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState
@@ -93,7 +94,7 @@ class PageReader:
         if len(self._scan.partitions) > 1 or self._scan.prefix:
             if (indexed := self._read_by_name(start, end)) is not None:
                 return indexed
-            # mark: scan-without-index
+            mark("scan-without-index")
             self.rows, self.unrecovered, self._size_bytes, self._steps, self._reached = [], [], 0, 0, b""
         return self._read_by_partition(start, end)
 
@@ -127,7 +128,7 @@ class PageReader:
             # If some of these keys are deleted, those of other partitions probably are too, and must not count.
             if self._shared_limit and examined == len(self.rows) and start < end:
                 if covered > self._shared_limit:
-                    # mark: scan-reaches-shared-limit
+                    mark("scan-reaches-shared-limit")
                     self._reached = keys[-1][2 + len(self._store) :]
                     return m.MORE_AFTER_CURSOR
                 count = min(count, self._shared_limit - covered + 2)
@@ -262,7 +263,7 @@ class PageReader:
         else:
             body = dated(body)
         if is_undecided:
-            # mark: scan-finds-undecided-key
+            mark("scan-finds-undecided-key")
             return m.UNDECIDED_MARK + body
         return body or None
 

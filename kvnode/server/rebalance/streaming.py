@@ -27,6 +27,7 @@ import msgpack  # type: ignore[import-untyped]
 from kvclient.wire import codes
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.core.fingerprint import split_fingerprints
+from kvnode.core.marks import mark
 from kvnode.core.model.operation import ACCEPT_AGAIN, Result
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState
 from kvnode.core.model.version import is_ballot
@@ -325,7 +326,7 @@ class Streaming:
                     return _Outcome.FAILED
             start, promised = summary.following, max(promised, summary.promised)
         if self._may_have_restarted(delivery.index, losses):
-            # mark: partition-streamed-again
+            mark("partition-streamed-again")
             return _Outcome.FAILED
         reply = yield from self._responder.request(delivery, m.PartitionStreamed, partition, promised)
         return _Outcome.DONE if isinstance(reply, m.RecordsReply) else _Outcome.FAILED
@@ -420,7 +421,7 @@ class Streaming:
         if not self._batches.holds(digest):
             began_s = self._clock.monotonic_s()
             if link.index < 0 or not self._may_fill(partition, link.index, began_s):
-                # mark: partition-has-another-sender
+                mark("partition-has-another-sender")
                 link.send(m.Refused(number, codes.BUSY, "another node is streaming this partition"))
                 return
             selection = self._selection(partition, link.index, self._view.local)
@@ -625,7 +626,7 @@ class Streaming:
             elif isinstance(reply, m.Digest):
                 holders.update(split_fingerprints(reply.digest))
             if whole >= majority:
-                # mark: handover-not-needed
+                mark("handover-not-needed")
                 return list(entries)
         return [key for key in entries if whole + holders[batch.fingerprints[key]] >= majority]
 

@@ -29,6 +29,7 @@ from kvclient.wire.values import (
     Ballot,
 )
 from kvnode.config import Limits
+from kvnode.core.marks import mark
 from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record
 from kvnode.core.paxos.register import Register, Verdict, make_digest
@@ -253,7 +254,7 @@ class Registers:
         if not self.is_row_key(key):
             raise MessageError(f"invalid row key ({len(key)} bytes)")
         if self._arriving and key in self._arriving:
-            # mark: arriving-row-looked-up
+            mark("arriving-row-looked-up")
             register = self._arriving.pop(key)
             register.promised, register.floor = self._base_promise(key), self._floor(key)
             return self._admit(register)
@@ -344,7 +345,7 @@ class Registers:
         key, before = register.key, register.latest  # dictionaries find the identical object faster
         was_held = before.accepted_ballot == ballot
         if not was_held and ballot > before.committed_ballot and not self.owns(key):
-            # mark: commit-at-former-replica
+            mark("commit-at-former-replica")
             return register, Verdict.REPEAT
         verdict = register.commit(ballot, record)
         if verdict is Verdict.DONE:
@@ -364,7 +365,7 @@ class Registers:
             elif len(register.latest.committed.body) >= SHARED_BYTES_MIN:
                 self._list_large(register)
             if not before.committed_ballot and register.pins:
-                # mark: commit-before-first-row
+                mark("commit-before-first-row")
                 self.scans.rowless.setdefault(key[:2], set()).add(key)
         elif verdict is Verdict.FLOOR:
             register.needs_recovery = max(register.needs_recovery, ballot)
@@ -383,7 +384,7 @@ class Registers:
         register = self.get(key)
         before, register.floor = register.latest, NO_BALLOT
         if register.commit_settled(ballot, record, now_ms) is Verdict.DONE:
-            # mark: settled-tombstone-streamed
+            mark("settled-tombstone-streamed")
             self.notify(key, before, register.latest)
             self._write(register)
 
@@ -606,5 +607,5 @@ class Registers:
         self._total_bytes -= register.size_bytes
         if register.promised > register.latest.promised:
             partition = key[:2]
-            # mark: promise-outlives-cache-entry
+            mark("promise-outlives-cache-entry")
             self.promise_base[partition] = max(register.promised, self.promise_base.get(partition, NO_BALLOT))

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvclient.wire.values import Ballot
+from kvnode.core.marks import mark
 from kvnode.core.model.hlc import timestamp_from_ms
 from kvnode.core.model.record import NO_RECORD, KeyState
 from kvnode.core.model.version import ballot_greatest_at, ballot_ms
@@ -78,7 +79,7 @@ class Tombstones:
         if not 0 <= step < len(m.PURGE_STEPS):
             raise m.MessageError(f"PurgeBatch has the unknown step {step}")
         if not self._takes(link, batch.number, batch.epoch, batch.items):
-            # mark: purge-step-refused
+            mark("purge-step-refused")
             return
         now_ms, is_removing = self._clock.wall_ms(), False
         horizon = self._horizon(now_ms)
@@ -142,7 +143,7 @@ class Tombstones:
         if ballot_ms(key_state.promised) < old_ms:
             register = self._registers.get(key)
             if register.forget_promise(ballot_greatest_at(timestamp_from_ms(old_ms))) is Verdict.DONE:
-                # mark: promise-row-removed
+                mark("promise-row-removed")
                 self._remove(register, _nothing)
         return False
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvclient.wire.values import body_content
+from kvnode.core.marks import mark
 from kvnode.core.paxos.register import visible_body
 from kvnode.server.coordinator.budget.lock_records import is_lock_record
 from kvnode.server.coordinator.request import Request
@@ -42,7 +43,7 @@ class LockAllowance:
             self._locks = {each: lock for each, lock in self._locks.items() if lock[0].is_open or self._is_held(each)}
             self._bytes = sum([lock[1] for lock in self._locks.values()])
         if self._bytes + size_bytes > bytes_max:
-            # mark: lock-allowance-spent
+            mark("lock-allowance-spent")
             return False
         before = self._locks.get(key)
         before_bytes = 0 if before is None else before[1]

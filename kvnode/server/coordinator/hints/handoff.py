@@ -31,6 +31,7 @@ from kvclient.wire import codes
 from kvclient.wire.status import NodeStatus
 from kvnode.config import Limits
 from kvnode.core.hint_queue import HINT_BYTES, EnqueueResult, Hint, HintQueue, HintQueues
+from kvnode.core.marks import mark
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, entry_version
 from kvnode.core.rate_limiter import DEFICIT_MAX_S
 from kvnode.server import messages as m
@@ -183,7 +184,7 @@ class Hints:
     def on_refused(self, link: Link, refused: m.Refused) -> None:
         """Handle a replica's rejection: arrange hints for updates that it may have missed, and notify the RPC."""
         if refused.code == codes.STALE_EPOCH:
-            # mark: entry-refused-for-epoch
+            mark("entry-refused-for-epoch")
             self._refusing |= 1 << link.index
         if refused.code in (codes.OVERLOADED, codes.CLOCK_SKEW):
             self._peers.on_refusal(link.index, self._clock.monotonic_s())
@@ -306,8 +307,8 @@ class Hints:
                 self._pending_s.pop(target, None)  # the rest wait for this node, not for the target
                 break
             fields = [field for record in records for field in record]
-            mark = self._marks.get(target, m.NO_MARK)
-            if rpc.send((target,), began_s + _REPLY_S, m.Hints, fields, mark):
+            removals = self._marks.get(target, m.NO_MARK)
+            if rpc.send((target,), began_s + _REPLY_S, m.Hints, fields, removals):
                 self._budget.charge_transfer(size_bytes, len(records))
             self._budget.rest_after(began_s)
             _, reply = yield NEXT_REPLY
@@ -324,7 +325,7 @@ class Hints:
         """
         queue = self.queues.by_node[target]
         if not isinstance(reply, m.HintsReply) or len(reply.outcomes) != len(keys) or reply.wait_ms < 0:
-            # mark: hint-batch-fails
+            mark("hint-batch-fails")
             for key in reversed(keys):
                 queue.requeue(key, first=True)
             if isinstance(reply, m.HintsReply):
@@ -334,7 +335,7 @@ class Hints:
             return TICK_S
         for key, outcome in zip(keys, reply.outcomes, strict=True):
             if outcome == m.HINT_LATER:
-                # mark: hint-deferred
+                mark("hint-deferred")
                 queue.requeue(key, first=False)
                 continue
             if outcome == m.HINT_STALE:
@@ -367,7 +368,7 @@ class Hints:
                 continue
             age_ms = now_ms - hint.since_ms
             if age_ms > view.grace_ms_min and age_ms > view.grace_ms(key):
-                # mark: hint-older-than-grace
+                mark("hint-older-than-grace")
                 queue.expired += 1  # it could resurrect a key that was deleted since (R37)
                 self._complete(target, queue, key)
                 continue
@@ -390,10 +391,10 @@ class Hints:
             entry, is_replica = self._rows.entry(target, key), self._view.of_key(key).members & self._view.local_bit
             # the hint is not on disk yet, or the local replica would reject the write
             if entry_version(entry) != hint.version or (is_replica and self._disk.is_write_stalled):
-                # mark: redirection-waits
+                mark("redirection-waits")
                 queue.requeue(key, first=False)
                 return
-            # mark: hinted-write-redirected
+            mark("hinted-write-redirected")
             queue.acknowledge(key)  # the new hint may need its place
             self._redirect(key, entry)
         self._complete(target, queue, key)
@@ -409,11 +410,11 @@ class Hints:
         """Return the local replica's state of `key` as a repair record, or None if it cannot be sent yet."""
         register = self._registers.peek(key)
         if register is not None and register.pins:
-            # mark: hint-waits-for-sync
+            mark("hint-waits-for-sync")
             return None  # the latest state is not durable yet, and must not be exposed (R6)
         key_state = self._registers.durable(key)
         if key_state.accepted_ballot:
-            # mark: hint-waits-for-proposal
+            mark("hint-waits-for-proposal")
             self._registers.undecided.hurry(key)
             return None
         return make_repair_record(key, key_state)
