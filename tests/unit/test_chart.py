@@ -1,4 +1,4 @@
-"""The Helm chart and the files that are generated from it. `.ci/run-slow chart` runs it on a control plane."""
+"""The Helm chart and the files that are generated from it. `.ci/run-slow drill` runs it on Kubernetes."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Runs the files of scripts/deploy on network namespaces, and the chart on a Kubernetes control plane."""
+"""Runs the files of scripts/deploy: `drill.py` on Docker and Kubernetes, and `regions.py` on network namespaces."""

@@ -29,14 +29,31 @@ import click
 sys.path.append(str(Path(__file__).resolve().parents[3]))  # `scripts` is imported from the clone; it is not installed
 
 import kvclient
-from scripts.harness.deployments.check import expect
-from scripts.harness.deployments.containers import make_hosts, run
+from scripts.harness.deployments.commands import expect, run
 
 HOSTS = ("a1", "a2", "b1", "b2", "c1", "c2")
 """The first letter of a host's name is its zone."""
 ZONES = "abc"
 KVNODE = (sys.executable, "-m", "kvnode")
 KEYS = 8
+
+
+def make_hosts(count: int) -> list[str]:
+    """Create the network namespaces `host0`, `host1`, ... on an isolated bridge, and return their IP addresses."""
+    run("mount", "--mkdir", "-t", "tmpfs", "tmpfs", "/run/netns")
+    steps = ["netns add switch", "-n switch link add br0 up type bridge"]
+    addresses = [f"192.0.2.{number + 1}" for number in range(count)]
+    for number, address in enumerate(addresses):
+        steps += [
+            f"netns add host{number}",
+            f"-n switch link add port{number} up master br0 type veth peer name eth0 netns host{number}",
+            f"-n host{number} address add {address}/24 dev eth0",
+            f"-n host{number} link set eth0 up",
+            f"-n host{number} link set lo up",
+        ]
+    for step in steps:
+        run("ip", *step.split())
+    return addresses
 
 
 def make_zones(delays_ms: dict[str, float], scratch: Path) -> None:
@@ -61,7 +78,8 @@ def make_zones(delays_ms: dict[str, float], scratch: Path) -> None:
 
 def on(host: str, *command: str) -> list[str]:
     """Return the command line that runs `command` on `host`, in its zone."""
-    return ["ip", "netns", "exec", f"host{HOSTS.index(host)}", "env", f"KVNODE_ZONE={host[0]}", *command]
+    place = (f"KVNODE_ZONE={host[0]}", f"KVNODE_MACHINE={host}")  # the hosts share a kernel, so they would count as one
+    return ["ip", "netns", "exec", f"host{HOSTS.index(host)}", "env", *place, *command]
 
 
 async def measure(seconds: float) -> dict[str, float]:
