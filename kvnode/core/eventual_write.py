@@ -75,18 +75,19 @@ def new_version(key_state: KeyState, token: Version, hlc: HybridClock, now_ms: i
     it (`is_past`).
     """
     committed, overlay = key_state.committed.version, key_state.overlay
-    base, is_absent = _committed_base(key_state), version_is_absent(committed) or key_state.settled
-    held = entry_version(overlay)
-    if version_base_ballot(held) > (version_base_ballot(base) or NO_BASE_BALLOT):
+    base = version_base_ballot(_committed_base(key_state)) or NO_BASE_BALLOT
+    is_absent = version_is_absent(committed) or key_state.settled
+    entry_base, token_base = version_base_ballot(entry_version(overlay)), version_base_ballot(token)
+    if entry_base > base:
         # mark: write-builds-on-entry
-        base, is_absent = held, entry_is_absent_based(overlay)  # the overlay is based on a later chosen change
-    if token > base:  # its base may have been purged here, while another replica still has a write on top of it
+        base, is_absent = entry_base, entry_is_absent_based(overlay)  # the overlay is based on a later chosen change
+    if token_base > base:  # it may have been purged here, while another replica still has a write on top of it
         # mark: write-builds-on-token
-        base = token
+        base = token_base
     of_entries = max(entry_timestamp(overlay), version_timestamp(token))
     of_records = max(version_timestamp(committed), version_timestamp(key_state.accepted.version))
     timestamp = hlc.issue(now_ms, max(of_entries, of_records))
-    return version_eventual(version_base_ballot(base), timestamp, hlc.writer), is_absent
+    return version_eventual(base, timestamp, hlc.writer), is_absent
 
 
 def is_overtaken(version: Version, key_state: KeyState) -> bool:
