@@ -7,6 +7,7 @@ stores the write.
 from __future__ import annotations
 
 from kvclient.wire.values import NO_BASE_BALLOT, Ballot, Version, body_version
+from kvnode.core.marks import mark
 from kvnode.core.model.dedup import decode_txn_state, has_write_intent
 from kvnode.core.model.hlc import HybridClock
 from kvnode.core.model.record import KeyState, Record, entry_is_absent_based, entry_version
@@ -79,10 +80,10 @@ def new_version(key_state: KeyState, token: Version, hlc: HybridClock, now_ms: i
     is_absent = version_is_absent(committed) or key_state.settled
     entry_base, token_base = version_base_ballot(entry_version(overlay)), version_base_ballot(token)
     if entry_base > base:
-        # mark: write-builds-on-entry
+        mark("write-builds-on-entry")
         base, is_absent = entry_base, entry_is_absent_based(overlay)  # the overlay is based on a later chosen change
     if token_base > base:  # it may have been purged here, while another replica still has a write on top of it
-        # mark: write-builds-on-token
+        mark("write-builds-on-token")
         base = token_base
     of_entries = max(entry_timestamp(overlay), version_timestamp(token))
     of_records = max(version_timestamp(committed), version_timestamp(key_state.accepted.version))
@@ -132,7 +133,7 @@ def is_stale(key_state: KeyState, version: Version, age_ms: int, grace_ms: int) 
     """
     if age_ms <= grace_ms:
         return False
-    # mark: entry-older-than-grace
+    mark("entry-older-than-grace")
     known = key_state.committed.version
     is_absent = key_state.settled or version_supersedes_nothing(known)
     return is_absent or version_base_ballot(version) > version_base_ballot(known)

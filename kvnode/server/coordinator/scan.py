@@ -20,6 +20,7 @@ from typing import Final
 
 from kvclient.wire import codes
 from kvnode.config import Limits
+from kvnode.core.marks import mark
 from kvnode.server import messages as m
 from kvnode.server.cluster.error_boundary import ErrorBoundary
 from kvnode.server.cluster.peers import Link
@@ -159,10 +160,10 @@ class Scans:
                 return
             is_cut_off = bool([voters for voters in lacking if not voters.old.can_scan(agreeing)]) and not is_changing
             if is_cut_off or self._clock.monotonic_s() >= until_s:
-                # mark: scan-ring-unconfirmed
+                mark("scan-ring-unconfirmed")
                 request.fail(codes.QUORUM_UNREACHABLE, _NOT_CONFIRMED)
                 return
-            # mark: scan-waits-for-ring
+            mark("scan-waits-for-ring")
             yield from sleep(MOVED_S)
 
     def _dispatch(self, request: Request, scan: m.Scan) -> None:
@@ -176,7 +177,7 @@ class Scans:
         has_ring = self._send_ring(request.link)  # the client needs the ring to know how many replicas to read [J18]
         if has_ring and self._partitions.are_local(scan):
             return True
-        # mark: scan-at-former-replica
+        mark("scan-at-former-replica")
         request.fail(codes.QUORUM_UNREACHABLE, _ELSEWHERE)
         return False
 
@@ -201,7 +202,7 @@ class Scans:
             self._backlog.take_slow(request, partial(self._make_page, request, scan, attempted, pauses + 1))
             return
         if reader.unrecovered and (fresh := frozenset(reader.unrecovered) - attempted):
-            # mark: scan-waits-for-recovery
+            mark("scan-waits-for-recovery")
             self._recover(request, scan, fresh, attempted)
             return
         if scan.options & m.SCAN_TIMESTAMPS:
@@ -238,10 +239,10 @@ class Scans:
         )
         reading.finish()
         if fresh := frozenset(unrecovered) - attempted:
-            # mark: count-waits-for-recovery
+            mark("count-waits-for-recovery")
             self._recover(request, scan, fresh, attempted)
         elif undecided:
-            # mark: count-finds-undecided-key
+            mark("count-finds-undecided-key")
             request.reply(m.CountedInPart(request.number, keys, finished, after, undecided))
         else:
             request.reply(m.Counted(request.number, keys, finished, after))
@@ -252,7 +253,7 @@ class Scans:
                 again = partial(self._backlog.take_slow, request, partial(self._read, request, scan, attempted | keys))
                 self._errors.run(request, again)
             else:
-                # mark: scan-recovery-fails
+                mark("scan-recovery-fails")
                 request.fail(codes.QUORUM_UNREACHABLE, _NOT_CONFIRMED)
 
         self._recovery.learn_all(sorted(keys), request.started_s + self._timeout_s, on_recovered)

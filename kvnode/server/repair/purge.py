@@ -35,6 +35,7 @@ from typing import Final
 from kvclient.wire.status import SLOW_DISK, SLOW_NETWORK, TombstoneStatus
 from kvclient.wire.values import Ballot, body_expires_ms, body_is_absent
 from kvnode.config import Limits, StoreConfig
+from kvnode.core.marks import mark
 from kvnode.core.model import dedup
 from kvnode.core.model.operation import ANCHOR, RESOLVE, Result
 from kvnode.core.model.record import ENTRY_BODY_AT, KeyState
@@ -396,7 +397,7 @@ class Purge:
         else:
             if missing >= 0:
                 self._blocked[key] = missing
-            # mark: purge-postponed
+            mark("purge-postponed")
             self._retry(key)
 
     def _missing(self, placement: Placement) -> int:
@@ -456,17 +457,17 @@ class Purge:
         if not body:
             self._forget(key)
         elif key_state.accepted_ballot:
-            # mark: purge-finds-proposal
+            mark("purge-finds-proposal")
             self._blocked.pop(key, None)
             # the resolver or the proposer must decide the proposal first
             self._retry(key, holds_value=_holds_value(key_state))
         elif key_state.settled and not key_state.overlay and key not in self._diverged:
-            # mark: purge-resumes-after-settle
+            mark("purge-resumes-after-settle")
             self._start(key, placement, key_state.committed_ballot, is_settled=True)
         elif not body_is_absent(body):
             self._await_expiry(key, placement, body_expires_ms(body), now_ms, held_bytes(key_state))
         elif key_state.overlay:
-            # mark: purge-finds-entry
+            mark("purge-finds-entry")
             self._run_round(key, placement, RESOLVE, held_bytes(key_state))  # fold the eventual delete first
         else:
             self._await_grace(key, placement, key_state, now_ms)
@@ -474,7 +475,7 @@ class Purge:
     def _await_expiry(self, key: bytes, placement: Placement, expires_ms: int, now_ms: int, size_bytes: int) -> None:
         """Wait for a value to expire, then run a round that replaces it with a tombstone (R63)."""
         if not expires_ms:
-            # mark: purge-finds-new-value
+            mark("purge-finds-new-value")
             self._forget(key)
         elif expires_ms <= now_ms:
             self._expiries.deletes += 1
@@ -502,7 +503,7 @@ class Purge:
         self._running_bytes += size_bytes
         on_round = partial(self._on_round, key, placement, size_bytes, self._registers.known(key).committed_ballot)
         if not self._strong.resolve(key, placement, identity, on_round):
-            # mark: purge-finds-key-busy
+            mark("purge-finds-key-busy")
             self._running -= 1
             self._running_bytes -= size_bytes
             self._retry(key, holds_value=size_bytes > 0)
@@ -517,7 +518,7 @@ class Purge:
             self._blocked.pop(key, None)
             self._start(key, placement, result.anchor, is_settled=False)
         elif result.code:
-            # mark: purge-round-fails
+            mark("purge-round-fails")
             self._retry(key, holds_value=size_bytes > 0)
         elif body_is_absent(result.body):
             self._wait_ms(key, max(200, self._idle_ms(key, self._registers.known(key))))
@@ -540,7 +541,7 @@ class Purge:
             self._wait_ms(key, 0)
         else:
             if ending is Ending.DIVERGED:
-                # mark: purge-starts-over
+                mark("purge-starts-over")
                 self._diverged.add(key)
             if attempt.blocker >= 0:
                 self._blocked[key] = attempt.blocker

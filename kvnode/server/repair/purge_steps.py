@@ -25,6 +25,7 @@ from enum import IntEnum
 from typing import Final
 
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot
+from kvnode.core.marks import mark
 from kvnode.core.model.record import NO_RECORD, KeyState
 from kvnode.core.paxos.change import bare_tombstone
 from kvnode.server import messages as m
@@ -215,7 +216,7 @@ class PurgeSteps:
             if self._is_usual(attempt, reply):
                 self.on_ack(attempt, index, b"")
             else:
-                # mark: purge-needs-general-round
+                mark("purge-needs-general-round")
                 self.end(attempt, Ending.NEEDS_ROUND)
         else:
             self._on_outcome(attempt, index, m.PURGE_SOON, 0)
@@ -247,7 +248,7 @@ class PurgeSteps:
     def _stop(self, attempt: Attempt, index: int, outcome: int, age_ms: int) -> None:
         attempt.blocker, is_new = index, False
         if attempt.stage == _SETTLE:
-            # mark: purge-stops-at-settle
+            mark("purge-stops-at-settle")
             is_new = outcome == m.PURGE_SOON and not age_ms and self._has_settled(attempt)  # it has no anchor (R42)
         self.end(attempt, Ending.DIVERGED if is_new or outcome in (m.PURGE_OTHER, m.PURGE_GONE) else Ending.BLOCKED)
 

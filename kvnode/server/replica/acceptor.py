@@ -26,6 +26,7 @@ from kvclient.wire.values import (
 )
 from kvnode.core.eventual_write import is_stale, may_be_hidden
 from kvnode.core.full_disk import holds
+from kvnode.core.marks import mark
 from kvnode.core.model.crdt import is_crdt
 from kvnode.core.model.hlc import HybridClock, timestamp_from_ms, timestamp_to_ms
 from kvnode.core.model.record import (
@@ -201,7 +202,7 @@ class Acceptor:
         if epoch != self._view.epoch or (
             self.disk.is_write_stalled and not self.disk.may_prepare(self._registers.get(key).latest, ballot, now_ms)
         ):
-            # mark: prepare-refused
+            mark("prepare-refused")
             self.refuse(link, number, epoch)
             return
         register = self._registers.get(key)
@@ -259,7 +260,7 @@ class Acceptor:
         if epoch != self._view.epoch or (
             self.disk.is_write_stalled and not self.disk.may_accept(self._registers.get(key).latest, ballot, record)
         ):
-            # mark: accept-refused
+            mark("accept-refused")
             self.refuse(link, number, epoch)
             return
         if not is_body(body) or next_ballot <= ballot or len(next_ballot) != BALLOT_BYTES:
@@ -308,7 +309,7 @@ class Acceptor:
         """
         records = check_records(message.fields)
         if message.epoch != self._view.epoch:
-            # mark: repair-from-other-epoch
+            mark("repair-from-other-epoch")
             self.refuse(link, 0, message.epoch)
             return
         if self.disk.is_write_stalled:
@@ -316,7 +317,7 @@ class Acceptor:
             parts += [[record[0], NO_BALLOT, b"", b"", record[-1]] for record in records if record[-1]]
             records = [part for part in parts if self._is_delete(part)]
             if len(records) < len(parts):
-                # mark: repair-dropped-by-stalled-disk
+                mark("repair-dropped-by-stalled-disk")
                 self._registers.has_missed = True
         self.take(link, records, m.NO_MARK, is_hint=False)
 
@@ -326,7 +327,7 @@ class Acceptor:
         The message identifies each proposal by its key and ballot.
         """
         if message.epoch != self._view.epoch:
-            # mark: commits-from-other-epoch
+            mark("commits-from-other-epoch")
             self.refuse(link, 0, message.epoch)
             return
         commits = message.commits
@@ -351,12 +352,12 @@ class Acceptor:
         """Handle Read: reply with the last durable state, without a sync (R6, R20)."""
         number, epoch, key, what = read.number, read.epoch, read.key, read.what
         if epoch != self._view.epoch or len(key) < KEY_BYTES_MIN:
-            # mark: read-from-other-epoch
+            mark("read-from-other-epoch")
             self.refuse(link, number, epoch)
             return
         register = self._registers.get(key)
         if what == m.READ_RECOVERED and register.needs_recovery:
-            # mark: read-waits-for-recovery
+            mark("read-waits-for-recovery")
             again = partial(self.on_read, link, m.Read(number, epoch, key, m.READ_STATE))
             self._learn(key, self._clock.monotonic_s() + RECOVERY_S, again)
         else:
@@ -365,7 +366,7 @@ class Acceptor:
     def on_read_batch(self, link: Link, batch: m.ReadBatch) -> None:
         """Reply with the digest (ballots and versions, no values) of each key's last durable state (R20, R65, R97)."""
         if batch.epoch != self._view.epoch:
-            # mark: read-batch-from-other-epoch
+            mark("read-batch-from-other-epoch")
             self.refuse(link, batch.number, batch.epoch)
             return
         registers = self._registers
@@ -379,7 +380,7 @@ class Acceptor:
         register = self._registers.get(key)
         verdict = self._take_entry(register, entry, self._clock.wall_ms())
         if verdict is Verdict.STALE:
-            # mark: entry-stale
+            mark("entry-stale")
             text = "the write is older than gc_grace, and the key may have been purged"
             link.send(m.Refused(number, "stale", text))
         else:
@@ -402,7 +403,7 @@ class Acceptor:
             register = self._registers.get(key)
             verdict = self._take_entry(register, Entry(entries[at]), now_ms)
             if verdict is Verdict.STALE:
-                # mark: batched-entry-stale
+                mark("batched-entry-stale")
                 outcomes[at] = m.ENTRY_STALE
                 continue
             if verdict is Verdict.SUPERSEDED:
@@ -450,14 +451,14 @@ class Acceptor:
         else:
             link.send(reply)
 
-    def take(self, link: Link, records: list[list[bytes]], mark: int, *, is_hint: bool) -> tuple[bytes, int]:
+    def take(self, link: Link, records: list[list[bytes]], removals: int, *, is_hint: bool) -> tuple[bytes, int]:
         """Store committed values (R12) and eventual writes (R29) that another replica has sent to repair this one.
 
         `records` come from `make_repair_record`. Return a tuple of the HINT_* status bytes (one per record) and the
         number of records that changed the local state. Raises MessageError for a malformed key.
 
-        `mark` is this node's count of purged keys at a time before the sender read the records. This node uses it to
-        detect whether it has purged one of the keys since then (R145).
+        `removals` is this node's count of purged keys at a time before the sender read the records. This node uses it
+        to detect whether it has purged one of the keys since then (R145).
 
         With `is_hint`, the records are made durable, because the sender discards them once they are acknowledged. A
         hint is rejected if it is an eventual write older than the tombstone retention time (gc_grace), because a later
@@ -468,18 +469,18 @@ class Acceptor:
         if records and not is_hint:
             self._registers.begin_inserts(records[0][0], records[-1][0])
         try:
-            return self._take(link, records, mark, is_hint)
+            return self._take(link, records, removals, is_hint)
         finally:
             self._registers.end_inserts()
 
-    def _take(self, link: Link, records: list[list[bytes]], mark: int, is_hint: bool) -> tuple[bytes, int]:
+    def _take(self, link: Link, records: list[list[bytes]], removals: int, is_hint: bool) -> tuple[bytes, int]:
         outcomes, changed, now_ms = bytearray(), 0, self._clock.wall_ms()
         for key, ballot, body, dedup_table, held in records:
             placement, record, entry = self._owned(key), Record(body, dedup_table), Entry(held)
             if placement is None and not is_hint:
                 continue
             if placement is not None:
-                ignores_floor = bool(ballot) and self._ignores_floor(link, key, placement, mark)
+                ignores_floor = bool(ballot) and self._ignores_floor(link, key, placement, removals)
                 if self._insert(key, Ballot(ballot), record, entry, ignores_floor, is_hint, now_ms):
                     outcomes.append(m.HINT_TAKEN)
                     changed += 1
@@ -490,14 +491,14 @@ class Acceptor:
             register = self._registers.get(key)
             outcome, is_stored = m.HINT_TAKEN, False
             if is_hint and verdict is Verdict.FLOOR:
-                # mark: hint-below-floor
+                mark("hint-below-floor")
                 outcome = m.HINT_LATER  # the sender must first get the record accepted above the floor
             elif is_hint and entry and self._is_stale(key, register, entry_version(entry), now_ms):
-                # mark: hint-stale
+                mark("hint-stale")
                 outcome = m.HINT_STALE
                 self.stale += 1
             elif is_hint and entry and placement is not None and _awaits_purge(link, placement, register, entry):
-                # mark: hint-awaits-purge
+                mark("hint-awaits-purge")
                 outcome = m.HINT_LATER
             elif entry:
                 self._hlc.observe(entry_timestamp(entry), now_ms)
@@ -518,7 +519,7 @@ class Acceptor:
         is_owned = placement.members & view.local_bit and placement.epoch == view.epoch
         return placement if is_owned and key.startswith(placement.prefix) else None
 
-    def _ignores_floor(self, link: Link, key: bytes, placement: Placement, mark: int) -> bool:
+    def _ignores_floor(self, link: Link, key: bytes, placement: Placement, removals: int) -> bool:
         """Return whether a repair value from `link` is exempt from the check against the purge floor.
 
         The purge floor is the highest ballot of the keys that this replica has purged. A value at or below it is
@@ -526,14 +527,14 @@ class Acceptor:
 
         - This node is a new replica of the key, so its floor dates from an earlier ring (R42).
         - The sender is a replica, and this node has not purged the key since the sender read it (R145). To check that,
-          `mark` gives this node's count of purged keys at a time before that read.
+          `removals` gives this node's count of purged keys at a time before that read.
         """
         if not self._registers.floors:
             return False
         if placement.voters.joining_only & self._view.local_bit:
             return True
-        is_from_replica = mark > 0 and link.index >= 0 and placement.voters.members >> link.index & 1 == 1
-        return is_from_replica and self._registers.removals.has_spared(key, mark)
+        is_from_replica = removals > 0 and link.index >= 0 and placement.voters.members >> link.index & 1 == 1
+        return is_from_replica and self._registers.removals.has_spared(key, removals)
 
     def _insert(
         self, key: bytes, ballot: Ballot, record: Record, entry: Entry, ignores_floor: bool, is_hint: bool, now_ms: int
@@ -592,7 +593,7 @@ class Acceptor:
         has_room = self.disk.may_free if frees_space else not self.disk.is_write_stalled
         is_taken = has_room and epoch == self._view.epoch
         if not is_taken:
-            # mark: write-refused
+            mark("write-refused")
             self.refuse(link, number, epoch)
         return is_taken
 

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Final
 
 from kvclient.wire.values import Version, body_content, body_expires_ms, body_is_absent, body_version
+from kvnode.core.marks import mark
 from kvnode.core.merkle import live_size
 from kvnode.core.model.operation import EVICT, Result
 from kvnode.core.model.record import KeyState
@@ -207,7 +208,7 @@ class Evictor:
             return True
         is_expired = 0 < body_expires_ms(body) <= self._clock.wall_ms()
         if key == self._latest and size_bytes <= self.gauge.bytes_max and not is_expired:
-            # mark: eviction-spares-latest-write
+            mark("eviction-spares-latest-write")
             self._keep(key)
             return False
         version = body_version(body)
@@ -216,7 +217,7 @@ class Evictor:
         on_round = partial(self._on_round, key, version, size_bytes, is_expired)
         if self._strong.resolve(key, placement, EVICT, on_round, version):
             return True
-        # mark: eviction-finds-key-busy
+        mark("eviction-finds-key-busy")
         self._running -= 1
         self._running_bytes -= size_bytes
         self._keep(key)
@@ -230,7 +231,7 @@ class Evictor:
         self._running -= 1
         self._running_bytes -= size_bytes
         if result.code or not body_is_absent(result.body):
-            # mark: eviction-spares-key
+            mark("eviction-spares-key")
             self._keep(key)
             if result.code or body_version(result.body) == version:  # no quorum, or a transaction has locked the key
                 self._is_paused, self._offers_after_s = True, self._clock.monotonic_s() + _FAILED_S

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 from kvclient.wire import codes
 from kvclient.wire.status import BudgetStatus
 from kvnode.config import StoreConfig
+from kvnode.core.marks import mark
 from kvnode.core.model.record import KeyState
 from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import Rpc, RpcTable, Steps
@@ -192,7 +193,7 @@ class Budgets:
             if not (remedy or must_wait) or self._fits_lock_allowance(budget, request, steps, demand):
                 continue
             if remedy and fetched is None and (remote := self._remote_steps(message, steps)):
-                # mark: full-store-fetches-sizes
+                mark("full-store-fetches-sizes")
                 request.weigh(message.content)
                 rpc = self._rpcs.begin(request)
                 rpc.run(self._fetch(rpc, request, remote, self._clock.monotonic_s() + wait_s / 2, resume))

@@ -16,6 +16,7 @@ from functools import partial
 from kvclient.wire import codes
 from kvclient.wire.crdt import TAG_SIBLINGS, decode
 from kvclient.wire.values import body_content, body_expires_ms, body_is_absent, body_version
+from kvnode.core.marks import mark
 from kvnode.core.model.crdt import (
     STEP_BYTES_MAX,
     CrdtOp,
@@ -131,7 +132,7 @@ class CrdtWrites:
         # Without these waits, a removal could miss elements that this node served before a restart (R65), or that a
         # committed transaction added.
         if self._registers.get(key).needs_recovery:
-            # mark: merge-waits-for-recovery
+            mark("merge-waits-for-recovery")
             yield from self._recovery.until_learned(rpc, key, deadline_s)
         elif crdt_op.action == m.ADD and _is_existence_undecided(self._registers.get(key).latest):
             # A strong put or delete is acknowledged before its commit arrives, and decides whose TTL applies (R86).
@@ -146,12 +147,12 @@ class CrdtWrites:
             yield from self._turns.take(rpc, write)
         # An operation on an expired value would expire with it. Only a Paxos round ends that value on all replicas.
         if self._has_expired(key, found):
-            # mark: merge-finds-expired-value
+            mark("merge-finds-expired-value")
             left_s = deadline_s - self._clock.monotonic_s()
             result = yield from self._strong.read(rpc, key, write.placement, max(0, int(left_s * 1000)))
             # The read misses an expired value that is not durable yet.
             if result.code or self._has_expired(key, found):
-                # mark: merge-cannot-expire-value
+                mark("merge-cannot-expire-value")
                 request.fail(result.code or codes.OVERLOADED, error_text(result, is_write=True) if result.code else "")
                 return
         if self._work.is_full:  # a burst of large operations would otherwise block the event loop (R221)
@@ -189,7 +190,7 @@ class CrdtWrites:
         self._replication.store_locally(rpc, batch)
         # If only other replicas stored the operation, this node would give its number to the next one too.
         if entry_version(register.latest.overlay) != body_version(body):
-            # mark: merge-refused-locally
+            mark("merge-refused-locally")
             _, refusal = yield NEXT_REPLY
             # A node that does not vote in the new ring yet may need long to clear its old rows, so do not wait (R42).
             code = refusal.code if isinstance(refusal, m.Refused) else codes.OVERLOADED

@@ -40,6 +40,7 @@ from kvclient.wire.values import (
 )
 from kvnode.config import Limits
 from kvnode.core.eventual_write import is_overtaken, is_past, is_unconfirmed, new_version
+from kvnode.core.marks import mark
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.hlc import HybridClock, is_plausible, timestamp_to_ms
 from kvnode.core.model.record import entry_make
@@ -199,7 +200,7 @@ class Eventual:
             write.state = State.TAKE_TURN
             # The version has come through the client, and an invented base could outrank every future write (R7).
             if is_unconfirmed(write.version, register.latest):
-                # mark: timestamp-unconfirmed
+                mark("timestamp-unconfirmed")
                 return self._wait(write, self._confirm_version)
 
         if write.state is State.TAKE_TURN:
@@ -241,10 +242,10 @@ class Eventual:
             yield from self._strong.until_free(rpc, key, write.deadline_s)
         # The client has seen a strong write that this replica lacks, and must not lose to it (R50).
         if request.is_open and is_unconfirmed(write.token, self._registers.get(key).latest):
-            # mark: token-unconfirmed
+            mark("token-unconfirmed")
             chosen = yield from self._read_strongly(rpc, write)
             if not self._may_be_base(key, write.token, chosen):
-                # mark: token-dropped
+                mark("token-dropped")
                 write.token = NO_VERSION  # it is from another cluster, or from before a restore
         self._advance(write)
 
@@ -256,15 +257,15 @@ class Eventual:
         while register.latest.committed_ballot < awaited:
             # No commit will arrive if this node has missed it, or if the proposal's coordinator has crashed (R65).
             if register.needs_recovery or now_s >= grace_until_s:
-                # mark: write-queries-undecided-proposal
+                mark("write-queries-undecided-proposal")
                 yield from self._recovery.until_learned(rpc, write.key, write.deadline_s)
                 return
-            # mark: write-waits-for-commit
+            mark("write-waits-for-commit")
             yield from sleep(poll_s)
             poll_s = min(2 * poll_s, _POLL_S_MAX)  # this node's own round ends soon, but another's commit is lazy
             register, now_s = self._registers.get(write.key), self._clock.monotonic_s()
             if now_s > write.deadline_s:
-                # mark: write-expires-before-commit
+                mark("write-expires-before-commit")
                 write.request.fail(codes.DEADLINE_EXCEEDED)
             if not (write.request.is_open and self._can_reach(write)):
                 return
@@ -277,7 +278,7 @@ class Eventual:
         remaining_ms = max(0, int((write.deadline_s - self._clock.monotonic_s()) * 1000))
         result = yield from self._strong.read(rpc, write.key, write.placement, remaining_ms)
         if result.code:
-            # mark: confirming-read-fails
+            mark("confirming-read-fails")
             write.request.fail(result.code, error_text(result, is_write=True))
         return body_version(result.body)
 
@@ -303,7 +304,7 @@ class Eventual:
             self._advance(write)
         else:
             # A replica has a strong write that this one lacks, and only a strong read can tell whether it is chosen.
-            # mark: version-query-needs-strong-read
+            mark("version-query-needs-strong-read")
             self._wait(write, self._fetch_base)
 
     def _fetch_base(self, rpc: Rpc, write: EventualWrite) -> Steps:
@@ -344,10 +345,10 @@ class Eventual:
         if not write.request.is_open:
             return
         if self._may_be_base(write.key, write.version, chosen):
-            # mark: timestamp-confirmed
+            mark("timestamp-confirmed")
             self._advance(write)
         else:
-            # mark: timestamp-rejected
+            mark("timestamp-rejected")
             write.request.fail(
                 codes.INVALID_REQUEST, "invalid timestamp: it refers to a strong write that no replica has"
             )
@@ -368,11 +369,11 @@ class Eventual:
             if write.stamp:
                 # Under two versions, a write could take effect twice. Only the client knows whether another attempt
                 # has stored the old one, so the request ends with an offer of the new one.
-                # mark: overtaken-write-refused
+                mark("overtaken-write-refused")
                 self._turns.reserve(write, refused=write.version, offered=version)
                 _reply_version(write.request, version, is_absent)
             else:
-                # mark: overtaken-write-gets-new-version
+                mark("overtaken-write-gets-new-version")
                 write.assign(version, is_absent)
         self._advance(write)
         self._turns.end(write)

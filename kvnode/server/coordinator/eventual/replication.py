@@ -21,6 +21,7 @@ from typing import Final
 
 from kvclient.wire import codes
 from kvclient.wire.values import body_is_absent
+from kvnode.core.marks import mark
 from kvnode.core.model.record import ENTRY_BODY_AT, NO_ENTRY, entry_version
 from kvnode.core.quorum import Voters
 from kvnode.core.write_quorum import WriteAcks
@@ -209,11 +210,11 @@ class Replication:
                 acks = batch.acks
                 if reply is NoReply.SLOW:  # from `tick`: without stand-ins, the clients would wait for the local disk
                     if acks.awaits_local and batch.awaiting is not Awaiting.STAND_INS:
-                        # mark: write-asks-for-stand-ins
+                        mark("write-asks-for-stand-ins")
                         self._resend(rpc, batch)
                     continue
                 if reply is EXPIRED and len(batch.writes) > 1:  # only the earliest deadline has passed
-                    # mark: expired-batch-split
+                    mark("expired-batch-split")
                     return self._split(batch)
 
                 self._count(rpc, batch, index, reply)
@@ -225,7 +226,7 @@ class Replication:
                     continue
 
                 if len(batch.writes) > 1:  # one write may be the cause, and a new ring may separate the keys
-                    # mark: failed-batch-split
+                    mark("failed-batch-split")
                     return self._split(batch)
                 acks.abandon()
                 # A resend helps only if there are replicas that have not been asked to acknowledge yet.
@@ -233,7 +234,7 @@ class Replication:
                 if not can_retry or self._clock.monotonic_s() >= batch.deadline_s:
                     return self._give_up(batch)
                 if batch.ring_changed:
-                    # mark: replication-follows-new-ring
+                    mark("replication-follows-new-ring")
                     write = batch.writes[0]
                     write.placement, write.w = yield from follow(self._view, write.key, write.w)
                     batch = Batch(write, self._view.local_bit, acks.may_be_kept)  # the count starts again (R40)
@@ -291,7 +292,7 @@ class Replication:
             rpc.protocol_error = m.MessageError(f"invalid reply to {len(sent)} entries: {len(outcomes)} outcomes")
             batch.acks.on_unknown(index)
         elif m.ENTRY_STALE in outcomes:  # the replica has stored only a part, and the writes share one count
-            # mark: batch-has-stale-entry
+            mark("batch-has-stale-entry")
             batch.acks.on_unknown(index)
         else:
             batch.acks.on_stored(index, reply.is_standing_in != 0)
@@ -305,7 +306,7 @@ class Replication:
         is_disk_slow = acks.stand_ins != 0 or self._is_sync_overdue
         if is_disk_slow and not is_on_local_disk:  # the client's next read here would return the previous value
             for write in batch.newest.values():
-                # mark: write-acknowledged-before-local-sync
+                mark("write-acknowledged-before-local-sync")
                 self._unsynced.add(write.key, entry_version(write.entry), acks.holders)
         for write in batch.writes:
             sent = batch.newest[write.key]
@@ -327,10 +328,10 @@ class Replication:
     def _give_up(self, batch: Batch) -> None:
         write = batch.writes[0]
         if batch.acks.may_be_kept:  # repair spreads even a single copy, so the write may still take effect (R21)
-            # mark: write-outcome-unknown
+            mark("write-outcome-unknown")
             write.reply_unknown()
         elif batch.refusal in _REFUSALS:
-            # mark: write-refused-by-all
+            mark("write-refused-by-all")
             write.request.fail(batch.refusal)
         else:
             write.request.fail_no_quorum(self._peers, batch.placement, batch.w, is_write=True)

@@ -19,6 +19,7 @@ from typing import Final
 
 from kvclient.wire.values import Version, version_stamp_ms
 from kvnode.core.eventual_write import is_overtaken, may_be_overtaken
+from kvnode.core.marks import mark
 from kvnode.core.model.record import KeyState
 from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import Rpc, RpcTable, Steps
@@ -53,7 +54,7 @@ class Turns:
         """Hold back the key's strong writes until `end`, and wait a limited time for the one that has begun."""
         self._hold(write.key, write.request, INTENT_WAIT_S + TICK_S)
         if wait_s := self._wait_s(write):
-            # mark: write-waits-for-strong-write
+            mark("write-waits-for-strong-write")
             self.announce_wait(write)
             yield from self._strong.until_free(rpc, write.key, self._rpcs.batcher.now_s() + wait_s)
 

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 
 from kvclient.wire import codes
 from kvclient.wire.values import Version, body_version
+from kvnode.core.marks import mark
 from kvnode.core.paxos.register import exposed_body
 from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import NEXT_REPLY, UNSENT, Rpc, RpcTable, Steps, sleep
@@ -119,7 +120,7 @@ class UnsyncedWrites:
         if key not in passed:
             return False
         if body_version(exposed_body(self._registers.get(key).durable)) < passed[key].version:
-            # mark: acknowledged-write-missing-locally
+            mark("acknowledged-write-missing-locally")
             return True
         del passed[key]
         return False
@@ -140,18 +141,18 @@ class UnsyncedWrites:
             unsynced = self.keys[key] if is_pending else self._passed[key]
             now_s = self._clock.monotonic_s()
             if now_s >= deadline_s:
-                # mark: unsynced-read-expires
+                mark("unsynced-read-expires")
                 request.fail(codes.DEADLINE_EXCEEDED)
                 return
             # Two nodes with slow disks could otherwise pass the read back and forth.
             untried = 0 if request.is_forwarded else unsynced.holders & self._peers.up & ~tried
             if not untried and not is_pending:
                 # The disk has rejected the write, so waiting for the disk would not bring it.
-                # mark: unsynced-read-falls-back
+                mark("unsynced-read-falls-back")
                 del self._passed[key]
                 break
             if not untried:
-                # mark: unsynced-read-waits-for-disk
+                mark("unsynced-read-waits-for-disk")
                 tried = 0
                 yield from sleep(_POLL_S)
                 continue
@@ -165,7 +166,7 @@ class UnsyncedWrites:
             # Once the disk has caught up, the local copy is a better answer than another replica's failure.
             is_final_failure = is_pending and isinstance(reply.answer, m.Failed)
             if isinstance(reply.answer, m.ItemReply) or is_final_failure:
-                # mark: unsynced-read-relayed
+                mark("unsynced-read-relayed")
                 _relay(request, reply)
                 return
         read_locally()
@@ -179,7 +180,7 @@ class UnsyncedWrites:
         healthy = others & self._peers.up & ~self._peers.health_table.avoided
         if request.is_forwarded or not healthy:
             return False
-        # mark: merge-forwarded
+        mark("merge-forwarded")
         rpc = self._rpcs.begin(request)
         rpc.run(self._merge(rpc, request, key, _last_node(healthy), merge))
         return True
@@ -196,7 +197,7 @@ class UnsyncedWrites:
             request.fail(codes.OVERLOADED)
         else:
             # The other replica may have applied it, and a retry would apply it twice (R88).
-            # mark: forwarded-merge-unanswered
+            mark("forwarded-merge-unanswered")
             request.reply_unknown(codes.NOT_RETRYABLE)
 
 

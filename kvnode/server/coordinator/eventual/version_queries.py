@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvclient.wire import codes
+from kvnode.core.marks import mark
 from kvnode.core.paxos.register import Digest
 from kvnode.core.quorum import Voters
 from kvnode.core.version_quorum import VersionReplies
@@ -138,5 +139,5 @@ class VersionQueries:
         elif query.rings_differ:
             write.request.restart()  # the replicas will answer once they agree on the ring
         else:
-            # mark: version-query-loses-quorum
+            mark("version-query-loses-quorum")
             write.request.fail_no_quorum(self._peers, write.placement, query.count, is_write=True)

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvclient.wire.values import Version, body_is_absent, body_version
+from kvnode.core.marks import mark
 from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import exposed_body
 from kvnode.server import messages as m
@@ -141,7 +142,7 @@ class Watches:
         self._behind.remove(number)
         wait = self._waits.get(key, {}).get(number)
         if wait is not None and wait.seen > body_version(exposed_body(self._registers.get(key).durable)):
-            # mark: watch-ahead-of-replica
+            mark("watch-ahead-of-replica")
             self._end(key, number)
 
     def _on_written(self, key: bytes) -> None:

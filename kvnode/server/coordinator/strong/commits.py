@@ -14,6 +14,7 @@ from typing import Final
 
 from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.config import Limits
+from kvnode.core.marks import mark
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link, Peers
 from kvnode.server.cluster.view import Placement
@@ -81,10 +82,10 @@ class Commits:
         key = unknown.key
         key_state = self._registers.get(key).durable
         if key_state.committed_ballot < unknown.ballot or key_state.settled or not self._registers.owns(key):
-            # mark: unknown-ballot-not-answered
+            mark("unknown-ballot-not-answered")
             return  # a former replica may not know that the key was deleted since (R43)
         if not self._repair.send(link.index, key, key_state.committed_ballot, key_state.committed):
-            # mark: unknown-ballot-hinted
+            mark("unknown-ballot-hinted")
             self._hints.note(key, 1 << link.index)
 
     def _arm(self, delay_s: float) -> None:
@@ -107,7 +108,7 @@ class Commits:
             oldest, self._pending = self._pending, {}
         for key, (ballot, placement) in oldest.items():
             if not is_current(view, placement):  # a node that has dropped the key would be left with a row for it
-                # mark: commit-follows-new-ring
+                mark("commit-follows-new-ring")
                 placement = view.of_key(key)
             self._hints.on_send(key, placement.members)
             for index in placement.others:

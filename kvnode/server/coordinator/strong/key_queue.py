@@ -29,6 +29,7 @@ from typing import Final
 
 from kvclient.wire import codes
 from kvclient.wire.values import NO_BALLOT, Ballot
+from kvnode.core.marks import mark
 from kvnode.core.model.intents import Intent, TxnId
 from kvnode.core.model.operation import ANCHOR, FENCED, NOT_APPLIED, UNKNOWN, Operation, Result
 from kvnode.core.paxos.proposer import ReplicaState, Round
@@ -275,7 +276,7 @@ class KeyQueue(KeyRpc):
         if isinstance(part, Prewrite):
             self._fence(name, part.run)
             if (later := self.prewrites.get(name)) is not None:
-                # mark: prewrite-behind-later-run
+                mark("prewrite-behind-later-run")
                 assert isinstance(later.part, Prewrite)
                 operation.complete(Result(FENCED, run=later.part.run))
             elif len(self.prewrites) >= prewrites_max and not self._is_locked_by(name):
@@ -298,7 +299,7 @@ class KeyQueue(KeyRpc):
         """Abort the queued prewrite (lock request) of transaction `name`, if it is from try `run` or earlier."""
         waiting = self.prewrites.get(name)
         if waiting is not None and isinstance(waiting.part, Prewrite) and waiting.part.run <= run:
-            # mark: queued-prewrite-fenced
+            mark("queued-prewrite-fenced")
             del self.prewrites[name]
             waiting.complete(Result(FENCED, run=waiting.part.run))
 
@@ -414,7 +415,7 @@ class KeyQueue(KeyRpc):
         for operation in (*self.prewrites.values(), *(self.waiting if self.state is State.BLOCKED else ())):
             # An operation without a deadline fails too, or it would query an unreachable primary without a pause.
             if before_ms == NO_DEADLINE_MS or operation.deadline_ms < before_ms:
-                # mark: blocked-operation-fails
+                mark("blocked-operation-fails")
                 fail(operation, code)
         self.prewrites = {name: each for name, each in self.prewrites.items() if each.on_result is not None}
         self.waiting = [each for each in self.waiting if each.on_result is not None]
@@ -453,7 +454,7 @@ def fail(operation: Operation, code: str, *, is_final: bool = False, result: Res
     `result`. Without a `result`, it is "not applied" with the error `code`.
     """
     if operation.may_be_chosen and not operation.is_read:
-        # mark: operation-fails-in-doubt
+        mark("operation-fails-in-doubt")
         operation.complete(_UNKNOWN)
     else:
         operation.complete(result or Result(NOT_APPLIED, code=code, is_final=is_final))

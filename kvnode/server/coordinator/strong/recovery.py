@@ -25,6 +25,7 @@ from functools import partial
 from typing import Final
 
 from kvclient.wire.values import NO_BALLOT, Ballot
+from kvnode.core.marks import mark
 from kvnode.core.model.operation import ACCEPT_AGAIN, Result, read_operation
 from kvnode.core.model.record import NO_RECORD
 from kvnode.core.paxos.quorum_read import latest_chosen
@@ -190,7 +191,7 @@ class Recovery:
             if is_quorum:
                 self._decide(key, 1 + len(replies) if key in lacking else 0)
             else:
-                # mark: recovery-without-quorum
+                mark("recovery-without-quorum")
                 self._retry_later(key)
 
     def _evaluate(
@@ -212,16 +213,16 @@ class Recovery:
         """
         for key, at in list(left.items()):
             if may_have_hints and self._registers.get(key).needs_recovery == MISSED:
-                # mark: recovery-waits-for-hint-holder
+                mark("recovery-waits-for-hint-holder")
                 continue
             others = {index: reply[at] for index, reply in replies.items()}
             local = digest_parse(make_digest(self._registers.get(key).durable, NO_BALLOT))
             ballot = latest_chosen({self._peers.view.local: local, **others}, voters)
             if ballot is None:
-                # mark: recovery-digests-prove-nothing
+                mark("recovery-digests-prove-nothing")
                 continue
             if self._lacks_entry(key, local, others.values()) or not self._commit_chosen(key, ballot):
-                # mark: recovery-finds-newer-data
+                mark("recovery-finds-newer-data")
                 lacking.add(key)
             else:
                 del left[key]
@@ -268,7 +269,7 @@ class Recovery:
             return
         placement, on_result = self._peers.view.of_key(key), partial(self._on_result, key)
         if not copies:
-            # mark: recovery-runs-round
+            mark("recovery-runs-round")
             if not self._strong.resolve(key, placement, ACCEPT_AGAIN, on_result):
                 self._retry_later(key)
             return
@@ -277,7 +278,7 @@ class Recovery:
 
     def _on_result(self, key: bytes, result: Result) -> None:
         if result.code:
-            # mark: recovery-round-fails
+            mark("recovery-round-fails")
             self._retry_later(key)
         else:
             self._registers.get(key).needs_recovery = NO_BALLOT
@@ -296,7 +297,7 @@ class Recovery:
         if can_succeed and self._until_s(key) > now_s:
             self._later.append(key)
         else:
-            # mark: recovery-given-up
+            mark("recovery-given-up")
             self._finish(key, is_known=False)
 
     def _until_s(self, key: bytes) -> float:
@@ -319,7 +320,7 @@ class Recovery:
         for waiters in list(self._waiting.values()):
             late = [waiter for waiter in waiters if 0.0 < waiter[0] < now_s]
             for waiter in late:
-                # mark: recovery-outlasts-request
+                mark("recovery-outlasts-request")
                 waiters.remove(waiter)
                 waiter[1](False)
         later, self._later = self._later, []

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from kvclient.wire import codes
 from kvnode.config import Limits
+from kvnode.core.marks import mark
 from kvnode.core.model.dedup import latest_intent
 from kvnode.core.model.intents import Intent, TxnId
 from kvnode.core.model.operation import APPLIED, FENCED, NOT_APPLIED, Edit, Operation, Result, TxnStep
@@ -121,7 +122,7 @@ class IntentResolver:
         if key in self._resolving:
             return
         if is_older:
-            # mark: older-transaction-wounds
+            mark("older-transaction-wounds")
             self._resolving.add(key)
             self._timers.call_soon(partial(self._begin, key, intent, is_older=True))
         elif key not in self._polling:
@@ -144,7 +145,7 @@ class IntentResolver:
         ):
             self._timers.call_later(_POLL_S, partial(self._poll, key))
         else:
-            # mark: intent-outlasts-grace
+            mark("intent-outlasts-grace")
             self._begin(key, intent, is_older=False)
 
     def _begin(self, key: bytes, intent: Intent, *, is_older: bool) -> None:
@@ -166,7 +167,7 @@ class IntentResolver:
             self._strong.execute(key, self._peers.view.of_key(key), operation)
             yield from results.get_before_deadline()
         elif status.code != codes.TXN_IN_PROGRESS:
-            # mark: primary-unreachable
+            mark("primary-unreachable")
             code = codes.QUORUM_UNREACHABLE
         self._resolving.discard(key)
         self._strong.on_ended(key, code)
@@ -262,7 +263,7 @@ class IntentResolver:
             if isinstance(reply, m.ForwardReply):
                 return parse_reply(reply.answer)
             if reply is not EXPIRED:
-                # mark: participant-call-retried
+                mark("participant-call-retried")
                 refusals += not rpc.ring_changed(reply)
                 yield from sleep(MOVED_S)
         return Result(NOT_APPLIED, code=codes.DEADLINE_EXCEEDED)
@@ -304,7 +305,7 @@ class IntentResolver:
     def _on_check_status(self, link: Link, check: m.CheckTxnStatus) -> None:
         is_late = self._clock.wall_ms() > check.deadline_ms
         if self.coordinating.get((check.series, check.sequence), 0) >= check.run and not (check.is_older or is_late):
-            # mark: status-check-finds-coordinator
+            mark("status-check-finds-coordinator")
             _send_result(link, check.number, Result(NOT_APPLIED, code=codes.TXN_IN_PROGRESS))
         else:
             self._take(link, check)
@@ -316,7 +317,7 @@ class IntentResolver:
             raise m.MessageError("invalid row key in a transaction message")
         placement = view.of_key(key)
         if message.epoch != view.epoch or not may_coordinate(view, placement):
-            # mark: transaction-step-from-other-epoch
+            mark("transaction-step-from-other-epoch")
             text = f"wrong epoch or not a replica of the key; the epoch here is {view.epoch}"
             link.send(m.Refused(number, codes.STALE_EPOCH, text))  # `_call` then places the step again
             return
@@ -340,7 +341,7 @@ class IntentResolver:
         if packed:
             name = key[len(placement.prefix) :]
             if fence.blocks(name):
-                # mark: prewrite-finds-store-fenced
+                mark("prewrite-finds-store-fenced")
                 callback(Result(NOT_APPLIED, code=codes.QUORUM_UNREACHABLE))
                 return
             try:

@@ -27,6 +27,7 @@ from kvclient.wire import codes
 from kvclient.wire.ttls import extend_ttls
 from kvclient.wire.values import VERSION_BYTES, Version, body_version
 from kvnode.config import Limits
+from kvnode.core.marks import mark
 from kvnode.core.model.intents import CommitRecord, TxnId
 from kvnode.core.model.operation import (
     ACCEPT_AGAIN,
@@ -233,7 +234,7 @@ class Transactions:
         if sum([len(each) for each in txn.versions if len(each) > VERSION_BYTES]) > 2 * self._bytes_max:
             txn.versions = [body_version(each) for each in txn.versions]  # the values would not fit into the reply
         if step is Next.APPLIED and txn.lacks_versions:
-            # mark: commit-lacks-versions
+            mark("commit-lacks-versions")
             yield from self._resolve(rpc, work.keys[0], work.name, work.keys[1:], txn.versions, work)
             request.reply(_make_final_reply(request.number, txn, step))
             return
@@ -278,7 +279,7 @@ class Transactions:
         placement = self._peers.view.of_key(work.keys[0])
         if not (copies := placement.voters.min_replies(work.mutate.w)):
             return True
-        # mark: commit-needs-more-copies
+        mark("commit-needs-more-copies")
         results: Inbox[Result] = Inbox(rpc)
         again = identity_read(ACCEPT_AGAIN, copies, self._clock.wall_ms(), TXN_LAST_QUERY_MS / 1000, results.put)
         self._strong.execute(work.keys[0], placement, again)
@@ -449,6 +450,6 @@ def _make_final_reply(number: int, txn: TxnStateMachine, step: Next) -> m.Messag
         return m.ConflictAt(number, position, result.body)
     # a prewrite's outcome is unknown, but no run can commit any more
     if step is Next.REFUSED and result.kind is UNKNOWN:
-        # mark: aborted-with-unknown-prewrite
+        mark("aborted-with-unknown-prewrite")
         result = Result(NOT_APPLIED, code=codes.QUORUM_UNREACHABLE)
     return make_reply(number, result)
