@@ -71,7 +71,7 @@ class ReadReplies:
 
     def on_digest(self, replica: int, digest: bytes) -> None:
         """Count the reply of the node with index `replica`. Raises ValueError if `digest` is malformed."""
-        if any(self._covers(held, digest) for held in self._held):
+        if any(covers(held, digest, self._is_ordered) for held in self._held):
             self.counted |= 1 << replica
         self._digests[replica] = digest
         self.awaited &= ~(1 << replica)
@@ -81,7 +81,7 @@ class ReadReplies:
         """Count a replica whose state the coordinator now holds. A read's first reply must be of this kind."""
         self._held.append(digest)
         for other, its_digest in self._digests.items():
-            if self._covers(digest, its_digest):
+            if covers(digest, its_digest, self._is_ordered):
                 self.counted |= 1 << other
         self.on_digest(replica, digest)
 
@@ -125,13 +125,14 @@ class ReadReplies:
                 repairs.append(replica)
         return repairs
 
-    def _covers(self, held: bytes, reply: bytes) -> bool:
-        """Return whether the state with the digest `held` has every value and proposal that matters in `reply`."""
-        if held == reply:
-            return True
-        mine, theirs = digest_parse(held), digest_parse(reply)
-        has_value = self._is_ordered and _visible_version(mine) >= _visible_version(theirs)
-        return has_value and mine.committed_ballot >= theirs.greatest
+
+def covers(held: bytes, reply: bytes, is_ordered: bool) -> bool:
+    """Return whether the state with the digest `held` has every value and proposal that matters in `reply`."""
+    if held == reply:
+        return True
+    mine, theirs = digest_parse(held), digest_parse(reply)
+    has_value = is_ordered and _visible_version(mine) >= _visible_version(theirs)
+    return has_value and mine.committed_ballot >= theirs.greatest
 
 
 def _visible_version(digest: Digest) -> Version:

@@ -580,7 +580,7 @@ def make_digest(state: KeyState, floor: Ballot) -> bytes:
 def digests_agree(local: bytes, other: bytes) -> bool:
     """Return whether two replicas' encoded digests prove that the local value is current (R20).
 
-    Use this only if two replicas form a read quorum. The proof has three conditions:
+    In a larger read quorum, it must hold for each of the other replicas. The proof has three conditions:
     - `local` shows a committed value and nothing else.
     - `other` shows nothing but accepted or committed values.
     - The greatest ballot is the same in both digests.

@@ -36,6 +36,7 @@ from kvnode.server.coordinator.eventual.crdt import CrdtWrites
 from kvnode.server.coordinator.eventual.lww import Eventual, EventualWrite
 from kvnode.server.coordinator.eventual.quorum_reads import QuorumReads
 from kvnode.server.coordinator.explain import Explanations
+from kvnode.server.coordinator.optimistic_reads import OptimisticReads
 from kvnode.server.coordinator.request import LARGE_BYTES, WEIGHED_BYTES, ForwardLink, Request, RequestHandlers
 from kvnode.server.coordinator.scheduling.backlog import TEXT, Backlog
 from kvnode.server.coordinator.scheduling.purge_gate import PurgeGate
@@ -81,6 +82,7 @@ class Admission:
         strong: Strong,
         eventual: Eventual,
         reads: QuorumReads,
+        optimistic: OptimisticReads,
         crdts: CrdtWrites,
         transactions: Transactions,
         explanations: Explanations,
@@ -104,6 +106,7 @@ class Admission:
         self._contention = strong.contention
         self._eventual = eventual
         self._reads = reads
+        self._optimistic = optimistic
         self._unsynced = eventual.unsynced
         self._crdts = crdts
         self._transactions = transactions
@@ -330,6 +333,10 @@ class Admission:
             return
         if strong:
             request.kind = "strong get"
+        asks_others = strong != 0 or r > 1
+        if asks_others and self._optimistic.try_get(request, key, placement, strong != 0, r, timeout_ms):
+            return
+        if strong:
             min_replies = r if r > placement.voters.read_quorum else 0
             self._read_strongly(request, key, placement, timeout_ms, request.reply_result, min_replies)
             return

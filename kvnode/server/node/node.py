@@ -49,6 +49,7 @@ from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.server.coordinator.explain import Explanations
 from kvnode.server.coordinator.get_many import BatchReads
 from kvnode.server.coordinator.hints.handoff import Hints
+from kvnode.server.coordinator.optimistic_reads import OptimisticReads
 from kvnode.server.coordinator.prefix_watches import PrefixWatches
 from kvnode.server.coordinator.read_repair import ReadRepair
 from kvnode.server.coordinator.request import Request, RequestHandlers
@@ -318,7 +319,8 @@ class Node:
         self.snapshots = Snapshots(view, engine, backlog, runtime)
         self.prefix_watches = PrefixWatches(rpcs, registers, runtime, limits, self.clients.send_ring)
         self.budgets = Budgets(rpcs, registers, strong, self.usage, clock, engine, self._broadcast_budget)
-        batch_reads = BatchReads(rpcs, registers, commits, unsynced, self.budgets, reads, self.reads.fanout, limits)
+        self.optimistic = optimistic = OptimisticReads(rpcs, registers, strong, reads, self.reads.fanout)
+        batch_reads = BatchReads(rpcs, registers, unsynced, self.budgets, optimistic, reads.hedge, limits)
         keyless: RequestHandlers = {
             m.RecordRestore: self._on_record_restore,
             **batch_reads.requests(),
@@ -333,6 +335,7 @@ class Node:
             strong=strong,
             eventual=eventual,
             reads=self.reads,
+            optimistic=optimistic,
             crdts=crdts,
             transactions=self.transactions,
             explanations=Explanations(rpcs, clock),
@@ -452,7 +455,8 @@ class Node:
         self.windows.tick(now_s)
         self.purge_gate.tick(now_s)
         self.recovery.tick(now_s)
-        self.reads.tick(now_s)
+        self.optimistic.tick(now_s)
+        self.reads.fanout.tick(now_s)
         self.registers.tick(now_s)
         self.snapshots.tick(now_s)
         self.background.tick(now_s, is_serving=self.admission.is_serving)

@@ -4,7 +4,8 @@ With R = 1, the local replica replies alone, as it does for session reads (R49) 
 `read_fanout` collects the replies, and `core.read_quorum` chooses the result and the replicas to repair. If that result
 may lack an acknowledged strong write that the read must include, a strong read supplies the result instead.
 
-Strong reads are in `strong.reads`.
+A read with R > 1 first tries `optimistic_reads`, which answers it if the replicas agree. Strong reads are in
+`strong.reads`.
 """
 
 from __future__ import annotations
@@ -104,10 +105,6 @@ class QuorumReads:
         read = EventualRead(request, key, placement, r, r, deadline_s)
         read.on_body = then
         self.fanout.begin(read)
-
-    def tick(self, now_s: float) -> None:
-        """Fail the reads that still lack replies at their deadline."""
-        self.fanout.tick(now_s)
 
     def watch(self, request: Request, key: bytes, placement: Placement, seen: Version, wait_s: float) -> None:
         """Reply like a local `read` once the key has a version newer than `seen`, or after `wait_s` seconds (R80).

@@ -1,7 +1,8 @@
 """Sends an eventual read with R > 1 to all replicas, and carries out the decisions of `core.read_quorum` (R31).
 
 A read normally requests digests, and reads that arrive together share one message for each node (R97). It requests all
-states instead if the local copy is in doubt, or if too few replicas sent a digest.
+states instead if the local copy is in doubt, or if too few replicas sent a digest. Most reads begin in
+`optimistic_reads`, and come here only if a digest differs.
 
 After its answer, a read waits up to `LATE_REPLY_S` for the remaining replies, to repair their replicas. It omits that
 wait if the node has many reads or holds many states.
@@ -88,6 +89,8 @@ class _Attempt(KeyRpc):
         self.until_s = read.deadline_s
         self.has_met_other_ring = False
         self.is_answered = False
+        self.sender: KeyRpc | None = None
+        """The optimistic read that has requested the digests, and passes them on."""
 
     def on_ack(self, index: int, ack: bytes) -> None:
         self._fanout.on_digest(self, index, ack)
@@ -126,23 +129,27 @@ class ReadFanout:
         if is_in_doubt or not others:  # without other replicas, no digest would arrive to end the read
             self.request_states(read)
         else:
-            self._request_digests(read)
+            attempt = _Attempt(self, read, uses_digests=True)
+            attempt.replies.on_state(self._view.local, self._registers.digest(register))
+            self._send(attempt, others, DIGESTS)
 
-    def repair(self, request: Request, key: bytes) -> None:
-        """Compare and repair the replicas of `key`, for a `request` that is already answered."""
-        placement = self._view.of_key(key)
-        if may_coordinate(self._view, placement) and self._has_room():
-            read = EventualRead(request, key, placement, 1, 1, self._batcher.now_s() + LATE_REPLY_S)
-            self._request_digests(read).is_answered = True
+    def take_over(
+        self, read: EventualRead, sender: KeyRpc, digest: bytes, equal: int, index: int, is_answered: bool
+    ) -> KeyRpc:
+        """Continue a read for which `sender` has requested digests. The replicas `equal` have sent the local `digest`.
 
-    def _request_digests(self, read: EventualRead) -> _Attempt:
+        The sender must pass the reply of node `index`, and all later ones, to the result.
+        """
         attempt = _Attempt(self, read, uses_digests=True)
-        attempt.replies.on_state(self._view.local, self._local_digest(read.key))
-        self._send(attempt, read.placement.others, DIGESTS)
+        attempt.sender, attempt.is_answered = sender, is_answered
+        attempt.replies.on_state(self._view.local, digest)
+        for replica in read.placement.others:
+            if equal >> replica & 1:
+                attempt.replies.on_digest(replica, digest)
+            elif replica != index and not sender.pending >> replica & 1:
+                attempt.replies.on_failed(replica)
+        self._attempts[attempt] = None
         return attempt
-
-    def _local_digest(self, key: bytes) -> bytes:
-        return self._registers.digest(self._registers.get(key))
 
     def request_states(self, read: EventualRead) -> None:
         """Ask all replicas, including this one, which first recovers the key if it must (R65)."""
@@ -220,7 +227,7 @@ class ReadFanout:
         if attempt.uses_digests and not replies.agree:
             # mark: eventual-digests-differ
             # A write that another replica has reported may have reached this one meanwhile.
-            replies.on_state(self._view.local, self._local_digest(attempt.read.key))
+            replies.on_state(self._view.local, self._registers.digest(self._registers.get(attempt.read.key)))
             if not self._reserve_join(attempt):
                 return
             self._fetch(attempt)
@@ -268,12 +275,13 @@ class ReadFanout:
     def _await_late_replies(self, attempt: _Attempt) -> None:
         # Answered reads leave half of the step free, so that a slow replica does not delay new ones.
         is_in_the_way = attempt.crdt_bytes > 0 and self._crdt_bytes > STEP_BYTES_MAX // 2
-        expects_reply = attempt.replies.awaited & self._peers.responsive
-        if is_in_the_way or not (expects_reply and self._has_room()):
+        if is_in_the_way or not self.may_await(attempt.replies.awaited, len(self._attempts)):
             self.end(attempt)
 
-    def _has_room(self) -> bool:
-        return len(self._attempts) <= _LATE_READS_MAX and self._states_bytes <= _STATES_BYTES_MAX // 2
+    def may_await(self, replicas: int, open_reads: int) -> bool:
+        """Return whether an answered read waits for the late replies of the bitmask `replicas`."""
+        has_room = open_reads <= _LATE_READS_MAX and self._states_bytes <= _STATES_BYTES_MAX // 2
+        return has_room and replicas & self._peers.responsive != 0
 
     def _states(self, attempt: _Attempt) -> list[KeyState]:
         if attempt.uses_digests:
@@ -302,6 +310,9 @@ class ReadFanout:
             self._states_bytes -= attempt.fetched_bytes
             self._crdt_bytes -= attempt.crdt_bytes
             attempt.end()
+            if attempt.sender is not None:
+                attempt.sender.end()
+                attempt.sender = None  # break the reference cycle, which would keep the states in memory
             if attempt.crdt_bytes and self._waiting:
                 # Starting them here would put their joins into the same loop iteration as this attempt's.
                 self._rpcs.pause(self._begin_waiting, 0.0)

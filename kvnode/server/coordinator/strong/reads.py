@@ -9,6 +9,8 @@ Reads that are queued together for a key share one quorum read. A new read never
 already sent. Reads that arrive in one network frame query the same replicas, so that their requests share a message
 (R97). `core.paxos.quorum_read` evaluates the digests, and `rounds` passes in the replies and acts on the returned
 `Found`.
+
+The concurrent reads of a connection first try `optimistic_reads`, which shares the order of replicas and the timer.
 """
 
 from __future__ import annotations
@@ -45,6 +47,7 @@ A few hedges are normal, because every read that is slower than the 95th percent
 """
 _HEDGES_PER_TICK: Final = 256
 _SAMPLES: Final = 128
+_SAMPLE_EVERY: Final = 8
 
 
 class Step(Enum):
@@ -70,26 +73,6 @@ _STATES: Final = RequestKind(lambda number, epoch, item: m.Read(number, epoch, i
 class Reading:
     """The state of one quorum read of one key."""
 
-    __slots__ = (
-        "first",
-        "hedged_s",
-        "is_hedged",
-        "is_second",
-        "key",
-        "latest",
-        "local",
-        "missing",
-        "needed",
-        "operations",
-        "placement",
-        "proof",
-        "queried",
-        "repaired",
-        "rpc",
-        "started_s",
-        "unsent",
-    )  # fmt: skip
-
     def __init__(self, rpc: KeyRpc, key: bytes, placement: Placement, operations: list[Operation]) -> None:
         self.rpc = rpc
         self.key = key
@@ -105,8 +88,6 @@ class Reading:
         """Bitmask of the replicas to which a request could not be sent, and which this read does not try again."""
         self.first = 0
         """Bitmask of the replicas that were queried before the read was hedged."""
-        self.latest = 0
-        """Index of the replica that replied last."""
         self.proof: FastRead | None = None
         self.is_second = False
         self.is_hedged = False
@@ -138,14 +119,14 @@ class StrongReads:
         self._batcher = rpcs.batcher
         self._local = self._peers.view.local
         self._registers = registers
-        self._commits = commits
+        self.commits = commits
         self._read_repair = read_repair
         self._statistics = statistics
         self._clock, self._timers = runtime.clock, runtime.timers
         self._limits = limits
         self.hedge = Hedge(limits.hedge_min_s, limits.hedge_max_s)
-        self._open: dict[KeyRpc, Reading] = {}
-        """The reads that have not been hedged yet, oldest first."""
+        self._open: dict[KeyRpc, float] = {}
+        """The start times of the reads that have not been hedged yet, oldest first."""
         self._hedged: dict[KeyRpc, Reading] = {}
         self._hedges_caused: dict[int, int] = {}
         """Maps a node's index to the number of reads that were hedged because of that node since it last replied."""
@@ -162,7 +143,7 @@ class StrongReads:
         It is valid for the replica set in the bitmask `_ordered_members`.
         """
         self._ordered_members = 0
-        self._completed = 0
+        self._replies = 0
 
     def begin(self, reading: Reading) -> Found:
         """Start a strong read by requesting the key's digest from a quorum of replicas (R20).
@@ -174,12 +155,10 @@ class StrongReads:
         if reading.is_second:
             reading.hedged_s = now_s
             self._hedged[rpc] = reading
+            self._arm()
         else:
             reading.started_s = now_s
-            self._open[rpc] = reading
-        if not self._is_armed:
-            self._is_armed = True
-            self._timers.call_later(self.hedge.delay_s, self._check_hedges)
+            self.watch(rpc, now_s)
         rpc.end()  # no deadline: `rounds` ends the read when its last operation expires
         count = len(reading.placement.others) if reading.is_second else reading.needed - 1
         if self._query(reading, count) + 1 < reading.needed:
@@ -190,7 +169,7 @@ class StrongReads:
 
     def begin_again(self, reading: Reading) -> Found:
         """Start a read's second try, which queries all replicas, after the first try was inconclusive."""
-        reading.queried, reading.proof, reading.missing = 0, None, NO_BALLOT
+        reading.queried, reading.first, reading.proof, reading.missing = 0, 0, None, NO_BALLOT
         reading.is_second = reading.is_hedged = True
         return self.begin(reading)
 
@@ -223,17 +202,21 @@ class StrongReads:
         """Request digests from up to `count` more replicas, fastest first. Return the number of requests sent."""
         sent, others = 0, reading.placement.others
         if count < len(others):
-            if self._turn_at != self._batcher.flushes:
-                self._turn_at, self._ordered_members = self._batcher.flushes, 0
-                self._turn += 1
-            if self._ordered_members != reading.placement.members:
-                self._ordered_members = reading.placement.members
-                self._order = self._health_table.order(others, self._turn)
-            others = self._order
+            others = self.fastest_first(reading.placement)
         for index in others:
             if sent < count and not reading.queried >> index & 1 and self._send(reading, index, DIGESTS):
                 sent += 1
         return sent
+
+    def fastest_first(self, placement: Placement) -> tuple[int, ...]:
+        """Return the other replicas in the order in which the current batch of reads asks them."""
+        if self._turn_at != self._batcher.flushes:
+            self._turn_at, self._ordered_members = self._batcher.flushes, 0
+            self._turn += 1
+        if self._ordered_members != placement.members:
+            self._ordered_members = placement.members
+            self._order = self._health_table.order(placement.others, self._turn)
+        return self._order
 
     def _send(self, reading: Reading, index: int, kind: RequestKind) -> bool:
         if not (self._peers.up & ~reading.unsent) >> index & 1:
@@ -249,14 +232,13 @@ class StrongReads:
 
         As a fast path, the read ends at once if the quorum size is two and `digest` matches the local digest.
         """
-        if self._hedges_caused:
-            self._hedges_caused.pop(index, None)
-        reading.latest = index
+        was_first = not reading.is_hedged or reading.first >> index & 1 == 1
+        self.note_reply(index, reading.started_s if was_first else reading.hedged_s)
         if reading.proof is None:
             if reading.needed == 2 and digest and digests_agree(reading.local, digest):
                 ballot = digest_greatest(digest)
                 if not digest_is_committed(digest):  # one of the two replicas has only accepted it
-                    self._commits.remind(reading.key, ballot, reading.placement)
+                    self.commits.remind(reading.key, ballot, reading.placement)
                 return self._record(reading, ballot)
             self._begin_proof(reading)
         assert reading.proof is not None
@@ -276,10 +258,7 @@ class StrongReads:
         proof, key, placement = reading.proof, reading.key, reading.placement
         assert proof is not None
         if verdict is Evidence.PROVED:
-            for laggard in proof.laggards:
-                self._repair(reading, laggard, proof.ballot)
-            if proof.needs_commit_notification:
-                self._commits.remind(key, proof.ballot, placement)
+            reading.repaired += self.repair(key, placement, proof)
             return self._record(reading, proof.ballot)
         if verdict is Evidence.ROUND:
             # mark: quorum-read-needs-round
@@ -364,10 +343,6 @@ class StrongReads:
             # mark: quorum-read-finds-expired-value
             # If this clock decided, a node with a slower one could return the value again afterwards (R63).
             return ROUND
-        self._completed += 1
-        if not self._completed & 7 and not reading.is_second:
-            was_first = not reading.is_hedged or reading.first >> reading.latest & 1
-            self.hedge.observe(self._batcher.now_s() - (reading.started_s if was_first else reading.hedged_s))
         explanation = None
         for operation in reading.operations:
             if operation.is_explained:
@@ -387,19 +362,28 @@ class StrongReads:
             "hedged": reading.is_hedged,
         }
 
-    def _repair(self, reading: Reading, laggard: int, ballot: Ballot) -> None:
-        key_state = self._registers.get(reading.key).durable
-        if key_state.committed_ballot == ballot:
-            record = key_state.committed
-        elif key_state.accepted_ballot == ballot:
-            record = key_state.accepted
-        else:
+    def repair(self, key: bytes, placement: Placement, proof: FastRead) -> tuple[int, ...]:
+        """Send the proved record to the replicas that lack it, and return those to which it was sent."""
+        ballot, laggards, state = proof.ballot, proof.laggards, self._registers.get(key).durable
+        if proof.needs_commit_notification:  # without it, a replica would show eventual reads the older value
+            self.commits.remind(key, ballot, placement)
+        if laggards and ballot not in (state.committed_ballot, state.accepted_ballot):
             # mark: read-repair-lacks-record
-            return  # the local replica is behind too; it is repaired once the record has been fetched
-        if self._read_repair.repair(laggard, reading.key, ballot, record):
-            reading.repaired += (laggard,)
+            return ()  # the local replica is behind too; it is repaired once the record has been fetched
+        record = state.committed if state.committed_ballot == ballot else state.accepted
+        return tuple([index for index in laggards if self._read_repair.repair(index, key, ballot, record)])
 
     # -- hedging
+
+    def watch(self, rpc: KeyRpc, now_s: float) -> None:
+        """Report SLOW to `rpc` after the hedge delay, until `forget` is called."""
+        self._open[rpc] = now_s
+        self._arm()
+
+    def _arm(self) -> None:
+        if not self._is_armed:
+            self._is_armed = True
+            self._timers.call_later(self.hedge.delay_s, self._check_hedges)
 
     def _check_hedges(self) -> None:
         """Hedge the reads that are older than the hedge delay, oldest first.
@@ -410,8 +394,8 @@ class StrongReads:
         now_s = self._clock.monotonic_s()
         self._batcher.hold()
         try:
-            for rpc, reading in list(islice(self._open.items(), _HEDGES_PER_TICK)):
-                if now_s - reading.started_s < self.hedge.delay_s:
+            for rpc, started_s in list(islice(self._open.items(), _HEDGES_PER_TICK)):
+                if now_s - started_s < self.hedge.delay_s:
                     break
                 self._batcher.notify(rpc, self._local, _SLOW)
             for rpc, reading in list(self._hedged.items()):
@@ -419,9 +403,9 @@ class StrongReads:
                     self._batcher.notify(rpc, self._local, _STALLED)
         finally:
             self._batcher.release()
-        self._is_armed = bool(self._open or self._hedged)
-        if self._is_armed:
-            self._timers.call_later(self.hedge.delay_s, self._check_hedges)
+        self._is_armed = False
+        if self._open or self._hedged:
+            self._arm()
 
     def _hedge(self, reading: Reading) -> None:
         """Hedge a slow read by querying all remaining replicas.
@@ -430,22 +414,26 @@ class StrongReads:
         """
         now_s, others = self._clock.monotonic_s(), reading.placement.others
         reading.is_hedged, reading.hedged_s, reading.first = True, now_s, reading.queried
-        self._hedged[reading.rpc] = self._open.pop(reading.rpc)
-        for index in others:
-            if reading.queried >> index & 1:
-                self.note_late(index, now_s)
+        del self._open[reading.rpc]
+        self._hedged[reading.rpc] = reading
+        self.note_late(reading.placement, reading.queried, now_s)
         self._query(reading, len(others))
 
-    def note_late(self, index: int, now_s: float) -> None:
-        """Record that a read was hedged because of node `index`."""
-        self._hedges_caused[index] = self._hedges_caused.get(index, 0) + 1
-        if self._hedges_caused[index] >= _SILENT_HEDGES:
-            self._health_table.on_missed_reads(index, now_s)
+    def note_late(self, placement: Placement, replicas: int, now_s: float) -> None:
+        """Record that a read was hedged because of the bitmask `replicas`."""
+        for index in placement.others:
+            if replicas >> index & 1:
+                self._hedges_caused[index] = self._hedges_caused.get(index, 0) + 1
+                if self._hedges_caused[index] >= _SILENT_HEDGES:
+                    self._health_table.on_missed_reads(index, now_s)
 
-    def note_batch_reply(self, index: int, latency_s: float) -> None:
-        """Record that node `index` has sent the digests for a `GetMany` after `latency_s`."""
-        self._hedges_caused.pop(index, None)
-        self.hedge.observe(latency_s)
+    def note_reply(self, index: int, asked_s: float) -> None:
+        """Forgive node `index` the hedges that it has caused, and sample the latency of its digest."""
+        if self._hedges_caused:
+            self._hedges_caused.pop(index, None)
+        self._replies += 1
+        if not self._replies % _SAMPLE_EVERY:
+            self.hedge.observe(self._batcher.now_s() - asked_s)
 
 
 class Hedge:
@@ -462,7 +450,7 @@ class Hedge:
         self._samples: list[float] = []
 
     def observe(self, latency_s: float) -> None:
-        """Record the response time of the reply that completed a read."""
+        """Add a sample, and recompute the delay once there are enough."""
         self._samples.append(latency_s)
         if len(self._samples) == _SAMPLES:
             self._samples.sort()

@@ -240,6 +240,14 @@ class Strong(QueueOwner):
         left_s = min(INTENT_WAIT_S, deadline_s - self._clock.monotonic_s())
         yield from self.read(rpc, key, rpc.place(key), max(1, int(left_s * 1000)))
 
+    def may_have_writes(self, key: bytes) -> bool:
+        """Return whether anything but reads may be queued or running for `key`."""
+        queue = self._queues.get(key)
+        if queue is None:
+            return False
+        is_long = len(queue.waiting) > 1  # searching it for every read would take quadratic time
+        return is_long or queue.round is not None or bool(queue.prewrites) or not _are_reads(queue.waiting)
+
     def is_writing(self, key: bytes) -> bool:
         """Return whether a round that may change `key` is running, or has failed and awaits its retry."""
         queue = self._queues.get(key)

@@ -15,6 +15,7 @@ from kvnode.server.cluster.replica_counts import ReplicaCounts
 from kvnode.server.coordinator import get_many
 from kvnode.server.coordinator.eventual import lww, quorum_reads
 from kvnode.server.coordinator.eventual.read_fanout import ReadFanout
+from kvnode.server.coordinator.optimistic_reads import OptimisticReads
 from kvnode.server.coordinator.strong.key_queue import KeyQueue
 from kvnode.server.coordinator.strong.rounds import Strong
 from scripts.harness.simulator.patching import Patcher
@@ -53,8 +54,12 @@ def read_ignores_the_stores_w(patch: Patcher) -> None:
         patch.setattr(module, "must_include_strong_writes", mutated)
 
 
+def any_digest_confirms_the_local_copy(patch: Patcher) -> None:
+    patch.setattr(OptimisticReads, "_confirms", lambda reads, read, index, digest: True)
+
+
 def late_replies_are_dropped(patch: Patcher) -> None:
-    patch.setattr(ReadFanout, "_has_room", lambda fanout: False)
+    patch.setattr(ReadFanout, "may_await", lambda fanout, replicas, open_reads: False)
 
 
 def version_check_drops_w_and_r(patch: Patcher) -> None:

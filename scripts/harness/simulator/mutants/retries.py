@@ -134,10 +134,10 @@ def read_joins_read_in_progress(patch: Patcher) -> None:
     submit = Strong.submit
 
     def joining(strong: Any, key: Any, placement: Any, operation: Any) -> Any:
-        for reading in strong._reads._open.values():
-            if reading.key == key and operation.is_read:
-                reading.operations.append(operation)
-                return
+        queue = strong._queues.get(key)
+        if queue in strong._reads._open and operation.is_read:
+            queue.reading.operations.append(operation)
+            return
         submit(strong, key, placement, operation)
 
     patch.setattr(Strong, "submit", joining)

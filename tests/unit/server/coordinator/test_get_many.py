@@ -6,7 +6,7 @@ import pytest
 from world import World, name_of
 
 from kvnode.server import messages as m
-from kvnode.server.coordinator import get_many
+from kvnode.server.coordinator import optimistic_reads
 
 STRONG, QUORUM, EVENTUAL = (1, 0), (0, 2), (0, 1)
 
@@ -83,17 +83,27 @@ def test_one_dead_replica_is_passed_over_and_a_silent_quorum_ends_the_request(wo
         assert bodies(world, "abc") == [None] * 3
 
 
-def silent_replica(world, level=STRONG):
+@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize("level", [STRONG, QUORUM])
+def test_other_replicas_answer_in_place_of_a_silent_one(nodes, level):
+    world = World(nodes)
     keys = [key for key in map(str, range(40)) if 0 in world.owners(key)]
     with world.silenced(1):
         for _ in range(2):  # the replicas take turns
             assert bodies(world, keys, level) == [b""] * len(keys)
 
 
-@pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize("level", [STRONG, QUORUM])
-def test_other_replicas_answer_in_place_of_a_silent_one(nodes, level):
-    silent_replica(World(nodes), level)
+def test_a_lagging_replica_confirms_the_newer_local_copy(world, level):
+    world.on_post = lambda source, target, message: target != 1 or isinstance(message, m.ReadBatch)
+    world.put("a", b"new", 0)
+    world.run(0.1)
+    world.crash(2)
+    assert bodies(world, "a", level)[0].endswith(b"new")
+
+
+def test_the_only_replica_answers_a_strong_read_alone():
+    assert bodies(World(1), "ab") == [b"", b""]
 
 
 def test_a_hedge_does_not_count_one_replica_twice(world):
@@ -140,10 +150,9 @@ def test_each_answered_key_counts_as_one_get(world):
     [
         ("digests_agree", True, stale_replica),
         ("has_write_intent", False, committed_transaction),
-        ("_hedge_shares", {}, silent_replica),
     ],
 )
 def test_mutant_is_caught(monkeypatch, world, name, result, scenario):
-    monkeypatch.setattr(get_many, name, lambda *_: result)
+    monkeypatch.setattr(optimistic_reads, name, lambda *_: result)
     with pytest.raises(AssertionError):
         scenario(world)

@@ -1,0 +1,139 @@
+"""R238: an optimistic read gives the reply that the general path gives."""
+
+from __future__ import annotations
+
+import pytest
+from schedule import catch, finished, put, read_local, settle, watch, write
+from world import Call, World, name_of
+
+from kvnode.config import StoreConfig
+from kvnode.server import messages as m
+from kvnode.server.coordinator.eventual.read_fanout import LATE_REPLY_S
+
+STRONG, QUORUM = (1, 0), (0, 2)
+both_levels = pytest.mark.parametrize("level", [STRONG, QUORUM], ids=["strong", "quorum"])
+
+
+def get(world: World, level: tuple[int, int], flags: int = 0) -> Call:
+    """Read at node 0, on a connection that has another request in flight."""
+    call = Call(1, requests=1)
+    world.hosts[0].node.on_batch(call, [m.Get(1, name_of("k"), *level, 1000, flags)])
+    return call
+
+
+def with_value(replicas: int = 3) -> World:
+    world = World(replicas, store=StoreConfig("default", replicas=replicas), is_repair_held=True)
+    put(world, b"old", 1)
+    settle(world)
+    return world
+
+
+def missed_put(world: World) -> None:
+    catch(world, m.Accept, m.Commits, target=0)
+    put(world, b"new", 1)
+
+
+def missed_eventual_put(world: World) -> None:
+    catch(world, m.Entry, target=0)
+    write(world, b"new", 1, w=2)
+
+
+def uncommitted_put(world: World) -> None:
+    """All replicas that are left have equal digests, with a proposal that is acknowledged."""
+    put(world, b"new", 1)
+    world.crash(1)
+
+
+def expired(world: World) -> None:
+    put(world, b"new", 1, ttl_ms=50)
+    settle(world)
+
+
+def lost_quorum(world: World) -> None:
+    for other in range(1, len(world.hosts)):
+        world.cut(0, other)
+
+
+STATES = {
+    "equal": lambda world: None,
+    "own put": lambda world: put(world, b"new", 0),
+    "deleted": lambda world: finished(world, world.delete("k", 0)),
+    "eventual put": lambda world: write(world, b"new", 1, w=3),
+    **{each.__name__: each for each in (missed_put, missed_eventual_put, uncommitted_put, expired, lost_quorum)},
+}
+
+
+@pytest.mark.sampled(9)
+@pytest.mark.parametrize(("replicas", "level"), [(3, STRONG), (3, QUORUM), (3, (1, 3)), (5, STRONG), (5, (0, 3))])
+@pytest.mark.parametrize("state", STATES)
+def test_the_reply_is_that_of_the_general_path(state, replicas, level) -> None:
+    def reply(flags: int) -> object:
+        world = with_value(replicas)
+        STATES[state](world)
+        call = finished(world, get(world, level, flags), 0.5)
+        return call.code or (call.value, world.register(0, "k").latest.overlay)
+
+    assert reply(0) == reply(m.GET_EXPLAIN)  # an explained read is never optimistic
+
+
+@pytest.mark.reaches("optimistic-read-falls-back")
+@both_levels
+def test_a_coordinator_that_is_behind_returns_the_newer_value(level) -> None:
+    world = with_value()
+    missed_put(world)
+    assert finished(world, get(world, level), 0.5).value == b"new"
+
+
+def test_a_strong_read_does_not_wait_for_an_earlier_read_of_its_key() -> None:
+    world = with_value()
+    digests = catch(world, m.BatchReply)
+    world.get("k", 0)
+    world.run()
+    digests.stop()
+    assert finished(world, get(world, STRONG), 0).value == b"old"
+
+
+def test_a_strong_read_waits_for_an_earlier_write_in_the_queue() -> None:
+    world = with_value()
+    world.put("k", b"new", 0)
+    assert finished(world, get(world, STRONG)).value == b"new"
+
+
+@both_levels
+def test_a_lagging_replica_is_repaired_without_a_second_query(level) -> None:
+    world = with_value()
+    catch(world, m.Accept, m.Commits, target=2)
+    put(world, b"new", 0)
+    world.cut(0, 1)
+    queries = watch(world, m.ReadBatch, m.Read)
+    assert finished(world, get(world, level), 0).value == b"new"
+    assert len(queries) == 1
+    assert read_local(world, 2) == b"new"
+
+
+@both_levels
+@pytest.mark.parametrize("silent", [1, 2])
+def test_a_silent_replica_neither_stops_a_read_nor_keeps_it_in_memory(level, silent) -> None:
+    world = with_value()
+    catch(world, m.BatchReply, source=silent, optional=True)
+    assert finished(world, get(world, level), 0.25).value == b"old"
+    world.run(LATE_REPLY_S + 0.2)
+    assert not world.hosts[0].node.rpcs.batcher._open
+
+
+@both_levels
+def test_a_read_fails_at_once_when_it_loses_its_quorum(level) -> None:
+    world = with_value()
+    call = get(world, level)
+    lost_quorum(world)
+    assert finished(world, call, 0).code == "quorum-unreachable"
+
+
+@both_levels
+def test_a_read_of_silent_replicas_fails_at_its_deadline(level) -> None:
+    world = with_value()
+    catch(world, m.BatchReply)
+    call = get(world, level)
+    world.run(0.9)
+    assert call.reply is None
+    assert finished(world, call, 0.3).code == "deadline-exceeded"
