@@ -17,6 +17,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvclient.wire import codes
+from kvnode.core.marks import mark
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.operation import read_operation
 from kvnode.core.model.record import expiry_ms
@@ -230,7 +231,7 @@ class OptimisticReads:
 
     def _fall_back(self, read: OptimisticRead, index: int) -> bool:
         """Leave the read to its general path, and return whether that needs the reply of node `index`."""
-        # mark: optimistic-read-falls-back
+        mark("optimistic-read-falls-back")
         if read.is_optional and not read.is_answered:
             self._end(read)
             read.abandon()

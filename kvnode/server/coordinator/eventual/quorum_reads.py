@@ -15,6 +15,7 @@ from functools import partial
 from typing import Final
 
 from kvclient.wire.values import Version, body_header
+from kvnode.core.marks import mark
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.operation import Result, read_operation
 from kvnode.core.model.record import KeyState, expiry_ms
@@ -149,14 +150,14 @@ class QuorumReads:
         """Read a local copy that needs recovery, or that has a proposal or an intent."""
         key, read.responders = read.key, self._peers.view.local_bit
         if self._registers.get(key).needs_recovery:
-            # mark: local-read-waits-for-recovery
+            mark("local-read-waits-for-recovery")
             yield from self._recovery.until_learned(rpc, key, read.deadline_s)
         # This wait is brief, so a read that must include the transaction uses the strong read below instead.
         if not must_settle and has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, read.deadline_s)
         register = self._registers.get(key)
         if must_settle and may_miss_strong_write([register.durable], exposed_body(register.durable)):
-            # mark: local-read-finds-proposal
+            mark("local-read-finds-proposal")
             self._read_strongly(read, 1)
         else:
             self._reply_from_local(read.request, register)
@@ -168,11 +169,11 @@ class QuorumReads:
         if not may_miss_strong_write(states, body):
             self._reply(read.request, body, read)
         elif must_include_strong_writes(placement.voters, read.asked, placement.store.w):
-            # mark: eventual-read-finds-proposal
+            mark("eventual-read-finds-proposal")
             # Only eventual writes need more replicas than a strong read's quorum.
             self._read_strongly(read, read.asked if any(state.overlay for state in states) else 0)
         elif not read.has_awaited_intent and any(has_write_intent(state) for state in states):
-            # mark: eventual-read-finds-intent
+            mark("eventual-read-finds-intent")
             # The client may know that the transaction has committed. One wait is the limit, to stay available (R56).
             rpc = guarded_rpc(self._rpcs, read.request, placement)
             rpc.run(self._read_after_intent(rpc, read))

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Final
 
 from kvclient.wire import codes
+from kvnode.core.marks import mark
 from kvnode.core.model.crdt import STEP_BYTES_MAX
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.record import KeyState
@@ -164,7 +165,7 @@ class ReadFanout:
 
     def _fetch(self, attempt: _Attempt, *, hedge: bool = False) -> None:
         for index in attempt.replies.take_fetches(hedge=hedge):
-            # mark: eventual-read-fetches-state
+            mark("eventual-read-fetches-state")
             self._batcher.add(attempt, index, _STATES, (attempt.read.key,), len(attempt.read.key))
 
     # -- joins of large CRDTs
@@ -225,7 +226,7 @@ class ReadFanout:
             self.end(attempt)
             return
         if attempt.uses_digests and not replies.agree:
-            # mark: eventual-digests-differ
+            mark("eventual-digests-differ")
             # A write that another replica has reported may have reached this one meanwhile.
             replies.on_state(self._view.local, self._registers.digest(self._registers.get(attempt.read.key)))
             if not self._reserve_join(attempt):
@@ -263,7 +264,7 @@ class ReadFanout:
 
     def _repair_late(self, attempt: _Attempt) -> None:
         if not attempt.replies.agree:
-            # mark: eventual-read-compares-late-reply
+            mark("eventual-read-compares-late-reply")
             self._repair_stale(attempt, newest(self._states(attempt)))
         self._await_late_replies(attempt)
 
@@ -297,10 +298,10 @@ class ReadFanout:
         if attempt.has_met_other_ring:  # the replicas are there, and will answer once the nodes have the same ring
             read.request.restart()
         elif attempt.uses_digests:
-            # mark: eventual-digests-too-few
+            mark("eventual-digests-too-few")
             self.request_states(read)  # a batch of digests also fails because of another key
         else:
-            # mark: eventual-read-loses-quorum
+            mark("eventual-read-loses-quorum")
             read.request.fail_no_quorum(self._peers, read.placement, read.r, is_write=read.on_body is not None)
 
     def end(self, attempt: _Attempt) -> None:

@@ -22,6 +22,7 @@ from typing import Any, Final
 from kvclient.wire import codes
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, body_is_absent
 from kvnode.config import Limits
+from kvnode.core.marks import mark
 from kvnode.core.model.operation import VALUE, Operation, Result
 from kvnode.core.model.record import expiry_ms
 from kvnode.core.paxos.proposer import ReplicaState
@@ -192,7 +193,7 @@ class StrongReads:
             self._hedge(reading)
             return WAIT
         if reply is _STALLED or is_from_other_ring(reply):
-            # mark: quorum-read-stalls
+            mark("quorum-read-stalls")
             return ROUND  # a round needs no particular replica, and is retried until the nodes have the same ring
         if reply is UNSENT:  # the link is up but full, so `_without` would choose this replica again, forever
             reading.unsent |= 1 << index
@@ -261,10 +262,10 @@ class StrongReads:
             reading.repaired += self.repair(key, placement, proof)
             return self._record(reading, proof.ballot)
         if verdict is Evidence.ROUND:
-            # mark: quorum-read-needs-round
+            mark("quorum-read-needs-round")
             return ROUND
         if verdict is Evidence.UNPROVED:
-            # mark: quorum-read-unproved
+            mark("quorum-read-unproved")
             return AGAIN
         # A further replica may hold the vote or the commit that completes the proof, which would save a round.
         if proof.is_inconclusive and not self._query(reading, len(placement.others)):
@@ -273,7 +274,7 @@ class StrongReads:
 
     def _without(self, reading: Reading, index: int) -> Found:
         """Query another replica in place of node `index`, because that node is unreachable or rejected the request."""
-        # mark: quorum-read-loses-replica
+        mark("quorum-read-loses-replica")
         reading.queried &= ~(1 << index)
         return WAIT if self._query(reading, 1) else self._on_no_candidates(reading)
 
@@ -281,7 +282,7 @@ class StrongReads:
         """Choose the next step when no replica is left to query: wait for outstanding replies, try again, or fail."""
         queried = reading.queried.bit_count()
         if queried + 1 < reading.needed:
-            # mark: quorum-read-loses-quorum
+            mark("quorum-read-loses-quorum")
             return codes.QUORUM_UNREACHABLE
         have_all_replied = reading.proof is not None and reading.proof.replies > queried
         return AGAIN if have_all_replied else WAIT
@@ -301,11 +302,11 @@ class StrongReads:
             # A settled tombstone is hidden, because a recreated key may have a smaller version (R38).
             return self._result(reading, b"" if key_state.settled else key_state.committed.body)
         if key_state.accepted_ballot == ballot:
-            # mark: quorum-read-commits-proposal
+            mark("quorum-read-commits-proposal")
             self._registers.commit(key, ballot, key_state.accepted)  # the digests proved it chosen
             return self._result(reading, key_state.accepted.body)
         if not reading.missing:
-            # mark: quorum-read-fetches-record
+            mark("quorum-read-fetches-record")
             reading.missing = ballot
             reading.rpc.end()
             for index in reading.placement.others:
@@ -322,17 +323,17 @@ class StrongReads:
         missing = reading.missing
         if state.committed_ballot >= missing:
             if state.settled:
-                # mark: fetched-tombstone-settled
+                mark("fetched-tombstone-settled")
                 return self._result(reading, b"")  # storing the tombstone here would undo its purge (R38)
             ballot, record = state.committed_ballot, state.committed
         elif state.accepted_ballot == missing:
-            # mark: fetched-record-only-accepted
+            mark("fetched-record-only-accepted")
             ballot, record = missing, state.accepted
         else:
-            # mark: fetched-state-lacks-record
+            mark("fetched-state-lacks-record")
             return WAIT  # all replicas were asked, and `_check_hedges` ends the wait if none sends the record
         if self._registers.commit(reading.key, ballot, record)[1] is Verdict.FLOOR:
-            # mark: fetched-record-below-floor
+            mark("fetched-record-below-floor")
             return ROUND
         self._statistics.read_repairs += 1
         return self._result(reading, record.body)
@@ -340,7 +341,7 @@ class StrongReads:
     def _result(self, reading: Reading, body: bytes) -> Found:
         has_expired = 0 < expiry_ms(body) <= self._batcher.now_ms() and not body_is_absent(body)
         if has_expired:
-            # mark: quorum-read-finds-expired-value
+            mark("quorum-read-finds-expired-value")
             # If this clock decided, a node with a slower one could return the value again afterwards (R63).
             return ROUND
         explanation = None
@@ -368,7 +369,7 @@ class StrongReads:
         if proof.needs_commit_notification:  # without it, a replica would show eventual reads the older value
             self.commits.remind(key, ballot, placement)
         if laggards and ballot not in (state.committed_ballot, state.accepted_ballot):
-            # mark: read-repair-lacks-record
+            mark("read-repair-lacks-record")
             return ()  # the local replica is behind too; it is repaired once the record has been fetched
         record = state.committed if state.committed_ballot == ballot else state.accepted
         return tuple([index for index in laggards if self._read_repair.repair(index, key, ballot, record)])
