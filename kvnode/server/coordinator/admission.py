@@ -323,7 +323,9 @@ class Admission:
         """Read one key. A key that waits or is forwarded here must be omitted by `BatchReads` (R201)."""
         _number, name, strong, r, timeout_ms, explain = cast(_GetFields, _fields(get))
         key = placement.prefix + name
-        request.set_read_flags(explain)
+        request.is_read = True
+        if explain:
+            request.set_read_flags(explain)
         self._check_timeout(timeout_ms)
         if not 0 <= r <= 1 or self._counts.grown:
             r = self._copies("r", r, placement)
@@ -491,7 +493,7 @@ class Admission:
         deadline_s, w = self._check_eventual(request, placement, timeout_ms, w)
         if placement.is_crdt:
             raise BadField(f"store {placement.store.name!r} holds CRDTs and does not accept plain writes")
-        if len(token) not in (0, VERSION_BYTES):
+        if token and len(token) != VERSION_BYTES:
             raise BadField(f"token must be {VERSION_BYTES} bytes long, got {len(token)}")
         # The write must exceed its token, and a version from the future would hide all writes until then.
         if token and not is_plausible(version_timestamp(token), self._batcher.now_ms()):

@@ -77,4 +77,4 @@ def may_coordinate(view: View, placement: Placement) -> bool:
     Each of them uses this node's own row. A former replica's row misses later deletes, so it could restore a value
     whose tombstone the replicas have purged.
     """
-    return placement.is_local and is_current(view, placement)
+    return placement.is_local and placement.epoch == view.membership.number

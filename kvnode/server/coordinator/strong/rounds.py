@@ -414,11 +414,9 @@ class Strong(QueueOwner):
         queue.close()
         del self._queues[queue.key]
 
-    def _may_begin(self, queue: KeyQueue) -> bool:
-        """Move the queue to the current ring, and return whether this node may start a round or a read there."""
+    def _follow_ring(self, queue: KeyQueue) -> bool:
+        """Move the queue to the current ring, and return whether this node may start a round there."""
         view = self._view
-        if may_coordinate(view, queue.placement):
-            return True
         queue.placement = view.of_key(queue.key)
         queue.epoch = queue.placement.epoch
         # Any node may propose the next ring, even if it has no vote. That key is never deleted (R39).
@@ -435,17 +433,13 @@ class Strong(QueueOwner):
         return self._give_up(queue, codes.QUORUM_UNREACHABLE)
 
     def _begin_batch(self, queue: KeyQueue) -> bool:
-        # A failed round may have left a proposal, which only another round can decide.
-        needs_round = queue.attempts > 0 or not _are_reads(queue.batch)
-        if needs_round or not self._may_compare_digests(queue):
+        # Digests cannot decide the proposal that a failed round may have left, or count a joint ring's two quorums.
+        needs_round = queue.attempts or not _are_reads(queue.batch) or queue.placement.voters.joining
+        if needs_round or not may_coordinate(self._view, queue.placement):  # `_begin_round` follows a new ring
             return self._begin_round(queue)
         reading = Reading(queue, queue.key, queue.placement, queue.batch)
         queue.begin_read(reading)
         return self._on_found(queue, reading, self._reads.begin(reading))
-
-    def _may_compare_digests(self, queue: KeyQueue) -> bool:
-        """Return whether a read can avoid a round. Digests are counted in one set, and a joint ring has two."""
-        return self._may_begin(queue) and queue.placement.is_local and not queue.placement.voters.joining
 
     def on_reply(self, queue: KeyQueue, index: int, reply: m.Message | NoReply) -> None:
         """Pass a reply of node `index`, or the reason why there is none, to the queue's round or read."""
@@ -518,7 +512,7 @@ class Strong(QueueOwner):
     def _read_again(self, queue: KeyQueue, reading: Reading) -> bool:
         if not may_coordinate(self._view, reading.placement):
             # mark: ring-changes-between-reads
-            return self._begin_batch(queue)
+            return self._begin_round(queue)
         queue.begin_read(reading)
         return self._on_found(queue, reading, self._reads.begin_again(reading))
 
@@ -594,7 +588,7 @@ class Strong(QueueOwner):
 
     def _begin_round(self, queue: KeyQueue) -> bool:
         """Start a Paxos round for the batch: prepare, then accept. A cached promise skips the prepare (R14-R19)."""
-        if not self._may_begin(queue):
+        if not (may_coordinate(self._view, queue.placement) or self._follow_ring(queue)):
             return self._hand_back(queue)
         placement, min_replies = queue.placement, queue.batch[0].min_replies
         # A proposal that cannot win would only turn "not applied" into an unknown outcome.
