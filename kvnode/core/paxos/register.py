@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple
 from librt.strings import BytesWriter
 
 from kvclient.wire.values import NO_BALLOT, Ballot, Version, body_version
+from kvnode.core.marks import mark
 from kvnode.core.model import crdt
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.record import (
@@ -149,14 +150,14 @@ class Register:
         """
         current = self.promise
         if ballot <= current:
-            # mark: prepare-below-promise
+            mark("prepare-below-promise")
             return Verdict.NACK
         if ballot_ms(ballot) > physical_ms + max_offset_ms and ballot_timestamp(ballot) > ballot_timestamp(current) + 1:
-            # mark: prepare-skewed
+            mark("prepare-skewed")
             return Verdict.SKEW
         self.promised = ballot
         if self.latest.anchored_ms:
-            # mark: promise-delays-settle
+            mark("promise-delays-settle")
             self.prepared_ms = physical_ms
         return Verdict.DONE
 
@@ -188,16 +189,16 @@ class Register:
         if ballot in (state.accepted_ballot, state.committed_ballot):
             return self._repeat(ballot, record, next_ballot)
         if ballot < self.promised or ballot <= state.committed_ballot:
-            # mark: accept-below-promise
+            mark("accept-below-promise")
             return Verdict.NACK
         if self.floor and ballot <= self.floor and self.is_absent:
-            # mark: accept-below-floor
+            mark("accept-below-floor")
             return Verdict.NACK
         if base and state.overlay and _is_unseen(state.overlay, record, base):
-            # mark: accept-misses-entry
+            mark("accept-misses-entry")
             return Verdict.UNSEEN
         if next_ballot > horizon and ballot_timestamp(next_ballot) > ballot_timestamp(ballot) + 1:
-            # mark: accept-skewed
+            mark("accept-skewed")
             return Verdict.SKEW
         self.promised = next_ballot
         self.latest = KeyState(
@@ -212,7 +213,7 @@ class Register:
             raise ConflictingRecords(f"two records with one ballot {ballot.hex()}: {stored!r:.200} and {record!r:.200}")
         if self.promised < next_ballot:  # The commit arrived first, and an acknowledgement would imply this promise.
             return Verdict.NACK
-        # mark: accept-repeated
+        mark("accept-repeated")
         return Verdict.REPEAT
 
     def commit(self, ballot: Ballot, record: Record) -> Verdict:
@@ -225,7 +226,7 @@ class Register:
         if ballot <= state.committed_ballot:
             return Verdict.REPEAT
         if self.floor and ballot <= self.floor and self._may_be_purged():
-            # mark: commit-below-floor
+            mark("commit-below-floor")
             return Verdict.FLOOR
         if ballot == state.accepted_ballot:
             if record is not NO_RECORD and record.body and record != state.accepted:
@@ -234,7 +235,7 @@ class Register:
                 )
             record = state.accepted
         elif not record.body:
-            # mark: commit-of-unknown-ballot
+            mark("commit-of-unknown-ballot")
             return Verdict.UNKNOWN
         durable = self.durable
         self.latest = _committed(state, ballot, record)
@@ -280,10 +281,10 @@ class Register:
             entry = crdt.merge_overlay(state.committed.body, state.overlay, entry)
         version, stored = entry_version(entry), entry_version(state.overlay)
         if stored >= version:
-            # mark: entry-not-above-entry
+            mark("entry-not-above-entry")
             return Verdict.REPEAT if stored == version else Verdict.SUPERSEDED
         if not entry_visible(entry, state.committed.version, state.settled):
-            # mark: entry-below-record
+            mark("entry-below-record")
             return Verdict.SUPERSEDED
         self.latest = KeyState(
             state.promised, state.accepted_ballot, state.accepted, state.committed_ballot, state.committed, entry,
@@ -303,7 +304,7 @@ class Register:
         if verdict is not Verdict.DONE:
             return verdict
         if self.latest.anchored_ms or self.latest.settled:
-            # mark: anchor-repeated
+            mark("anchor-repeated")
             return Verdict.REPEAT
         self.latest = _at_purge_step(self.latest, self.latest.overlay, False, now_ms)
         return Verdict.DONE
@@ -322,11 +323,11 @@ class Register:
             return verdict
         state = self.latest
         if state.settled:
-            # mark: settle-repeated
+            mark("settle-repeated")
             return Verdict.REPEAT
         due_ms = max(state.anchored_ms + grace_ms, self.prepared_ms + min(grace_ms, ROUND_MS_MAX))
         if not state.anchored_ms or now_ms < due_ms:
-            # mark: settle-too-early
+            mark("settle-too-early")
             return Verdict.TOO_EARLY
         # Any remaining overlay entry is superseded.
         self.latest = _at_purge_step(state, NO_ENTRY, True, state.anchored_ms)
@@ -346,7 +347,7 @@ class Register:
         if verdict is not Verdict.DONE:
             return verdict
         if not self.latest.settled or self.latest.overlay:
-            # mark: remove-before-settle
+            mark("remove-before-settle")
             return Verdict.MISMATCH
         return self._raise_floor(ballot, horizon)
 
@@ -357,7 +358,7 @@ class Register:
         serves as the promise of every absent key. Return TOO_EARLY if the floor would exceed `horizon`.
         """
         if not self.is_absent or self.latest.overlay or self.pins:
-            # mark: promise-row-in-use
+            mark("promise-row-in-use")
             return Verdict.MISMATCH
         return self._raise_floor(NO_BALLOT, horizon)
 
@@ -366,7 +367,7 @@ class Register:
         assert not self.latest.overlay, "a removal would lose an eventual write"
         floor = max(self.floor, self.promised, ballot)
         if floor > horizon:
-            # mark: floor-beyond-horizon
+            mark("floor-beyond-horizon")
             return Verdict.TOO_EARLY
         self.floor = floor
         self.latest = EMPTY_KEY_STATE
@@ -384,7 +385,7 @@ class Register:
         """
         state = self.latest
         if self.is_absent and self.floor >= ballot:
-            # mark: purge-step-after-removal
+            mark("purge-step-after-removal")
             return Verdict.GONE
         committed = state.committed
         if (
@@ -393,11 +394,11 @@ class Register:
             or committed.dedup_table
             or not committed.is_tombstone
         ):
-            # mark: purge-step-finds-other-record
+            mark("purge-step-finds-other-record")
             return Verdict.MISMATCH
         overlay, version = state.overlay, committed.version
         if overlay and (entry_counts(overlay, version, state.settled) or entry_is_above(overlay, version)):
-            # mark: purge-step-finds-entry
+            mark("purge-step-finds-entry")
             return Verdict.MISMATCH
         return Verdict.DONE
 
@@ -426,7 +427,7 @@ class Register:
         if not self.pins:
             self.durable = self.latest
         elif state.committed_ballot < self.durable.committed_ballot and not self.durable.settled:
-            # mark: commit-overtakes-row-write
+            mark("commit-overtakes-row-write")
             self.durable = _committed(state, self.durable.committed_ballot, self.durable.committed)
         else:
             self.durable = state

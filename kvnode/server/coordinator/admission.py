@@ -20,6 +20,7 @@ from kvclient.wire import codes
 from kvclient.wire.crdt import TAG_COUNTER
 from kvclient.wire.values import NO_VERSION, STAMP_BYTES, VERSION_BYTES, Version, stamp_unpack, version_stamp_ms
 from kvnode.config import Limits, StoreConfig
+from kvnode.core.marks import mark
 from kvnode.core.model.hlc import is_plausible
 from kvnode.core.model.operation import CHECK_NONE, Edit, Operation, Result, read_operation
 from kvnode.core.model.version import version_timestamp
@@ -285,18 +286,18 @@ class Admission:
         waited_s = self._clock.monotonic_s() - request.started_s
         # The request keeps half of its timeout to run, or it could expire with an unknown outcome.
         if waited_s + _FENCE_POLL_S < min(_FENCE_WAIT_S, _timeout_s(message, self._clock.wall_ms()) / 2):
-            # mark: write-waits-for-fence
+            mark("write-waits-for-fence")
             request.weigh(_content(message))
             self._rpcs.pause(partial(self.begin, request), _FENCE_POLL_S)
         else:
-            # mark: write-refused-by-fence
+            mark("write-refused-by-fence")
             request.fail(codes.NOT_CONNECTED, reason)
 
     # -- starting again in a new ring (see `ring_change`)
 
     def _restart(self, request: Request) -> None:
         """Begin a request again after a pause, in which the nodes can exchange their rings (R242)."""
-        # mark: request-restarts
+        mark("request-restarts")
         request.has_passed_gates = True
         request.leave_fence()  # the new ring may change the store's type, so the write must ask again
         self._rpcs.pause(partial(self._begin_again, request), MOVED_S)
@@ -543,7 +544,7 @@ class Admission:
         request.kind = _operation_label(message)
         # Two nodes with different rings could pass a request back and forth. A watch would occupy both for long.
         if request.is_forwarded or isinstance(message, m.Watch):
-            # mark: request-at-former-replica
+            mark("request-at-former-replica")
             request.fail(
                 codes.NOT_CONNECTED, "this node is not a replica of the key; the ring may have changed, so retry"
             )
@@ -596,10 +597,10 @@ class Admission:
                 request.may_have_effect = False
                 continue
             elif has_effect:  # the replica may have applied it, so asking the next one could apply it twice
-                # mark: forwarded-write-unanswered
+                mark("forwarded-write-unanswered")
                 request.reply_unknown()
             else:
-                # mark: forwarded-read-unanswered
+                mark("forwarded-read-unanswered")
                 request.fail(codes.DEADLINE_EXCEEDED if reply is EXPIRED else codes.QUORUM_UNREACHABLE)
             return
         placement = self._peers.view.of(message.name)

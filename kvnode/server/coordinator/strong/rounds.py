@@ -26,6 +26,7 @@ from kvclient.wire.status import RoundStatus
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, Ballot, Version
 from kvnode.config import Limits
 from kvnode.core.full_disk import is_read_or_delete
+from kvnode.core.marks import mark
 from kvnode.core.model.dedup import decode_txn_state, latest_intent
 from kvnode.core.model.intents import Intent
 from kvnode.core.model.operation import (
@@ -235,7 +236,7 @@ class Strong(QueueOwner):
         The wait is needed because the client may already know that the transaction has committed. It ends after a
         second, or if there is no quorum. The operation then continues with the locally committed value.
         """
-        # mark: eventual-operation-waits-for-intent
+        mark("eventual-operation-waits-for-intent")
         rpc.renew(inf)
         left_s = min(INTENT_WAIT_S, deadline_s - self._clock.monotonic_s())
         yield from self.read(rpc, key, rpc.place(key), max(1, int(left_s * 1000)))
@@ -317,7 +318,7 @@ class Strong(QueueOwner):
         elif queue is not None and queue.state is State.BLOCKED:
             queue.unblock()  # resolving a proposal does not wait for a transaction
         else:
-            # mark: background-round-finds-key-busy
+            mark("background-round-finds-key-busy")
             return False
         copies = 0
         if identity == ANCHOR:
@@ -425,7 +426,7 @@ class Strong(QueueOwner):
 
     def _hand_back(self, queue: KeyQueue) -> bool:
         """End the batch of a key that this node has lost. Its requests start again if they have had no effect."""
-        # mark: coordinator-no-longer-replica
+        mark("coordinator-no-longer-replica")
         for operation in queue.batch:
             # Another node would take a proposed write for a first try, and could wrongly report it as not applied.
             if operation.is_read or not operation.was_proposed:
@@ -447,7 +448,7 @@ class Strong(QueueOwner):
         if queue.state is State.PAUSED:
             # If every replica refuses a failed round, its outcome is "not applied" instead of unknown (R21).
             if round_ is not None and not isinstance(reply, m.Accepted | NoReply):
-                # mark: refusal-after-failed-round
+                mark("refusal-after-failed-round")
                 round_.on_refused(index)
         elif round_ is not None:
             if self._on_step(queue, round_, self._vote(queue, round_, index, reply)):
@@ -503,7 +504,7 @@ class Strong(QueueOwner):
             return self._give_up(queue, found, is_quorum_read=True)
         # A round would preempt the write that made the digests differ, so first give that write time to finish.
         if found is AGAIN and not reading.is_second:
-            # mark: quorum-read-repeated
+            mark("quorum-read-repeated")
             self.contention.mark(queue.key)  # another coordinator is writing
             return self._pause(queue, self._limits.hedge_min_s, partial(self._read_again, queue, reading))
         self._take_more(queue)
@@ -511,7 +512,7 @@ class Strong(QueueOwner):
 
     def _read_again(self, queue: KeyQueue, reading: Reading) -> bool:
         if not may_coordinate(self._view, reading.placement):
-            # mark: ring-changes-between-reads
+            mark("ring-changes-between-reads")
             return self._begin_round(queue)
         queue.begin_read(reading)
         return self._on_found(queue, reading, self._reads.begin_again(reading))
@@ -534,7 +535,7 @@ class Strong(QueueOwner):
         if _has_ended(queue.waiting, self._batcher.now_ms()):
             queue.waiting = [op for op in queue.waiting if not self._end_if_late(queue, op)]
         if self._holds and self._is_held(queue):
-            # mark: queue-held-for-eventual-write
+            mark("queue-held-for-eventual-write")
             queue.take_reads()  # the eventual write may be waiting for one of them
             if not queue.batch:
                 queue.block()
@@ -576,11 +577,11 @@ class Strong(QueueOwner):
         if operation.deadline_ms >= self._clock.wall_ms():
             return False
         if operation.attempt > 1:
-            # mark: late-retry-kept
+            mark("late-retry-kept")
             # a cached ballot may predate the deadline, and then cannot prove the outcome
             self._promises.take(queue.key)
             return False
-        # mark: queued-operation-late
+        mark("queued-operation-late")
         fail(operation, codes.DEADLINE_EXCEEDED, is_final=True)  # there was no earlier attempt
         return True
 
@@ -596,7 +597,7 @@ class Strong(QueueOwner):
             # A node that has just been admitted needs a moment to connect, which must not fail requests.
             if not placement.voters.lacks_only_joining(self._peers.up, min_replies):
                 return self._give_up(queue, codes.QUORUM_UNREACHABLE)
-            # mark: round-waits-for-joining-node
+            mark("round-waits-for-joining-node")
             queue.requeue(queue.batch)
             queue.batch = []
             return self._pause(queue, MOVED_S)
@@ -695,7 +696,7 @@ class Strong(QueueOwner):
         if isinstance(reply, NoReply):
             # No rival has outbid the round, so the replicas are slow, and an equally short retry would fail too.
             if reply is EXPIRED and round_.seen == round_.ballot:
-                # mark: round-times-out
+                mark("round-times-out")
                 queue.note(Setback.TIMEOUT)
             return Next.RETRY if reply is EXPIRED else round_.on_lost(index)
         if isinstance(reply, m.Refused):
@@ -719,7 +720,7 @@ class Strong(QueueOwner):
                 held.append(operation)
                 continue
             if is_below_floor and operation.is_read:
-                # mark: read-repeated-above-floor
+                mark("read-repeated-above-floor")
                 unanswered.append(operation)
                 continue
             if operation.is_explained:
@@ -731,12 +732,12 @@ class Strong(QueueOwner):
                 result.anchor = round_.base_ballot
             operation.complete(result)
         if held:
-            # mark: round-finds-intent
+            mark("round-finds-intent")
             queue.holder = decode_txn_state((round_.record if round_.sent else round_.base).dedup_table).intent
             queue.requeue(held)
         queue.forget_failures()
         if is_below_floor:
-            # mark: own-commit-below-floor
+            mark("own-commit-below-floor")
             self._accept_above_floor(queue, unanswered)
 
     def _commit(self, queue: KeyQueue, round_: Round, step: Next) -> Verdict:
@@ -788,7 +789,7 @@ class Strong(QueueOwner):
             return self._back_off(queue, round_, self._backoff_s(queue, round_), (deadline_ms - now_ms) / 1000)
         is_in_doubt = any(op.may_be_chosen and not op.is_read for op in queue.batch)
         if code == codes.OVERLOADED and is_in_doubt:  # the last refusal can still prove that nothing was stored
-            # mark: round-awaits-last-refusal
+            mark("round-awaits-last-refusal")
             return self._pause(queue, _LAST_REFUSAL_S, partial(self._end_failed, queue, round_, code))
         return self._end_failed(queue, round_, code)
 
@@ -823,7 +824,7 @@ class Strong(QueueOwner):
         The backoff continues because an earlier retry could preempt the competing round in turn.
         """
         if self._registers.get(queue.key).latest.committed_ballot > round_.ballot:
-            # mark: backoff-ends-before-deadline
+            mark("backoff-ends-before-deadline")
             return self._end_failed(queue, round_, "")
         return self._back_off(queue, round_, backoff_s, left_s)
 
@@ -837,15 +838,15 @@ class Strong(QueueOwner):
         """Return the error code with which to fail the batch if no retry can succeed now, and otherwise ""."""
         voters = queue.placement.voters
         if not (voters.can_complete_round(self._peers.up) or voters.lacks_only_joining(self._peers.up)):
-            # mark: round-loses-quorum
+            mark("round-loses-quorum")
             return codes.QUORUM_UNREACHABLE
         if round_.operations[0].identity == ANCHOR and round_.seen == round_.ballot:
-            # mark: anchor-round-lacks-replica
+            mark("anchor-round-lacks-replica")
             # anchoring needs all N replicas; other operations must not wait for a silent one
             return codes.QUORUM_UNREACHABLE
         has_used_reserve = Setback.FULL_DISK in queue.setbacks
         if queue.rejection_code == codes.OVERLOADED and not has_used_reserve and _may_use_reserve(queue):
-            # mark: round-retried-in-reserve
+            mark("round-retried-in-reserve")
             # the disks may be full, and then still take reads and deletes (R68)
             queue.note(Setback.FULL_DISK)
             return ""
@@ -854,7 +855,7 @@ class Strong(QueueOwner):
             return ""
         horizon_ms = self._clock.wall_ms() + self._limits.max_offset_ms
         if queue.rejection_code == codes.CLOCK_SKEW and ballot_ms(round_.ballot) > horizon_ms:
-            # mark: round-returns-to-local-time
+            mark("round-returns-to-local-time")
             # the ballot had outbid one from a clock that is far ahead; return to local time (R5)
             queue.seen = NO_BALLOT
             return ""
@@ -922,7 +923,7 @@ class Strong(QueueOwner):
                         continue
                 # A stream of eventual writes must not hold back the strong ones forever (R224).
                 if queue.state is State.BLOCKED and now_s >= queue.held_until_s:
-                    # mark: hold-expires
+                    mark("hold-expires")
                     queue.unblock()
                     self._start(queue)
                     continue
