@@ -114,8 +114,8 @@ def main(
         return
     if is_compiled() and (mutant or key is not None):
         raise click.UsageError("--mutant and --explain patch the product, so run them without KVNODE_COMPILE=1")
-    if lists_marks and (is_compiled() or mutant == "all" or seed is not None or scenario is not None):
-        raise click.UsageError("--marks needs a range of seeds, such as --seeds 17:18, and no KVNODE_COMPILE=1")
+    if lists_marks and (mutant == "all" or seed is not None or scenario is not None):
+        raise click.UsageError("--marks needs a range of seeds, such as --seeds 17:18")
     if mutant == "all":
         sys.exit(run_all_mutants(out, jobs, is_json=is_json))
     if mutant and mutant not in BY_NAME:
@@ -279,8 +279,7 @@ class Run:
             console.print(describe_cuts(self.transfer_cuts), soft_wrap=True)
             console.print(f"mixed levels: {describe_write_results(self.write_results)}", soft_wrap=True)
             console.print(COMPILED if is_compiled() else describe_batches(self.batches), soft_wrap=True)
-            if not is_compiled():
-                console.print(self.marks.describe(), soft_wrap=True)
+            console.print(self.marks.describe(), soft_wrap=True)
             for check, count in Counter(each.problem.check for each in self.failures if each.problem).most_common():
                 console.print(f"  [red]{count:5d}[/] ", _text(check))
             if not self.failures:

@@ -127,11 +127,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_collection_finish() -> None:
-    """Install the coverage marks, before any test patches the product.
-
-    Then exempt the modules and test items from garbage collection, which would otherwise cause long pauses in tests.
-    """
-    marks.install()
+    """Exempt the modules and test items from garbage collection, which would otherwise cause long pauses in tests."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000)  # as in a node
@@ -148,7 +144,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     if unmatched:
         pytest.fail(f"no message matched the catch at {', '.join(unmatched)}", pytrace=False)
     missed = [name for marker in item.iter_markers("reaches") for name in marker.args if name not in reached]
-    if missed and not is_compiled():
+    if missed:
         pytest.fail(f"the test did not reach the coverage marks {', '.join(missed)}", pytrace=False)
 
 

@@ -1,88 +1,61 @@
-"""Coverage marks count the statements that they name, and a test cannot claim a mark that it does not reach."""
+"""Coverage marks count only rare branches, and a test cannot claim a mark that it does not reach."""
 
 from __future__ import annotations
 
-import importlib.util
+import asyncio
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 from reaching import declared_in, declared_marks
+from simulation.small import inside, serving
 
-from scripts.harness.simulator.marks import InvalidMark, MarkTotals, counting, find_marks, instrument, product_marks
-
-SAMPLE = """
-def outer(is_rare):
-    def inner():
-        # mark: nested
-        yield 1
-    if is_rare:
-        # mark: rare
-        return list(inner())
-    raise ValueError
-
-class Base:
-    @property
-    def size(self):
-        # mark: getter
-        return 2
-
-class Derived(Base):
-    def double(self):
-        # mark: method
-        return 2 * super().size
-"""
+import kvclient
+from kvnode.core.marks import mark
+from scripts.harness.simulator.marks import InvalidMark, Mark, MarkTotals, counting, find_marks, product_marks
 
 
-def load(tmp_path, source, change=lambda module: None):
-    """Import `source`, apply `change` to the module, and instrument it."""
-    path = tmp_path / "sample.py"
-    path.write_text(source)
-    spec = importlib.util.spec_from_file_location("sample", path)
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    change(module)
-    instrument(module, list(find_marks({"sample": source}).values()))
-    return module
-
-
-def test_marks_count_in_functions_methods_and_properties_that_were_imported_before(tmp_path) -> None:
-    imported = []
-    module = load(tmp_path, SAMPLE, lambda module: imported.append(module.outer))
-    module.outer(True)
+def test_a_block_counts_only_its_own_marks() -> None:
+    mark("before")
+    mark("both")
     with counting() as reached:
-        assert imported[0](True) == imported[0](True) == [1]
-        assert module.Derived().double() == 4
-    assert reached == {"rare": 2, "nested": 2, "method": 1, "getter": 1}
+        mark("both")
+        mark("both")
+    assert dict(reached) == {"both": 2}
 
 
-def test_another_branch_counts_nothing_and_keeps_its_line_number(tmp_path) -> None:
-    module = load(tmp_path, SAMPLE)
-    with counting() as reached, pytest.raises(ValueError) as raised:
-        module.outer(False)
-    assert not reached
-    assert raised.traceback[-1].lineno == SAMPLE.split("\n").index("    raise ValueError")
+def test_a_method_with_the_same_name_is_not_a_mark() -> None:
+    source = 'def mark(self, key):\n    self.contention.mark(key)\n    mark("key-busy")  # a reason\n'
+    assert find_marks({"sample": source}) == {"key-busy": Mark("key-busy", "sample", 3)}
 
 
 @pytest.mark.parametrize(
-    ("source", "message"),
-    [
-        ("def f():\n    return 1  # mark: a\n", "sample:2: malformed"),
-        ("def f():\n    # mark: two words\n    return 1\n", "sample:2: malformed"),
-        ("def f():\n    # mark: a\n    f()\n    # mark: a\n    f()\n", "sample:4: sample:2 is also marked"),
-        ("def f():\n    return [\n        # mark: a\n        1,\n    ]\n", "just before a statement"),
-        ("# mark: a\nx = 1\n", "sample:1: a must be in reachable code"),
-    ],
+    "line", ["mark(key)", "marks.mark(key)", 'mark(f"a-{key}")', 'mark("a" + key)', 'mark("two words")', "# mark: a"]
 )
-def test_a_mark_that_cannot_be_counted_is_an_error(tmp_path, source, message) -> None:
-    with pytest.raises(InvalidMark, match=message):
-        load(tmp_path, source)
+def test_a_mark_must_be_a_call_with_a_literal_name(line: str) -> None:
+    with pytest.raises(InvalidMark, match="sample:2: malformed"):
+        find_marks({"sample": f"def f(key):\n    {line}\n"})
 
 
-def test_a_patched_function_is_not_instrumented(tmp_path) -> None:
-    with pytest.raises(InvalidMark, match="unpatched"):
-        load(tmp_path, SAMPLE, lambda module: setattr(module, "outer", lambda is_rare: None))
+def test_two_marks_cannot_share_a_name() -> None:
+    with pytest.raises(InvalidMark, match="second:1: first:1 is also marked a"):
+        find_marks({"first": '    mark("a")', "second": '    mark("a")'})
+
+
+@inside(serving)
+async def test_uncontended_gets_and_puts_reach_no_mark(world) -> None:
+    """Such a mark would slow every request, and fill the debug log of a healthy node."""
+    await asyncio.sleep(3)  # until the nodes have finished their recovery
+    async with kvclient.connect(world.addresses) as kv:
+        with counting() as reached:
+            for level in ("eventual", "quorum", "strong"):
+                store = kv.store(level, consistency=level)
+                for value in range(3):
+                    await store.get("key")
+                    await store.put("key", value)
+                    await asyncio.sleep(0.1)  # until every replica has the write
+    assert dict(reached) == {}
 
 
 def test_totals_list_the_marks_of_the_fewest_seeds_first() -> None:
@@ -90,7 +63,7 @@ def test_totals_list_the_marks_of_the_fewest_seeds_first() -> None:
     totals = MarkTotals()
     for reached in ({first: 1, second: 50}, {first: 1}):
         totals.add(reached)
-    assert [mark.name for mark in totals.rarest_first()] == [*others, second, first]
+    assert [each.name for each in totals.rarest_first()] == [*others, second, first]
     assert (totals.seeds[second], totals.times[second]) == (1, 50)
 
 
@@ -105,7 +78,6 @@ def test_only_a_function_that_runs_declares_a_mark() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.patches
 def test_a_test_or_scenario_fails_if_it_does_not_reach_its_mark(tmp_path) -> None:
     marker = f"@pytest.mark.reaches('{next(iter(product_marks()))}')"
     (tmp_path / "test_claims.py").write_text(
