@@ -20,8 +20,8 @@ def displaced_request_still_starts(patch: Patcher) -> None:
         newest = waiting[-1] if waiting else None
         has_room = make_room(backlog, link)
         if has_room and newest is not None:
-            request, (message, _) = newest
-            backlog._begin(request, message)
+            request, _ = newest
+            backlog._begin(request)
         return has_room
 
     patch.setattr(Backlog, "make_room", mutated)

@@ -65,6 +65,12 @@ def stamped_put(run: Run, key: str) -> Call:
     return run.write(key, b"2", HERE, w=2, stamp=run.stamps[key].reply.stamp, timeout_ms=TIMEOUT_MS)
 
 
+def pipelined_strong_get(run: Run, key: str) -> Call:
+    call = Call(1, requests=1)  # its connection has another request in flight (R238)
+    run.hosts[HERE].node.on_batch(call, [m.Get(1, name_of(key), 1, 1, TIMEOUT_MS, 0)])
+    return call
+
+
 def watch(run: Run, key: str) -> Call:
     return run.request(HERE, m.Watch, name_of(key), run.puts[key].reply.version, 10)
 
@@ -78,6 +84,7 @@ KINDS = {
     "get": keyed(m.Get, 0, 1, TIMEOUT_MS, 0),
     "quorum-get": keyed(m.Get, 0, 2, TIMEOUT_MS, 0),
     "strong-get": keyed(m.Get, 1, 1, TIMEOUT_MS, 0),
+    "pipelined-strong-get": Kind(m.Get, pipelined_strong_get),
     "session-get": keyed(m.SessionGet, b"", TIMEOUT_MS, 0),
     "quorum-get-many": get_many(0, 2),
     "strong-get-many": get_many(1, 1),
