@@ -381,10 +381,10 @@ class StrongReads:
         self._open[rpc] = now_s
         self._arm()
 
-    def _arm(self) -> None:
+    def _arm(self, waited_s: float = 0.0) -> None:
         if not self._is_armed:
             self._is_armed = True
-            self._timers.call_later(self.hedge.delay_s, self._check_hedges)
+            self._timers.call_later(max(self.hedge.shortest_s, self.hedge.delay_s - waited_s), self._check_hedges)
 
     def _check_hedges(self) -> None:
         """Hedge the reads that are older than the hedge delay, oldest first.
@@ -393,8 +393,7 @@ class StrongReads:
         replica.
         """
         now_s = self._clock.monotonic_s()
-        self._batcher.hold()
-        try:
+        with self._batcher:
             for rpc, started_s in list(islice(self._open.items(), _HEDGES_PER_TICK)):
                 if now_s - started_s < self.hedge.delay_s:
                     break
@@ -402,11 +401,10 @@ class StrongReads:
             for rpc, reading in list(self._hedged.items()):
                 if reading.is_stuck and now_s - reading.hedged_s >= self._limits.hedge_max_s:
                     self._batcher.notify(rpc, self._local, _STALLED)
-        finally:
-            self._batcher.release()
         self._is_armed = False
         if self._open or self._hedged:
-            self._arm()
+            # After another whole delay, the oldest read would be hedged up to twice as late as it should be.
+            self._arm(now_s - next(iter(self._open.values()), now_s))
 
     def _hedge(self, reading: Reading) -> None:
         """Hedge a slow read by querying all remaining replicas.
@@ -446,7 +444,7 @@ class Hedge:
 
     def __init__(self, shortest_s: float, longest_s: float) -> None:
         self.delay_s = longest_s
-        self._shortest_s = shortest_s
+        self.shortest_s = shortest_s
         self._longest_s = longest_s
         self._samples: list[float] = []
 
@@ -455,5 +453,5 @@ class Hedge:
         self._samples.append(latency_s)
         if len(self._samples) == _SAMPLES:
             self._samples.sort()
-            self.delay_s = min(self._longest_s, max(self._shortest_s, self._samples[_SAMPLES * 95 // 100]))
+            self.delay_s = min(self._longest_s, max(self.shortest_s, self._samples[_SAMPLES * 95 // 100]))
             self._samples.clear()

@@ -137,3 +137,14 @@ def test_a_read_of_silent_replicas_fails_at_its_deadline(level) -> None:
     world.run(0.9)
     assert call.reply is None
     assert finished(world, call, 0.3).code == "deadline-exceeded"
+
+
+def test_a_read_is_hedged_on_time_although_an_earlier_one_has_started_the_timer() -> None:
+    world = with_value()
+    delay_s = world.config.limits.hedge_max_s
+    finished(world, get(world, STRONG), 0)
+    world.run(0.1 * delay_s)
+    queries = catch(world, m.ReadBatch)
+    get(world, STRONG)
+    world.run(1.1 * delay_s)
+    assert len(queries.messages) == 2
