@@ -308,8 +308,9 @@ class Replication:
             for write in batch.newest.values():
                 mark("write-acknowledged-before-local-sync")
                 self._unsynced.add(write.key, entry_version(write.entry), acks.holders)
+        has_repeated_keys = len(batch.newest) < len(batch.writes)
         for write in batch.writes:
-            sent = batch.newest[write.key]
+            sent = batch.newest[write.key] if has_repeated_keys else write
             if sent is not write:  # an equal entry is another attempt of the same write
                 write.superseded |= sent.superseded if sent.entry == write.entry else 1
             write.reply_applied()
