@@ -71,3 +71,15 @@ def test_the_wait_for_a_late_reply_ends_and_frees_the_value() -> None:
     world.run(LATE_REPLY_S + 0.2)
     assert not fanout._attempts
     assert not fanout._states_bytes
+
+
+@pytest.mark.slow
+def test_a_long_series_of_batches_still_repairs_a_distant_replica() -> None:
+    world = with_stale(2)
+    names = [name_of(str(number)) for number in range(128)]
+    with world.silenced(2):
+        for _ in range(40):
+            finished(world, world.request(0, m.GetMany, names, 0, 2, 5000), 0)
+        finished(world, get_many(world), 0)
+    settle(world)
+    assert read_local(world, 2) == b"new"

@@ -42,6 +42,8 @@ from kvnode.server.replica.register_cache import Registers
 _BUSY_READS: Final = 8
 """A node with more open reads is *busy*. They include the answered ones that still need further digests."""
 _ITEM_REPLY: Final = m.ItemReply
+_LATE_READS_MAX: Final = 32768
+"""With more open reads, an answered one does not wait for late digests. Each key of a `GetMany` is one read."""
 _ROW_BYTES_MAX: Final = 4096
 """The largest row for a `Get`. A waiting read holds its value, so larger ones could fill the memory."""
 
@@ -227,7 +229,7 @@ class OptimisticReads:
         self._answer_if_quorum(read, read.replied)
         # Without this wait, quorum reads would never repair the replica that always replies last.
         rest = read.pending | read.placement.members & ~(read.asked | read.replied)
-        awaits_the_rest = not read.is_strong and self._fanout.may_await(rest, len(self._open))
+        awaits_the_rest = not read.is_strong and len(self._open) <= _LATE_READS_MAX and self._fanout.may_await(rest)
         if read.is_answered and not awaits_the_rest:
             self._end(read)
 

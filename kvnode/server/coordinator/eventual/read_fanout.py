@@ -276,12 +276,12 @@ class ReadFanout:
     def _await_late_replies(self, attempt: _Attempt) -> None:
         # Answered reads leave half of the step free, so that a slow replica does not delay new ones.
         is_in_the_way = attempt.crdt_bytes > 0 and self._crdt_bytes > STEP_BYTES_MAX // 2
-        if is_in_the_way or not self.may_await(attempt.replies.awaited, len(self._attempts)):
+        if is_in_the_way or len(self._attempts) > _LATE_READS_MAX or not self.may_await(attempt.replies.awaited):
             self.end(attempt)
 
-    def may_await(self, replicas: int, open_reads: int) -> bool:
+    def may_await(self, replicas: int) -> bool:
         """Return whether an answered read waits for the late replies of the bitmask `replicas`."""
-        has_room = open_reads <= _LATE_READS_MAX and self._states_bytes <= _STATES_BYTES_MAX // 2
+        has_room = self._states_bytes <= _STATES_BYTES_MAX // 2
         return has_room and replicas & self._peers.responsive != 0
 
     def _states(self, attempt: _Attempt) -> list[KeyState]:

@@ -59,7 +59,7 @@ def any_digest_confirms_the_local_copy(patch: Patcher) -> None:
 
 
 def late_replies_are_dropped(patch: Patcher) -> None:
-    patch.setattr(ReadFanout, "may_await", lambda fanout, replicas, open_reads: False)
+    patch.setattr(ReadFanout, "may_await", lambda fanout, replicas: False)
 
 
 def version_check_drops_w_and_r(patch: Patcher) -> None:
