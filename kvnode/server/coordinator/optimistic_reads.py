@@ -171,7 +171,8 @@ class OptimisticReads:
 
     def on_digest(self, read: OptimisticRead, index: int, digest: bytes) -> None:
         """Count a digest that confirms the local value, and otherwise fall back."""
-        if read.asked_first >> index & 1:
+        # A digest that a hedge has overtaken would raise the hedge delay until reads waited for the slow replica.
+        if read.asked_first >> index & 1 and not read.is_answered:
             self._strong_reads.note_reply(index, read.asked_s)
         try:
             is_confirming = self._confirms(read, index, digest)

@@ -180,3 +180,15 @@ def test_a_quorum_read_without_time_for_a_hedge_asks_all_replicas_at_once(silent
     world = with_value()
     with world.silenced(silent):
         assert finished(world, get(world, QUORUM, timeout_ms=50), 0).value == b"old"
+
+
+@both_levels
+def test_digests_that_a_hedge_has_overtaken_do_not_delay_later_hedges(level) -> None:
+    world = with_value()
+    hedge = world.hosts[0].node.optimistic._strong_reads.hedge
+    with world.silenced(2):
+        calls = [get(world, level) for _ in range(32)]
+        world.run(2 * hedge.delay_s)
+        assert {call.value for call in calls} == {b"old"}
+    world.run()
+    assert max(hedge._samples) < hedge.delay_s
