@@ -8,12 +8,15 @@ Replicas refuse messages from another epoch, so votes of two rings never mix. Th
 
     The work                      What happens to it                                       Decided by
     a request without an effect   It starts again at `Admission`, which may forward it.    `may_continue`
-    an eventual write, once sent  The same version goes to the new replicas.               `follow`
+    an eventual write, once sent  If it lacks W, its version goes to the new replicas.     `follow`
     a Paxos round or strong read  It ends in its own ring. Only a replica starts another.  `may_coordinate`
 
 Suppose that a key moves from n1, n2, n3 to n2, n3, n4 while n1 coordinates a put with W = 2. If n1 is still asking for
 versions, the put starts again, and n1 forwards it to n2. If n1 has sent the value, n2 would give it a second version,
 which could overwrite a later put. So n1 keeps the put, and sends it again until two of n2, n3 and n4 have it.
+
+Work that completes its quorum in the old ring is not repeated. A change passes through a *joint* ring, in which a write
+needs a quorum of both sets of replicas (R41), and the old replicas stream what they have stored to the new ones.
 
 A strong operation stays in its key's queue while this node is a replica, and its next round uses the new ring.
 Otherwise it starts again too, unless it has been proposed. The client must then retry it under its operation id.

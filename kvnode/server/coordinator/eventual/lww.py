@@ -16,8 +16,9 @@ retry then has the same version, and so is the same write (R25). With `exactly_o
     TAKE_TURN         lets a running strong write of the key finish            `_take_turn`
     REPLICATE         sends the write to all N replicas, and waits for W       `replication`
 
-`Eventual._advance` runs these states from top to bottom. Nothing is stored before the last, so until then a failure
-means "not applied", and a change of the ring starts the request again (see `ring_change`).
+`Eventual._advance` runs these states from top to bottom. A request that does both parts keeps the version, and skips
+CONFIRM_VERSION. Nothing is stored before the last state, so until then a failure means "not applied", and a change of
+the ring starts the request again (see `ring_change`).
 """
 
 from __future__ import annotations
@@ -171,7 +172,10 @@ class Eventual:
         self._advance(write)
 
     def _advance(self, write: EventualWrite) -> None:
-        """Take a write through its states until it has to wait. Each wait ends by calling this method again."""
+        """Take a write through its states until it has to wait. Each wait ends by calling this method again.
+
+        Each state first names its successor, so that the write continues there after a wait.
+        """
         # A wait may have answered the request, or outlasted a replica.
         if not (write.request.is_open and self._can_reach(write)):
             return None
