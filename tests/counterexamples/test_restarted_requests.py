@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from membership_changes import MembershipWorld, four, shows
+from membership_changes import MembershipWorld, delay, four, shows
 from schedule import Case, both_ways, catch, claim, finished, settle
-from world import Call, name_of
+from world import Call, World, name_of
 
 from kvclient.wire import codes
 from kvclient.wire.crdt import decode
@@ -86,3 +86,44 @@ def test_a_node_that_shuts_down_restarts_nothing() -> None:
     world, call = restarting_put(b"v")
     world.hosts[0].node.admission.is_serving = False
     assert finished(world, call, 0.05).refusal == (codes.NOT_CONNECTED, "not applied", 0)
+
+
+def test_a_restarted_write_gives_up_its_place_while_a_fence_holds_it() -> None:
+    world, held = restarting_put(bytes(2 << 20))
+    world.adopt(world.membership, 0)
+    fence = world.hosts[0].node.view.fence
+    fence.set_wanted(["default"])
+    other = world.request(0, m.Write, b"other\0k", 1, 5000, bytes(100_000), 0, b"", b"")
+    world.run(0.1)
+    assert (other.outcome, held.reply) == ("applied", None)
+    fence.set_wanted([])
+    assert finished(world, held, 0.1).kind is m.Applied
+
+
+@pytest.mark.reaches("write-waits-for-fence")
+@pytest.mark.parametrize("bytes_max", [0, 1 << 20], ids=["unlimited", "budget"])
+def test_a_strong_write_runs_as_soon_as_its_fence_is_lifted(bytes_max: int) -> None:
+    world = World(1, store=StoreConfig("default", replicas=1, bytes_max=bytes_max))  # no peer's message starts a round
+    world.run(3.0)
+    fence = world.hosts[0].node.view.fence
+    fence.set_wanted(["default"])
+    call = world.mutate("k", m.PUT, bytes(600_000), 0)
+    world.run(0.2)
+    fence.set_wanted([])
+    world.run(0.1)
+    assert call.outcome == "applied"
+
+
+@pytest.mark.reaches("request-restarts")
+@pytest.mark.slow
+def test_a_strong_write_that_is_forwarded_late_has_the_rest_of_its_timeout() -> None:
+    world, a, b, c, d = four()
+    world.exchange(c, d, a, b, c, d)
+    settle(world)
+    prepares = catch(world, m.PrepareBatch, source=c)
+    call = world.mutate("k", m.PUT, b"\0new", c, timeout_ms=10_000)
+    world.run(6.0)
+    prepares.stop()
+    world.finish_change(a, b, c, d)
+    delay(world, 0.2, c)
+    assert finished(world, call, 4.0).outcome == "applied"

@@ -249,6 +249,10 @@ class Admission:
         except Exception as unexpected:
             self._rpcs.errors.take(unexpected, request)
 
+    def _resume(self, request: Request) -> None:
+        """Begin a request from a timer. With `begin` alone, a strong operation would wait for the next frame's end."""
+        self._strong.start_together(partial(self.begin, request))
+
     def _passes_gates(self, request: Request, placement: Placement, message: Any) -> bool:
         """Return whether the purge and the store's budget let a request run now. If not, it waits or was rejected."""
         if request.has_passed_gates:  # counted twice, a write could be refused because of its own bytes
@@ -258,9 +262,12 @@ class Admission:
             return False
         # The other keys of a transaction may be in stores with a budget (R130).
         spans_stores = isinstance(message, _MUTATE) and message.action == m.ATOMIC
-        if not (placement.store.bytes_max or (spans_stores and self._peers.view.has_budgets)):
-            return True
-        return self._budgets.admit(request, placement, _timeout_s(message, self._batcher.now_ms()), self.begin)
+        if placement.store.bytes_max or (spans_stores and self._peers.view.has_budgets):
+            timeout_s = _timeout_s(message, self._batcher.now_ms())
+            if not self._budgets.admit(request, placement, timeout_s, self.begin):
+                return False
+        request.has_passed_gates = True
+        return True
 
     def _has_place(self, request: Request, write: AnyWrite) -> bool:
         """Count a write's bytes, and return whether it may run now. If not, it waits or has been rejected (R209)."""
@@ -283,12 +290,13 @@ class Admission:
         If the request has already waited too long, reject it with `reason`.
         """
         request.leave_fence()  # a transaction's primary may have passed it, and the change would wait for that
+        request.leave_window()  # a restarted write has kept its place, which writes to other stores need
         waited_s = self._clock.monotonic_s() - request.started_s
         # The request keeps half of its timeout to run, or it could expire with an unknown outcome.
         if waited_s + _FENCE_POLL_S < min(_FENCE_WAIT_S, _timeout_s(message, self._clock.wall_ms()) / 2):
             mark("write-waits-for-fence")
             request.weigh(_content(message))
-            self._rpcs.pause(partial(self.begin, request), _FENCE_POLL_S)
+            self._rpcs.pause(partial(self._resume, request), _FENCE_POLL_S)
         else:
             mark("write-refused-by-fence")
             request.fail(codes.NOT_CONNECTED, reason)
@@ -316,7 +324,7 @@ class Admission:
         elif can_expire and self._monotonic_s() >= request.started_s + _timeout_s(message, self._clock.wall_ms()):
             request.fail(codes.DEADLINE_EXCEEDED)
         else:
-            self._strong.start_together(partial(self.begin, request))
+            self._resume(request)
 
     # -- request paths
 
@@ -332,7 +340,7 @@ class Admission:
             r = self._copies("r", r, placement)
         if self._unsynced.lacks(key):
             # The local copy would miss a write that this node has acknowledged (R29).
-            self._unsynced.read(request, key, get, partial(self.begin, request))
+            self._unsynced.read(request, key, get, partial(self._resume, request))
             return
         if strong:
             request.kind = "strong get"
@@ -381,7 +389,7 @@ class Admission:
         request.set_read_flags(get.explain)
         key = placement.prefix + get.name
         if self._unsynced.lacks(key):
-            self._unsynced.read(request, key, _as_strong_read(get), partial(self.begin, request))
+            self._unsynced.read(request, key, _as_strong_read(get), partial(self._resume, request))
         elif reason := self._reads.try_local_read(request, key, get.seen):
             request.kind = "session get, sent on"
             why = f"{self._peers.view.names[self._peers.view.local]} could not serve the read locally: {reason}"
@@ -581,14 +589,16 @@ class Admission:
         """Forward a request to the first reachable replica, and relay the reply to the client."""
         if isinstance(message, m.SessionGet):  # only the replica that the client asked may answer from its own copy
             message = _as_strong_read(message)
-        timeout_s = _timeout_s(message, self._clock.wall_ms()) + _FORWARD_GRACE_S
+        # A strong write has a deadline, so `_timeout_s` has already subtracted the time for which it has waited here.
+        since_s = self._monotonic_s() if isinstance(message, m.Mutate) else request.started_s
+        until_s = since_s + _timeout_s(message, self._clock.wall_ms()) + _FORWARD_GRACE_S
         has_effect = isinstance(message, m.Mutate | m.Write | m.Merge)
         request.weigh(_content(message))
         request.traffic = None  # the replica counts the request, even if it first began here (R134)
         for target in owners:
             request.may_have_effect = has_effect
             known = _for_version(message, self._peers.nodes[target].version)
-            rpc.send((target,), request.started_s + timeout_s, _forward, known)
+            rpc.send((target,), until_s, _forward, known)
             _, reply = yield NEXT_REPLY
             if isinstance(reply, m.ForwardReply):
                 reply.answer.number = request.number

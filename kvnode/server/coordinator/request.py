@@ -100,7 +100,7 @@ class Request:
         self._on_restart = on_restart
         self.is_restarting = False
         self.has_passed_gates = False
-        """Whether the purge gate and the budgets have counted a request that will begin again."""
+        """Whether the purge gate and the budgets have let the request pass, and must not count it again."""
         self.store_class = NO_STORE
         self.traffic: StoreTraffic | None = None
         self.is_crdt = False
@@ -121,7 +121,7 @@ class Request:
         """
         self._value_bytes = 0
         self.on_end: Callable[[], None] | None = None
-        """For a request with a large value, a callback that runs after the reply."""
+        """For a write of a large value, the callback that frees its place in a window (R209)."""
         self.is_open = True
 
     @property
@@ -141,6 +141,12 @@ class Request:
         if self.open_writes is not None:
             self.open_writes.count -= 1
             self.open_writes = None
+
+    def leave_window(self) -> None:
+        """Free the request's place in a window, if it has one."""
+        on_end, self.on_end = self.on_end, None
+        if on_end is not None:
+            on_end()
 
     def set_read_flags(self, flags: int) -> None:
         """Apply the GET_* flags of a read."""
@@ -182,8 +188,7 @@ class Request:
         statistics = self.statistics
         if self._value_bytes:
             self._count_bytes(-self._value_bytes)
-            if self.on_end is not None:
-                self.on_end()
+            self.leave_window()
         if self.sample_weight:
             statistics.time(self.kind, self.started_s, self.sample_weight)
         traffic = self.traffic
