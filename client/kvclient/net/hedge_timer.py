@@ -43,8 +43,8 @@ class HedgeTimer:
         self._loop, self._requests, self._outlier = loop, requests, outlier
         self._is_avoided, self._is_transferring = is_avoided, is_transferring
         self._is_running = False
-        self._ended_at_late_batch = -1
-        """How many of the connection's requests had ended when a `GetMany` was last overdue."""
+        self._answered_at_late_batch = -1
+        """How many of the connection's requests had been answered when a `GetMany` was last overdue."""
 
     def count(self) -> None:
         """Count one completed request, which earns hedging budget and helps to clear the node's record of slowness.
@@ -67,17 +67,17 @@ class HedgeTimer:
             self._loop.call_later(CHECK_S, self.check)
 
     def note_late_batch(self) -> None:
-        """Hedge overdue reads without charging the budget, until the next request on this connection ends (R201).
+        """Hedge overdue reads without charging the budget, until the node answers a request (R201).
 
         The keys of an overdue `GetMany` are read singly. If the node is dead, they need more hedges than the budget
         holds, and they may fill the send buffer, which must not count as a transfer. This applies only while no other
         node is silent too, because several silent nodes suggest overload.
         """
-        self._ended_at_late_batch = self._ended()
+        self._answered_at_late_batch = self._answered()
         self.policy.silent.add(self)
 
-    def _ended(self) -> int:
-        return self._requests.count - len(self._requests.pending)
+    def _answered(self) -> int:
+        return self._requests.count - len(self._requests.pending) - self._requests.expired
 
     def check(self) -> None:
         """Give each overdue request the interim result `Late`, so that its caller can hedge it on another replica.
@@ -88,7 +88,7 @@ class HedgeTimer:
         self._is_running, self.needs_sample = False, True
         policy, requests = self.policy, self._requests
         is_leaving = policy.has_healthy_node and self._is_avoided()
-        if self._ended() != self._ended_at_late_batch:
+        if self._answered() != self._answered_at_late_batch:
             policy.silent.discard(self)
         is_transferring, is_only_silent = self._is_transferring(), len(policy.silent) == 1 and self in policy.silent
         for number, entry in requests.pending.items():

@@ -105,7 +105,7 @@ class Hedging:
         self.distance_s = 0.0
         """The round-trip time from the client to the farthest node, in seconds. It is 0 if the client has no zone."""
         self.silent: set[object] = set()
-        """The timers of the connections on which no request has ended since a `GetMany` was overdue (R201)."""
+        """The timers of the connections on which no request was answered since a `GetMany` was overdue (R201)."""
         self._budget = BUDGET_MAX
 
     def adapt(self, reads: list[Latency], writes: list[Latency], local_writes: list[Latency]) -> None:

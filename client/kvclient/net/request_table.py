@@ -31,6 +31,8 @@ class RequestTable:
         """The total size of the large values that pending requests are sending to the node."""
         self.count = 0
         """How many requests have been added. Requests are numbered from 1, so it is also the latest one's number."""
+        self.expired = 0
+        """How many requests have reached their deadline without a reply."""
         self.timer_due_s = inf
         """When the latest deadline timer was due. A deadline that had already passed counts from the timer's start."""
         self._loop, self._health, self._on_expired = loop, health, on_expired
@@ -131,6 +133,7 @@ class RequestTable:
         now_s, next_at, count = self._loop.time(), inf, len(self.pending)
         for number, entry in list(self.pending.items()):
             if entry.deadline_s <= now_s:
+                self.expired += 1
                 self.resolve(number, EXPIRED)
             elif entry.deadline_s < next_at:
                 next_at = entry.deadline_s
