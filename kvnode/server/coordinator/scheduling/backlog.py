@@ -72,6 +72,7 @@ _SHARE_S_MAX: Final = 0.1
 _SMOOTHING: Final = 0.1
 _SLICE_S: Final = 0.001
 _SLICE_S_MAX: Final = 0.05
+"""The longest run of short slow requests, however long other work has delayed them."""
 _SLICE_REQUESTS_MAX: Final = 32
 """Maximum number of slow requests, such as scans, that run back to back before other work gets a turn."""
 
