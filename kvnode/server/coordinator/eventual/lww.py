@@ -67,8 +67,7 @@ from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Runtime
 
 _TIMESTAMP_REPLY: Final = m.TimestampReply
-_POLL_S_MIN: Final = 0.001
-_POLL_S_MAX: Final = 0.005
+_UNDECIDED_STEP_S: Final = 0.005
 
 
 class State(Enum):
@@ -257,7 +256,7 @@ class Eventual:
         """Wait for the outcome of the key's proposal, which cannot be a base because it may never be chosen (R7)."""
         register, now_s = self._registers.get(write.key), self._clock.monotonic_s()
         awaited = max(register.latest.accepted_ballot, register.needs_recovery)
-        grace_until_s, poll_s = now_s + self._undecided_wait_s, _POLL_S_MIN
+        grace_until_s = now_s + self._undecided_wait_s
         while register.latest.committed_ballot < awaited:
             # No commit will arrive if this node has missed it, or if the proposal's coordinator has crashed (R65).
             if register.needs_recovery or now_s >= grace_until_s:
@@ -265,8 +264,7 @@ class Eventual:
                 yield from self._recovery.until_learned(rpc, write.key, write.deadline_s)
                 return
             mark("write-waits-for-commit")
-            yield from sleep(poll_s)
-            poll_s = min(2 * poll_s, _POLL_S_MAX)  # this node's own round ends soon, but another's commit is lazy
+            yield from sleep(_UNDECIDED_STEP_S)
             register, now_s = self._registers.get(write.key), self._clock.monotonic_s()
             if now_s > write.deadline_s:
                 mark("write-expires-before-commit")
