@@ -298,10 +298,10 @@ class KeyQueue(KeyRpc):
     def _fence(self, name: TxnId, run: int) -> None:
         """Abort the queued prewrite (lock request) of transaction `name`, if it is from try `run` or earlier."""
         waiting = self.prewrites.get(name)
-        if waiting is not None and isinstance(waiting.part, Prewrite) and waiting.part.run <= run:
+        if waiting is not None and isinstance(part := waiting.part, Prewrite) and part.run <= run:
             mark("queued-prewrite-fenced")
             del self.prewrites[name]
-            waiting.complete(Result(FENCED, run=waiting.part.run))
+            waiting.complete(Result(FENCED, run=part.run))
 
     def requeue(self, operations: list[Operation]) -> None:
         """Put `operations` back into the queue.
