@@ -24,7 +24,8 @@ NAME = "kv"
 """Not the guide's name, so that a name that a template has fixed shows."""
 CHART = DEPLOY / "chart"
 TIMEOUT = f"--timeout={WAIT_S}s"
-SMALL = {"requests": {"cpu": "20m", "memory": "128Mi"}}
+SMALL = {"requests": {"cpu": "200m", "memory": "128Mi"}}
+"""Fits a small machine. With less CPU than the chart's Job requests, a busy machine would starve the nodes."""
 BACKUPS = {"persistentVolumeClaim": {"claimName": "backups"}}
 _LOAD = ("kubectl", "exec", "--stdin", "application", "--", "python", "/load/load.py")
 _APPLICATION = """
@@ -43,7 +44,7 @@ spec:
       image: "{image}"
       imagePullPolicy: IfNotPresent
       command: [sleep, infinity]
-      resources: {{ requests: {{ cpu: 20m }} }}
+      resources: {{ requests: {{ cpu: 200m }} }}
       securityContext: {{ allowPrivilegeEscalation: false, capabilities: {{ drop: [ALL] }} }}
       volumeMounts: [{{ name: load, mountPath: /load }}, {{ name: user, mountPath: /etc/kvnode/certs }}]
       env:
