@@ -148,11 +148,11 @@ class OptimisticReads:
         # Asking all replicas at once costs each frame further messages, but never waits for a hedge.
         is_busy = not read.is_optional and read.request.link.requests > 1 and len(self._open) > _BUSY_READS
         may_defer = is_busy and until_s - read.request.started_s > 4 * self._strong_reads.hedge.delay_s
-        if (is_strong or may_defer) and placement.others:
+        if (is_strong or may_defer) and needed > 1:
             self._ask(read, self._strong_reads.fastest_first(placement), needed - 1)
             read.asked_first, read.asked_s = read.asked, self._batcher.now_s()
             self._strong_reads.watch(read, read.asked_s)
-        else:
+        elif not is_strong:
             self._ask(read, placement.others, len(placement.others))
         if not read.pending:  # this replica alone is the quorum, so no reply would end the read
             self._advance(read)

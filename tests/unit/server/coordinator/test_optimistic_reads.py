@@ -192,3 +192,13 @@ def test_digests_that_a_hedge_has_overtaken_do_not_delay_later_hedges(level) -> 
         assert {call.value for call in calls} == {b"old"}
     world.run()
     assert max(hedge._samples) < hedge.delay_s
+
+
+def test_a_strong_read_that_needs_no_other_replica_is_not_hedged() -> None:
+    world = World(3, store=StoreConfig("default", replicas=3, q1=1, q2=3))
+    put(world, b"old", 1)
+    settle(world)
+    assert get(world, STRONG).kind is m.ItemReply
+    asked = watch(world, m.ReadBatch)
+    settle(world)
+    assert not asked
