@@ -73,7 +73,6 @@ def test_the_wait_for_a_late_reply_ends_and_frees_the_value() -> None:
     assert not fanout._states_bytes
 
 
-@pytest.mark.slow
 def test_a_long_series_of_batches_still_repairs_a_distant_replica() -> None:
     world = with_stale(2)
     names = [name_of(str(number)) for number in range(128)]

@@ -115,7 +115,6 @@ def test_a_strong_write_runs_as_soon_as_its_fence_is_lifted(bytes_max: int) -> N
 
 
 @pytest.mark.reaches("request-restarts")
-@pytest.mark.slow
 def test_a_strong_write_that_is_forwarded_late_has_the_rest_of_its_timeout() -> None:
     world, a, b, c, d = four()
     world.exchange(c, d, a, b, c, d)
