@@ -145,9 +145,15 @@ class LiveRows:
         unwritten = registers.scans.unwritten()
         if unwritten is None:
             return
+        found = RangeSet()
         for start, end in self._found:
             registers.gaps.add(start, end)
+            found.add(start, end)
+        first, last = min(self._found)[0], max([run[1] for run in self._found])
         for key in unwritten:
+            # Older gaps already leave out their pending values. A busy node has thousands, and many short scans.
+            if key < first or key >= last or not found.end_of(key):
+                continue
             register = registers.peek(key)
             if register is None or not (is_deleted(register.latest) and is_deleted(register.durable)):
                 registers.gaps.exclude(key)

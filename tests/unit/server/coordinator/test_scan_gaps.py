@@ -11,6 +11,7 @@ from world import World
 from kvnode.core.range_set import RangeSet
 from kvnode.server import messages as m
 from kvnode.server.replica import gaps
+from kvnode.server.replica.live_rows import LiveRows
 
 JOBS = [f"job/{number:04}" for number in range(400)]
 
@@ -192,3 +193,18 @@ def test_a_range_of_purged_keys_is_passed_only_once(
     assert sorted(seek.rstrip(b"\0") for seek in seeks) == sorted(map(world.row_key, live))
     applied(world, world.put("job/5", b"v", 0))
     assert "job/5" in scanned(world, options=options)
+
+
+def test_a_new_gap_is_checked_only_against_the_pending_writes_within_it() -> None:
+    """A pending removal has no cached state, so examining it splits its gap."""
+    host = World(1).hosts[0]
+    registers = host.node.registers
+    registers.gaps.add(b"\0\0s\0c", b"\0\0s\0d")
+    for key in (b"\0\0s\0a1", b"\0\0s\0c1"):
+        host.engine.remove(key, sync=False, callback=None)
+    reading = LiveRows(registers)
+    reading.note_gap(b"\0\0s\0a", b"\0\0s\0b")
+    reading.note_gap(b"\0\0s\0e", b"\0\0s\0f")
+    reading.finish()
+    ranges = registers.gaps.partitions[b"\0\0"]
+    assert (ranges.end_of(b"\0\0s\0a"), ranges.end_of(b"\0\0s\0c")) == (b"\0\0s\0a1", b"\0\0s\0d")
