@@ -10,7 +10,7 @@ from typing import Final
 
 from kvnode.config import Limits
 
-PEAK_BYTES: Final = 1024 << 20
+PEAK_BYTES: Final = 768 << 20
 """The memory to allow a node with the default settings. `scripts/bench.py peak-memory` checks it."""
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
