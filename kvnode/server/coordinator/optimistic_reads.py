@@ -152,7 +152,7 @@ class OptimisticReads:
             self._ask(read, self._strong_reads.fastest_first(placement), needed - 1)
             read.asked_first, read.asked_s = read.asked, self._batcher.now_s()
             self._strong_reads.watch(read, read.asked_s)
-        elif not is_strong:
+        elif not is_strong:  # only a quorum read asks more replicas than it needs, in order to repair them
             self._ask(read, placement.others, len(placement.others))
         if not read.pending:  # this replica alone is the quorum, so no reply would end the read
             self._advance(read)

@@ -151,7 +151,7 @@ class LiveRows:
             found.add(start, end)
         first, last = min(self._found)[0], max([run[1] for run in self._found])
         for key in unwritten:
-            # Older gaps already leave out their pending values. A busy node has thousands, and many short scans.
+            # A busy node has thousands of pending writes, and the older gaps already leave them out.
             if key < first or key >= last or not found.end_of(key):
                 continue
             register = registers.peek(key)
