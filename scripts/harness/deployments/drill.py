@@ -121,6 +121,7 @@ def _confine(kubeconfig: Path, context: str | None, docker_host: str | None) -> 
     os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     if docker_host:
         os.environ["DOCKER_HOST"] = docker_host
+        os.environ["BUILDX_BUILDER"] = "default"  # the selected builder may run on another engine
 
 
 def _run_step(name: str, given: dict[str, Any], places: Places) -> str:
