@@ -39,7 +39,7 @@ SAMPLES = 90
 READS_PER_S = 200
 JOBS_PER_S = 20
 RISE_MAX = 0.05
-JUDGED = ("tombstones", "disk_mib", "memory_mib", "p99_ms")
+MUST_NOT_RISE = ("tombstones", "disk_mib", "memory_mib", "p99_ms")
 _SAMPLES_MIN = 9
 """The standard error of a trend needs three samples in the last third."""
 _FIXED_KEYS = list(load.key_names(100))
@@ -140,7 +140,7 @@ def run(arguments: argparse.Namespace) -> Report:
     with running(3, StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)) as cluster:
         samples = uvloop.run(measure(arguments, cluster))
     last_third, rows = {}, []
-    for name in ("writes_per_s", *JUDGED):
+    for name in ("writes_per_s", *MUST_NOT_RISE):
         values = [sample[name] for sample in samples[-len(samples) // 3 :]]
         mean, (rise, is_rising) = statistics.fmean(values), trend(values)
         last_third[name] = {"mean": mean, "rise": rise, "is_rising": is_rising}
@@ -156,5 +156,5 @@ def run(arguments: argparse.Namespace) -> Report:
         ("last third", "mean", "change", "upward trend"),
         rows,
         [f"{rejected:,} expiring writes were rejected, and {failed:,} other calls failed."],
-        not failed and not any(last_third[name]["is_rising"] for name in JUDGED),
+        not failed and not any(last_third[name]["is_rising"] for name in MUST_NOT_RISE),
     )

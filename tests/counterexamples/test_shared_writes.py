@@ -76,11 +76,11 @@ def test_a_smaller_version_is_sent_after_all_if_the_greater_one_times_out() -> N
     low, high = puts(world, a, b"low", b"high")
     high.timeout_ms = 100
     lost = catch(world, m.Entry)
-    patient, hasty = together(world, a, low, high)
+    long_timeout, short_timeout = together(world, a, low, high)
     lost.stop()
-    assert patient.reply is None
+    assert long_timeout.reply is None
     world.run(0.3)
-    assert (patient.outcome, hasty.outcome) == ("applied", "unknown")
+    assert (long_timeout.outcome, short_timeout.outcome) == ("applied", "unknown")
     assert world.register(b, "k").durable.overlay.endswith(b"low")
 
 

@@ -57,8 +57,8 @@ def test_the_cache_follows_the_contract_of_cachelib(shared_cluster: RealCluster)
     assert (cache.inc("n", 5), cache.dec("n"), cache.get("n")) == (5, 4, 4)
     with kvclient.sync.connect(url, consistency="strong") as kv:
         items = [kv.get(f"cachelib:one/{key}") for key in ("a", "day", "forever")]
-    lives = [item.expires_at and round((item.expires_at - item.created_at).total_seconds(), -1) for item in items]
-    assert lives == [300, 86_400, None]
+    ttls_s = [item.expires_at and round((item.expires_at - item.created_at).total_seconds(), -1) for item in items]
+    assert ttls_s == [300, 86_400, None]
     assert (cache.set("day", 1, -1), cache.has("day")) == (True, False)
     assert (cache.delete("a"), cache.delete("a"), cache.delete_many("a", "b")) == (True, False, ["a", "b"])
     other.serializer = JSONSerializer()

@@ -95,9 +95,9 @@ class Site:
         assert code in (None, result.exit_code), result.output
         return result.output
 
-    def until(self, look, is_done, timeout_s=60):
+    def until(self, poll, is_done, timeout_s=60):
         pause_s, end_s = 0.05, self.world.loop.now_s + timeout_s
-        while not is_done(found := look()):
+        while not is_done(found := poll()):
             assert self.world.loop.now_s < end_s, found
             self.wait(pause_s := min(2, 2 * pause_s))
         return found

@@ -295,11 +295,11 @@ async def test_an_update_that_times_out_in_a_hot_keys_window_is_not_applied(worl
         hot_keys, name = kv._context.hot_keys, b"default\0hot"
         for _ in range(IN_FLIGHT_MAX):
             await hot_keys.enter(name, inf)
-        patient = asyncio.ensure_future(kv.update("hot", lambda value: value + 1, timeout=10))
+        pending_update = asyncio.ensure_future(kv.update("hot", lambda value: value + 1, timeout=10))
         with pytest.raises(kvclient.DeadlineExceeded):
             await kv.update("hot", lambda value: value + 100, timeout=1)
         hot_keys.leave(name)
-        assert (await patient).value == 1
+        assert (await pending_update).value == 1
 
 
 @pytest.mark.slow

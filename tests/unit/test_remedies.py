@@ -66,6 +66,6 @@ def test_every_marker_quotes_one_situation() -> None:
     assert [quote for quote in quotes() if not 1 <= sum(quote in text for text in remedies()) <= 3] == []
 
 
-def test_advice_is_told_from_facts() -> None:
+def test_only_advice_counts_as_a_remedy() -> None:
     source = 'a = f"{name} is hot: cool it"; b = "n1 is slow; it recovers"; remedy = "wait a bit"'
     assert texts(ast.parse(source)) == ["{} is hot: cool it", "wait a bit"]

@@ -19,7 +19,7 @@ from scripts.harness.search.forms import (
     basic_writes,
     is_write,
     later_calls,
-    needs_absence,
+    needs_absent_key,
     with_each_argument,
 )
 from scripts.harness.search.scenario import CLOCK_OFFSET_MS
@@ -43,7 +43,7 @@ _CUT_AND_READ: Final = (
 
 def _start(store_type: StoreType, first: Step, n: int = 3, **fields: Any) -> Start:
     """Return a start in which `first` takes effect. With N = 1, each key has a node of its own."""
-    state: State = "absent" if needs_absence(first) else "value"
+    state: State = "absent" if needs_absent_key(first) else "value"
     return Start(state, nodes=max(2, n), n=n, type=store_type, ttl=1000, apart=n == 1, **fields)
 
 
@@ -91,7 +91,7 @@ def pairs(store_type: StoreType) -> Iterator[Script]:
 
 
 def minorities(store_type: StoreType) -> Iterator[Script]:
-    """A put reaches only the replicas that it needs, and the next call hears nothing from its coordinator."""
+    """A put reaches only the replicas that it needs, and the next call gets no reply from its coordinator."""
     states: tuple[State, ...] = "absent", "value"
     for state, level, call in product(states, LEVELS[:3], later_calls(store_type)):
         needs_one = level is None and store_type != "counter"

@@ -26,7 +26,7 @@ def is_write(step: Step) -> bool:
     return calls.CALLS[step.name].writes
 
 
-def needs_absence(step: Step) -> bool:
+def needs_absent_key(step: Step) -> bool:
     """Return whether the call writes only if its key is absent."""
     return step.expect == 0 or step.name == "get_or_compute"
 

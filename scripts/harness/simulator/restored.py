@@ -41,7 +41,7 @@ _FOREIGN_KEY: Final = "only in the other backup"
 _AGES_MS: Final = (2, 60_000, 86_400_000)
 _SAVED_TOKEN, _LOST_TOKEN = 7, 1000
 """The lost cluster's latest fencing token at the time of the backup, and at its end."""
-_DEBTS: Final = (1, 2, 4, -7)
+_OFFSETS: Final = (1, 2, 4, -7)
 """By how much the accounts differ from an absent one. No part of them adds up to 0, so any loss changes the total."""
 _MISTAKE_FRACTION: Final = 0.4
 _REFUSED_S: Final = 0.5
@@ -72,7 +72,7 @@ class RestoredStart:
     def _lines(self, word: str) -> list[Line]:
         """Return the lines of a backup whose plain values contain `word`."""
         lines: list[Line] = [{"key": TOKENS, "value": _SAVED_TOKEN}]
-        lines += [{"key": key, "value": OPENING - debt} for key, debt in zip(ACCOUNTS, _DEBTS, strict=True)]
+        lines += [{"key": key, "value": OPENING - offset} for key, offset in zip(ACCOUNTS, _OFFSETS, strict=True)]
         for key in self._cluster.restored_keys:
             content = {"value": 1} if key[0] == "c" else {"base64": self._context.padded(f"{word}-{key}")}
             lines.append({"key": key, "expires_at": _instant(self._time_ms + 1) if key[0] == "t" else None, **content})

@@ -118,13 +118,13 @@ async def test_no_thread_waits_for_the_first_connection_of_another(cluster: Any)
     node = cluster.nodes[0]
     await node.stop()
     with kvclient.sync.connect(node.address, lazy=True, connect_timeout=600) as kv:
-        patient = asyncio.ensure_future(asyncio.to_thread(kv.incr, "k"))
+        pending_incr = asyncio.ensure_future(asyncio.to_thread(kv.incr, "k"))
         for _ in range(2):
             with pytest.raises(kvclient.NotConnected, match="not connected to any node"):
                 await asyncio.to_thread(kv.get, "k", timeout=0.05)
-        assert not patient.done()
+        assert not pending_incr.done()
         await node.start()
-        assert (await patient).value == 1
+        assert (await pending_incr).value == 1
 
 
 async def test_a_sync_client_that_fails_fast_before_it_has_connected_recovers(cluster: Any) -> None:

@@ -148,11 +148,11 @@ def test_the_requests_for_a_partition_are_read_together_when_the_first_is_due() 
 
 @pytest.mark.patches
 def test_the_next_range_is_found_without_a_search_of_all_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
-    looks = []
+    accesses = []
 
     class Counted(row_walker._Range):
         def __getattribute__(self, name):
-            looks.append(name)
+            accesses.append(name)
             return super().__getattribute__(name)
 
     bench = Bench(256, partitions=256).after_first_walk()
@@ -162,7 +162,7 @@ def test_the_next_range_is_found_without_a_search_of_all_partitions(monkeypatch:
         bench.request(key, 1.0 - at / 256)
     bench.run(10.0, is_idle=True)
     assert bench.listener.keys == bench.keys[::-1]
-    assert 0 < len(looks) < 64 * 256
+    assert 0 < len(accesses) < 64 * 256
 
 
 def test_a_partition_is_not_read_again_at_once() -> None:

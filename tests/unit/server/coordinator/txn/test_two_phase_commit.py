@@ -72,12 +72,12 @@ def test_queued_transactions_share_the_messages_of_each_phase_and_of_their_clean
 
 def test_keys_of_the_coordinator_are_tried_again_after_a_silence_and_fail_at_the_deadline(world: World) -> None:
     with world.silenced(1, 2):
-        brief = world.transact({key_at(world, 0, at): b"v" for at in (0, 1)}, timeout_ms=200)
-        patient = world.transact({key_at(world, 0, at): b"v" for at in (2, 3)})
+        short_timeout = world.transact({key_at(world, 0, at): b"v" for at in (0, 1)}, timeout_ms=200)
+        long_timeout = world.transact({key_at(world, 0, at): b"v" for at in (2, 3)})
         world.run(1.5)
-        assert (brief.kind, patient.kind) == (m.Failed, None)
+        assert (short_timeout.kind, long_timeout.kind) == (m.Failed, None)
     world.run(1.0)
-    assert patient.kind is m.Committed
+    assert long_timeout.kind is m.Committed
     assert [world.read(key_at(world, 0, at)) for at in range(4)] == [None, None, b"v", b"v"]
 
 
