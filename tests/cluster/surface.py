@@ -55,8 +55,8 @@ BACKENDS = (
 )
 """The names that users put into a framework's settings. `tests/integrations` checks them, with the frameworks."""
 NOT_CONSTRUCTED_BY_USERS = {
-    "Cluster", "Connecting", "Faults", "Item", "Kv", "Lease", "MergingStore", "PrefixWatch", "Session",
-    "SimulatedFaults", "Simulation", "Simulator", "Store", "Transaction",
+    "Cluster", "Connecting", "Faults", "HistoryReport", "Item", "Kv", "Lease", "MergingStore", "PrefixWatch",
+    "Session", "SimulatedFaults", "Simulation", "Simulator", "Store", "Transaction",
 }  # fmt: skip
 COMMANDS = (
     "status --wait 60 --json",
