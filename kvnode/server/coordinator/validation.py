@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple
 
 from msgspec import DecodeError, Meta, msgpack
 
@@ -181,6 +181,36 @@ def parse_steps(packed: bytes) -> _Steps:
     if not steps:
         raise BadField("a transaction needs at least one step")
     return steps
+
+
+class Step(NamedTuple):
+    """What a write does to one key, before its fields are validated."""
+
+    name: bytes
+    action: int
+    check: int
+    content: bytes
+    ttl_ms: int
+
+
+def steps_of(write: m.Mutate | m.Write | m.Merge) -> list[Step]:
+    """Return the steps of any write in order, without those of a transaction that only check. Raises BadField."""
+    if isinstance(write, m.Write):
+        return [Step(write.name, m.PUT if write.content else m.DELETE, CHECK_NONE, write.content, write.ttl_ms)]
+    if isinstance(write, m.Merge):
+        return [Step(write.name, write.action, CHECK_NONE, write.content, write.ttl_ms)]
+    if write.action == m.ATOMIC:
+        parts = [(name, packed) for name, _, packed in parse_transaction(write)[1]]
+    elif write.action == m.TRANSACT:
+        parts = [(write.name, write.content)]
+    else:
+        return [Step(write.name, write.action, write.check, write.content, write.ttl_ms)]
+    return [
+        Step(name, action, check, content, ttl_ms)
+        for name, packed in parts
+        for action, check, _etag, content, ttl_ms in parse_steps(packed)
+        if action != m.KEEP
+    ]
 
 
 def _checked_version(check: int, etag: str) -> Version:

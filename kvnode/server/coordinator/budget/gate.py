@@ -24,21 +24,14 @@ from kvnode.server.cluster.rpc import Rpc, RpcTable, Steps
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.budget.eviction import Evictor
 from kvnode.server.coordinator.budget.gauge import Gauge, awaits_backlog
-from kvnode.server.coordinator.budget.growth import (
-    Step,
-    fetch_held_bytes,
-    growth_bytes,
-    held_bytes,
-    steps_of,
-    written_bytes,
-)
+from kvnode.server.coordinator.budget.growth import fetch_held_bytes, growth_bytes, held_bytes, written_bytes
 from kvnode.server.coordinator.budget.lock_allowance import LockAllowance
 from kvnode.server.coordinator.budget.lock_records import is_lock_record
 from kvnode.server.coordinator.budget.recency import partition_of
 from kvnode.server.coordinator.budget.store_budget import POLL_S, StoreBudget
 from kvnode.server.coordinator.request import Request, Resume
 from kvnode.server.coordinator.strong.rounds import Strong
-from kvnode.server.coordinator.validation import BadField, is_token_counter
+from kvnode.server.coordinator.validation import BadField, Step, is_token_counter, steps_of
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.replica.usage import StoreUsage
 from kvnode.server.runtime import Clock
@@ -182,6 +175,8 @@ class Budgets:
                 evictor.on_read(placement.prefix + message.name)
             return True
         steps, fetched = steps_of(message), self._fetched.get(request)
+        if len(steps) > 1:  # only the last change of a key's value decides its size
+            steps = list({step.name: step for step in steps if step.action != m.TOUCH}.values())
         demands = self._demands(steps, placement, message.name, fetched)
         wait_s = min(_WAIT_S, timeout_s / 2)
         for budget, demand in demands.items():
@@ -315,9 +310,6 @@ class Budgets:
         for step, placement, replica in remote:
             if self._clock.monotonic_s() < until_s:
                 fetched[step.name] = yield from fetch_held_bytes(rpc, step.name, placement, replica, until_s)
-        self._resume_fetched(request, fetched, resume)
-
-    def _resume_fetched(self, request: Request, fetched: dict[bytes, int], resume: Resume) -> None:
         self._fetched[request] = fetched
         try:
             resume(request)

@@ -90,7 +90,7 @@ class Gauge:
     def configure(self, store: StoreConfig) -> None:
         """Adopt new store settings or a new ring. The next tick determines which node reports each partition's size."""
         view = self._peers.view
-        placements = [view.of_partition(store.name, at) for at in range(view.partitions)]
+        placements = view.of_store(store.name)
         self.store, self.bytes_max, self.nodes = store, store.bytes_max, 1 + len(view.others)
         self._owners = [each.owners for each in placements]
         self._local = [at for at, each in enumerate(placements) if each.is_local]
@@ -148,10 +148,9 @@ class Gauge:
         local, replicated = self._peers.view.local, set(self._local)
         self.led, self._own = set(), set()
         for at, owners in enumerate(self._owners):
-            leader = _first(owners, ready)
-            if leader < 0:
-                leader = _first(owners, counting)
-            self.leaders[at] = leader
+            candidates = [index for index in owners if ready >> index & 1]
+            candidates += [index for index in owners if counting >> index & 1]
+            leader = self.leaders[at] = candidates[0] if candidates else -1
             if at in replicated and leader in (local, -1):
                 self._own.add(at)
                 if leader == local:
@@ -207,13 +206,6 @@ class Gauge:
         """
         self._count()
         return [(at, self._sizes[at]) for at in self.led if self._sizes[at] or self._usage.partitions[at] is not None]
-
-
-def _first(owners: tuple[int, ...], nodes: int) -> int:
-    for index in owners:
-        if nodes >> index & 1:
-            return index
-    return -1
 
 
 def awaits_backlog(registers: Registers, peers: Peers) -> bool:

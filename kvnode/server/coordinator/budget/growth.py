@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from kvclient.wire.values import body_content
 from kvnode.core.merkle import live_size
 from kvnode.server import messages as m
@@ -11,41 +9,8 @@ from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, Waiting
 from kvnode.server.cluster.validation import parse_promise, to_key_state
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.budget.lock_records import is_lock_internal, is_lock_record
-from kvnode.server.coordinator.validation import parse_steps, parse_transaction
+from kvnode.server.coordinator.validation import Step
 from kvnode.server.replica.register_cache import Registers
-
-
-class Step(NamedTuple):
-    """Describes how a write affects the size of one key."""
-
-    name: bytes
-    action: int
-    check: int
-    content: bytes
-
-
-def steps_of(message: m.Mutate | m.Write | m.Merge) -> list[Step]:
-    """Return one `Step` for each key that a write request changes. Raises BadField.
-
-    If a transaction changes a key several times, only the last change is returned.
-    """
-    if isinstance(message, m.Write):
-        return [Step(message.name, m.PUT if message.content else m.DELETE, m.CHECK_NONE, message.content)]
-    if isinstance(message, m.Merge):
-        return [Step(message.name, message.action, m.CHECK_NONE, message.content)]
-    if message.action == m.ATOMIC:
-        parts = [(name, packed) for name, _, packed in parse_transaction(message)[1]]
-    elif message.action == m.TRANSACT:
-        parts = [(message.name, message.content)]
-    else:
-        return [Step(message.name, message.action, message.check, message.content)]
-    last = {
-        name: Step(name, action, check, content)
-        for name, packed in parts
-        for action, check, _, content, _ in parse_steps(packed)
-        if action not in (m.KEEP, m.TOUCH)
-    }
-    return list(last.values())
 
 
 def held_bytes(name: bytes, placement: Placement, registers: Registers) -> int:

@@ -169,10 +169,7 @@ class Backlog:
 
         Return whether a request was rejected.
         """
-        displaced = self._quick.displace(link)
-        if displaced is not None:
-            displaced.fail(codes.OVERLOADED, TEXT)
-        return displaced is not None
+        return self._quick.displace(link, TEXT)
 
     def open(self, request: Request) -> bool:
         """Return whether `request` may start at once because nothing is queued. If so, the caller must start it.
@@ -207,9 +204,6 @@ class Backlog:
     def _expected_wait_s(self, link: Link) -> float:
         return self._quick.starts_ahead(link) * self._each_s
 
-    def _is_loading(self) -> bool:
-        return self.loads.is_full
-
     def _arm(self) -> None:
         self._is_armed = True
         self._runtime.timers.call_soon(self._next)
@@ -242,7 +236,7 @@ class Backlog:
         quick, clock, takes_s = self._quick, self._runtime.clock, self._rounds.round_s
         now_s, begun = clock.monotonic_s(), 0
         end_s = now_s + _SHARE_S_MAX
-        while begun < self._share and not self._is_loading() and (taken := quick.take()) is not None:
+        while begun < self._share and not self.loads.is_full and (taken := quick.take()) is not None:
             request, deadline_s = taken
             if now_s + takes_s >= deadline_s:
                 request.fail(codes.DEADLINE_EXCEEDED)

@@ -10,7 +10,7 @@ A primary that holds writers therefore tells its peers, which then hold the writ
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvclient.wire import codes
 from kvclient.wire.client_messages import CHECK_ETAG
@@ -25,7 +25,7 @@ from kvnode.server.coordinator.request import WEIGHED_BYTES, Request
 from kvnode.server.coordinator.scheduling.backlog import SHARE_MAX, Rounds
 from kvnode.server.coordinator.scheduling.tenant_queues import TenantQueues
 from kvnode.server.coordinator.scheduling.window import AnyWrite, wait_ends_s
-from kvnode.server.coordinator.validation import parse_steps, parse_transaction
+from kvnode.server.coordinator.validation import Step, steps_of
 from kvnode.server.replica.register_cache import Registers
 
 _REPORT_LASTS_S: Final = 0.25
@@ -33,12 +33,6 @@ _TEXT: Final = (
     "keys expire or are deleted faster than the nodes can purge them; retry later, and write fewer such keys or add"
     " nodes"
 )
-
-
-class _Change(NamedTuple):
-    name: bytes
-    is_delete: bool
-    ttl_ms: int
 
 
 class _Line:
@@ -82,7 +76,7 @@ class PurgeGate:
         if self._is_resuming or not self._holds(line):
             return True
         has_etag = isinstance(write, m.Mutate) and write.check == CHECK_ETAG
-        keys = len({change.name for change in _changes(write) if self._makes_work(change, has_etag)})
+        keys = len({step.name for step in steps_of(write) if self._makes_work(step, has_etag)})
         if not keys:
             return True
         until_s = wait_ends_s(self._rpcs, self._limits, request, write)
@@ -93,32 +87,26 @@ class PurgeGate:
             request.fail(codes.OVERLOADED, _TEXT)
         return False
 
-    def _makes_work(self, change: _Change, has_etag: bool) -> bool:
-        placement = self._rpcs.peers.view.of(change.name)
-        if not (change.is_delete or change.ttl_ms) and placement.store.when_full != "evict":
+    def _makes_work(self, step: Step, has_etag: bool) -> bool:
+        placement = self._rpcs.peers.view.of(step.name)
+        if not (step.action == m.DELETE or step.ttl_ms) and placement.store.when_full != "evict":
             return False
-        body = visible_body(self._registers.known(placement.prefix + change.name))
+        body = visible_body(self._registers.known(placement.prefix + step.name))
         if not body_is_absent(body):
             # The purge would get a value with a TTL anyway, so the renewal of a lock or a session never waits.
             return not body_expires_ms(body)
         if has_etag:  # it creates no key, and may renew a lock that this replica has missed
             return False
-        return not (body and change.is_delete)  # the retry of an applied delete must learn its outcome
+        return not (body and step.action == m.DELETE)  # the retry of an applied delete must learn its outcome
 
     def _make_room(self, line: _Line, request: Request, size_bytes: int) -> bool:
         fits = size_bytes <= WEIGHED_BYTES or request.statistics.value_bytes_in_flight < self._bytes_max
-        if fits and sum(each.waiting.count for each in self._lines()) < self._waiting_max:
-            return True
-        displaced = line.waiting.displace(request.link)
-        if displaced is not None:
-            displaced.fail(codes.OVERLOADED, _TEXT)
-        return displaced is not None
+        has_room = fits and sum(each.waiting.count for each in self._lines()) < self._waiting_max
+        return has_room or line.waiting.displace(request.link, _TEXT)
 
     def on_behind(self, link: Link, report: m.PurgeBehind) -> None:
         """Hold the writes of a peer's keys, and start this node's share of those that its steps have paid for."""
-        line = self._by_primary.get(link.index)
-        if line is None:
-            line = self._by_primary[link.index] = _Line(Credit())
+        line = self._by_primary.setdefault(link.index, _Line(Credit()))
         line.held_until_s = self._rpcs.batcher.now_s() + _REPORT_LASTS_S
         line.credit.earn(report.steps / max(1, len(self._rpcs.peers.view.others)))
         self.follow_pace()
@@ -169,8 +157,7 @@ class PurgeGate:
         if not self.is_closed:
             return
         for line in self._lines():
-            for request in line.waiting.remove(lambda waiting: waiting[0] <= now_s):
-                request.fail(codes.OVERLOADED, _TEXT)
+            line.waiting.reject(lambda waiting: waiting[0] <= now_s, _TEXT)
         self._by_primary = {index: each for index, each in self._by_primary.items() if self._holds(each)}
         self.pace.advance(now_s)  # the purge does not do this while the node drains
         if self._holds(self._own):
@@ -178,20 +165,3 @@ class PurgeGate:
             told = [index for index in peers.view.others if peers.nodes[index].version >= m.MIN_VERSION_PURGE_BEHIND]
             peers.send(told, m.PurgeBehind(steps))
         self.follow_pace()
-
-
-def _changes(write: AnyWrite) -> list[_Change]:
-    if isinstance(write, m.Write):
-        return [_Change(write.name, not write.content, write.ttl_ms)]
-    if isinstance(write, m.Mutate) and write.action == m.ATOMIC:
-        parts = [(name, packed) for name, _, packed in parse_transaction(write)[1]]
-    elif isinstance(write, m.Mutate) and write.action == m.TRANSACT:
-        parts = [(write.name, write.content)]
-    else:
-        return [_Change(write.name, write.action == m.DELETE, write.ttl_ms)]
-    return [
-        _Change(name, action == m.DELETE, ttl_ms)
-        for name, packed in parts
-        for action, _check, _etag, _content, ttl_ms in parse_steps(packed)
-        if action != m.KEEP
-    ]

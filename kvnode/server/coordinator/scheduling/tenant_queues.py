@@ -74,8 +74,8 @@ class TenantQueues(Generic[T]):
             request.fail(codes.NOT_CONNECTED, "the client has disconnected")
         return None
 
-    def remove(self, matches: Callable[[T], bool]) -> list[Request]:
-        """Remove and return the requests whose values match. The others keep their turns."""
+    def reject(self, matches: Callable[[T], bool], text: str) -> None:
+        """Reject the requests whose values match, as overloaded. The others keep their turns."""
         removed: list[Request] = []
         for queue in self._turns:
             if found := [request for request, start in queue.waiting if matches(start)]:
@@ -85,7 +85,8 @@ class TenantQueues(Generic[T]):
                     del self._queues[queue.tenant]
         self._turns = deque([queue for queue in self._turns if queue.waiting])
         self.count -= len(removed)
-        return removed
+        for request in removed:
+            request.fail(codes.OVERLOADED, text)
 
     def starts_ahead(self, link: Link) -> int:
         """Return an upper bound on how many queued requests would start before a new request on `link`.
@@ -97,10 +98,10 @@ class TenantQueues(Generic[T]):
         turns = 1 if queue is None else len(queue.waiting) + 1
         return min(self.count, turns * len(self._queues))
 
-    def displace(self, link: Link) -> Request | None:
-        """Remove and return the newest request of the longest queue, to make room for a new request on `link`.
+    def displace(self, link: Link, text: str) -> bool:
+        """Reject the newest request of the longest queue as overloaded, to make room for a new request on `link`.
 
-        Return None if the removal would be unfair to the tenant with the longest queue. It is unfair if that queue
+        Return False if the removal would be unfair to the tenant with the longest queue. It is unfair if that queue
         would end up shorter than the queue that the new request joins. It is also unfair if that queue would end up
         shorter than the number of requests in flight on `link`, including scans and started requests. Both comparisons
         count the new request.
@@ -111,9 +112,11 @@ class TenantQueues(Generic[T]):
             self._longest = own
         longest = self._longest.waiting
         if len(longest) <= max(queued + 1, link.requests):
-            return None
+            return False
         self.count -= 1
-        return longest.pop()[0]
+        request, _ = longest.pop()
+        request.fail(codes.OVERLOADED, text)
+        return True
 
     def waited_s(self, now_s: float) -> float:
         """Return an estimate of the longest time that any queued request has waited so far.

@@ -140,8 +140,7 @@ class Window:
             elif now_s - place.progressed_s > STALLED_S:
                 self._free(place)
         if self._waiting.count:
-            for request in self._waiting.remove(lambda waiting: waiting[0] <= now_s):
-                request.fail(codes.OVERLOADED, self._text)
+            self._waiting.reject(lambda waiting: waiting[0] <= now_s, self._text)
 
 
 class Windows:
