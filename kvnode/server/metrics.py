@@ -207,6 +207,12 @@ class Statistics:
             count = self._recent = self._counts.get(labels) or self._counts.setdefault(labels, _Count(*labels))
         count.requests += 1
 
+    def on_long_poll(self) -> None:
+        """Stop counting a waiting watch as in flight, or it would delay a shutdown. Count it again before its reply."""
+        self.in_flight -= 1
+        if self.on_idle is not None and not self.in_flight:
+            self.on_idle()
+
     def on_reply(self, kind: str, started_s: float, store_class: str = NO_STORE, outcome: str = "ok") -> None:
         """Count a completed request, and record the latency of every `_SAMPLE_EVERY`-th operation."""
         self.in_flight -= 1

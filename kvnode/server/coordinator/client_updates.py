@@ -92,9 +92,7 @@ class ClientUpdates:
         """
         view = self._view
         self._table = self._build_table()
-        self._stale = {
-            link for link in self._listener.clients if link.greeting.get("version", 1) >= m.MIN_VERSION_MEMBERSHIP
-        }
+        self._stale = set(self._clients_since(m.MIN_VERSION_MEMBERSHIP))
         if view.counts.grown and not view.membership.is_joint:
             follow = partial(view.counts.on_clients_follow, view.membership.number)
             self._runtime.timers.call_later(CLIENTS_FOLLOW_S + self._config.limits.timeout_s, follow)
@@ -129,12 +127,14 @@ class ClientUpdates:
 
         They use it to check that the node belongs to their cluster (R154).
         """
-        for link in self._listener.clients:
-            if link.greeting.get("version", 1) >= m.MIN_VERSION_NODE_IDS:
-                link.send(m.Welcome(self.welcome(link.user)))
+        for link in self._clients_since(m.MIN_VERSION_NODE_IDS):
+            link.send(m.Welcome(self.welcome(link.user)))
 
     def announce_health(self) -> None:
         """Tell the clients that this node has become degraded or has recovered (R101), or that time stepped (R234)."""
-        for link in self._listener.clients:
-            if link.greeting.get("version", 1) >= m.MIN_VERSION_HEALTH:
-                link.send_short(m.HealthUpdate(self._peers.health.degraded))
+        for link in self._clients_since(m.MIN_VERSION_HEALTH):
+            link.send_short(m.HealthUpdate(self._peers.health.degraded))
+
+    def _clients_since(self, version: int) -> list[SocketLink]:
+        """Return the clients that understand the messages of the feature version `version`."""
+        return [link for link in self._listener.clients if link.greeting.get("version", 1) >= version]

@@ -7,6 +7,7 @@ keys, only their partitions are read.
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import Final
 
 from kvclient.wire.lock_keys import TOKENS, is_queue_key
@@ -58,8 +59,7 @@ def count_keys(
         start = after + b"\0" if after and after >= prefix and not finished else prefix
         tokens = base + _TOKENS if has_locks else b""
         steps += _SEEK_STEPS
-        rows = reading.rows(base + start, base + prefix + b"\xff" * 8)
-        try:
+        with closing(reading.rows(base + start, base + prefix + b"\xff" * 8)) as rows:
             for row_key, key_state in rows:
                 if registers.scans.needs_recovery(row_key, key_state):
                     unrecovered.append(row_key)
@@ -75,8 +75,6 @@ def count_keys(
                 steps += 1 + held_bytes(key_state) // _STEP_BYTES
                 if steps >= STEPS:
                     return keys, finished, row_key[len(base) :].decode(), undecided
-        finally:
-            rows.close()
     return keys, len(scan.partitions), "", undecided
 
 

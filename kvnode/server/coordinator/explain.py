@@ -33,7 +33,7 @@ from kvclient.wire.values import (
 from kvnode.core.acl import READ
 from kvnode.core.model.crdt import dated, is_crdt, join
 from kvnode.core.model.dedup import DedupTable, has_write_intent
-from kvnode.core.model.record import NO_RECORD, KeyState, entry_body, entry_version
+from kvnode.core.model.record import NO_RECORD, entry_body, entry_version
 from kvnode.core.model.version import ballot_text, version_text
 from kvnode.core.paxos.proposer import ReplicaState
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
@@ -226,22 +226,17 @@ def _strong_read(states: dict[int, ReplicaState], quorums: Quorums) -> str:
     for index, state in states.items():
         reading = read.on_digest(index, make_digest(to_key_state(state), state.floor))
         if reading is Evidence.PROVED:
-            return _describe_fast_read([to_key_state(reply) for reply in states.values()], read.ballot)
+            return _describe_fast_read(list(states.values()), read.ballot)
         if reading is Evidence.ROUND:
             return "runs a Paxos round first, to include an eventual write"
     return "runs a Paxos round, because no value is proved to be chosen"
 
 
-def _describe_fast_read(key_states: list[KeyState], ballot: Ballot) -> str:
+def _describe_fast_read(states: list[ReplicaState], ballot: Ballot) -> str:
     """Describe the result of a strong read that completes in one round trip."""
     if not ballot:
         return "completes in one round trip: absent"
     text = f"completes in one round trip with ballot {ballot_text(ballot)}"
-    for key_state in key_states:
-        for held, record in (
-            (key_state.accepted_ballot, key_state.accepted),
-            (key_state.committed_ballot, key_state.committed),
-        ):
-            if held == ballot:
-                return f"{text}: deleted" if record.is_tombstone else text
-    return text
+    records = [state.accepted for state in states if state.accepted_ballot == ballot]
+    records += [state.committed for state in states if state.committed_ballot == ballot]
+    return f"{text}: deleted" if any(record.is_tombstone for record in records) else text

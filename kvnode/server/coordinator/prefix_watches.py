@@ -157,10 +157,8 @@ class PrefixWatches:
     def _subscribe(self, request: Request, message: m.WatchPrefix) -> None:
         view, limit = self._peers.view, self._limits.prefix_watches_max
         store = _parse_store(message.name)
-        if not self._send_ring(request.link) or message.epoch != view.membership.number or not view.is_active:
-            request.fail(codes.QUORUM_UNREACHABLE, _OTHER_RING)
-            return
-        if view.is_fenced(store.decode()):  # its keys may have moved to other nodes (R163)
+        is_same_ring = self._send_ring(request.link) and message.epoch == view.membership.number and view.is_active
+        if not is_same_ring or view.is_fenced(store.decode()):  # a fenced store's keys may have moved (R163)
             request.fail(codes.QUORUM_UNREACHABLE, _OTHER_RING)
             return
         if self.count >= limit:
@@ -186,10 +184,7 @@ class PrefixWatches:
         A waiting poll does not count as a request in flight, so it does not delay a shutdown.
         """
         subscription.poll, subscription.until_s = request, request.started_s + wait_s
-        statistics = request.statistics
-        statistics.in_flight -= 1
-        if statistics.on_idle is not None and not statistics.in_flight:
-            statistics.on_idle()
+        request.statistics.on_long_poll()
 
     def _release(self, subscription: _Subscription) -> Request | None:
         """Detach and return the subscription's waiting request, or None. The caller must reply to it."""
@@ -294,7 +289,7 @@ class PrefixWatches:
     def _has_quorum(self, store: bytes) -> bool:
         view, healthy = self._peers.view, self._peers.responsive
         if store not in self._voters:
-            placements = [view.of_partition(store.decode(), number) for number in range(view.partitions)]
+            placements = view.of_store(store.decode())
             self._voters[store] = {placement.voters for placement in placements if placement.is_local}
         return all(voters.can_complete_round(healthy) for voters in self._voters[store])
 

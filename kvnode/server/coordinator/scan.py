@@ -14,6 +14,7 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -123,7 +124,7 @@ class Scans:
             rpc = self._rpcs.begin(request)
             rpc.run(self._confirm_ring(rpc, request, scan))
         else:
-            self._dispatch(request, scan)
+            self._read(request, scan)
 
     def _is_confirmed_by_client(self, scan: m.Scan) -> bool:
         """Return whether this node can skip asking other nodes to confirm its ring before it serves `scan` (R164).
@@ -156,7 +157,7 @@ class Scans:
                     agreeing |= 1 << index
                 is_changing = is_changing or rpc.ring_changed(reply)
             if not lacking and view.is_active and not view.is_fenced(scan.store):
-                self._backlog.take_slow(request, partial(self._dispatch, request, scan))
+                self._backlog.take_slow(request, partial(self._read, request, scan))
                 return
             is_cut_off = bool([voters for voters in lacking if not voters.old.can_scan(agreeing)]) and not is_changing
             if is_cut_off or self._clock.monotonic_s() >= until_s:
@@ -165,12 +166,6 @@ class Scans:
                 return
             mark("scan-waits-for-ring")
             yield from sleep(MOVED_S)
-
-    def _dispatch(self, request: Request, scan: m.Scan) -> None:
-        if scan.store:
-            self._read(request, scan, frozenset())
-        elif self._check_serves(request, scan):
-            self._stores.submit(request, scan)
 
     def _check_serves(self, request: Request, scan: m.Scan) -> bool:
         """Return whether this node replicates all requested partitions. If it does not, fail the request."""
@@ -181,25 +176,28 @@ class Scans:
         request.fail(codes.QUORUM_UNREACHABLE, _ELSEWHERE)
         return False
 
-    def _read(self, request: Request, scan: m.Scan, attempted: frozenset[bytes]) -> None:
-        if not scan.options & m.SCAN_COUNT:
-            self._make_page(request, scan, attempted)
-        elif self._check_serves(request, scan):
+    def _read(self, request: Request, scan: m.Scan, attempted: frozenset[bytes] = frozenset(), pauses: int = 0) -> None:
+        """Read the rows. A scan returns here after each wait, because this node may have lost its partitions."""
+        if not self._check_serves(request, scan):
+            return
+        if not scan.store:
+            self._stores.submit(request, scan)
+        elif scan.options & m.SCAN_COUNT:
             self._count(request, scan, attempted)
+        else:
+            self._make_page(request, scan, attempted, pauses)
 
-    def _make_page(self, request: Request, scan: m.Scan, attempted: frozenset[bytes], pauses: int = 0) -> None:
+    def _make_page(self, request: Request, scan: m.Scan, attempted: frozenset[bytes], pauses: int) -> None:
         """Build a page and reply with it.
 
         The local state of some keys may be stale, for example after a restart. Those keys are checked with the other
         replicas, and the page is then built again. The keys in `attempted` have already been checked, and are not
         retried (R65). `pauses` counts the attempts that found only where large rows are (R192).
         """
-        if not self._check_serves(request, scan):
-            return
         reader = PageReader(self._registers, scan, self._clock.wall_ms(), pauses < len(scan.partitions))
         more, page = reader.read(), reader.rows
         if more and not reader.reached:
-            self._backlog.take_slow(request, partial(self._make_page, request, scan, attempted, pauses + 1))
+            self._backlog.take_slow(request, partial(self._read, request, scan, attempted, pauses + 1))
             return
         if reader.unrecovered and (fresh := frozenset(reader.unrecovered) - attempted):
             mark("scan-waits-for-recovery")
@@ -217,7 +215,7 @@ class Scans:
                     scan.before = reader.reached
                 else:
                     scan.after = reader.reached
-                self._backlog.take_slow(request, partial(self._make_page, request, scan, attempted))
+                self._backlog.take_slow(request, partial(self._read, request, scan, attempted))
                 return
         request.reply(m.Page(request.number, page, more))
 
@@ -261,8 +259,6 @@ class Scans:
 
 class _Names:
     """The progress of one request for store names: a k-way merge over partitions, up to `limit` names."""
-
-    __slots__ = ("end", "heads", "known", "limit", "more", "names", "request", "todo", "with_undecided")
 
     def __init__(self, request: Request, scan: m.Scan) -> None:
         prefix, after = scan.prefix.encode(), scan.after.encode()
@@ -343,20 +339,16 @@ class Stores:
         If `ROWS` rows contain no such key, save the position in `listing` so that a later call continues there.
         """
         now_ms = self._runtime.clock.wall_ms()
-        rows = reading.rows(partition + start, partition + listing.end)
         key = b""
-        try:
+        with closing(reading.rows(partition + start, partition + listing.end)) as rows:
             for key, key_state in islice(rows, ROWS):
                 name = key[2 : key.index(b"\0", 2)]
                 is_there = name in listing.known or self._registers.scans.visible(key, key_state, now_ms)
                 may_be = listing.with_undecided and self._registers.scans.may_hide(key, key_state)
-                if (
-                    is_there or may_be or self._registers.scans.needs_recovery(key, key_state)
-                ):  # a key scan will find out
+                # A scan of the store's keys will find out whether a doubtful key exists.
+                if is_there or may_be or self._registers.scans.needs_recovery(key, key_state):
                     listing.known.add(name)
                     heapq.heappush(listing.heads, (name, partition))
                     return
             if next(rows, None) is not None:
                 listing.todo.append((partition, key[2:] + b"\0"))
-        finally:
-            rows.close()

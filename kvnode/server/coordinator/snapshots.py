@@ -73,15 +73,9 @@ class Snapshots:
         """
         return {
             m.TakeSnapshot: self._take,
-            m.KeepSnapshot: self._on_keep,
+            m.KeepSnapshot: self._keep,
             **self._backlog.as_slow({m.ReadSnapshot: self._read}),
         }
-
-    def _on_keep(self, request: Request, message: m.KeepSnapshot) -> None:
-        if message.keep == m.BACKUP_COMPLETE:
-            self._note_backup(request)
-        else:
-            self._keep(request, message)
 
     def tick(self, now_s: float) -> None:
         """Close each snapshot whose client has disconnected or whose lease has ended.
@@ -128,6 +122,9 @@ class Snapshots:
         return ""
 
     def _keep(self, request: Request, message: m.KeepSnapshot) -> None:
+        if message.keep == m.BACKUP_COMPLETE:  # this report needs no open snapshot
+            self._note_backup(request)
+            return
         if (lease := self._renewed(request, message.snapshot)) is None:
             return
         was_paused = lease.pause is not None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import Any, Final
 
 from kvnode.core.acl import READ, User
@@ -26,7 +27,7 @@ def report_usage(view: View, usage: StoreUsage, request: m.UsageRequest, user: U
 
     ranges = set(request.ranges)
     counted: list[tuple[int, int]] = []
-    sums: dict[bytes, Counts] = {}
+    sums: defaultdict[bytes, Counts] = defaultdict(Counts)
     for number, part in enumerate(usage.partitions):
         if part is None or not (wanted := [copies for copies in part.copies if (copies, number) in ranges]):
             continue
@@ -35,8 +36,6 @@ def report_usage(view: View, usage: StoreUsage, request: m.UsageRequest, user: U
         for name, counts in part.stores.items():
             is_wanted = is_whole or view.of_partition(name.decode(), 0).store.replicas in wanted
             if is_wanted and (counts.keys or counts.tombstones):
-                if name not in sums:
-                    sums[name] = Counts()
                 sums[name].add(counts.keys, counts.live_bytes, counts.tombstones)
 
     stores = {name.decode(): counts for name, counts in sums.items() if is_shown(name.decode())}

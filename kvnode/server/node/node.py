@@ -282,7 +282,7 @@ class Node:
         self.eventual = eventual = Eventual(
             rpcs, registers, replication, unsynced, hlc, strong, recovery, hints, runtime, limits
         )
-        self.reads = QuorumReads(rpcs, registers, read_repair, strong, recovery, statistics, runtime)
+        self.reads = QuorumReads(rpcs, registers, read_repair, strong, recovery, runtime)
         self.tombstones = Tombstones(acceptor, registers, view, self.generation, clock)
         self.purge_gate = PurgeGate(rpcs, registers, strong, limits)
         self.background = BackgroundTasks(
@@ -312,7 +312,7 @@ class Node:
 
         since = writer_id(identity.node_id, since or identity.incarnation)
         self.crdts = crdts = CrdtWrites(
-            rpcs, registers, disk, hlc, since, strong, recovery, self.reads, replication, runtime
+            rpcs, registers, disk, hlc, since, strong, recovery, self.reads.fanout, replication, runtime
         )
         backlog = Backlog(runtime, rpcs.errors, self._begin_request, strong, registers.loads)
         scans = Scans(rpcs, registers, recovery, backlog, runtime, limits, self.clients.send_ring, eventual)

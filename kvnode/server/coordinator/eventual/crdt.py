@@ -36,7 +36,7 @@ from kvnode.core.paxos.register import visible_body
 from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps
 from kvnode.server.cluster.view import Placement
-from kvnode.server.coordinator.eventual.quorum_reads import QuorumReads
+from kvnode.server.coordinator.eventual.read_fanout import EventualRead, ReadFanout
 from kvnode.server.coordinator.eventual.replication import Batch, PendingWrite, Replication
 from kvnode.server.coordinator.eventual.turns import Turns
 from kvnode.server.coordinator.request import Request, error_text
@@ -76,7 +76,7 @@ class CrdtWrites:
         since: int,
         strong: Strong,
         recovery: Recovery,
-        reads: QuorumReads,
+        fanout: ReadFanout,
         replication: Replication,
         runtime: Runtime,
     ) -> None:
@@ -94,7 +94,7 @@ class CrdtWrites:
         self._strong = strong
         self._turns = Turns(rpcs, registers, strong)
         self._recovery = recovery
-        self._reads = reads
+        self._fanout = fanout
         self._replication = replication
         self._clock = runtime.clock
         self._work = LoadMeter(STEP_BYTES_MAX, self._after_other_work)
@@ -118,7 +118,9 @@ class CrdtWrites:
             request.fail_no_quorum(self._peers, placement, w, is_write=True)
         elif w > 1 and placement.voters.is_majority(w):
             # A removal affects only what it has seen. An add must know whether the key exists, and when it expires.
-            self._reads.read_for_write(request, key, placement, w, deadline_s, partial(self._begin, write, crdt_op))
+            read = EventualRead(request, key, placement, w, w, deadline_s)
+            read.on_body = partial(self._begin, write, crdt_op)
+            self._fanout.begin(read)
         else:
             self._begin(write, crdt_op, b"")
 

@@ -10,7 +10,6 @@ A read with R > 1 first tries `optimistic_reads`, which answers it if the replic
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -33,7 +32,6 @@ from kvnode.server.coordinator.request import Request, error_text
 from kvnode.server.coordinator.ring_change import guarded_rpc, may_continue
 from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.coordinator.strong.rounds import Strong
-from kvnode.server.metrics import Statistics
 from kvnode.server.replica.cached_register import CachedRegister
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Runtime
@@ -51,7 +49,6 @@ class QuorumReads:
         read_repair: ReadRepair,
         strong: Strong,
         recovery: Recovery,
-        statistics: Statistics,
         runtime: Runtime,
     ) -> None:
         self._rpcs = rpcs
@@ -61,7 +58,6 @@ class QuorumReads:
         self.fanout = ReadFanout(rpcs, registers, read_repair, self._on_quorum)
         self._strong = strong
         self._recovery = recovery
-        self._statistics = statistics
         self._clock = runtime.clock
         self.watches = Watches(registers, runtime.timers)
 
@@ -93,27 +89,13 @@ class QuorumReads:
         else:
             request.fail_no_quorum(self._peers, placement, r, is_write=False)
 
-    def read_for_write(
-        self,
-        request: Request,
-        key: bytes,
-        placement: Placement,
-        r: int,
-        deadline_s: float,
-        then: Callable[[bytes], None],
-    ) -> None:
-        """Call `then` with the result of `r` replicas, even if it has expired, or fail `request` as not applied."""
-        read = EventualRead(request, key, placement, r, r, deadline_s)
-        read.on_body = then
-        self.fanout.begin(read)
-
     def watch(self, request: Request, key: bytes, placement: Placement, seen: Version, wait_s: float) -> None:
         """Reply like a local `read` once the key has a version newer than `seen`, or after `wait_s` seconds (R80).
 
         A waiting watch does not count as a request in flight: it uses no resources, and a shutdown does not wait for
         it.
         """
-        statistics, errors = self._statistics, self._rpcs.errors
+        statistics, errors = request.statistics, self._rpcs.errors
 
         def reply() -> None:
             statistics.in_flight += 1
@@ -121,9 +103,7 @@ class QuorumReads:
             if may_continue(self._peers.view, request, placement):
                 errors.run(request, partial(self._read_locally, request, key, placement, deadline_s, is_watch=True))
 
-        statistics.in_flight -= 1
-        if statistics.on_idle is not None and not statistics.in_flight:
-            statistics.on_idle()
+        statistics.on_long_poll()
         self.watches.add(request, key, seen, wait_s, reply)
 
     # -- one replica

@@ -67,7 +67,7 @@ class EventualRead:
         """Bitmask of the replicas whose replies formed the quorum."""
         self.repaired: list[int] = []
         self.on_body: Callable[[bytes], None] | None = None
-        """Receives the result instead of the client, if the read is the first step of a write (R220)."""
+        """Receives the result, even an expired one, instead of the client, if the read is a step of a write (R220)."""
 
 
 OnQuorum = Callable[[EventualRead, list[KeyState], bytes], None]

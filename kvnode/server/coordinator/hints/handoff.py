@@ -211,10 +211,8 @@ class Hints:
         self.unacked.tick(now_s, peers.up & ~self._view.local_bit)
         self._run_backfills()
         self._available = peers.up & ~peers.lossy
-        for (
-            target,
-            _,
-        ) in self._backfills:  # a key delivered before the backfill would get a second hint, and be sent twice
+        # A key that is delivered before the backfill would get a second hint, and be sent twice.
+        for target, _ in self._backfills:
             self._available &= ~(1 << target)
         for target, queue in self.queues.by_node.items():
             if len(queue) and peers.responsive >> target & 1:

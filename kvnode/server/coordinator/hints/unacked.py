@@ -12,7 +12,6 @@ forgotten.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from math import inf
 from typing import Final
 
 PERIOD_S: Final = 1.0
@@ -51,13 +50,9 @@ class UnackedKeys:
         if now_s - self._since_s >= PERIOD_S:
             self.close(now_s)
         closed = self._closed
-        if closed:
-            acked_s = inf if up else now_s
-            for index in range(up.bit_length()):
-                if up >> index & 1:
-                    acked_s = min(acked_s, self._acked_s[index])
-            while closed and closed[0][0] < acked_s:
-                closed.popleft()
+        acked_s = min([self._acked_s[index] for index in range(up.bit_length()) if up >> index & 1], default=now_s)
+        while closed and closed[0][0] < acked_s:
+            closed.popleft()
         held = self.held
         while closed and held > self._keys_max:
             early = len(closed.popleft()[1])

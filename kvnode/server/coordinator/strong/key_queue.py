@@ -309,12 +309,10 @@ class KeyQueue(KeyRpc):
         Single-key operations go to the front. A step of a multi-key transaction is queued as if it had just arrived
         (see `add_part`).
         """
-        plain = [operation for operation in operations if operation.part is None]
-        if len(plain) < len(operations):
-            for operation in operations:
-                if operation.part is not None and operation.on_result is not None:
-                    self.add_part(operation, len(self.prewrites) + 1)
-        self.waiting[:0] = plain
+        for operation in operations:
+            if operation.part is not None and operation.on_result is not None:
+                self.add_part(operation, len(self.prewrites) + 1)
+        self.waiting[:0] = [operation for operation in operations if operation.part is None]
 
     def delayed_operations(self) -> list[Operation]:
         """Return the queued operations that need fewer replicas than the running batch, and could run in its place."""

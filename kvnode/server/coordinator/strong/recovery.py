@@ -172,8 +172,8 @@ class Recovery:
         replies: dict[int, list[Digest]] = {}
         sent_s, outstanding, responders = self._clock.monotonic_s(), len(placement.others), self._peers.view.local_bit
         rpc.send(placement.others, sent_s + RECOVERY_S, m.ReadBatch, [(key,) for key in keys])
-        is_quorum = placement.voters.can_read(responders)
         while True:
+            is_quorum = placement.voters.can_read(responders)
             if is_quorum:
                 # A round can now decide the keys, so a silent replica must not delay them for long.
                 rpc.until_s = min(rpc.until_s, sent_s + RECOVERY_QUERY_S)
@@ -186,7 +186,6 @@ class Recovery:
             if isinstance(reply, m.BatchReply) and (digests := _parse_digests(rpc, reply, len(keys))):
                 replies[index] = digests
                 responders |= 1 << index
-                is_quorum = placement.voters.can_read(responders)
         for key in left:
             if is_quorum:
                 self._decide(key, 1 + len(replies) if key in lacking else 0)

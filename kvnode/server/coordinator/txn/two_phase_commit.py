@@ -89,19 +89,6 @@ _Event = Callable[[], Next]
 class _Work:
     """A parsed multi-key transaction request."""
 
-    __slots__ = (
-        "deadline_s",
-        "digest",
-        "first_incompletes",
-        "is_near",
-        "keys",
-        "mutate",
-        "packed",
-        "place",
-        "since_ms",
-        "steps",
-    )
-
     def __init__(self, mutate: m.Mutate, deadline_s: float, is_near: bool) -> None:
         self.mutate = mutate
         self.place: Place | None = None
@@ -258,11 +245,11 @@ class Transactions:
                 calls = self.intent_resolver.send_all(prewrites, work.deadline_s, work.is_near)
             elif step is Next.COMMIT_PRIMARY:
                 decide = CommitPrimary(txn.run, work.since_ms, work.keys[1:])
-                self._submit(events, work, work.steps, decide, txn.on_commit_result)
+                self._submit(events, work, decide, txn.on_commit_result)
             elif step is Next.CHECK_STATUS:
                 was_checked = True
                 check = CheckTxnStatus(txn.run_to_fence, work.mutate.deadline_ms)
-                self._submit(events, work, (), check, txn.on_status_result)
+                self._submit(events, work, check, txn.on_status_result)
             step = (yield from events.get())()
             work.note_progress()
             if step is Next.PREWRITE:
@@ -299,19 +286,13 @@ class Transactions:
         result = yield from self._strong.read(rpc, key, self._peers.view.of_key(key), timeout_ms)
         return result.body if result.kind is VALUE and precondition_fails(work.steps, result.body) else None
 
-    def _submit(
-        self,
-        events: Inbox[_Event],
-        work: _Work,
-        steps: tuple[Edit, ...],
-        part: TxnStep,
-        on_result: Callable[[Result], Next],
-    ) -> None:
+    def _submit(self, events: Inbox[_Event], work: _Work, part: TxnStep, on_result: Callable[[Result], Next]) -> None:
         """Queue the two-phase-commit step `part` on the transaction's primary key, which records its outcome.
 
         When the step completes, an event is put into `events`. Calling that event passes the result to `on_result`.
         """
         mutate, key = work.mutate, work.keys[0]
+        steps = work.steps if isinstance(part, CommitPrimary) else ()  # a status check changes no value
         operation = Operation(
             steps, mutate.series, mutate.sequence, mutate.attempt, work.first_incompletes[0], mutate.issued_at_ms,
             mutate.deadline_ms + (0 if steps else TXN_LAST_QUERY_MS),

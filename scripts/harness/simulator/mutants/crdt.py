@@ -18,7 +18,7 @@ from kvnode.core.paxos import change, proposer
 from kvnode.core.paxos.register import Register
 from kvnode.server.coordinator.eventual import crdt as crdt_writes
 from kvnode.server.coordinator.eventual.crdt import CrdtWrites
-from kvnode.server.coordinator.eventual.quorum_reads import QuorumReads
+from kvnode.server.coordinator.eventual.read_fanout import ReadFanout
 from kvnode.server.messages import ADD, PUT_BESIDE, REMOVE, Conflict, ItemReply
 from scripts.harness.simulator.patching import Patcher
 
@@ -129,7 +129,8 @@ def crdt_op_ignores_unsynced_state(patch: Patcher) -> None:
 
 
 def majority_crdt_op_reads_only_its_replica(patch: Patcher) -> None:
-    patch.setattr(QuorumReads, "read_for_write", lambda reads, request, key, placement, r, deadline_s, then: then(b""))
+    begin = ReadFanout.begin
+    patch.setattr(ReadFanout, "begin", lambda fanout, read: read.on_body(b"") if read.on_body else begin(fanout, read))
 
 
 def add_ignores_undecided_creation(patch: Patcher) -> None:
