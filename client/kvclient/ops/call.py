@@ -93,13 +93,15 @@ def send_write(
         return send(context, link, message, deadline_s, size, TRANSACTION if message.action == ATOMIC else WRITE)
     hedge = WRITE if message.w > 1 else LOCAL_WRITE
     if type(message) is Write and not message.stamp:
-        stamp: GetTimestamp
-        if message.w > 1 and link.version >= MIN_VERSION_QUORUM_TIMESTAMP:
-            stamp = GetQuorumTimestamp(0, message.name, message.timeout_ms, message.token, message.w)
-        else:
-            stamp = GetTimestamp(0, message.name, message.timeout_ms, message.token)
+        stamp = _timestamp_request(link, message.name, message.timeout_ms, message.token, message.w)
         return send(context, link, stamp, deadline_s, size, hedge, False, message)
     return send(context, link, message, deadline_s, size, hedge)
+
+
+def _timestamp_request(link: NodeConnection, name: bytes, timeout_ms: int, token: Version, w: int) -> GetTimestamp:
+    if w > 1 and link.version >= MIN_VERSION_QUORUM_TIMESTAMP:
+        return GetQuorumTimestamp(0, name, timeout_ms, token, w)
+    return GetTimestamp(0, name, timeout_ms, token)
 
 
 def can_get_timestamp(context: ClientContext, name: bytes, w: int) -> bool:
@@ -391,12 +393,14 @@ class EventualWrite(Call[Item]):
         if link is None:
             return None
         message = self.message
-        if not self.may_repeat or self._w > 1 or message.stamp:
+        if not self.may_repeat or message.stamp:
             if not self.may_repeat and connection_checks.is_due(link, self.began_s):
                 return None  # `write.run` checks the connection first (R196)
             return send_write(self.context, link, message, self.deadline_s, self.may_repeat)
-        stamp = GetTimestamp(0, self.name, self._timeout_ms, self._token)  # as `send_write`, with fewer lookups
-        return send(self.context, link, stamp, self.deadline_s, self.size, LOCAL_WRITE, False, message)
+        # This is what `send_write` does, without its slow reads of the message's fields.
+        stamp = _timestamp_request(link, self.name, self._timeout_ms, self._token, self._w)
+        hedge = WRITE if self._w > 1 else LOCAL_WRITE
+        return send(self.context, link, stamp, self.deadline_s, self.size, hedge, False, message)
 
     def is_answer(self, reply: Reply) -> bool:
         """Return whether the write was acknowledged."""

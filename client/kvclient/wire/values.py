@@ -189,7 +189,7 @@ def stamp_pack(version: Version, is_absent: bool) -> bytes:
 
     The stamp also records `is_absent`, which says whether the key was absent at that time.
     """
-    return bytes([ENTRY_ABSENT if is_absent else 0]) + version
+    return _FLAG_BYTES[ENTRY_ABSENT if is_absent else 0] + version
 
 
 def stamp_unpack(stamp: bytes) -> tuple[Version, bool]:
