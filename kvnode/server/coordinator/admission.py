@@ -597,8 +597,7 @@ class Admission:
         request.traffic = None  # the replica counts the request, even if it first began here (R134)
         for target in owners:
             request.may_have_effect = has_effect
-            known = _for_version(message, self._peers.nodes[target].version)
-            rpc.send((target,), until_s, _forward, known)
+            rpc.send((target,), until_s, _forward, message)
             _, reply = yield NEXT_REPLY
             if isinstance(reply, m.ForwardReply):
                 reply.answer.number = request.number
@@ -651,13 +650,6 @@ def _is_operator_status(link: SocketLink | Link, message: Any) -> bool:
     """Return whether a request comes from `kvnode status`, which must be able to say why a node does not serve."""
     is_operator = isinstance(link, SocketLink) and link.greeting.get("purpose") == m.PURPOSE_OPERATOR
     return bool(is_operator) and isinstance(message, m.Status)
-
-
-def _for_version(message: Message, version: int) -> Message:
-    """Return a client's request in the form that a node with the feature version `version` accepts."""
-    if isinstance(message, m.GetQuorumTimestamp) and version < m.MIN_VERSION_QUORUM_TIMESTAMP:
-        return m.GetTimestamp(message.number, message.name, message.timeout_ms, message.token)
-    return message
 
 
 def _as_strong_read(get: m.SessionGet) -> m.Get:
