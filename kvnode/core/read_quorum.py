@@ -30,7 +30,7 @@ from kvnode.core.model.crdt import is_crdt, join, make_overlay_entry
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.record import NO_RECORD, KeyState, Record
 from kvnode.core.model.version import version_is_absent
-from kvnode.core.paxos.register import Digest, digest_parse, exposed_body
+from kvnode.core.paxos.register import Digest, exposed_body
 from kvnode.core.quorum import Voters
 
 
@@ -119,7 +119,7 @@ class ReadReplies:
         """Return the replicas to which the coordinator must send `result` now. None gets the same result twice."""
         repairs = []
         for replica, digest in self._digests.items():
-            version = self._repaired.get(replica) or _visible_version(digest_parse(digest))
+            version = self._repaired.get(replica) or _visible_version(Digest(digest))
             if self.counted >> replica & 1 and result.improves(version):
                 self._repaired[replica] = result.version
                 repairs.append(replica)
@@ -130,7 +130,7 @@ def covers(held: bytes, reply: bytes, is_ordered: bool) -> bool:
     """Return whether the state with the digest `held` has every value and proposal that matters in `reply`."""
     if held == reply:
         return True
-    mine, theirs = digest_parse(held), digest_parse(reply)
+    mine, theirs = Digest(held), Digest(reply)
     has_value = is_ordered and _visible_version(mine) >= _visible_version(theirs)
     return has_value and mine.committed_ballot >= theirs.greatest
 

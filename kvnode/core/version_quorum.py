@@ -20,7 +20,7 @@ from kvclient.wire.values import NO_VERSION, Version
 from kvnode.core.eventual_write import is_unconfirmed
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.record import KeyState
-from kvnode.core.paxos.register import Digest, digest_parse
+from kvnode.core.paxos.register import Digest
 from kvnode.core.quorum import Voters
 
 
@@ -42,7 +42,7 @@ class VersionReplies:
         self._local[key] = digest
         # `new_version` builds only on what is committed, but the client of a proposal may already have its reply.
         if state.accepted_ballot or has_write_intent(state):
-            self.to_exceed[key] = [digest_parse(digest)]
+            self.to_exceed[key] = [Digest(digest)]
 
     def on_digests(self, replica: int, digests: list[bytes | None]) -> None:
         """Count a reply, which has a digest for each key, in order. Raises ValueError if it is malformed."""
@@ -51,7 +51,7 @@ class VersionReplies:
         for position, (key, local) in enumerate(self._local.items()):
             digest = digests[position] or b""
             if digest != local:
-                parsed = digest_parse(digest)
+                parsed = Digest(digest)
                 self.to_exceed.setdefault(key, []).append(parsed)
         self._replied |= 1 << replica
 

@@ -39,7 +39,7 @@ from kvnode.core.model.version import (
     version_timestamp,
 )
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
-from kvnode.core.paxos.register import digest_parse, digests_agree, make_digest
+from kvnode.core.paxos.register import Digest, digests_agree, make_digest
 from kvnode.core.quorum import Quorums
 
 U64 = st.integers(0, 2**64 - 1)
@@ -184,7 +184,7 @@ def test_a_body_round_trips(version: Version, expires_ms: int, created_ms: int, 
 @given(key_states(), st.one_of(st.just(NO_BALLOT), CLOSE_BALLOTS))
 def test_a_digest_round_trips(key_state: KeyState, floor: Ballot) -> None:
     """R20."""
-    digest = digest_parse(make_digest(key_state, floor))
+    digest = Digest(make_digest(key_state, floor))
     assert digest.accepted_ballot == key_state.accepted_ballot
     assert digest.accepted_version == key_state.accepted.version
     assert digest.committed_ballot == key_state.committed_ballot
@@ -199,7 +199,7 @@ def test_a_digest_round_trips(key_state: KeyState, floor: Ballot) -> None:
 @given(st.binary(max_size=260))
 def test_a_malformed_digest_raises_only_value_error(encoded: bytes) -> None:
     try:
-        digest = digest_parse(encoded)
+        digest = Digest(encoded)
     except ValueError:
         return
     sizes = {len(digest.accepted_ballot), len(digest.committed_ballot), len(digest.floor)}
@@ -212,7 +212,7 @@ def test_a_truncated_or_extended_digest_is_rejected(key_state: KeyState, data: s
     cut = data.draw(st.integers(0, len(encoded) - 1))
     for malformed in (encoded[:cut], encoded + b"\x00"):
         with pytest.raises(ValueError, match="digest"):
-            digest_parse(malformed)
+            Digest(malformed)
 
 
 @given(CLOSE_BALLOTS, key_states(), key_states())

@@ -23,7 +23,7 @@ from kvnode.core.marks import mark
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.record import Entry, KeyState
 from kvnode.core.model.version import entry_counts, entry_is_above, version_is_absent
-from kvnode.core.paxos.register import Digest, digest_parse
+from kvnode.core.paxos.register import Digest
 from kvnode.core.quorum import Quorums, Voters
 
 
@@ -122,7 +122,7 @@ class FastRead:
         """
         if replica in self._digests:
             return Evidence.PENDING
-        self._digests[replica] = digest_parse(encoded)
+        self._digests[replica] = Digest(encoded)
         return Evidence.PENDING if len(self._digests) < self.needed else self._evaluate()
 
     def _evaluate(self) -> Evidence:

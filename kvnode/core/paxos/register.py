@@ -21,11 +21,11 @@ documentation lists.
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Any, Final, NamedTuple
+from typing import Final
 
 from librt.strings import BytesWriter
 
-from kvclient.wire.values import NO_BALLOT, Ballot, Version, body_version
+from kvclient.wire.values import BALLOT_BYTES, NO_BALLOT, VERSION_BYTES, Ballot, Version, body_version
 from kvnode.core.marks import mark
 from kvnode.core.model import crdt
 from kvnode.core.model.dedup import has_write_intent
@@ -531,19 +531,32 @@ _ENTRY_SHIFT: Final = 5
 _LOCKED: Final = 128
 
 
-class Digest(NamedTuple):
+class Digest:
     """A replica's reply to a quorum read: the ballots, versions and flags of a key, without its values (R20)."""
 
-    accepted_ballot: Ballot
-    accepted_version: Version
-    committed_ballot: Ballot
-    committed_version: Version
-    overlay_version: Version
-    floor: Ballot
-    overlay_flags: int
-    is_settled: bool
-    is_locked: bool
-    """Whether a transaction has an intent to change the key (R56)."""
+    def __init__(self, encoded: bytes) -> None:
+        """Decode the result of `make_digest`. Raises ValueError if it is malformed."""
+        if not encoded:
+            raise ValueError("the digest is empty")
+        flags, self._at = encoded[0], 1
+        self.accepted_ballot = Ballot(self._take(encoded, _ACCEPTED, BALLOT_BYTES))
+        self.accepted_version = Version(self._take(encoded, _ACCEPTED, VERSION_BYTES))
+        self.committed_ballot = Ballot(self._take(encoded, _COMMITTED, BALLOT_BYTES))
+        self.committed_version = Version(self._take(encoded, _COMMITTED, VERSION_BYTES))
+        self.overlay_version = Version(self._take(encoded, _OVERLAY, VERSION_BYTES))
+        self.floor = Ballot(self._take(encoded, _FLOOR, BALLOT_BYTES))
+        self.overlay_flags = flags >> _ENTRY_SHIFT & 3
+        self.is_settled = flags & _SETTLED != 0
+        self.is_locked = flags & _LOCKED != 0
+        """Whether a transaction has an intent to change the key (R56)."""
+        if self._at != len(encoded) or (self.is_locked and not flags & (_ACCEPTED | _COMMITTED)):
+            raise ValueError(f"malformed digest: it has {len(encoded)} bytes; its flags {flags:#x} imply {self._at}")
+
+    def _take(self, encoded: bytes, flag: int, size: int) -> bytes:
+        if not encoded[0] & flag:
+            return b""
+        self._at += size
+        return encoded[self._at - size : self._at]
 
     @property
     def greatest(self) -> Ballot:
@@ -604,21 +617,3 @@ def digest_is_committed(encoded: bytes) -> bool:
     A pending proposal, an eventual write, a lock or a tombstone that is ready to be purged makes the result False.
     """
     return encoded[0] == _COMMITTED
-
-
-def digest_parse(encoded: bytes) -> Digest:
-    """Decode a digest. Raises ValueError if it is malformed."""
-    if not encoded:
-        raise ValueError("the digest is empty")
-    flags, at = encoded[0], 1
-    sizes = (28, 44) * 2 + (44, 28)
-    bits = (_ACCEPTED, _ACCEPTED, _COMMITTED, _COMMITTED, _OVERLAY, _FLOOR)
-    fields: list[Any] = []
-    for size, bit in zip(sizes, bits, strict=True):
-        width = size if flags & bit else 0
-        fields.append(encoded[at : at + width])
-        at += width
-    if at != len(encoded) or (flags & _LOCKED and not flags & (_ACCEPTED | _COMMITTED)):
-        raise ValueError(f"malformed digest: it has {len(encoded)} bytes, and its flags {flags:#x} imply {at}")
-    fields += [flags >> _ENTRY_SHIFT & 3, bool(flags & _SETTLED), bool(flags & _LOCKED)]
-    return Digest(*fields)

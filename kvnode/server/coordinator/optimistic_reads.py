@@ -25,7 +25,7 @@ from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.operation import read_operation
 from kvnode.core.model.record import expiry_ms
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
-from kvnode.core.paxos.register import digest_greatest, digest_parse, digests_agree, exposed_body
+from kvnode.core.paxos.register import Digest, digest_greatest, digests_agree, exposed_body
 from kvnode.core.read_quorum import covers
 from kvnode.server import messages as m
 from kvnode.server.cluster.batching import Item, KeyRpc
@@ -96,7 +96,7 @@ class OptimisticReads:
     def __init__(
         self, rpcs: RpcTable, registers: Registers, strong: Strong, strong_reads: StrongReads, fanout: ReadFanout
     ) -> None:
-        self._rpcs, self._peers, self._view, self._batcher = rpcs, rpcs.peers, rpcs.peers.view, rpcs.batcher
+        self._peers, self._view, self._batcher = rpcs.peers, rpcs.peers.view, rpcs.batcher
         self._registers, self._strong, self._strong_reads, self._fanout = registers, strong, strong_reads, fanout
         self._open: dict[OptimisticRead, None] = {}
 
@@ -209,7 +209,7 @@ class OptimisticReads:
         proof = FastRead(placement.quorums, needed=read.needed)
         proof.on_digest(self._view.local, read.digest)
         is_proved = proof.on_digest(index, digest) is Evidence.PROVED
-        if not is_proved or proof.ballot != digest_parse(read.digest).committed_ballot:
+        if not is_proved or proof.ballot != Digest(read.digest).committed_ballot:
             return False
         self._strong_reads.repair(read.key, placement, proof)
         return True

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from kvclient.wire.values import BODY_HEADER_BYTES, body_content, body_version
 from kvnode.core.model.record import KeyState
-from kvnode.core.paxos.register import digest_parse
+from kvnode.core.paxos.register import Digest
 from kvnode.server import messages as m
 from kvnode.server.cluster.batching import item_number
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
@@ -46,7 +46,7 @@ class Notation:
         return f"{record}{cached}, next {self.ballot(accept.next_ballot)}{commit}"
 
     def _digest(self, message: m.Digest) -> str:
-        digest = digest_parse(message.digest)
+        digest = Digest(message.digest)
         parts = [f"accepted {self.ballot(digest.accepted_ballot)}"] if digest.accepted_ballot else []
         parts += [f"committed {self.ballot(digest.committed_ballot)}"] if digest.committed_ballot else []
         parts += [f"overlay {self._version(digest.overlay_version)}"] if digest.overlay_version else []

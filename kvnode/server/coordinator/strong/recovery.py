@@ -29,7 +29,7 @@ from kvnode.core.marks import mark
 from kvnode.core.model.operation import ACCEPT_AGAIN, Result, read_operation
 from kvnode.core.model.record import NO_RECORD
 from kvnode.core.paxos.quorum_read import latest_chosen
-from kvnode.core.paxos.register import Digest, digest_parse, make_digest
+from kvnode.core.paxos.register import Digest, make_digest
 from kvnode.core.quorum import Voters
 from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps
@@ -215,7 +215,7 @@ class Recovery:
                 mark("recovery-waits-for-hint-holder")
                 continue
             others = {index: reply[at] for index, reply in replies.items()}
-            local = digest_parse(make_digest(self._registers.get(key).durable, NO_BALLOT))
+            local = Digest(make_digest(self._registers.get(key).durable, NO_BALLOT))
             ballot = latest_chosen({self._peers.view.local: local, **others}, voters)
             if ballot is None:
                 mark("recovery-digests-prove-nothing")
@@ -331,7 +331,7 @@ class Recovery:
 def _parse_digests(rpc: Rpc, reply: m.BatchReply, count: int) -> list[Digest]:
     """Parse a reply with `count` digests. If it is malformed, set the RPC's protocol error and return an empty list."""
     try:
-        digests = [digest_parse(ack) for ack in reply.acks if ack is not None]
+        digests = [Digest(ack) for ack in reply.acks if ack is not None]
         if len(digests) == len(reply.acks) == count:
             return digests
         rpc.protocol_error = m.MessageError(f"expected {count} digests, got {len(digests)}")

@@ -9,10 +9,10 @@ from kvclient.wire.values import NO_BALLOT, NO_VERSION
 from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, NO_RECORD, Entry, KeyState, Record
 from kvnode.core.model.version import ballot_make
 from kvnode.core.paxos.register import (
+    Digest,
     InvariantViolation,
     Register,
     Verdict,
-    digest_parse,
     digests_agree,
     make_digest,
     visible_body,
@@ -519,7 +519,7 @@ STATES = [
 @pytest.mark.parametrize("flags", [128, 128 | 16])
 def test_a_digest_with_an_intent_but_no_record_is_rejected(flags: int) -> None:
     with pytest.raises(ValueError, match="flags"):
-        digest_parse(bytes([flags]) + bytes(2 * 72 + 44 + 28 if flags == 255 else 0))
+        Digest(bytes([flags]) + bytes(2 * 72 + 44 + 28 if flags == 255 else 0))
 
 
 @pytest.mark.parametrize("other", STATES)
