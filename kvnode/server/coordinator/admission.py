@@ -63,6 +63,7 @@ _fields: Final = astuple
 Unpacking that tuple is faster than reading each attribute (decision 0006).
 """
 _GetFields = tuple[int, bytes, int, int, int, int]
+_WriteFields = tuple[int, bytes, int, int, bytes, int, Version, bytes]
 _MutateFields = tuple[int, bytes, bytes, int, int, int, int, int, int, int, str, bytes, int, int]
 
 
@@ -435,23 +436,23 @@ class Admission:
             raise SkewedRequest("the operation's issue time is over an hour ahead of this node; try another node")
 
     def _write(self, request: Request, placement: Placement, message: m.Write) -> None:
-        name, content, ttl_ms, timestamp = message.name, message.content, message.ttl_ms, message.stamp
+        _number, name, w, timeout_ms, content, ttl_ms, token, stamp = cast(_WriteFields, _fields(message))
         if len(content) > WEIGHED_BYTES and not self._has_place(request, message):
             return
         request.open_writes = self._fence.admit(name)
-        write = self._eventual_write(request, placement, name, message.timeout_ms, message.w, message.token)
+        write = self._eventual_write(request, placement, name, timeout_ms, w, token)
         self._edits.check_content(content, ttl_ms)
         write.content, write.ttl_ms = content, ttl_ms
         if is_token_counter(name):
             self._write_token_counter(request, placement, message)
         elif not placement.is_local:  # `_forward` found no replica for a write with w="any"
             self._eventual.keep(write)
-        elif self._restore_time.is_recent and self._predates_restore(timestamp):
+        elif self._restore_time.is_recent and self._predates_restore(stamp):
             request.reply_unknown(codes.BEFORE_RESTORE)
-        elif len(timestamp) in (0, STAMP_BYTES):
-            self._eventual.write(write, timestamp)
+        elif len(stamp) in (0, STAMP_BYTES):
+            self._eventual.write(write, stamp)
         else:
-            raise BadField(f"timestamp must be {STAMP_BYTES} bytes long, got {len(timestamp)}")
+            raise BadField(f"timestamp must be {STAMP_BYTES} bytes long, got {len(stamp)}")
 
     def _predates_restore(self, stamp: bytes) -> bool:
         """Return whether the lost cluster issued an eventual write's version, which a restored value may supersede."""

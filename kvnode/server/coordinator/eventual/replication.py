@@ -85,6 +85,8 @@ class Batch:
         self.writes = [first]
         self.newest = {first.key: first}
         """Each key's write with the greatest version. Only these are sent."""
+        self._keys: list[bytes] = []
+        self._entries: list[bytes] = []
         self.placement = first.placement
         self.w = first.w
         self.deadline_s = first.deadline_s
@@ -118,8 +120,11 @@ class Batch:
 
         `stand_in` asks the replica to store hints for the others too, because this node's disk is stalled.
         """
-        keys = list(self.newest)
-        entries: list[bytes] = [write.entry for write in self.newest.values()]
+        keys, entries = self._keys, self._entries
+        if not keys:  # a batch no longer changes once it is sent, so its messages share these lists
+            for write in self.newest.values():
+                keys.append(write.key)
+                entries.append(write.entry)
         if len(keys) == 1 and not stand_in:
             return m.Entry(number, epoch, keys[0], entries[0])
         return m.Entries(number, epoch, keys, entries, int(stand_in))
