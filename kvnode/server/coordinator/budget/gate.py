@@ -175,7 +175,8 @@ class Budgets:
                 evictor.on_read(placement.prefix + message.name)
             return True
         steps, fetched = steps_of(message), self._fetched.get(request)
-        if len(steps) > 1:  # only the last change of a key's value decides its size
+        if isinstance(message, m.Mutate) and message.action in (m.ATOMIC, m.TRANSACT):
+            # Only the last change of a key's value decides its size.
             steps = list({step.name: step for step in steps if step.action != m.TOUCH}.values())
         demands = self._demands(steps, placement, message.name, fetched)
         wait_s = min(_WAIT_S, timeout_s / 2)
