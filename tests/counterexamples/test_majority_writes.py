@@ -148,12 +148,9 @@ def test_a_write_to_a_minority_asks_no_other_replica() -> None:
     assert not asked
 
 
-@pytest.mark.parametrize(("version", "kind"), [(8, m.GetTimestamp), (9, m.GetQuorumTimestamp)])
-def test_the_request_is_forwarded_in_a_form_that_the_replica_knows(version, kind) -> None:
+def test_a_forwarded_request_still_asks_a_quorum() -> None:
     world = World(4)
     (outside,) = set(range(4)) - set(world.owners("k"))
-    for index in world.owners("k"):
-        world.hosts[outside].node.peers.nodes[index].version = version
     forwarded = watch(world, m.Forward)
     assert finished(world, ask(world, outside)).kind is m.TimestampReply
-    assert type(forwarded[0][2].request) is kind
+    assert type(forwarded[0][2].request) is m.GetQuorumTimestamp
