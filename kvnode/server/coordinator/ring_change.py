@@ -12,14 +12,15 @@ Replicas refuse messages from another epoch, so votes of two rings never mix. Th
     a Paxos round or strong read  It ends in its own ring. Only a replica starts another.  `may_coordinate`
 
 Suppose that a key moves from n1, n2, n3 to n2, n3, n4 while n1 coordinates a put with W = 2. If n1 is still asking for
-versions, the put starts again, and n1 forwards it to n2. If n1 has sent the value, n2 would give it a second version,
-which could overwrite a later put. So n1 keeps the put, and sends it again until two of n2, n3 and n4 have it.
+versions, the put starts again, and n1 forwards it to n2. If n1 has sent the value, a restart could report a stored put
+as not applied, or give one with `exactly_once=False` a second version. So n1 keeps the put, and sends it again until
+two of n2, n3 and n4 have it.
 
 Work that completes its quorum in the old ring is not repeated. A change passes through a *joint* ring, in which a write
 needs a quorum of both sets of replicas (R41), and the old replicas stream what they have stored to the new ones.
 
 A strong operation stays in its key's queue while this node is a replica, and its next round uses the new ring.
-Otherwise it starts again too, unless it has been proposed. The client must then retry it under its operation id.
+Otherwise it starts again too. The exception is a proposed write, which the client must retry under its operation id.
 
 Requests for many keys have no single placement. `get_many` omits the keys that this node cannot coordinate, `scan`
 confirms its ring with a quorum, and a transaction places each of its steps when it sends it.

@@ -194,7 +194,7 @@ class Step(NamedTuple):
 
 
 def steps_of(write: m.Mutate | m.Write | m.Merge) -> list[Step]:
-    """Return the steps of any write in order, without those of a transaction that only check. Raises BadField."""
+    """Return a write's steps in order, omitting a transaction's check-only steps. Raises BadField."""
     if isinstance(write, m.Write):
         return [Step(write.name, m.PUT if write.content else m.DELETE, CHECK_NONE, write.content, write.ttl_ms)]
     if isinstance(write, m.Merge):
