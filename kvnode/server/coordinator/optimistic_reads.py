@@ -9,9 +9,6 @@ A `Get` and each key of a `GetMany` are read in this way, and those that arrive 
     strong     a quorum, and the rest if one is late   `FastRead` may still prove the local record current (R20).
                                                        Otherwise the read starts again in the key's queue.
 
-On a busy node, a connection's concurrent quorum gets first ask only a quorum, as strong ones do. They ask the rest at
-the next tick, when the reads of many frames share one message.
-
 A key of a `GetMany` is *optional*: if it cannot be confirmed, it is omitted, and the client reads it with a `Get`.
 """
 
@@ -39,8 +36,6 @@ from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.replica.cached_register import CachedRegister
 from kvnode.server.replica.register_cache import Registers
 
-_BUSY_READS: Final = 8
-"""A node with more open reads is *busy*. They include the answered ones that still need further digests."""
 _ITEM_REPLY: Final = m.ItemReply
 _LATE_READS_MAX: Final = 32768
 """With more open reads, an answered one does not wait for late digests. Each key of a `GetMany` is one read."""
@@ -145,10 +140,7 @@ class OptimisticReads:
         read.is_strong, read.needed, read.until_s = is_strong, needed, until_s
         read.digest, read.replied = self._registers.digest(register), self._view.local_bit
         self._open[read] = None
-        # Asking all replicas at once costs each frame further messages, but never waits for a hedge.
-        is_busy = not read.is_optional and read.request.link.requests > 1 and len(self._open) > _BUSY_READS
-        may_defer = is_busy and until_s - read.request.started_s > 4 * self._strong_reads.hedge.delay_s
-        if (is_strong or may_defer) and needed > 1:
+        if is_strong and needed > 1:
             self._ask(read, self._strong_reads.fastest_first(placement), needed - 1)
             read.asked_first, read.asked_s = read.asked, self._batcher.now_s()
             self._strong_reads.watch(read, read.asked_s)
@@ -171,8 +163,7 @@ class OptimisticReads:
 
     def on_digest(self, read: OptimisticRead, index: int, digest: bytes) -> None:
         """Count a digest that confirms the local value, and otherwise fall back."""
-        # A digest that a hedge has overtaken would raise the hedge delay until reads waited for the slow replica.
-        if read.asked_first >> index & 1 and not read.is_answered:
+        if read.asked_first >> index & 1:  # a hedge was sent later, so `asked_s` would overstate its latency
             self._strong_reads.note_reply(index, read.asked_s)
         try:
             is_confirming = self._confirms(read, index, digest)
@@ -229,15 +220,14 @@ class OptimisticReads:
     def _advance(self, read: OptimisticRead) -> None:
         self._answer_if_quorum(read, read.replied)
         # Without this wait, quorum reads would never repair the replica that always replies last.
-        rest = read.pending | read.placement.members & ~(read.asked | read.replied)
-        awaits_the_rest = not read.is_strong and len(self._open) <= _LATE_READS_MAX and self._fanout.may_await(rest)
+        has_room = len(self._open) <= _LATE_READS_MAX
+        awaits_the_rest = not read.is_strong and has_room and self._fanout.may_await(read.pending)
         if read.is_answered and not awaits_the_rest:
             self._end(read)
 
     def _answer_if_quorum(self, read: OptimisticRead, replicas: int) -> None:
         if not read.is_answered and read.placement.voters.includes_at_least(replicas, read.needed):
             read.answer()
-            self._stop_hedging(read)
             read.is_answered, read.body, read.until_s = True, b"", self._batcher.now_s() + LATE_REPLY_S
 
     # -- endings
@@ -256,8 +246,6 @@ class OptimisticReads:
             self._strong.execute(read.key, read.placement, operation)
         else:
             del self._open[read]
-            self._stop_hedging(read)
-            self._ask(read, read.placement.others, len(read.placement.others))
             general = EventualRead(read.request, read.key, read.placement, read.needed, read.needed, read.until_s)
             read.successor = self._fanout.take_over(general, read, read.digest, read.replied, index, read.is_answered)
         return read.successor is not None
@@ -265,24 +253,12 @@ class OptimisticReads:
     def _end(self, read: OptimisticRead) -> None:
         del self._open[read]
         read.end()
-        self._stop_hedging(read)
-
-    def _stop_hedging(self, read: OptimisticRead) -> None:
-        if read.asked_first and not read.is_answered:
+        if read.is_strong:
             self._strong_reads.forget(read)
 
     def tick(self, now_s: float) -> None:
-        """End the reads whose time is up, and ask the remaining replicas of the answered ones."""
-        for read in list(self._open):
-            if read.until_s < now_s:
-                self._end(read)
-                if not read.is_answered:
-                    read.abandon()
-            elif read.is_answered and read.asked == read.asked_first:
-                # After a write, the old digests would make current replicas look as if they needed a repair.
-                register = self._registers.peek(read.key)
-                if register is not None and self._registers.digest(register) != read.digest:
-                    read.digest, read.replied = register.digest, self._view.local_bit
-                self._ask(read, read.placement.others, len(read.placement.others))
-                if not read.pending:
-                    self._end(read)
+        """End the reads whose time is up."""
+        for read in [late for late in self._open if late.until_s < now_s]:
+            self._end(read)
+            if not read.is_answered:
+                read.abandon()

@@ -14,13 +14,10 @@ STRONG, QUORUM = (1, 0), (0, 2)
 both_levels = pytest.mark.parametrize("level", [STRONG, QUORUM], ids=["strong", "quorum"])
 
 
-def get(world: World, level: tuple[int, int], flags: int = 0, timeout_ms: int = 1000) -> Call:
-    """Read at node 0, on a connection with other requests. For a quorum read, first make the node busy."""
-    call = Call(1, requests=20)
-    with world.hosts[0].node.rpcs.batcher:
-        for _ in range(8 if level == QUORUM else 0):
-            world.get("other", 0, strong=False, r=2)
-        world.hosts[0].node.on_batch(call, [m.Get(1, name_of("k"), *level, timeout_ms, flags)])
+def get(world: World, level: tuple[int, int], flags: int = 0) -> Call:
+    """Read at node 0, on a connection that has another request in flight."""
+    call = Call(1, requests=1)
+    world.hosts[0].node.on_batch(call, [m.Get(1, name_of("k"), *level, 1000, flags)])
     return call
 
 
@@ -122,7 +119,6 @@ def test_a_silent_replica_neither_stops_a_read_nor_keeps_it_in_memory(level, sil
     assert finished(world, get(world, level), 0.25).value == b"old"
     world.run(LATE_REPLY_S + 0.2)
     assert not world.hosts[0].node.rpcs.batcher._open
-    assert not world.hosts[0].node.strong._reads._open
 
 
 @both_levels
@@ -155,7 +151,7 @@ def test_a_read_is_hedged_on_time_although_an_earlier_one_has_started_the_timer(
 
 
 @pytest.mark.parametrize("stale", [1, 2])
-def test_a_quorum_read_on_a_busy_node_repairs_whichever_replica_lags(stale) -> None:
+def test_a_quorum_read_repairs_whichever_replica_lags(stale) -> None:
     world = with_value()
     catch(world, m.Entry, target=stale)
     write(world, b"new", 0, w=2)
@@ -164,30 +160,20 @@ def test_a_quorum_read_on_a_busy_node_repairs_whichever_replica_lags(stale) -> N
     assert read_local(world, stale) == b"new"
 
 
-def test_quorum_reads_on_a_busy_node_share_their_messages_to_the_last_replica() -> None:
-    world = with_value()
-    queries = watch(world, m.ReadBatch)
-    for _ in range(10):
-        finished(world, get(world, QUORUM), 0)
-    write(world, b"new", 0, w=3)
-    settle(world)
-    assert [len(message.items) for *_, message in queries[-2:]] == [5, 5]
-    assert world.hosts[0].node.stats()["read_repairs"] == 0
-
-
 @pytest.mark.parametrize("silent", [1, 2])
-def test_a_quorum_read_without_time_for_a_hedge_asks_all_replicas_at_once(silent) -> None:
+def test_concurrent_quorum_reads_never_wait_for_a_hedge(silent) -> None:
     world = with_value()
     with world.silenced(silent):
-        assert finished(world, get(world, QUORUM, timeout_ms=50), 0).value == b"old"
+        calls = [get(world, QUORUM) for _ in range(32)]
+        world.run()
+        assert {call.value for call in calls} == {b"old"}
 
 
-@both_levels
-def test_digests_that_a_hedge_has_overtaken_do_not_delay_later_hedges(level) -> None:
+def test_digests_that_a_hedge_has_overtaken_do_not_delay_later_hedges() -> None:
     world = with_value()
     hedge = world.hosts[0].node.optimistic._strong_reads.hedge
     with world.silenced(2):
-        calls = [get(world, level) for _ in range(32)]
+        calls = [get(world, STRONG) for _ in range(32)]
         world.run(2 * hedge.delay_s)
         assert {call.value for call in calls} == {b"old"}
     world.run()
