@@ -99,6 +99,7 @@ def send_write(
 
 
 def _timestamp_request(link: NodeConnection, name: bytes, timeout_ms: int, token: Version, w: int) -> GetTimestamp:
+    # A write to a majority must exceed the versions of that majority, so the node needs W (R178).
     if w > 1 and link.version >= MIN_VERSION_QUORUM_TIMESTAMP:
         return GetQuorumTimestamp(0, name, timeout_ms, token, w)
     return GetTimestamp(0, name, timeout_ms, token)

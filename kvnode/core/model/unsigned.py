@@ -37,7 +37,7 @@ def u64_modulo(data: bytes, divisor: int) -> int:
 
 def write_u64(writer: BytesWriter, number: int) -> None:
     """Append a number as eight bytes. Raises OverflowError if it is negative or too large."""
-    if _UNBOXED_MAX >= number >= 0:  # comparing a large number is slow, so it fails the first comparison
+    if _UNBOXED_MAX >= number >= 0:  # in this order, a large number needs only one slow comparison
         write_i64_be(writer, number)
     else:
         writer.write(number.to_bytes(8, "big"))

@@ -163,7 +163,7 @@ class OptimisticReads:
 
     def on_digest(self, read: OptimisticRead, index: int, digest: bytes) -> None:
         """Count a digest that confirms the local value, and otherwise fall back."""
-        if read.asked_first >> index & 1:  # a hedge was sent later, so `asked_s` would overstate its latency
+        if read.asked_first >> index & 1:  # only these replicas were asked at `asked_s`, so only they can be timed
             self._strong_reads.note_reply(index, read.asked_s)
         try:
             is_confirming = self._confirms(read, index, digest)
@@ -219,8 +219,8 @@ class OptimisticReads:
 
     def _advance(self, read: OptimisticRead) -> None:
         self._answer_if_quorum(read, read.replied)
-        # Without this wait, quorum reads would never repair the replica that always replies last.
         has_room = len(self._open) <= _LATE_READS_MAX
+        # Without this wait, quorum reads would never repair the replica that always replies last.
         awaits_the_rest = not read.is_strong and has_room and self._fanout.may_await(read.pending)
         if read.is_answered and not awaits_the_rest:
             self._end(read)
