@@ -29,7 +29,7 @@ from kvclient.wire.values import NO_BALLOT, Ballot
 from kvnode.core.fingerprint import split_fingerprints
 from kvnode.core.marks import mark
 from kvnode.core.model.operation import ACCEPT_AGAIN, Result
-from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState
+from kvnode.core.model.record import NO_ENTRY, Entry, KeyState
 from kvnode.core.model.version import is_ballot
 from kvnode.core.quorum import Voters
 from kvnode.server import messages as m
@@ -196,12 +196,8 @@ class Streaming:
         for partition in filter(self._is_new_to_some, range(self._view.partitions)):
             for rows in self._leftover_rows(partition):
                 for key, key_state in rows:
-                    self._registers.drop(key)
-                    if key_state.overlay and not self._acceptor.is_old(key, key_state.overlay):
-                        stored = EMPTY_KEY_STATE._replace(
-                            overlay=key_state.overlay
-                        )  # an eventual write may exist only here
-                        self._engine.put(key, stored, sync=False, callback=None)
+                    entry = key_state.overlay  # this eventual write may exist only here
+                    self._registers.drop(key, entry if entry and not self._acceptor.is_old(key, entry) else NO_ENTRY)
                 yield from self._pause()
                 if self._view.membership.number != number:
                     return

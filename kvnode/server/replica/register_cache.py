@@ -31,7 +31,7 @@ from kvclient.wire.values import (
 from kvnode.config import Limits
 from kvnode.core.marks import mark
 from kvnode.core.model.dedup import has_txn_state
-from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record
+from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, Entry, KeyState, Record
 from kvnode.core.paxos.register import Register, Verdict, make_digest
 from kvnode.server.messages import MessageError
 from kvnode.server.replica.cached_register import MISSED, CachedRegister, memory_bytes
@@ -479,8 +479,11 @@ class Registers:
         cached = max([register.promised for register in self._cache.values()], default=NO_BALLOT)
         return max(self._restart_promise, cached, *self.promise_base.values(), *self.floors.values())
 
-    def drop(self, key: bytes) -> None:
-        """Remove `key` from the cache and from disk, because this node no longer replicates it."""
+    def drop(self, key: bytes, kept: Entry = NO_ENTRY) -> None:
+        """Remove the state of `key` from the cache and from disk, because it belongs to an earlier ring.
+
+        If the eventual write `kept` is given, it replaces the row in one step, so that no crash can lose it (R42).
+        """
         register, self._recent = self._cache.pop(key, None), None
         if register is not None:
             self._total_bytes -= register.size_bytes
@@ -492,8 +495,11 @@ class Registers:
             self._arriving.pop(key, None)
         self.undecided.forget(key)
         self.deltas.supersede(key)
-        self.gaps.exclude(key)  # the caller may write the row again without the cache
-        self._engine.remove(key, sync=False, callback=None)
+        self.gaps.exclude(key)  # scans must not skip a kept write
+        if kept:
+            self._engine.put(key, EMPTY_KEY_STATE._replace(overlay=kept), sync=False, callback=None)
+        else:
+            self._engine.remove(key, sync=False, callback=None)
 
     def remove(self, register: CachedRegister, callback: Callable[[], None]) -> None:
         """Remove the row of a purged key, and call `callback` once that is durable.

@@ -82,11 +82,11 @@ def witness(host: SimHost, oracle: Oracle) -> None:
 
     drop = registers.drop
 
-    def on_dropped(key: bytes) -> None:
+    def on_dropped(key: bytes, *kept: Any) -> None:
         oracle.on_dropped(replica, key)
-        drop(key)
+        drop(key, *kept)
 
-    registers.drop = on_dropped  # type: ignore[method-assign]
+    registers.drop = on_dropped  # type: ignore[method-assign, assignment]
     reads.watch = on_watch  # type: ignore[method-assign, assignment]
     reads._reply_from_local = on_local_read  # type: ignore[method-assign]
     _observe_proposals(host, oracle)

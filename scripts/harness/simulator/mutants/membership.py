@@ -8,7 +8,7 @@ from kvclient.wire import codes
 from kvclient.wire.values import NO_BALLOT
 from kvnode.core import membership
 from kvnode.core.model.dedup import latest_intent
-from kvnode.core.model.record import EMPTY_KEY_STATE
+from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, Entry
 from kvnode.core.model.version import version_is_absent
 from kvnode.core.paxos.proposer import Round
 from kvnode.core.quorum import Quorums, Tally, Voters
@@ -259,6 +259,17 @@ def returning_replica_keeps_old_rows(patch: Patcher) -> None:
     """A node that becomes a replica of a partition again keeps the stale rows that it had before."""
     patch.setattr(Streaming, "enter", lambda streaming, callback: callback())
     patch.setattr(Streaming, "_start_cleanup", lambda streaming: None)
+
+
+def kept_write_is_removed_and_written_again(patch: Patcher) -> None:
+    """A returning replica removes an old row, and stores its eventual write in a second step."""
+    drop = Registers.drop
+
+    def mutated(registers: Registers, key: bytes, kept: Entry = NO_ENTRY) -> None:
+        drop(registers, key)
+        drop(registers, key, kept)
+
+    patch.setattr(Registers, "drop", mutated)
 
 
 def purge_runs_during_joint_ring(patch: Patcher) -> None:
