@@ -127,6 +127,18 @@ def test_removal_does_not_wait_for_a_leftover_copy_of_a_node_that_joins_again() 
     assert replicas.oracle.tombstones.count == 1
 
 
+def test_a_row_may_shrink_to_its_eventual_write_once_for_each_drop() -> None:
+    """R42: a row that was queued before the drop becomes durable after it."""
+    replicas = Replicas()
+    kept = EMPTY_KEY_STATE._replace(overlay=b"\0" + replicas.tombstone.committed.body)
+    replicas.oracle.on_dropped(0, KEY)
+    replicas.write(0, replicas.tombstone)
+    replicas.write(0, kept)
+    replicas.write(0, replicas.tombstone)
+    with pytest.raises(Violation, match="durable row regressed"):
+        replicas.write(0, kept)
+
+
 def test_a_proposal_is_chosen_once_the_replicas_that_lack_it_are_declared_dead() -> None:
     oracle, value = Oracle(3, replicas=3), committed(1, b"\0value")
     for replica in (0, 1):

@@ -158,6 +158,8 @@ class _Key:
     needed: dict[Ballot, AcceptQuorums] = field(default_factory=dict)
     left: set[int] = field(default_factory=set)
     """The replicas that have ever dropped the key because a membership change moved it away."""
+    dropping: set[int] = field(default_factory=set)
+    """The replicas whose latest drop is not durable yet. Rows that they queued before it may still arrive."""
 
     def forget(self, replica: int) -> None:
         """Discard the tracked disk state, visible version and promise of a replica."""
@@ -207,6 +209,10 @@ class Oracle:
         lost.
         """
         known = self._keys[key]
+        if replica in known.dropping and key_state == EMPTY_KEY_STATE._replace(overlay=key_state.overlay):
+            known.dropping.remove(replica)
+            if key_state.overlay:  # a returning replica keeps its eventual write (R42)
+                known.disks.pop(replica, None)
         if (
             replica in known.left
             and key_state == EMPTY_KEY_STATE
@@ -435,6 +441,7 @@ class Oracle:
     def on_dropped(self, replica: int, key: bytes) -> None:
         """Record that a replica drops a key because it is no longer one of the key's replicas."""
         self._keys[key].left.add(replica)
+        self._keys[key].dropping.add(replica)
         self._keys[key].forget(replica)
 
     def on_disk_lost(self, replica: int) -> None:
