@@ -8,9 +8,10 @@ import sys
 
 import pytest
 
+from kvnode.server import messages as m
 from kvnode.server.cluster.view import ring_key
 from scripts.harness.simulator.campaign import apply_mutant, campaign, run_seed, run_with_mutant
-from scripts.harness.simulator.explain import explain, find_key
+from scripts.harness.simulator.explain import _Timeline, explain, find_key
 from scripts.harness.simulator.run import Trial, run
 from scripts.harness.simulator.scenario import Scenario
 from scripts.harness.simulator.shrink import shrink
@@ -69,6 +70,18 @@ def test_failure_can_be_shrunk_and_explained() -> None:
         lines = explain(smaller.scenario, key)
     assert {"client", "message", "disk", "verdict"} <= {line.category for line in lines}
     assert lines[-1].what == smaller.problem.text
+
+
+def test_a_timeline_shows_only_the_replies_about_its_key() -> None:
+    trial = Trial(draw(0))
+    timeline = _Timeline(trial, "k")
+    trial.world.close()
+    key = b"\0\0default\0k"
+    timeline._on_message("n1", "n2", 1, m.ReadBatch(11, 1, [(key,)]))
+    timeline._on_message("n2", "n1", 1, m.Refused(10, "stale", "the reply to the previous request"))
+    timeline._on_message("n2", "n1", 2, m.BatchReply(11, [b""]))  # n1 has restarted
+    timeline._on_message("n2", "n1", 1, m.BatchReply(11, [b""]))
+    assert [line.what for line in timeline.lines] == ["read digest", "acknowledged"]
 
 
 def test_the_key_of_a_failure_is_found_in_a_row_key() -> None:

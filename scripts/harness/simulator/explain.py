@@ -71,8 +71,11 @@ class _Timeline:
         store = key.partition(":")[0] if ":" in key else "default"  # the keys of `aimed` start with their store
         self._name = f"{store}\0{key}".encode()
         self._decoders: dict[tuple[str, str, int], Decoder] = {}
-        self._requests: set[tuple[str, str, int]] = set()
-        """The (source, target, number) of each request about the key, used to recognize its replies."""
+        self._requests: set[tuple[int, str, int]] = set()
+        """The (connection, source, number) of each request about the key, used to recognize its replies.
+
+        A restarted node or a reconnected client uses the same numbers again.
+        """
         self._disks: dict[int, str] = {}
         world = trial.world
         self._notation = Notation({host.node_id: host.name for host in world.hosts})
@@ -120,13 +123,13 @@ class _Timeline:
 
     # -- messages
 
-    def _on_bytes(self, source: str, target: str, number: int, data: bytes) -> None:
-        decoder = self._decoders.setdefault((source, target, number), Decoder(_FRAME_BYTES_MAX, _read))
+    def _on_bytes(self, source: str, target: str, connection: int, data: bytes) -> None:
+        decoder = self._decoders.setdefault((source, target, connection), Decoder(_FRAME_BYTES_MAX, _read))
         for batch in decoder.feed(data):
             for message in batch:
-                self._on_message(source, target, message)
+                self._on_message(source, target, connection, message)
 
-    def _on_message(self, source: str, target: str, message: Any) -> None:
+    def _on_message(self, source: str, target: str, connection: int, message: Any) -> None:
         if isinstance(message, m.Commits):
             for key, ballot in zip(message.commits[::2], message.commits[1::2], strict=True):
                 if key[2:] == self._name:
@@ -136,12 +139,14 @@ class _Timeline:
             self.add("message", f"{source} > {target}", self._notation.message(message))
             return
         if isinstance(message, m.PrepareBatch | m.AcceptBatch | m.ReadBatch | m.BatchReply):
+            if message.number > 0:  # an `Rpc` has sent it, and has reserved no numbers for its items
+                message.number <<= 32
             for item in unbatched(message):
-                self._on_message(source, target, item)
+                self._on_message(source, target, connection, item)
             return
         number = getattr(message, "number", 0)
         if self._name in (getattr(message, "name", b""), getattr(message, "key", b"")[2:]):
-            self._requests.add((source, target, number))
-        elif not number or (target, source, number) not in self._requests:
+            self._requests.add((connection, source, number))
+        elif not number or (connection, target, number) not in self._requests:
             return
         self.add("message", f"{source} > {target}", self._notation.message(message))
