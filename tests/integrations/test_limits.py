@@ -15,7 +15,7 @@ import pytest
 from applications import APPS, require, url_of, wait_until
 from processes import RealCluster
 
-import kvclient
+import kvclient.sync
 from kvnode.local.plan import free_ports
 
 pytestmark = pytest.mark.extras
@@ -93,6 +93,20 @@ def test_old_hits_leave_the_window(
         monkeypatch.setattr("kvclient.runtime.unix_s", lambda at=minute: at * 60.0)
         found.append(sum(limiter.hit(limit, "clock") for _ in range(hits)))
     assert found == allowed
+
+
+@pytest.mark.parametrize(("strategy", "minutes"), [("moving-window", 60), ("sliding-window-counter", 40 + 60)])
+def test_a_hit_is_stored_for_as_long_as_it_counts(
+    limits: Any, shared_cluster: RealCluster, monkeypatch: pytest.MonkeyPatch, strategy: str, minutes: int
+) -> None:
+    url, prefix = url_of(shared_cluster), f"ttl-{strategy}"
+    limiter = limits.strategies.STRATEGIES[strategy](limits.storage.storage_from_string(url, key_prefix=prefix))
+    monkeypatch.setattr("kvclient.runtime.unix_s", lambda: 20 * 60.0)
+    before_s = time.time()
+    assert limiter.hit(limits.parse("10/hour"))
+    with kvclient.sync.connect(url) as kv:
+        (item,) = kv.scan(f"limits:{prefix}:", complete=True)
+    assert before_s - 1 <= item.expires_at.timestamp() - minutes * 60 <= time.time() + 10
 
 
 def test_a_fixed_window_ends_although_hits_continue(limits: Any, shared_cluster: RealCluster) -> None:

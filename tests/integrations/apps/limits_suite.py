@@ -1,12 +1,9 @@
 """Replaces the `conftest.py` of the tests of `limits`, and runs them on KVNODE_URL instead of their own storages."""
 
 import sys
-import time
-from contextlib import asynccontextmanager, contextmanager
 from types import SimpleNamespace
 
 import pytest
-from limits import RateLimitItemPerHour
 
 from kvclient.integrations.limits import AsyncKvnodeStorage, KvnodeStorage
 
@@ -39,29 +36,33 @@ def empty_storage():
     KvnodeStorage().reset()
 
 
+class SteppedClock:
+    """Replaces the module `time` with a clock that advances only when a test sleeps."""
+
+    def __init__(self):
+        self.now_s = 1_800_000_000.25  # just after the start of an hour
+
+    def time(self):
+        return self.now_s
+
+    def sleep(self, seconds):
+        self.now_s += seconds
+
+    async def async_sleep(self, seconds):
+        self.sleep(seconds)
+
+
 @pytest.fixture(autouse=True)
-def simulated_window(request, monkeypatch):
-    """Run the test of a huge cost in simulated hours. In real seconds, a stall lets its second hit expire."""
-    if request.node.originalname != "test_moving_window_huge_cost":
+def simulated_time(request, monkeypatch):
+    """Run the tests of moving and sliding windows on simulated time, because some allow only 10 ms for a call.
+
+    These strategies decide by the client's clock. Their keys' TTLs, which test_limits.py checks, only free the space.
+    """
+    if not (request.cls and request.cls.__name__.endswith(("MovingWindow", "SlidingWindow"))):
         return
-    start_s = now_s = time.time()
-
-    @contextmanager
-    def window(delay_end, delay):
-        nonlocal now_s
-        now_s = start_s + 3600 * delay
-        yield
-        now_s = start_s + 3600 * delay_end + 1
-
-    @asynccontextmanager
-    async def async_window(delay_end, delay):
-        with window(delay_end, delay):
-            yield
-
-    monkeypatch.setattr("kvclient.runtime.unix_s", lambda: now_s)
-    for name, value in (
-        ("window", window),
-        ("async_window", async_window),
-        ("RateLimitItemPerSecond", RateLimitItemPerHour),
-    ):
-        monkeypatch.setattr(request.module, name, value, raising=False)
+    clock = SteppedClock()
+    for module in (request.module.__name__, "tests.utils", "limits.strategies", "limits.aio.strategies"):
+        monkeypatch.setattr(f"{module}.time", clock)
+    monkeypatch.setattr("tests.utils.asyncio", SimpleNamespace(sleep=clock.async_sleep))
+    monkeypatch.setattr("kvclient.runtime.unix_s", clock.time)
+    monkeypatch.setattr("kvclient.integrations.limits.to_ttl", lambda seconds: 3600)  # the nodes keep real time
