@@ -41,13 +41,17 @@ async def take_over(cluster, kv, skew, offset=1000):
 
 
 async def brief_wrong_date(cluster, kv, skew):
-    await kv.put("session", 1, ttl=600)
+    before, began_s = await kv.put("session", 1, ttl=600), cluster.now
     skew(offset=400 * DAY_S)
     await asyncio.sleep(10)
     await kv.put("meanwhile", 1)
     skew(offset=0)
     await asyncio.sleep(25)
     assert await kv.get("session"), "the step did harm"
+    cluster.faults.restart(*cluster.nodes)
+    await asyncio.sleep(5)
+    after = await kv.put("later", 1, ttl=600)
+    assert (after.expires_at - before.expires_at).total_seconds() == pytest.approx(cluster.now - began_s, abs=1)
 
 
 @pytest.mark.parametrize("offset", [1000, 400 * DAY_S])
@@ -78,16 +82,20 @@ def test_a_lease_survives_a_step_that_is_shorter_than_its_ttl():
     play(scenario)
 
 
-def test_a_brief_wrong_date_expires_nothing():
+def test_a_brief_wrong_date_leaves_no_mark():
     play(brief_wrong_date)
 
 
 def test_a_test_can_skip_years_without_the_delay():
+    """This scenario passes on release 0.7, so `skew_clock` cannot stand for a wrong date."""
+
     async def scenario(cluster, kv, skew):
         await kv.put("session", 1, ttl=363 * DAY_S)
         cluster.faults.skew_clock(*cluster.nodes, offset=800 * DAY_S)
-        await asyncio.sleep(3)
+        await asyncio.sleep(5)
+        await kv.put("next", 1, ttl=100)
         assert await kv.get("session") is None
+        assert await kv.get("next")
 
     play(scenario)
 
