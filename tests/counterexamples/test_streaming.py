@@ -6,7 +6,6 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 from __future__ import annotations
 
 import itertools
-from unittest.mock import patch
 
 import pytest
 from membership_changes import (
@@ -17,7 +16,6 @@ from membership_changes import (
     neighbour,
     shows,
     shows_nothing,
-    stall_before_activation,
     step_disk,
 )
 from reaping import removed_at
@@ -43,7 +41,6 @@ from kvnode.core.eventual_write import is_past
 from kvnode.core.quorum import Quorums
 from kvnode.core.ring import get_ring
 from kvnode.server import messages as m
-from kvnode.server.storage import group_commit
 from scripts.harness.simulator.mutants import membership as mutants
 
 # -- Data that the new replicas must have
@@ -312,29 +309,6 @@ def an_old_row_does_not_come_back() -> None:
         claim(shows_nothing(finished(world, world.get("k", b))), "a deleted value came back")
 
 
-@pytest.mark.patches
-def the_only_copy_of_a_write_survives_a_crash_while_old_rows_are_removed() -> None:
-    """R42: every group commit is full, as on a slow disk, and the returning node is killed after each in turn."""
-    for steps in itertools.count():
-        world, a, b, c, d = four()
-        with isolated(world, c), patch.object(group_commit, "GROUP_ROWS_MAX", 1):
-            write(world, b"new", c, w=1)
-            world.exchange(c, d, a, b, d)
-            settle(world)
-            world.end()
-            world.exchange(d, c, a, b, d)
-            stall_before_activation(world, c, world.membership)
-            for _ in range(steps):
-                step_disk(world, c)
-            has_entered = world.hosts[c].node.view.epoch == world.membership.number
-            world.crash(c, keep_unsynced=100)
-            world.restart(c)
-        world.run(3.0)
-        claim(read_local(world, c) == b"new", "a write was lost")
-        if has_entered:
-            return
-
-
 def nothing_is_purged_while_a_ring_is_joint() -> None:
     """J7: the joining node has received the old value, and misses its deletion."""
     world, a, b, c, d = four(store=StoreConfig("default", replicas=3, gc_grace_s=60))
@@ -502,11 +476,6 @@ CASES = [
     Case("R42", a_pending_disk_write_is_streamed, mutants.streaming_skips_pending_writes),
     Case("R42", streamed_data_counts_only_once_it_is_durable, mutants.streamed_data_counts_before_sync),
     Case("R42", an_old_row_does_not_come_back, mutants.returning_replica_keeps_old_rows),
-    Case(
-        "R42",
-        the_only_copy_of_a_write_survives_a_crash_while_old_rows_are_removed,
-        mutants.kept_write_is_removed_and_written_again,
-    ),
     Case("R42", nothing_is_purged_while_a_ring_is_joint, mutants.purge_runs_during_joint_ring),
     Case("R42", a_new_replica_ends_a_purge, mutants.settled_tombstones_are_never_anchored_again),
     Case("R35", the_last_copy_of_a_tombstone_is_purged, mutants.only_the_primary_finishes_a_purge),

@@ -102,11 +102,13 @@ def test_a_hit_is_stored_for_as_long_as_it_counts(
     url, prefix = url_of(shared_cluster), f"ttl-{strategy}"
     limiter = limits.strategies.STRATEGIES[strategy](limits.storage.storage_from_string(url, key_prefix=prefix))
     monkeypatch.setattr("kvclient.runtime.unix_s", lambda: 20 * 60.0)
-    before_s = time.time()
-    assert limiter.hit(limits.parse("10/hour"))
-    with kvclient.sync.connect(url) as kv:
-        (item,) = kv.scan(f"limits:{prefix}:", complete=True)
-    assert before_s - 1 <= item.expires_at.timestamp() - minutes * 60 <= time.time() + 10
+    with kvclient.sync.connect(url, consistency="strong") as kv:
+        for _ in range(2 if strategy == "moving-window" else 1):  # each hit extends a moving window
+            before_s = time.time()
+            assert limiter.hit(limits.parse("10/hour"))
+            (item,) = kv.scan(f"limits:{prefix}:")
+            assert before_s - 1 <= item.expires_at.timestamp() - minutes * 60 <= time.time() + 10
+            kv.touch(item.key, ttl=600)
 
 
 def test_a_fixed_window_ends_although_hits_continue(limits: Any, shared_cluster: RealCluster) -> None:

@@ -87,7 +87,7 @@ def test_a_brief_wrong_date_leaves_no_mark():
 
 
 def test_a_test_can_skip_years_without_the_delay():
-    """This scenario passes on release 0.7, so `skew_clock` cannot stand for a wrong date."""
+    """Users' tests for earlier releases skip time with `skew_clock`, so it must take effect at once."""
 
     async def scenario(cluster, kv, skew):
         await kv.put("session", 1, ttl=363 * DAY_S)

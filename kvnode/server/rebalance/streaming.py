@@ -187,17 +187,23 @@ class Streaming:
                 view.epoch = number
                 callback()
 
-        rpc = self._rpcs.begin()
-        rpc.run(
-            self._clear(number, partial(self._engine.put_meta, _ENTERED, ring_number, sync=True, callback=on_durable))
-        )
+        def on_cleared() -> None:
+            self._registers.deltas.remove_superseded()  # after a crash, an old delta could match a kept write (R95)
+            self._engine.put_meta(_ENTERED, ring_number, sync=True, callback=on_durable)
+
+        def begin() -> None:
+            if view.membership.number == number:
+                self._rpcs.begin().run(self._clear(number, on_cleared))
+
+        self._registers.when_written(begin)  # a scan does not see the rows that are still queued
 
     def _clear(self, number: int, callback: Callable[[], None]) -> Steps:
         for partition in filter(self._is_new_to_some, range(self._view.partitions)):
             for rows in self._leftover_rows(partition):
                 for key, key_state in rows:
-                    entry = key_state.overlay  # this eventual write may exist only here
-                    self._registers.drop(key, entry if entry and not self._acceptor.is_old(key, entry) else NO_ENTRY)
+                    # An eventual write may exist only here, but an old one could revive a purged key (R37).
+                    is_kept = key_state.overlay and not self._acceptor.is_old(key, key_state.overlay)
+                    self._registers.drop(key, key_state.overlay if is_kept else NO_ENTRY)
                 yield from self._pause()
                 if self._view.membership.number != number:
                     return

@@ -139,7 +139,8 @@ class _Timeline:
             self.add("message", f"{source} > {target}", self._notation.message(message))
             return
         if isinstance(message, m.PrepareBatch | m.AcceptBatch | m.ReadBatch | m.BatchReply):
-            if message.number > 0:  # an `Rpc` has sent it, and has reserved no numbers for its items
+            # An `Rpc` reserves no numbers for its batch's items, so theirs would collide with other requests.
+            if message.number > 0:
                 message.number <<= 32
             for item in unbatched(message):
                 self._on_message(source, target, connection, item)

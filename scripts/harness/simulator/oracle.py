@@ -290,6 +290,7 @@ class Oracle:
         the rings which the replica has already adopted. It never votes on them again (R39), so it may forget them.
         """
         for key, known in self._keys.items():
+            known.dropping.discard(replica)  # the drop is durable or lost
             if key in past_ring_keys:
                 continue
             given, key_state = known.promises.get(replica, NO_BALLOT), known.disks.get(replica, EMPTY_KEY_STATE)
@@ -439,7 +440,7 @@ class Oracle:
         self._keys[key].needed[ballot] = needed
 
     def on_dropped(self, replica: int, key: bytes) -> None:
-        """Record that a replica drops a key because it is no longer one of the key's replicas."""
+        """Record that a replica drops its row of a key, because the row belongs to an earlier ring."""
         self._keys[key].left.add(replica)
         self._keys[key].dropping.add(replica)
         self._keys[key].forget(replica)

@@ -2,7 +2,8 @@
 
 Waits of minutes become fractions of a second, and three clients can fill a deduplication table sized for a thousand.
 Safety depends on none of these values: R24 expires an outcome by ballot time whatever the margin, and the others only
-control when work is attempted or retried.
+control when work is attempted or retried. The age limit of a listed timestamp must stay below the shortened gc_grace,
+or nodes would reject valid deletes.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ class SteppedClock:
 def simulated_time(request, monkeypatch):
     """Run the tests of moving and sliding windows on simulated time, because some allow only 10 ms for a call.
 
-    These strategies decide by the client's clock. Their keys' TTLs, which test_limits.py checks, only free the space.
+    These strategies decide by the client's clock. Their keys' TTLs are overridden here, and checked in test_limits.py.
     """
     if not (request.cls and request.cls.__name__.endswith(("MovingWindow", "SlidingWindow"))):
         return

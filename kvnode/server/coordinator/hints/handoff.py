@@ -198,7 +198,7 @@ class Hints:
         if not self.is_on:
             self.unacked.keys.clear()
             return
-        self._rows.load(self.queues, self._registers.is_row_key, self._redirect)
+        self._load()
         missing = peers.lossy & ~self._lossy
         if self._refusing and now_s >= self._backfill_s:
             missing, self._refusing, self._backfill_s = missing | self._refusing, 0, now_s + _REFUSED_S
@@ -227,6 +227,12 @@ class Hints:
                 self._delivering.add(target)
                 rpc = self._rpcs.begin()
                 rpc.run(self._deliver(rpc, target))
+
+    def _load(self) -> None:
+        """Continue to load an earlier process's hints, and to redirect the writes whose target has been removed."""
+        self._rows.load(self.queues, self._registers.is_row_key)
+        if self._rows.orphans:
+            self._rows.redirect_orphans(lambda key: self.queues.has_room and self._may_redirect(key), self._redirect)
 
     def backlog(self, target: int) -> tuple[int, bool]:
         """Return the number of hints pending for node `target`, and whether any hints for it were dropped (R113).
@@ -386,9 +392,9 @@ class Hints:
         If the hint holds a w="any" write, that write is first passed on to the current replicas (R43).
         """
         if hint.version:
-            entry, is_replica = self._rows.entry(target, key), self._view.of_key(key).members & self._view.local_bit
-            # the hint is not on disk yet, or the local replica would reject the write
-            if entry_version(entry) != hint.version or (is_replica and self._disk.is_write_stalled):
+            entry = self._rows.entry(target, key)
+            is_on_disk = entry_version(entry) == hint.version
+            if not (is_on_disk and self._may_redirect(key)):
                 mark("redirection-waits")
                 queue.requeue(key, first=False)
                 return
@@ -396,6 +402,11 @@ class Hints:
             queue.acknowledge(key)  # the new hint may need its place
             self._redirect(key, entry)
         self._complete(target, queue, key)
+
+    def _may_redirect(self, key: bytes) -> bool:
+        """Return False while the local replica would reject a write of `key`, whose hint may be its only copy (R43)."""
+        view = self._view
+        return view.is_active and not (self._disk.is_write_stalled and view.of_key(key).members & view.local_bit)
 
     def _redirect(self, key: bytes, entry: Entry) -> None:
         """Redirect a hinted write to the key's current replicas, because its target is no longer one of them (R43)."""
@@ -437,7 +448,7 @@ class Hints:
     @property
     def has_pending(self) -> bool:
         """Whether any hints are pending, or stored hints are still being loaded."""
-        return self._rows.is_loading or self.queues.total > 0
+        return self._rows.is_loading or self.queues.total > 0 or bool(self._rows.orphans)
 
     def stats(self) -> NodeStatus:
         """Return the STATUS fields: pending hints by node, and the hints delivered or dropped since startup."""

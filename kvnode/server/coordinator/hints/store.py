@@ -49,6 +49,8 @@ class HintStore:
 
         Loading skips them, because its scan of the disk may still return their rows.
         """
+        self.orphans: dict[str, bytes] = {}
+        """The keys, by row name, of the loaded hints that hold a write for a node that was removed."""
 
     def put(
         self,
@@ -61,8 +63,9 @@ class HintStore:
         callback: Callable[[], None] | None = None,
     ) -> None:
         """Write a hint for node `target`, and call `callback` once it is durable."""
-        row = since_ms.to_bytes(_TIME_BYTES, "big") + entry
-        self._engine.put_meta(self._name(target, key), row, sync=sync, callback=callback)
+        name, row = self._name(target, key), since_ms.to_bytes(_TIME_BYTES, "big") + entry
+        self.orphans.pop(name, None)  # a node may have joined under the name of a removed one
+        self._engine.put_meta(name, row, sync=sync, callback=callback)
 
     def remove(self, target: int, key: bytes) -> None:
         """Remove the hint's row, without a sync."""
@@ -92,13 +95,8 @@ class HintStore:
         """True until all hints stored by an earlier process have been loaded."""
         return self._left is not None
 
-    def load(
-        self, queues: HintQueues, is_row_key: Callable[[bytes], bool], redirect: Callable[[bytes, Entry], None]
-    ) -> None:
-        """Load the next batch of stored hints into `queues`.
-
-        If a hint is for a removed node, `redirect` receives the eventual write that the hint stores.
-        """
+    def load(self, queues: HintQueues, is_row_key: Callable[[bytes], bool]) -> None:
+        """Load the next batch of stored hints into `queues`, or into `orphans`."""
         if self._left is None:
             return
         some = list(islice(self._left, _LOAD_BATCH))
@@ -107,10 +105,9 @@ class HintStore:
             node, key, entry = parse_hint(name, row)
             target = targets.get(node, -1)
             queue = queues.by_node.get(target)
-            is_possible = queues.has_room and is_row_key(key)
-            if queue is None or not is_possible:  # the node was removed, or the limits have changed
-                if queue is None and is_possible and entry:
-                    redirect(key, entry)
+            if queue is None and entry and is_row_key(key):
+                self.orphans[name] = key
+            elif queue is None or not (queues.has_room and is_row_key(key)):  # the ring or the limits have changed
                 self._engine.remove_meta(name, sync=False, callback=None)
             elif not queue.contains(key) and (target, key) not in self._removed:
                 version = entry_version(entry) if entry else NO_VERSION
@@ -119,3 +116,11 @@ class HintStore:
         if len(some) < _LOAD_BATCH:
             self._left = None
             self._removed.clear()
+
+    def redirect_orphans(self, is_ready: Callable[[bytes], bool], redirect: Callable[[bytes, Entry], None]) -> None:
+        """Pass the writes of some `orphans` to `redirect`, and remove their rows. Keys that are not ready wait."""
+        for name, key in list(islice(self.orphans.items(), _LOAD_BATCH)):
+            if is_ready(key) and (row := self._engine.load_meta(name)):
+                redirect(key, Entry(row[_TIME_BYTES:]))
+                if self.orphans.pop(name, None):  # otherwise a new hint has taken over the row
+                    self._engine.remove_meta(name, sync=False, callback=None)

@@ -27,6 +27,7 @@ from kvnode.server.rebalance.reconfiguration import Reconfiguration
 from kvnode.server.rebalance.streaming import Streaming
 from kvnode.server.repair.purge import Purge
 from kvnode.server.replica.acceptor import Acceptor
+from kvnode.server.replica.deltas import Deltas
 from kvnode.server.replica.register_cache import Registers
 from scripts.harness.simulator.patching import Patcher
 
@@ -272,6 +273,10 @@ def kept_write_is_removed_and_written_again(patch: Patcher) -> None:
     patch.setattr(Registers, "drop", mutated)
 
 
+def superseded_deltas_stay_on_disk(patch: Patcher) -> None:
+    patch.setattr(Deltas, "remove_superseded", lambda deltas: None)
+
+
 def purge_runs_during_joint_ring(patch: Patcher) -> None:
     """Purge during a joint ring, contacting only the old replicas and not the new ones."""
 
@@ -389,6 +394,11 @@ def restart_skips_cleanup(patch: Patcher) -> None:
             start(streaming)
 
     patch.setattr(Streaming, "start", begin)
+
+
+def redirection_never_waits(patch: Patcher) -> None:
+    """A hinted write is passed to the local replica, and its hint removed, although that replica rejects it."""
+    patch.setattr(Hints, "_may_redirect", lambda hints, key: True)
 
 
 def hints_for_former_replica_are_dropped(patch: Patcher) -> None:

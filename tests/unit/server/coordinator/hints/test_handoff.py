@@ -495,10 +495,10 @@ def test_a_hint_removed_during_loading_is_not_loaded() -> None:
     for key in keys:
         rows.put(1, key, 1000)
     rows.begin_loading()
-    rows.load(queues, lambda key: True, lambda key, entry: None)
+    rows.load(queues, lambda key: True)
     assert queues.total < len(keys)
     rows.remove(1, keys[-1])
-    rows.load(queues, lambda key: True, lambda key, entry: None)
+    rows.load(queues, lambda key: True)
     assert not rows.is_loading
     assert queues.total == len(keys) - 1
 

@@ -1,0 +1,158 @@
+"""A node that crashes, or has writes in flight, while it enters a ring loses nothing and keeps nothing stale (R42-R44).
+
+Each scenario runs twice: it must pass on the real code, and fail with the mutant that disables its rule.
+"""
+
+from __future__ import annotations
+
+import itertools
+from unittest.mock import patch
+
+import pytest
+from membership_changes import MembershipWorld, four, stall_before_activation, step_disk
+from schedule import Case, both_ways, catch, claim, isolated, read_local, settle, write
+
+from kvnode.config import StoreConfig
+from kvnode.core import membership
+from kvnode.server import messages as m
+from kvnode.server.cluster.identity import ProcessIdentity
+from kvnode.server.storage import group_commit
+from scripts.harness.simulator.mutants import membership as mutants
+
+
+def full_groups():
+    """Give every row a group commit of its own. On a slow disk, a group can fill up between any two rows."""
+    return patch.object(group_commit, "GROUP_ROWS_MAX", 1)
+
+
+def leave_and_return(world: MembershipWorld, a: int, b: int, c: int, d: int) -> None:
+    """Replace the isolated node `c` by `d`, and begin the opposite change."""
+    world.exchange(c, d, a, b, d)
+    settle(world)
+    world.end()
+    world.exchange(d, c, a, b, d)
+
+
+@pytest.mark.patches
+def the_only_copy_of_a_write_survives_the_removal_of_old_rows() -> None:
+    """R42: the returning node is killed after each of its disk writes in turn."""
+    for steps in itertools.count():
+        world, a, b, c, d = four()
+        with isolated(world, c), full_groups():
+            write(world, b"new", c, w=1)
+            leave_and_return(world, a, b, c, d)
+            stall_before_activation(world, c, world.membership)
+            for _ in range(steps):
+                step_disk(world, c)
+            has_entered = world.hosts[c].node.view.is_active
+            world.crash(c, keep_unsynced=100)
+            world.restart(c)
+        world.run(3.0)
+        claim(read_local(world, c) == b"new", "a write was lost")
+        if has_entered:
+            return
+
+
+def an_old_delta_does_not_come_back() -> None:
+    """R42, R95: the row holds only an eventual write, which is kept, so its delta would still match it."""
+    world = MembershipWorld()
+    a, b, c = world.owners("k")
+    write(world, b"x" * 2000, c, w=3)
+    accepts = catch(world, m.Accept, source=c)
+    world.delete("k", c)
+    world.run()
+    accepts.stop()
+    with isolated(world, c):
+        world.crash(c)
+        world.restart(c)
+        assert world.hosts[c].node.registers.deltas.held
+        leave_and_return(world, a, b, c, 3)
+        world.adopt(world.membership, c)
+        world.run(1.0, until=lambda: world.hosts[c].node.view.is_active)
+        world.crash(c)
+        world.restart(c)
+        claim(not world.register(c, "k").latest.accepted_ballot, "a proposal of an earlier ring came back")
+
+
+def an_old_row_that_is_still_queued_is_removed() -> None:
+    """R42: the node skips the rings without it, and receives a key's first record while it stores the new ring."""
+    world = MembershipWorld()
+    a, b, c = world.owners("k")
+    late = catch(world, m.Accept, m.PrepareBatch, target=c)
+    world.put("k", b"old", a)
+    world.run()
+    late.stop()
+    row = world.register(a, "k").latest
+    with isolated(world, c):
+        leave_and_return(world, a, b, c, 3)
+        world.hold_disk(c)
+        world.adopt(world.membership, c)
+        step_disk(world, c)
+        world.hosts[c].node.registers.commit(world.row_key("k"), row.committed_ballot, row.committed)
+        step_disk(world, c)
+        assert world.hosts[c].node.view.membership == world.membership
+        world.run(0.5)
+        world.release_disk(c)
+        world.run(1.0)
+        assert world.hosts[c].node.view.is_active
+        claim(not world.register(c, "k").latest.committed_ballot, "a row of an earlier ring was kept")
+
+
+def a_stored_hint_waits_until_its_holder_has_entered(*, is_full: bool = False) -> None:
+    """R43: the hint is the only copy, its target was declared dead, and its holder restarts as the new replica."""
+    world = MembershipWorld(2, store=StoreConfig("default", replicas=1))
+    (owner,) = world.owners("k")
+    holder = 1 - owner
+    world.crash(owner)
+    write(world, b"v", holder, w=0)
+    ring = membership.begin_leave(world.membership, world.config.nodes[owner].id, is_dead=True, accepts_loss=True)
+    stall_before_activation(world, holder, ring)
+    world.crash(holder)
+    world.restart(holder)
+    world.hosts[holder].engine.writable = not is_full
+    world.run(1.0)
+    world.hosts[holder].engine.writable = True
+    world.end()
+    claim(world.read("k", holder) == b"v", "a write was lost")
+    assert not list(world.hosts[holder].engine.scan_meta("hint/"))
+
+
+def a_stored_hint_waits_for_disk_space() -> None:
+    a_stored_hint_waits_until_its_holder_has_entered(is_full=True)
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("steps", range(6))
+def test_a_replacement_is_not_held_to_the_generation_of_the_lost_directory(steps: int) -> None:
+    """R44: a peer crashes while it records the new directory's id."""
+    world, a, _, c, _ = four()
+    name, identities = world.config.nodes[c].id, world.hosts[a].node.identities
+    identities.on_generation(name, identities._bindings[name].process, 500)
+    identities.tick(1e9)
+    world.crash(c)
+    world.run()
+    old = world.candidate(c)
+    new = membership.Candidate(old.node._replace(node_id=777), old.address)
+    with full_groups():
+        stall_before_activation(world, a, membership.begin_replace(world.membership, name, new, is_dead=True))
+        for _ in range(steps):
+            step_disk(world, a)
+        world.crash(a)
+    world.restart(a)
+    check = world.hosts[a].node.identities._check_generation
+    assert check(ProcessIdentity(name, 777, 1, 5), {"age": 0, "found": 0}, is_welcome=False) is None
+
+
+CASES = [
+    Case(
+        "R42",
+        the_only_copy_of_a_write_survives_the_removal_of_old_rows,
+        mutants.kept_write_is_removed_and_written_again,
+    ),
+    Case("R42", an_old_delta_does_not_come_back, mutants.superseded_deltas_stay_on_disk),
+    Case("R42", an_old_row_that_is_still_queued_is_removed, mutants.streaming_skips_pending_writes),
+    Case("R43", a_stored_hint_waits_until_its_holder_has_entered, mutants.redirection_never_waits),
+    Case("R43", a_stored_hint_waits_for_disk_space, mutants.redirection_never_waits),
+]
+
+test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)
