@@ -154,6 +154,10 @@ class HintQueues:
         """True while there are fewer than `count_max` hints."""
         return self.total < self._count_max
 
+    def fits(self, target: int, size_bytes: int) -> bool:
+        """Return whether the queue of node `target` may grow by `size_bytes`."""
+        return self.by_node[target].size_bytes + size_bytes <= self._bytes_max
+
     def enqueue(
         self, target: int, key: bytes, now_ms: int, version: Version = NO_VERSION, entry_bytes: int = 0
     ) -> EnqueueResult:
@@ -170,9 +174,8 @@ class HintQueues:
             return EnqueueResult.DUPLICATE
         size_bytes = len(key) + HINT_BYTES + entry_bytes
         is_known = waiting is not None or sent is not None
-        if queue.size_bytes + size_bytes - (waiting.size_bytes if waiting is not None else 0) > self._bytes_max or (
-            not is_known and not self.has_room
-        ):
+        added_bytes = size_bytes - (waiting.size_bytes if waiting is not None else 0)
+        if not self.fits(target, added_bytes) or not (is_known or self.has_room):
             queue.dropped += 1
             return EnqueueResult.FULL
         since_ms = now_ms

@@ -12,7 +12,7 @@ import pytest
 from membership_changes import MembershipWorld, four, stall_before_activation, step_disk
 from schedule import Case, both_ways, catch, claim, isolated, read_local, settle, write
 
-from kvnode.config import StoreConfig
+from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership
 from kvnode.server import messages as m
 from kvnode.server.cluster.identity import ProcessIdentity
@@ -98,8 +98,8 @@ def an_old_row_that_is_still_queued_is_removed() -> None:
         claim(not world.register(c, "k").latest.committed_ballot, "a row of an earlier ring was kept")
 
 
-def a_stored_hint_waits_until_its_holder_has_entered(*, is_full: bool = False) -> None:
-    """R43: the hint is the only copy, its target was declared dead, and its holder restarts as the new replica."""
+def restarted_holder(*, is_full: bool) -> tuple[MembershipWorld, int]:
+    """Return a world, and a node that has restarted as the new replica of "k" with a hint for the dead one."""
     world = MembershipWorld(2, store=StoreConfig("default", replicas=1))
     (owner,) = world.owners("k")
     holder = 1 - owner
@@ -111,6 +111,12 @@ def a_stored_hint_waits_until_its_holder_has_entered(*, is_full: bool = False) -
     world.restart(holder)
     world.hosts[holder].engine.writable = not is_full
     world.run(1.0)
+    return world, holder
+
+
+def a_stored_hint_waits_until_its_holder_has_entered(*, is_full: bool = False) -> None:
+    """R43: the hint is the only copy of the write."""
+    world, holder = restarted_holder(is_full=is_full)
     world.hosts[holder].engine.writable = True
     world.end()
     claim(world.read("k", holder) == b"v", "a write was lost")
@@ -119,6 +125,53 @@ def a_stored_hint_waits_until_its_holder_has_entered(*, is_full: bool = False) -
 
 def a_stored_hint_waits_for_disk_space() -> None:
     a_stored_hint_waits_until_its_holder_has_entered(is_full=True)
+
+
+def a_hint_waits_for_room_in_the_queue_of_the_new_replica(*, restarts: bool = False) -> None:
+    """R43: the new replica is down, and its queue is at `hint_bytes_max`."""
+    world = MembershipWorld(store=StoreConfig("default", replicas=1), limits=Limits(hint_bytes_max=4000))
+    dead, holder, down = range(3)
+    keys = []
+    for owner in (dead, down):
+        world.crash(owner)
+        keys += [key for key in map(str, range(90)) if world.owners(key) == (owner,)][:10]
+    for key in keys:
+        write(world, b"v" * 260, holder, key, w=0)
+    ring = membership.begin_leave(world.membership, world.config.nodes[dead].id, is_dead=True, accepts_loss=True)
+    stall_before_activation(world, holder, ring)
+    if restarts:
+        world.crash(holder)
+        world.restart(holder)
+    world.release_disk(holder)
+    world.run(1.0)
+    world.restart(down)
+    world.adopt(ring, down)
+    world.end()
+    world.run(5.0)
+    claim(all(world.read(key, holder) for key in keys), "a write was lost")
+
+
+def a_stored_hint_waits_for_room_in_the_queue_of_the_new_replica() -> None:
+    a_hint_waits_for_room_in_the_queue_of_the_new_replica(restarts=True)
+
+
+def test_a_waiting_hint_is_counted_and_expires() -> None:
+    world, holder = restarted_holder(is_full=True)
+    assert world.hosts[holder].node.hints.stats()["hints"] == 1
+    world.set_clock(holder, 4 * 3_600_000)
+    world.run(1.0)
+    assert not world.hosts[holder].node.hints.has_pending
+
+
+def test_a_waiting_hint_outlives_a_hint_for_a_new_node_of_the_same_name() -> None:
+    world, holder = restarted_holder(is_full=True)
+    node = world.hosts[holder].node
+    namesake = node.view.index_of(world.config.nodes[1 - holder].id)
+    node.hints._rows.put(namesake, world.row_key("k"), world.now_ms(holder))
+    node.hints._rows.remove(namesake, world.row_key("k"))
+    world.hosts[holder].engine.writable = True
+    world.end()
+    assert world.read("k", holder) == b"v"
 
 
 @pytest.mark.patches
@@ -153,6 +206,8 @@ CASES = [
     Case("R42", an_old_row_that_is_still_queued_is_removed, mutants.streaming_skips_pending_writes),
     Case("R43", a_stored_hint_waits_until_its_holder_has_entered, mutants.redirection_never_waits),
     Case("R43", a_stored_hint_waits_for_disk_space, mutants.redirection_never_waits),
+    Case("R43", a_hint_waits_for_room_in_the_queue_of_the_new_replica, mutants.redirection_never_waits),
+    Case("R43", a_stored_hint_waits_for_room_in_the_queue_of_the_new_replica, mutants.redirection_never_waits),
 ]
 
 test_the_scenario_passes, test_the_scenario_fails_with_its_mutant = both_ways(CASES)

@@ -119,7 +119,7 @@ class Identities:
                     self._bindings[name] = self._durable[name] = binding
             node, known = self._view.membership.member(name), self._bindings.get(name)
             if node is not None and node.node_id and (known is None or known.node_id != node.node_id):
-                # The id is written last, because a node that restarts with it does not repeat the reset.
+                # Reset first: after a crash with only the new id stored, the replacement would pass for an old backup.
                 self._generations[name] = 0
                 self._engine.put_meta(_generation_meta(name), bytes(8), sync=True, callback=None)
                 self._put(ProcessIdentity(name, node.node_id, 0, 0), callback=None)

@@ -3,6 +3,7 @@
 A replica that accepts a tombstone must keep the old value until the tombstone is committed. A delta records that step
 without writing the value again. It is stored separately from the row, as a metadata value, and contains the ballots of
 the row that it applies to. If a crash leaves a delta behind after its row has changed, it therefore has no effect.
+Only a row that is replaced by its own eventual write can still match, so its delta must be removed explicitly (R42).
 
 A key's state has up to three values: the accepted one, the committed one and the latest eventual write. If the row
 already holds a value with the same content, the delta stores only a reference to it, with the new version and times.

@@ -232,7 +232,12 @@ class Hints:
         """Continue to load an earlier process's hints, and to redirect the writes whose target has been removed."""
         self._rows.load(self.queues, self._registers.is_row_key)
         if self._rows.orphans:
-            self._rows.redirect_orphans(lambda key: self.queues.has_room and self._may_redirect(key), self._redirect)
+            self._rows.redirect_orphans(self._is_orphan_due, self._redirect)
+
+    def _is_orphan_due(self, key: bytes, hint: Hint) -> bool:
+        """Return whether to redirect a removed node's hint now. An expired one gets a last attempt."""
+        has_expired = self._view.is_active and self._clock.wall_ms() - hint.since_ms > self._age_ms
+        return has_expired or (self.queues.has_room and self._may_redirect(key, hint))
 
     def backlog(self, target: int) -> tuple[int, bool]:
         """Return the number of hints pending for node `target`, and whether any hints for it were dropped (R113).
@@ -394,7 +399,7 @@ class Hints:
         if hint.version:
             entry = self._rows.entry(target, key)
             is_on_disk = entry_version(entry) == hint.version
-            if not (is_on_disk and self._may_redirect(key)):
+            if not (is_on_disk and self._may_redirect(key, hint)):
                 mark("redirection-waits")
                 queue.requeue(key, first=False)
                 return
@@ -403,10 +408,12 @@ class Hints:
             self._redirect(key, entry)
         self._complete(target, queue, key)
 
-    def _may_redirect(self, key: bytes) -> bool:
-        """Return False while the local replica would reject a write of `key`, whose hint may be its only copy (R43)."""
-        view = self._view
-        return view.is_active and not (self._disk.is_write_stalled and view.of_key(key).members & view.local_bit)
+    def _may_redirect(self, key: bytes, hint: Hint) -> bool:
+        """Return whether the local replica or a new hint can take a hinted write now. It may be the only copy (R43)."""
+        placement = self._view.of_key(key)
+        if placement.members & self._view.local_bit:
+            return self._view.is_active and not self._disk.is_write_stalled
+        return any(self.queues.fits(target, hint.size_bytes) for target in placement.others)
 
     def _redirect(self, key: bytes, entry: Entry) -> None:
         """Redirect a hinted write to the key's current replicas, because its target is no longer one of them (R43)."""
@@ -454,7 +461,7 @@ class Hints:
         """Return the STATUS fields: pending hints by node, and the hints delivered or dropped since startup."""
         queues = self.queues.by_node
         return {
-            "hints": self.queues.total,
+            "hints": self.queues.total + len(self._rows.orphans),
             "hints_owed": {self._view.names[target]: len(queue) for target, queue in queues.items() if len(queue)},
             "hints_delivered": sum(queue.delivered for queue in queues.values()),
             "hints_dropped": {

@@ -49,8 +49,11 @@ class HintStore:
 
         Loading skips them, because its scan of the disk may still return their rows.
         """
-        self.orphans: dict[str, bytes] = {}
-        """The keys, by row name, of the loaded hints that hold a write for a node that was removed."""
+        self.orphans: dict[str, tuple[bytes, Hint]] = {}
+        """The loaded hints that hold a write for a removed node, with their keys, by row name.
+
+        A new node may take that node's name. Its hints then share these rows, and only another write may replace one.
+        """
 
     def put(
         self,
@@ -64,14 +67,16 @@ class HintStore:
     ) -> None:
         """Write a hint for node `target`, and call `callback` once it is durable."""
         name, row = self._name(target, key), since_ms.to_bytes(_TIME_BYTES, "big") + entry
-        self.orphans.pop(name, None)  # a node may have joined under the name of a removed one
-        self._engine.put_meta(name, row, sync=sync, callback=callback)
+        if entry or name not in self.orphans:
+            self.orphans.pop(name, None)
+            self._engine.put_meta(name, row, sync=sync, callback=callback)
 
     def remove(self, target: int, key: bytes) -> None:
         """Remove the hint's row, without a sync."""
         if self._left is not None:
             self._removed.add((target, key))
-        self._engine.remove_meta(self._name(target, key), sync=False, callback=None)
+        if (name := self._name(target, key)) not in self.orphans:
+            self._engine.remove_meta(name, sync=False, callback=None)
 
     def entry(self, target: int, key: bytes) -> Entry:
         """Return the eventual write that is stored in the hint of `key` for node `target`.
@@ -105,22 +110,22 @@ class HintStore:
             node, key, entry = parse_hint(name, row)
             target = targets.get(node, -1)
             queue = queues.by_node.get(target)
+            version = entry_version(entry) if entry else NO_VERSION
+            hint = Hint(int.from_bytes(row[:_TIME_BYTES], "big"), len(key) + HINT_BYTES + len(entry), version)
             if queue is None and entry and is_row_key(key):
-                self.orphans[name] = key
-            elif queue is None or not (queues.has_room and is_row_key(key)):  # the ring or the limits have changed
+                self.orphans[name] = key, hint
+            elif queue is None or not (queues.has_room and is_row_key(key)):  # the ring or the settings have changed
                 self._engine.remove_meta(name, sync=False, callback=None)
             elif not queue.contains(key) and (target, key) not in self._removed:
-                version = entry_version(entry) if entry else NO_VERSION
-                since_ms = int.from_bytes(row[:_TIME_BYTES], "big")
-                queues.restore(target, key, Hint(since_ms, len(key) + HINT_BYTES + len(entry), version))
+                queues.restore(target, key, hint)
         if len(some) < _LOAD_BATCH:
             self._left = None
             self._removed.clear()
 
-    def redirect_orphans(self, is_ready: Callable[[bytes], bool], redirect: Callable[[bytes, Entry], None]) -> None:
-        """Pass the writes of some `orphans` to `redirect`, and remove their rows. Keys that are not ready wait."""
-        for name, key in list(islice(self.orphans.items(), _LOAD_BATCH)):
-            if is_ready(key) and (row := self._engine.load_meta(name)):
+    def redirect_orphans(self, is_due: Callable[[bytes, Hint], bool], redirect: Callable[[bytes, Entry], None]) -> None:
+        """Pass the writes of some `orphans` to `redirect`, and remove their rows. Those that are not due wait."""
+        for name, (key, hint) in list(islice(self.orphans.items(), _LOAD_BATCH)):
+            if is_due(key, hint) and (row := self._engine.load_meta(name)):
                 redirect(key, Entry(row[_TIME_BYTES:]))
-                if self.orphans.pop(name, None):  # otherwise a new hint has taken over the row
+                if self.orphans.pop(name, None) is not None:  # otherwise a new hint has taken over the row
                     self._engine.remove_meta(name, sync=False, callback=None)

@@ -397,8 +397,8 @@ def restart_skips_cleanup(patch: Patcher) -> None:
 
 
 def redirection_never_waits(patch: Patcher) -> None:
-    """A hinted write is passed to the local replica, and its hint removed, although that replica rejects it."""
-    patch.setattr(Hints, "_may_redirect", lambda hints, key: True)
+    """A hint is removed although neither the local replica nor a new hint can take its write."""
+    patch.setattr(Hints, "_may_redirect", lambda hints, key, hint: True)
 
 
 def hints_for_former_replica_are_dropped(patch: Patcher) -> None:
