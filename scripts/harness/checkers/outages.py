@@ -6,13 +6,14 @@ the outages. Where those do not settle the question, as under overlapping faults
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from math import inf
 from typing import Final, NamedTuple
 
-from kvclient import InvalidRequest, KvError
+from kvclient import InvalidRequest, KvError, StoreFull
 from kvclient.ops.read_check import STRONG_READ_S
 from kvnode.testing.checker.operation import Operation, Value
 from kvnode.testing.checker.report import Finding
@@ -139,6 +140,8 @@ class Conditions:
         call = failure.operation
         if _kinds(outages := self.during(call.call_s, failure.ended_s)) != [Kind.TWO_DOWN]:
             return False
+        if call.f == "write" and _is_beyond_margin(failure.error):  # it needs an eviction, which needs a quorum
+            return False
         _, began_s, ended_s, _ = outages[0]
         # A write without retries is lost if it goes to a dead node that its client still takes for alive.
         if not began_s + (self.detect_s if failure.level == "once" else self.spread_s) < call.call_s < ended_s:
@@ -148,6 +151,15 @@ class Conditions:
         ends_s = (each.return_s for each in strong if each.call_s < began_s + self.spread_s)
         may_lack_base = any(at_s + self.spread_s > began_s or self.during(at_s, began_s) for at_s in ends_s)
         return call.is_read or call.status != "fail" or not may_lack_base
+
+
+def _is_beyond_margin(error: KvError) -> bool:
+    """Return whether `error` reports a store that exceeds its budget by more than docs/reference/space.md allows."""
+    sizes = re.search(r"holds about (\d+) bytes.* bytes_max = (\d+)", str(error))
+    if sizes is None or not isinstance(error, StoreFull):
+        return False
+    held_bytes, bytes_max = map(int, sizes.groups())
+    return held_bytes > bytes_max + max(8 * 1024, bytes_max // 20)
 
 
 def _kinds(outages: list[Outage]) -> list[Kind]:

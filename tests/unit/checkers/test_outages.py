@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from unit.checkers.histories import at, broken_rule
 
-from kvclient import InvalidRequest, KvError
+from kvclient import InvalidRequest, KvError, StoreFull
 from kvnode.testing.checker.rules import Setup
 from scripts.harness.checkers.outages import Conditions, Failure, Kind, Outage
 
@@ -114,3 +114,13 @@ def test_with_two_nodes_down_only_a_write_after_a_recent_strong_one_may_fail() -
     assert not is_wrong(put, recent)
     assert not is_wrong(replace(put, mode="quorum"))
     assert is_wrong(replace(put, mode="quorum"), error=InvalidRequest)
+
+
+@pytest.mark.parametrize(
+    ("held", "budget", "is_wrong"),
+    [(28_193, 20_000, False), (28_192, 20_000, True), (1_050_001, 1_000_000, False), (1_050_000, 1_000_000, True)],
+)
+def test_the_last_node_refuses_a_write_only_beyond_the_margin_of_the_budget(held, budget, is_wrong):
+    error = StoreFull(f"it holds about {held} bytes, the write adds 24, and its budget is bytes_max = {budget}; ...")
+    failure = Failure(at(15, "eventual write", 2, status="fail"), "default", 15.1, error)
+    assert any(during(Kind.TWO_DOWN).wrong_failures([failure], [])) == is_wrong
