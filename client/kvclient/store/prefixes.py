@@ -208,8 +208,9 @@ class PrefixCalls(BatchCalls[V]):
     def _own_writes(self, timeout_s: float, complete: bool | None) -> OwnWrites:
         plan, settings = self._defaults.plans.read, self._defaults.settings
         own = OwnWrites(self._context, self._seen, self._name, plan, timeout_s)
-        own.settles_all = complete is None and not plan.strong and settings.w == settings.replicas > 1
-        if own.is_ordered and self._defaults.plans.level() in ("quorum", "strong"):
+        level = self._defaults.plans.level()
+        own.settles_all = complete is None and level != "strong" and settings.w == settings.replicas > 1
+        if own.is_ordered and level in ("quorum", "strong"):
             own.fits_any_quorum = self._context.seen.lowest_w >= settings.majority
         return own
 
