@@ -324,17 +324,19 @@ def _with_expiry(key: WorkingState, payload: bytes) -> Result:
 def _remember(key: WorkingState, operation: Operation, result: int, version: Version) -> None:
     """Record an operation's outcome in the deduplication table.
 
-    An operation that changed nothing is normally not recorded, but there are two exceptions. One is the write to a
-    transaction's primary key (R55). The other is a retry, because a delayed earlier attempt could otherwise run after
-    the client has received its reply (R17, R23).
+    An operation that changed nothing is recorded only in these cases (R17, R23):
+    - It is the write to a transaction's primary key (R55).
+    - It is a retry. A delayed earlier attempt could otherwise run after the client has received its reply.
+    - It is a successful CRDT operation. The retry of a removal could otherwise remove an element that was added since.
     """
-    if result in (dedup.UNCHANGED, dedup.REFUSED) and operation.is_first_try and operation.part is None:
+    op = operation.steps[0].crdt_op
+    may_run_again = result == dedup.REFUSED or (result == dedup.UNCHANGED and op is None)
+    if may_run_again and operation.is_first_try and operation.part is None:
         return
     key.must_accept = True
     if operation.steps[0].keeps_content and result == dedup.APPLIED:
         # The table has no space for the timestamp of a successor version, so a retry gets the current version (R109).
         result, version = dedup.UNCHANGED, dedup.NO_VERSION_PADDED
-    op = operation.steps[0].crdt_op
     adds_to_counter = op is not None and op.tag == TAG_COUNTER and op.action == ADD and operation.part is None
     if adds_to_counter and result == dedup.APPLIED and abs(total := crdt.counter_sum(key.body)) <= INTEGER_MAX:
         result, version = dedup.ADDED, with_sum(dedup.NO_VERSION_PADDED, total)
