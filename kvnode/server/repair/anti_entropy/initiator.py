@@ -1,8 +1,8 @@
 """The initiating side of Merkle-tree anti-entropy, in which two replicas exchange the records that differ (R32).
 
 In each pair of nodes, the node whose name sorts first initiates the sessions. It starts one every `repair_interval_s`,
-soon after the peer reconnects or a third node fails, and on an operator's request. A node also initiates with all peers
-after its disk was full, because no peer has hints for the writes that it coordinated during that time.
+soon after the peer reconnects, a third node fails or the ring changes, and on an operator's request. A node also
+initiates with all peers after its disk was full, because no peer has hints for the writes that it coordinated then.
 
 A node runs one session at a time, in these steps:
 
@@ -133,6 +133,16 @@ class AntiEntropy:
         self._find_partners()
         self._tree_task.end()
         self.start()
+        if not self._view.membership.is_joint:
+            self._compare_after_change()
+
+    def _compare_after_change(self) -> None:
+        """Start the regular sessions early, because a membership change does not wait for every stream (R42, R185).
+
+        An old replica that had not finished may hold an eventual write for which the new replica has no hint.
+        """
+        for index in self._targets:
+            self._partners[index].may_differ = True
 
     def _find_partners(self) -> None:
         names, before = self._names, self._partners
@@ -536,7 +546,7 @@ class Partner:
         """The peer's trees have 2 ** bits leaves, according to its latest reply."""
         self.due_s = 0.0 if every_s < NEVER_S else NEVER_S
         self.may_differ = False
-        """Whether a third node has failed since the last scheduled session began."""
+        """Whether a third node has failed, or the ring has changed, since the last scheduled session began."""
         self.returned_s = 0.0
         """Monotonic time at which an early session was last requested, typically because the peer reconnected."""
         self.compared_s: float | None = None

@@ -24,6 +24,10 @@ def survivors_do_not_compare(patch: Patcher) -> None:
     patch.setattr(AntiEntropy, "on_peer_failed", lambda anti_entropy, failed: None)
 
 
+def new_replicas_do_not_compare(patch: Patcher) -> None:
+    patch.setattr(AntiEntropy, "_compare_after_change", lambda anti_entropy: None)
+
+
 def a_quick_restart_is_no_failure(patch: Patcher) -> None:
     patch.setattr(CatchUp, "_find_disconnected", lambda catch_up: 0)
 
