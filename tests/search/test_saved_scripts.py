@@ -32,6 +32,12 @@ def test_a_saved_script_passes_and_reaches_its_holds(runner, name) -> None:
     assert [set(step.hold) for step in outcome.script.steps] == [set(step.hold) for step in script.steps]
 
 
+def test_a_trace_shows_the_messages_of_a_membership_change(runner, capfd) -> None:
+    outcome = runner.run(parse(SCRIPTS["new_replica_gets_a_write_that_was_not_streamed"]), is_traced=True)
+    assert not outcome.failure, str(outcome)
+    assert "digest 16 bytes" in capfd.readouterr().out
+
+
 @pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize(("name", "mutant"), MUTANTS)

@@ -46,7 +46,10 @@ class Notation:
         return f"{record}{cached}, next {self.ballot(accept.next_ballot)}{commit}"
 
     def _digest(self, message: m.Digest) -> str:
-        digest = Digest(message.digest)
+        try:
+            digest = Digest(message.digest)
+        except ValueError:  # the reply to `CheckCommits` uses this message for a list of fingerprints
+            return f"{len(message.digest)} bytes"
         parts = [f"accepted {self.ballot(digest.accepted_ballot)}"] if digest.accepted_ballot else []
         parts += [f"committed {self.ballot(digest.committed_ballot)}"] if digest.committed_ballot else []
         parts += [f"overlay {self._version(digest.overlay_version)}"] if digest.overlay_version else []
