@@ -209,6 +209,7 @@ class PrefixCalls(BatchCalls[V]):
         plan, settings = self._defaults.plans.read, self._defaults.settings
         own = OwnWrites(self._context, self._seen, self._name, plan, timeout_s)
         level = self._defaults.plans.level()
+        # With W = N, one replica must show every write, but it may not have learned that its proposal is chosen (R215).
         own.settles_all = complete is None and level != "strong" and settings.w == settings.replicas > 1
         if own.is_ordered and level in ("quorum", "strong"):
             own.fits_any_quorum = self._context.seen.lowest_w >= settings.majority

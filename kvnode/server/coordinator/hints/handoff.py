@@ -32,7 +32,7 @@ from kvclient.wire.status import NodeStatus
 from kvnode.config import Limits
 from kvnode.core.hint_queue import HINT_BYTES, EnqueueResult, Hint, HintQueue, HintQueues
 from kvnode.core.marks import mark
-from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, entry_version
+from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, Entry, entry_version
 from kvnode.core.rate_limiter import DEFICIT_MAX_S
 from kvnode.server import messages as m
 from kvnode.server.cluster.peers import Link
@@ -397,9 +397,8 @@ class Hints:
         If the hint holds a w="any" write, that write is first passed on to the current replicas (R43).
         """
         if hint.version:
-            entry = self._rows.entry(target, key)
-            is_on_disk = entry_version(entry) == hint.version
-            if not (is_on_disk and self._may_redirect(key, hint)):
+            entry = self._rows.entry(target, key) if self._may_redirect(key, hint) else NO_ENTRY
+            if entry_version(entry) != hint.version:  # no replica can take the write, or its row is not on disk yet
                 mark("redirection-waits")
                 queue.requeue(key, first=False)
                 return
