@@ -37,8 +37,14 @@ def is_read_or_delete(operation: Operation) -> bool:
 
 
 def is_unconditional_delete(operation: Operation) -> bool:
-    """Return whether an operation has a delete that writes a tombstone even if its key is absent (R110)."""
-    return any(step.is_blind and _deletes(step) for step in operation.steps)
+    """Return whether an operation has a delete that writes a tombstone even if its key is absent (R110).
+
+    The delete of a CRDT does so only to record the outcome of a supplied id (R23).
+    """
+    return any(
+        (step.is_blind or (step.crdt_op is not None and operation.has_supplied_id)) and _deletes(step)
+        for step in operation.steps
+    )
 
 
 def is_stored(key_state: KeyState) -> bool:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 from simulation.small import inside, put, serving
 
 import kvclient
+from kvnode.config import StoreConfig, local
 from kvnode.core.full_disk import is_stored
 
 DELETES = {
@@ -80,3 +82,15 @@ async def test_rejected_deletes_of_absent_keys_do_not_delay_a_batch(world):
         with pytest.raises(kvclient.Overloaded):
             await kv.delete_many(["a", "b", "c", "stored"])
         assert await kv.get("stored") is None
+
+
+@inside(lambda: serving(replace(local(3), partitions=4, stores={"default": StoreConfig("default", type="set")})))
+async def test_the_delete_of_an_absent_set_needs_the_allowance_only_with_an_operation_id(world):
+    for host in world.hosts:
+        host.node.acceptor.disk.backlog_bytes_max = 3000  # too little for one tombstone
+    await fill(world.hosts)
+    async with kvclient.connect(world.addresses, consistency="strong") as kv:
+        await kv.delete("k")
+        with pytest.raises(kvclient.Overloaded):
+            await kv.delete("k", operation_id=kv.new_operation_id())
+    assert not any(is_stored(row) for _, row in world.hosts[0].engine.scan(b"\0\0", b"\1\0"))

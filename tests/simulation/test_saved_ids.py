@@ -260,3 +260,26 @@ def test_the_mutant_is_caught(monkeypatch, mutant, scenario):
     mutant(monkeypatch)
     with pytest.raises(AssertionError, match="wrong result"):
         play(scenario)
+
+
+def test_a_repeated_touch_of_an_absent_key_does_not_expire_a_later_value():
+    async def scenario(sim, kv):
+        saved = kv.new_operation_id(timeout=10)
+        assert not await kv.touch("k", 1, operation_id=saved)
+        await kv.put("k", 1)
+        assert not await kv.touch("k", 1, operation_id=str(saved))
+        assert (await kv.get("k")).expires_at is None
+
+    play(scenario)
+
+
+def test_a_repeated_check_keeps_its_success():
+    async def scenario(sim, kv):
+        saved, check = kv.new_operation_id(timeout=10), kvclient.Check(etag=(await kv.put("k", 1)).etag)
+        await kv.transact("k", check, operation_id=saved)
+        await kv.put("k", 2)
+        await kv.transact("k", check, operation_id=str(saved))
+        with pytest.raises(kvclient.EtagMismatch):
+            await kv.transact("k", check)
+
+    play(scenario)

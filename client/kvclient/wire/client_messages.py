@@ -341,7 +341,7 @@ class Mutate(Message, tag=11):
     first_incomplete: int
     """The lowest sequence number in `series` whose operation on this key still has no outcome.
 
-    The nodes may discard the outcomes of the operations with lower numbers.
+    The nodes may discard the outcomes of the operations with lower numbers. It is 0 if the caller supplied the id.
     """
     issued_at_ms: int
     deadline_ms: int

@@ -174,6 +174,11 @@ class Operation:
             callback(result)
 
     @property
+    def has_supplied_id(self) -> bool:
+        """Whether the application supplied this write's id. A client's own sequence numbers start at 1 (R23)."""
+        return self.first_incomplete == 0
+
+    @property
     def is_first_try(self) -> bool:
         """True if this is the client's first attempt, and no Paxos round has proposed the operation yet."""
         return self.attempt == 1 and not self.was_proposed

@@ -321,22 +321,30 @@ def _with_expiry(key: WorkingState, payload: bytes) -> Result:
     return Result(APPLIED, payload, expires_at_ms=expiry_ms(key.body) if key.content else 0)
 
 
+def _is_repeatable_success(operation: Operation, result: int) -> bool:
+    """Return whether a call that changed nothing returns normally, to a caller who has its id (R23).
+
+    A repeated removal must not remove an element that was added since. A touch also returns normally if it is refused.
+    """
+    return operation.has_supplied_id and (result == dedup.UNCHANGED or operation.steps[0].keeps_content)
+
+
 def _remember(key: WorkingState, operation: Operation, result: int, version: Version) -> None:
     """Record an operation's outcome in the deduplication table.
 
     An operation that changed nothing is recorded only in these cases (R17, R23):
     - It is the write to a transaction's primary key (R55).
     - It is a retry. A delayed earlier attempt could otherwise run after the client has received its reply.
-    - It is a successful CRDT operation. The retry of a removal could otherwise remove an element that was added since.
+    - Its caller sees a success, and may repeat it.
     """
-    op = operation.steps[0].crdt_op
-    may_run_again = result == dedup.REFUSED or (result == dedup.UNCHANGED and op is None)
-    if may_run_again and operation.is_first_try and operation.part is None:
+    is_no_op = result in (dedup.UNCHANGED, dedup.REFUSED)
+    if is_no_op and operation.is_first_try and operation.part is None and not _is_repeatable_success(operation, result):
         return
     key.must_accept = True
     if operation.steps[0].keeps_content and result == dedup.APPLIED:
         # The table has no space for the timestamp of a successor version, so a retry gets the current version (R109).
         result, version = dedup.UNCHANGED, dedup.NO_VERSION_PADDED
+    op = operation.steps[0].crdt_op
     adds_to_counter = op is not None and op.tag == TAG_COUNTER and op.action == ADD and operation.part is None
     if adds_to_counter and result == dedup.APPLIED and abs(total := crdt.counter_sum(key.body)) <= INTEGER_MAX:
         result, version = dedup.ADDED, with_sum(dedup.NO_VERSION_PADDED, total)

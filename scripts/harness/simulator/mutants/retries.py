@@ -31,14 +31,8 @@ def dedup_records_only_applied_operations(patch: Patcher) -> None:
     patch.setattr(change, "_remember", mutated)
 
 
-def crdt_no_op_is_not_recorded(patch: Patcher) -> None:
-    remember = change._remember
-
-    def mutated(key: Any, operation: Any, result: Any, version: Any) -> None:
-        if result != dedup.UNCHANGED or not operation.is_first_try or operation.part is not None:
-            remember(key, operation, result, version)
-
-    patch.setattr(change, "_remember", mutated)
+def no_op_is_not_recorded(patch: Patcher) -> None:
+    patch.setattr(change, "_is_repeatable_success", lambda operation, result: False)
 
 
 def client_reports_an_outdated_refusal(patch: Patcher) -> None:
