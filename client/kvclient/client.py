@@ -265,7 +265,7 @@ class Session(Store):
     Get one from `kv.session()`. The session is itself the store "default", and `store` gives its other stores. On every
     store, its reads reflect everything that it has written or read before. A read queries one replica, and more only if
     that replica lags. Writes are strong. Scans, and calls that specify another consistency level, behave as they do
-    outside a session, except that a scan ignores the store's `r`. Sessions are cheap and do not need to be closed.
+    outside a session, except that a scan or count ignores the store's `r`. Sessions are cheap and need no closing.
     """
 
     def __init__(

@@ -14,8 +14,10 @@ from schedule import Case, both_ways, catch, claim, isolated, read_local, settle
 
 from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership
+from kvnode.core.hint_queue import HintQueues
 from kvnode.server import messages as m
 from kvnode.server.cluster.identity import ProcessIdentity
+from kvnode.server.coordinator.hints.store import HintStore
 from kvnode.server.storage import group_commit
 from scripts.harness.simulator.mutants import membership as mutants
 
@@ -161,6 +163,29 @@ def test_a_waiting_hint_is_counted_and_expires() -> None:
     world.set_clock(holder, 4 * 3_600_000)
     world.run(1.0)
     assert not world.hosts[holder].node.hints.has_pending
+
+
+def test_a_stored_hint_keeps_its_write_although_new_hints_have_filled_the_queues() -> None:
+    world = MembershipWorld(2, store=StoreConfig("default", replicas=1))
+    (owner,) = world.owners("k")
+    world.crash(owner)
+    write(world, b"v", 1 - owner, w=0)
+    host, queues = world.hosts[1 - owner], HintQueues((owner,), 10_000, 1)
+    queues.enqueue(owner, world.row_key("new"), 0)
+    rows = HintStore(host.node.view.names, host.engine)
+    rows.begin_loading()
+    rows.load(queues, lambda key: True)
+    assert queues.by_node[owner].contains(world.row_key("k"))
+
+
+def test_waiting_hints_do_not_hold_up_those_behind_them() -> None:
+    world, holder = restarted_holder(is_full=True)
+    rows, redirected = world.hosts[holder].node.hints._rows, []
+    ((key, hint),) = rows.orphans.values()
+    rows.orphans = {str(number): (b"waits", hint) for number in range(300)} | rows.orphans
+    for _ in range(2):
+        rows.redirect_orphans(lambda each, hint: each == key, lambda each, entry: redirected.append(each))
+    assert redirected == [key]
 
 
 def test_a_waiting_hint_outlives_a_hint_for_a_new_node_of_the_same_name() -> None:

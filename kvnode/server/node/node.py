@@ -275,7 +275,7 @@ class Node:
         self.recovery = recovery = Recovery(rpcs, registers, strong, commits, runtime)
 
         self.acceptor = acceptor = Acceptor(
-            view, engine, disk, registers, ceiling, hlc, self.generation, budget, clock, recovery.learn
+            view, engine, disk, registers, ceiling, hlc, self.generation, budget, clock, recovery.learn, hints.note
         )
         unsynced = UnsyncedWrites(rpcs, registers, clock)
         self.replication = replication = Replication(rpcs, acceptor, hints, unsynced, runtime)

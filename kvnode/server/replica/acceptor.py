@@ -123,6 +123,7 @@ class Acceptor:
         budget: RepairBudget,
         clock: Clock,
         learn: Learn,
+        note_hint: Callable[[bytes, int], None],
     ) -> None:
         self._view = view
         self._groups = engine.groups
@@ -138,6 +139,7 @@ class Acceptor:
         self._budget = budget
         self._clock = clock
         self._learn = learn
+        self._note_hint = note_hint
         self._max_offset_ms = hlc.max_offset_ms
         self._horizon = b""
         """The highest ballot timestamp that an Accept may ask this replica to promise.
@@ -479,9 +481,11 @@ class Acceptor:
             placement, record, entry = self._owned(key), Record(body, dedup_table), Entry(held)
             if placement is None and not is_hint:
                 continue
+            relay_targets = _relay_targets(link, placement) if is_hint else 0
             if placement is not None:
                 ignores_floor = bool(ballot) and self._ignores_floor(link, key, placement, removals)
-                if self._insert(key, Ballot(ballot), record, entry, ignores_floor, is_hint, now_ms):
+                may_insert = not relay_targets  # a hint waits for its row's sync only if the row is in the cache
+                if may_insert and self._insert(key, Ballot(ballot), record, entry, ignores_floor, is_hint, now_ms):
                     outcomes.append(m.HINT_TAKEN)
                     changed += 1
                     continue
@@ -503,6 +507,8 @@ class Acceptor:
             elif entry:
                 self._hlc.observe(entry_timestamp(entry), now_ms)
                 is_stored = self._store(key, register, entry) is _DONE
+            if is_stored and relay_targets:
+                self._note_hint(key, relay_targets)
             if is_stored or (is_hint and register.pins):
                 self._put(register, link, _NO_REPLY)
             outcomes.append(outcome)
@@ -687,6 +693,16 @@ class Acceptor:
             self._groups.remove(key, sync=is_synced, callback=callback)
         else:
             self._groups.put(key, register.latest, sync=is_synced, callback=callback)
+
+
+def _relay_targets(link: Link, placement: Placement | None) -> int:
+    """Return the bitmask of the replicas to which a hinted write from `link` must be passed on (R43).
+
+    A sender that is no replica may reach only some of them, and takes no part in the key's anti-entropy.
+    """
+    if placement is None or (link.index >= 0 and placement.members >> link.index & 1):
+        return 0
+    return placement.members
 
 
 def _awaits_purge(link: Link, placement: Placement, register: Register, entry: Entry) -> bool:

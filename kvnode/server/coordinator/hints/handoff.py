@@ -1,11 +1,12 @@
 """Hinted handoff: record on disk which keys a replica may have missed, and send them when it is back (R32).
 
-A hint is created in three cases:
+A hint is created in four cases:
 
 - An eventual write, proposal or commit notification is sent while a replica is disconnected or suspected.
 - A replica becomes suspected, loses its link or rejects a message. It gets a hint for every recently sent key that it
   has not acknowledged (see `unacked`).
 - A node that is not a replica accepts a w="any" write. It stores the whole entry for each replica.
+- A replica receives a hinted write from a node that is no replica, and passes it on to the others (R43).
 
 A hint never counts towards a strong quorum or a numeric W (R28). On delivery, the node sends its current state of the
 key: the committed record and the latest eventual write, never a proposal (R13). The hint waits while a proposal is
@@ -408,7 +409,11 @@ class Hints:
         self._complete(target, queue, key)
 
     def _may_redirect(self, key: bytes, hint: Hint) -> bool:
-        """Return whether the local replica or a new hint can take a hinted write now. It may be the only copy (R43)."""
+        """Return whether a hinted write can be passed on now. It may be the only copy (R43).
+
+        A replica must be able to store it. Any other node needs enough bytes in some replica's hint queue; the caller
+        sees to the number of hints.
+        """
         placement = self._view.of_key(key)
         if placement.members & self._view.local_bit:
             return self._view.is_active and not self._disk.is_write_stalled

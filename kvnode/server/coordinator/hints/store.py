@@ -114,7 +114,8 @@ class HintStore:
             hint = Hint(int.from_bytes(row[:_TIME_BYTES], "big"), len(key) + HINT_BYTES + len(entry), version)
             if queue is None and entry and is_row_key(key):
                 self.orphans[name] = key, hint
-            elif queue is None or not (queues.has_room and is_row_key(key)):  # the ring or the settings have changed
+            elif queue is None or not is_row_key(key) or not (entry or queues.has_room):
+                # The ring or the settings have changed. A write needs no room, because it may be the only copy (R43).
                 self._engine.remove_meta(name, sync=False, callback=None)
             elif not queue.contains(key) and (target, key) not in self._removed:
                 queues.restore(target, key, hint)
@@ -125,7 +126,11 @@ class HintStore:
     def redirect_orphans(self, is_due: Callable[[bytes, Hint], bool], redirect: Callable[[bytes, Entry], None]) -> None:
         """Pass the writes of some `orphans` to `redirect`, and remove their rows. Those that are not due wait."""
         for name, (key, hint) in list(islice(self.orphans.items(), _LOAD_BATCH)):
-            if is_due(key, hint) and (row := self._engine.load_meta(name)):
+            if name not in self.orphans:  # a new hint has taken over the row
+                continue
+            if not is_due(key, hint):
+                self.orphans[name] = self.orphans.pop(name)  # it must not hold up those behind it
+            elif row := self._engine.load_meta(name):
                 redirect(key, Entry(row[_TIME_BYTES:]))
                 if self.orphans.pop(name, None) is not None:  # otherwise a new hint has taken over the row
                     self._engine.remove_meta(name, sync=False, callback=None)

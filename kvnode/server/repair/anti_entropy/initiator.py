@@ -1,8 +1,8 @@
 """The initiating side of Merkle-tree anti-entropy, in which two replicas exchange the records that differ (R32).
 
 In each pair of nodes, the node whose name sorts first initiates the sessions. It starts one every `repair_interval_s`,
-soon after the peer reconnects, a third node fails or the ring changes, and on an operator's request. A node also
-initiates with all peers after its disk was full, because no peer has hints for the writes that it coordinated then.
+soon after the peer reconnects, a third node fails or a membership change ends, and on an operator's request. A node
+also initiates with all peers after its disk was full, because no peer has hints for what it coordinated meanwhile.
 
 A node runs one session at a time, in these steps:
 
@@ -546,7 +546,7 @@ class Partner:
         """The peer's trees have 2 ** bits leaves, according to its latest reply."""
         self.due_s = 0.0 if every_s < NEVER_S else NEVER_S
         self.may_differ = False
-        """Whether a third node has failed, or the ring has changed, since the last scheduled session began."""
+        """Whether a third node has failed, or a membership change has ended, since the last scheduled session began."""
         self.returned_s = 0.0
         """Monotonic time at which an early session was last requested, typically because the peer reconnected."""
         self.compared_s: float | None = None

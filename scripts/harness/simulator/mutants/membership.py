@@ -37,6 +37,10 @@ def old_ring_promises_are_lost(patch: Patcher) -> None:
     patch.setattr(membership, "finish_change", lambda epoch, base: finished(epoch, NO_BALLOT))
 
 
+def handed_over_writes_are_not_passed_on(patch: Patcher) -> None:
+    patch.setattr("kvnode.server.replica.acceptor._relay_targets", lambda link, placement: 0)
+
+
 def replicas_accept_any_epoch(patch: Patcher) -> None:
     """A replica treats every message as if it carried the current epoch."""
     batches = ("on_prepare_batch", "on_accept_batch", "on_read_batch")
