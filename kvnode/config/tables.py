@@ -170,7 +170,10 @@ class Limits:
     """Maximum bytes of hints kept for one unreachable node, beyond which they are dropped (0 disables hinted handoff).
     """
     hints_max: int = integer(262_144, 1, 1 << 24)
-    """Maximum number of hints kept for all nodes, at about 300 bytes of memory each."""
+    """Maximum number of hints kept for all nodes, at about 300 bytes of memory each.
+
+    After a restart, the stored hints of `w="any"` writes are loaded even beyond it.
+    """
     hint_age_s: float = number(10_800.0, 1, 86_400, "seconds")
     """Seconds after which an undelivered hint is dropped and left to anti-entropy, capped by gc_grace."""
     prefix_watches_max: int = integer(1024, 0, 65536, since=6)

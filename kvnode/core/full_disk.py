@@ -19,7 +19,7 @@ from __future__ import annotations
 from kvclient.wire.values import NO_BALLOT, body_expires_ms, body_is_absent
 from kvnode.core.model.crdt import DELETES
 from kvnode.core.model.dedup import has_txn_state
-from kvnode.core.model.operation import EVICT, Edit, Operation
+from kvnode.core.model.operation import CHECK_ABSENT, EVICT, Edit, Operation
 from kvnode.core.model.record import NO_RECORD, Entry, KeyState, Record
 from kvnode.core.paxos.register import Register, Verdict, visible_body
 
@@ -36,13 +36,14 @@ def is_read_or_delete(operation: Operation) -> bool:
     return operation.part is None and all(_deletes(step) for step in operation.steps)
 
 
-def is_unconditional_delete(operation: Operation) -> bool:
-    """Return whether an operation has a delete that writes a tombstone even if its key is absent (R110).
+def may_add_tombstone(operation: Operation) -> bool:
+    """Return whether an operation writes a tombstone even if its key is absent (R110).
 
-    The delete of a CRDT does so only to record the outcome of a supplied id (R23).
+    An unconditional delete does. The delete of a CRDT and a check for absence do so to record a supplied id (R23).
     """
+    is_recorded = operation.has_supplied_id
     return any(
-        (step.is_blind or (step.crdt_op is not None and operation.has_supplied_id)) and _deletes(step)
+        _deletes(step) and (step.is_blind or (is_recorded and (step.crdt_op is not None or step.check == CHECK_ABSENT)))
         for step in operation.steps
     )
 

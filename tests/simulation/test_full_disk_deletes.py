@@ -94,3 +94,14 @@ async def test_the_delete_of_an_absent_set_needs_the_allowance_only_with_an_oper
         with pytest.raises(kvclient.Overloaded):
             await kv.delete("k", operation_id=kv.new_operation_id())
     assert not any(is_stored(row) for _, row in world.hosts[0].engine.scan(b"\0\0", b"\1\0"))
+
+
+@inside(serving)
+async def test_a_check_for_absence_needs_the_allowance_only_with_an_operation_id(world):
+    for host in world.hosts:
+        host.node.acceptor.disk.backlog_bytes_max = 3000
+    await fill(world.hosts)
+    async with kvclient.connect(world.addresses) as kv:
+        await kv.transact("k", kvclient.Check())
+        with pytest.raises(kvclient.Overloaded):
+            await kv.transact("k", kvclient.Check(), operation_id=kv.new_operation_id())

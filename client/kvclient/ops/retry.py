@@ -578,8 +578,7 @@ class WriteRetryLoop:
         """Handle the reply to an earlier attempt while a later one is pending. Return whether it is final (R104).
 
         A reply is final only if the nodes have recorded its outcome. Without that record, the later attempt could still
-        take effect. Nodes keep no record of a first attempt that changed nothing, such as a failed condition or the
-        delete of a missing key (R23).
+        take effect. Nodes may keep no record of a first attempt that changed nothing, such as a failed condition (R23).
         """
         message = self.message
         if isinstance(reply, Applied) and isinstance(message, Mutate):

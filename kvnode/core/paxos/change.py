@@ -335,7 +335,7 @@ def _remember(key: WorkingState, operation: Operation, result: int, version: Ver
     An operation that changed nothing is recorded only in these cases (R17, R23):
     - It is the write to a transaction's primary key (R55).
     - It is a retry. A delayed earlier attempt could otherwise run after the client has received its reply.
-    - Its caller sees a success, and may repeat it.
+    - Its caller supplied the id, and it succeeds or is a touch.
     """
     is_no_op = result in (dedup.UNCHANGED, dedup.REFUSED)
     if is_no_op and operation.is_first_try and operation.part is None and not _is_repeatable_success(operation, result):

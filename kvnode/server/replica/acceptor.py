@@ -698,7 +698,7 @@ class Acceptor:
 def _relay_targets(link: Link, placement: Placement | None) -> int:
     """Return the bitmask of the replicas to which a hinted write from `link` must be passed on (R43).
 
-    A sender that is no replica may reach only some of them, and takes no part in the key's anti-entropy.
+    A sender that is not a replica may reach only some of them, and takes no part in the key's anti-entropy.
     """
     if placement is None or (link.index >= 0 and placement.members >> link.index & 1):
         return 0

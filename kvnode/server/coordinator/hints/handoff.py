@@ -6,7 +6,7 @@ A hint is created in four cases:
 - A replica becomes suspected, loses its link or rejects a message. It gets a hint for every recently sent key that it
   has not acknowledged (see `unacked`).
 - A node that is not a replica accepts a w="any" write. It stores the whole entry for each replica.
-- A replica receives a hinted write from a node that is no replica, and passes it on to the others (R43).
+- A replica stores a hinted write from a node that is not a replica, and passes it on to the others (R43).
 
 A hint never counts towards a strong quorum or a numeric W (R28). On delivery, the node sends its current state of the
 key: the committed record and the latest eventual write, never a proposal (R13). The hint waits while a proposal is
@@ -411,8 +411,8 @@ class Hints:
     def _may_redirect(self, key: bytes, hint: Hint) -> bool:
         """Return whether a hinted write can be passed on now. It may be the only copy (R43).
 
-        A replica must be able to store it. Any other node needs enough bytes in some replica's hint queue; the caller
-        sees to the number of hints.
+        A replica must be able to store it. Any other node needs enough bytes in some replica's hint queue. The caller
+        checks `hints_max`.
         """
         placement = self._view.of_key(key)
         if placement.members & self._view.local_bit:

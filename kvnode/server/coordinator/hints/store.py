@@ -115,7 +115,7 @@ class HintStore:
             if queue is None and entry and is_row_key(key):
                 self.orphans[name] = key, hint
             elif queue is None or not is_row_key(key) or not (entry or queues.has_room):
-                # The ring or the settings have changed. A write needs no room, because it may be the only copy (R43).
+                # The ring or the settings have changed. A write may be the only copy, so it is kept without room (R43).
                 self._engine.remove_meta(name, sync=False, callback=None)
             elif not queue.contains(key) and (target, key) not in self._removed:
                 queues.restore(target, key, hint)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvclient.wire.status import DISK_FULL
-from kvnode.core.full_disk import is_stored, is_unconditional_delete
+from kvnode.core.full_disk import is_stored, may_add_tombstone
 from kvnode.core.model.operation import Operation
 from kvnode.server.cluster.peers import Peers
 from kvnode.server.replica.disk_space import DiskSpace
@@ -34,7 +34,7 @@ class TombstoneAllowance:
 
     def charge(self, key: bytes, operations: list[Operation]) -> None:
         """Count the row that a round in the reserve may add. If it does not fit, flag the round's deletes instead."""
-        deletes = [operation for operation in operations if is_unconditional_delete(operation)]
+        deletes = [operation for operation in operations if may_add_tombstone(operation)]
         if not deletes or is_stored(self._registers.get(key).latest):
             return
         used_bytes = self._used_bytes + _ROW_BYTES + 2 * len(key)  # the name index also holds the key

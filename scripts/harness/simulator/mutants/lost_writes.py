@@ -7,7 +7,7 @@ from typing import Any
 from kvclient.ops import read_check
 from kvclient.state.session import SessionVersions
 from kvclient.wire.values import TOMBSTONE
-from kvnode.core.full_disk import is_unconditional_delete
+from kvnode.core.full_disk import may_add_tombstone
 from kvnode.core.model import dedup
 from kvnode.core.model.operation import APPLIED, Operation, Result
 from kvnode.core.model.record import NO_ENTRY
@@ -58,7 +58,7 @@ def full_disks_skip_the_tombstone_of_an_absent_key(patch: Patcher) -> None:
 
     def charge(allowance: TombstoneAllowance, key: bytes, operations: list[Operation]) -> None:
         for operation in operations:
-            operation.may_add_row = not is_unconditional_delete(operation)
+            operation.may_add_row = not may_add_tombstone(operation)
 
     def mutated(key: WorkingState, operation: Operation) -> Result:
         if operation.may_add_row or key.content:
