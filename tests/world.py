@@ -432,7 +432,7 @@ class World:
         sequence: int | None = None,
         series: bytes = SERIES,
         attempt: int = 1,
-        mark: int = 0,
+        mark: int = 1,  # `first_incomplete`; 0 would mean that the caller supplied the id
         ttl_ms: int = 0,
         w: int = 0,
         timeout_ms: int = 5000,
