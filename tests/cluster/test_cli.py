@@ -449,10 +449,21 @@ def test_killed_nodes_cannot_be_killed_again_and_restart_with_their_data(cluster
 # -- up, down and node
 
 
+def two_adjacent_ports() -> int:
+    """Reserve a free port and the next one, which `up --nodes 2` gives to its second node. Return the first."""
+    while True:
+        (port,) = plan.free_ports(1)
+        try:
+            plan._claims[port + 1] = plan._claim("127.0.0.1", port + 1)
+        except OSError:
+            continue
+        return port
+
+
 def small_config(directory: Path) -> Path:
     """Write a configuration with one node on a free port, and return its path."""
     path = directory / "cluster.toml"
-    port = plan.free_ports(1)[0]
+    port = two_adjacent_ports()
     path.write_text(
         f'[cluster]\nname = "small"\ndata_dir = "data"\n[[nodes]]\nid = "n1"\nhost = "127.0.0.1"\nport = {port}\n'
         "[stores.default]\nreplicas = 1\n"

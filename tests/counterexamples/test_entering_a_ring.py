@@ -170,7 +170,7 @@ def test_a_stored_hint_keeps_its_write_although_new_hints_have_filled_the_queues
     (owner,) = world.owners("k")
     world.crash(owner)
     write(world, b"v", 1 - owner, w=0)
-    host, queues = world.hosts[1 - owner], HintQueues((owner,), 10_000, 1)
+    host, queues = world.hosts[1 - owner], HintQueues([owner], 10_000, 1)
     queues.enqueue(owner, world.row_key("new"), 0)
     rows = HintStore(host.node.view.names, host.engine)
     rows.begin_loading()

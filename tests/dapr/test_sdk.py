@@ -247,8 +247,7 @@ def test_outcomes_are_accurate_when_nodes_are_paused_or_killed(tmp_path: Path) -
         DaprClient() as client,
     ):
         client.save_state("strong", "k", "1")
-        with environment(gateway, DAPR_API_TIMEOUT_SECONDS="2"):
-            check_unknown(cluster, client)
+        check_unknown(cluster, client)  # with a deadline of the SDK's, the reply would have only 50 ms to arrive
         client.save_state("strong", "k", "1")
         check_quickstart(cluster, client, killed="n3")
         client.save_state("strong", "k", "2")
