@@ -76,11 +76,11 @@ COMPILED = (
     "kvnode/server/replica/**/*.py",
     "kvnode/server/runtime.py",
     "kvnode/server/storage/group_commit.py",
-    "kvnode/server/storage/log_format.py",
-    "kvnode/server/storage/log_writer.py",
-    "kvnode/server/storage/logged_rows.py",
+    "kvnode/server/storage/log/records.py",
+    "kvnode/server/storage/log/writer.py",
+    "kvnode/server/storage/log/logged_rows.py",
     "kvnode/server/storage/name_codec.py",
-    "kvnode/server/storage/pending_rows.py",
+    "kvnode/server/storage/log/pending_rows.py",
     "kvnode/server/storage/row_codec.py",
 )
 """The node's request path and the client's per-request code. The rest of the client stays Python, because users

@@ -23,7 +23,7 @@ from kvnode.config import Config, Limits
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record
 from kvnode.core.model.version import ballot_make, version_strong
 from kvnode.server.process.process import SWITCH_INTERVAL_S
-from kvnode.server.storage.rocksdb import RocksEngine
+from kvnode.server.storage.disk import DiskEngine
 from scripts.benchmarks.command import Report, number, options
 from scripts.benchmarks.common import machine
 
@@ -71,7 +71,7 @@ def _rows(keys: int, value_bytes: int) -> Iterator[tuple[bytes, KeyState]]:
 
 async def _write(folder: Path, rows: Iterator[tuple[bytes, KeyState]], pauses: Pauses) -> None:
     """Write rows to a new engine in synced groups, as fast as it takes them."""
-    engine = RocksEngine.open(folder, Limits(), _fail, asyncio.get_running_loop())
+    engine = DiskEngine.open(folder, Limits(), _fail, asyncio.get_running_loop())
     watching = asyncio.create_task(pauses.watch())
     while group := list(islice(rows, GROUP_ROWS)):
         written = asyncio.Event()

@@ -25,7 +25,7 @@ import kvclient
 from kvclient import runtime
 from kvclient.options import Consistency
 from kvnode.config import local
-from kvnode.server.storage.rocksdb import RocksEngine
+from kvnode.server.storage.disk import DiskEngine
 from kvnode.server.storage.worker import Worker
 from kvnode.testing.simulation.clocks import SimClock, SimTimers
 from kvnode.testing.simulation.loop import SimLoop
@@ -178,9 +178,9 @@ def main(folder: Path, only: str, runs: list[tuple[str, int]]) -> None:
     world.network.latency_s, world.network.jitter_s, world.network.socket_bytes = _LATENCY_S, 0.0, 1 << 20
     meter = Meter(world, COMPONENTS.index(only) if only else None)
 
-    def open_engine(loop: SimLoop, process: SimProcess, disk: object, fatal: Any) -> RocksEngine:
+    def open_engine(loop: SimLoop, process: SimProcess, disk: object, fatal: Any) -> DiskEngine:
         loop.current = process  # The engine's callbacks belong to the process that schedules them.
-        return RocksEngine.open(folder / process.name, config.limits, fatal, loop)
+        return DiskEngine.open(folder / process.name, config.limits, fatal, loop)
 
     async def measure() -> None:
         await world.serving()
@@ -200,7 +200,7 @@ def main(folder: Path, only: str, runs: list[tuple[str, int]]) -> None:
                 callgrind.end_profile()
             os._exit(0)
 
-    patch("kvnode.server.storage.rocksdb.Worker", partial(InlineWorker, meter)).start()
+    patch("kvnode.server.storage.disk.Worker", partial(InlineWorker, meter)).start()
     patch("kvnode.testing.simulation.world.SimEngine", open_engine).start()
     for index in range(len(config.nodes)):
         world.start(index)

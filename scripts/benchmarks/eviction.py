@@ -31,7 +31,7 @@ import kvclient
 from kvnode.config import StoreConfig
 from kvnode.config.tables import GC_GRACE_MIN_S
 from kvnode.local import plan
-from kvnode.server.storage import log_files
+from kvnode.server.storage.log import files as log_files
 from kvnode.tools.admin import output
 from scripts.benchmarks.cluster import BenchCluster, running
 from scripts.benchmarks.command import Report, UsageError, number, options

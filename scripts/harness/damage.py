@@ -17,11 +17,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from kvnode.core.model.record import KeyState
+from kvnode.server.storage.disk import DiskEngine
 from kvnode.server.storage.errors import StorageError
-from kvnode.server.storage.log_files import WITNESS
-from kvnode.server.storage.log_format import record_at
+from kvnode.server.storage.log.files import WITNESS
+from kvnode.server.storage.log.records import record_at
 from kvnode.server.storage.offline import read_stopped
-from kvnode.server.storage.rocksdb import RocksEngine
 from scripts.harness import stored_rows
 from scripts.harness.fuse_drive import SECTOR_BYTES, Drive
 from scripts.harness.stored_rows import NODE
@@ -84,7 +84,7 @@ async def make_sample(root: Path, keys: int) -> Sample:
     return sample
 
 
-async def _write_batch(sample: Sample, engine: RocksEngine, batch: int, numbers: range) -> None:
+async def _write_batch(sample: Sample, engine: DiskEngine, batch: int, numbers: range) -> None:
     for count, number in enumerate(numbers, 1):
         key, done = stored_rows.key_of(number), asyncio.Event()
         is_last = count % (len(numbers) // 4) == 0 or count == len(numbers)
@@ -102,7 +102,7 @@ async def _write_batch(sample: Sample, engine: RocksEngine, batch: int, numbers:
             await done.wait()
 
 
-async def _settle(engine: RocksEngine) -> None:
+async def _settle(engine: DiskEngine) -> None:
     """Wait until the witness covers the last record, and RocksDB has deleted its obsolete tables."""
     async with asyncio.timeout(60):
         while True:

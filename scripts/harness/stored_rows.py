@@ -13,22 +13,22 @@ from kvnode.core.model.record import NO_ENTRY, NO_RECORD, KeyState, Record
 from kvnode.core.model.version import ballot_make, version_strong
 from kvnode.server.process.bootstrap import open_storage
 from kvnode.server.storage.data_dir import DataDirectory
-from kvnode.server.storage.rocksdb import RocksEngine
+from kvnode.server.storage.disk import DiskEngine
 
 NODE = "n1"
 BLOB_BYTES = 40_000
 """The size of a value that RocksDB stores in a blob file."""
 
 
-def start(root: Path, write_buffer_bytes: int = 1 << 20) -> tuple[DataDirectory, RocksEngine]:
+def start(root: Path, write_buffer_bytes: int = 1 << 20) -> tuple[DataDirectory, DiskEngine]:
     """Open the data directory `root / NODE` as a starting node does. Raises StorageError."""
     config = replace(local(1, root), limits=Limits(disk_reserve_bytes=0, write_buffer_bytes=write_buffer_bytes))
-    directory, engine = open_storage(config, NODE, RocksEngine.open, _fail, random.getrandbits)
-    assert isinstance(engine, RocksEngine)
+    directory, engine = open_storage(config, NODE, DiskEngine.open, _fail, random.getrandbits)
+    assert isinstance(engine, DiskEngine)
     return directory, engine
 
 
-async def stop(directory: DataDirectory, engine: RocksEngine) -> None:
+async def stop(directory: DataDirectory, engine: DiskEngine) -> None:
     """Close a data directory as a stopping node does."""
     try:
         await engine.close()

@@ -19,8 +19,8 @@ import kvclient.sync
 from kvnode.local import statefile
 from kvnode.server.process.process import FAULTS_VARIABLE, PEERS_VARIABLE
 from kvnode.server.storage import data_dir
-from kvnode.server.storage.log_files import SEGMENTS, WITNESS
-from kvnode.server.storage.log_format import find_records, record_at
+from kvnode.server.storage.log.files import SEGMENTS, WITNESS
+from kvnode.server.storage.log.records import find_records, record_at
 from kvnode.util import files, logs
 from scripts.harness.chaos import disks
 

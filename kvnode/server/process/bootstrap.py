@@ -35,7 +35,7 @@ from kvnode.server.storage import data_dir as directory
 from kvnode.server.storage.engine import Engine, RowReader
 from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.offline import read_stopped
-from kvnode.server.storage.start_check import Recovery, check_rows
+from kvnode.server.storage.rocksdb.start_check import Recovery, check_rows
 
 _UNKNOWN_ADDRESS = ("", 0)
 """Placeholder address of a node that is in neither the snapshot nor the file. It is replaced when that
@@ -60,7 +60,7 @@ def open_storage(
 ) -> tuple[directory.DataDirectory, Engine]:
     """Lock and check a node's data directory, and only then write to it and open its engine (R118).
 
-    `open_engine` takes the arguments of `RocksEngine.open`. Raises StorageError.
+    `open_engine` takes the arguments of `DiskEngine.open`. Raises StorageError.
     """
     checked: list[Recovery] = []
     opened = directory.DataDirectory.open(

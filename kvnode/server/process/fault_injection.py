@@ -18,10 +18,10 @@ from typing import Any, Literal, cast, get_args
 from kvclient.errors import ConfigError
 from kvclient.net.files import read_json
 from kvnode.server.runtime import RealClock
-from kvnode.server.storage.database import Database
-from kvnode.server.storage.log_format import Rows
-from kvnode.server.storage.log_writer import LogWriter
-from kvnode.server.storage.rocksdb import RocksEngine
+from kvnode.server.storage.disk import DiskEngine
+from kvnode.server.storage.log.records import Rows
+from kvnode.server.storage.log.writer import LogWriter
+from kvnode.server.storage.rocksdb.database import Database
 
 POLL_S = 0.02
 SYNC_DELAY_S_MAX = 60.0
@@ -93,7 +93,7 @@ def _format(value: object) -> str:
     return f"{json.dumps(value):.60}"
 
 
-class FaultyEngine(RocksEngine):
+class FaultyEngine(DiskEngine):
     """A RocksDB engine that applies the disk faults in its `faults` attribute."""
 
     faults = HEALTHY
@@ -167,7 +167,7 @@ class FaultInjector:
         self.poll()
 
     def open_engine(self, *where: Any, **options: Any) -> FaultyEngine:
-        """Open a storage engine that this injector controls. Takes the arguments of `RocksEngine.open`."""
+        """Open a storage engine that this injector controls. Takes the arguments of `DiskEngine.open`."""
         self.engine = FaultyEngine.open(*where, **options)
         self.engine.apply(load(self._path))
         return self.engine

@@ -46,9 +46,9 @@ from kvnode.server.runtime import RealClock, Runtime, real_runtime
 from kvnode.server.security.credentials import Credentials
 from kvnode.server.storage import row_delta
 from kvnode.server.storage.data_dir import DataDirectory
+from kvnode.server.storage.disk import DiskEngine
 from kvnode.server.storage.engine import Engine
 from kvnode.server.storage.errors import DamagedRow, StorageError
-from kvnode.server.storage.rocksdb import RocksEngine
 from kvnode.util import files, logs
 from kvnode.util.system import boot_id, resident_bytes
 
@@ -258,7 +258,7 @@ def _engine_opener(node_id: str, runtime: Runtime) -> Callable[..., Engine]:
     """Return the function that opens the storage engine. With KVNODE_FAULTS set, it injects disk and clock faults."""
     faults = os.environ.get(FAULTS_VARIABLE)
     if not faults:
-        return RocksEngine.open
+        return DiskEngine.open
     from kvnode.server.process.fault_injection import FaultInjector
 
     assert isinstance(runtime.clock, RealClock)

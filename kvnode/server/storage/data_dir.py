@@ -34,7 +34,7 @@ from crc32c import crc32c
 from kvclient.net.files import read_json
 from kvnode.server.storage import sectors
 from kvnode.server.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
-from kvnode.server.storage.log_format import NO_CHECKPOINT, Checkpoint
+from kvnode.server.storage.log.records import NO_CHECKPOINT, Checkpoint
 from kvnode.util import files, system
 
 IDENTITY_FILE = "identity.json"

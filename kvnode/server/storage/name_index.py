@@ -20,9 +20,9 @@ from itertools import islice
 from typing import Final
 
 from kvnode.server.storage import name_codec, row_codec
-from kvnode.server.storage.database import Database
 from kvnode.server.storage.errors import DamagedRow
-from kvnode.server.storage.pending_rows import Item
+from kvnode.server.storage.log.pending_rows import Item
+from kvnode.server.storage.rocksdb.database import Database
 
 STATE_KEY: Final = name_codec.END
 STEP_ROWS: Final = 256

@@ -33,17 +33,27 @@ from rocksdict import Rdict
 
 from kvnode.config import Limits
 from kvnode.core.model.record import KeyState
-from kvnode.server.storage import blob_files, data_dir, log_recovery, row_codec, row_delta, sectors, unverified
+from kvnode.server.storage import data_dir, row_codec, row_delta, sectors
 from kvnode.server.storage.data_dir import LastRun
 from kvnode.server.storage.errors import DamagedRow, StorageError
-from kvnode.server.storage.log_files import LogFolder
-from kvnode.server.storage.log_format import CHECKPOINT_KEY, NO_CHECKPOINT, Checkpoint
-from kvnode.server.storage.manifest import SEQUENCE_MAX, Manifest
-from kvnode.server.storage.pending_rows import PendingRows, overlay
-from kvnode.server.storage.start_check import check_view
-from kvnode.server.storage.views import AFTER_ALL_KEYS, Stuck, Views, read_range, seek_error, table_levels, views_of
-from kvnode.server.storage.wal_check import numbered_files
-from kvnode.server.storage.wal_salvage import LogCopier
+from kvnode.server.storage.log import recovery as log_recovery
+from kvnode.server.storage.log.files import LogFolder
+from kvnode.server.storage.log.pending_rows import PendingRows, overlay
+from kvnode.server.storage.log.records import CHECKPOINT_KEY, NO_CHECKPOINT, Checkpoint
+from kvnode.server.storage.rocksdb import blob_files, unverified
+from kvnode.server.storage.rocksdb.manifest import SEQUENCE_MAX, Manifest
+from kvnode.server.storage.rocksdb.start_check import check_view
+from kvnode.server.storage.rocksdb.views import (
+    AFTER_ALL_KEYS,
+    Stuck,
+    Views,
+    read_range,
+    seek_error,
+    table_levels,
+    views_of,
+)
+from kvnode.server.storage.rocksdb.wal_check import numbered_files
+from kvnode.server.storage.rocksdb.wal_salvage import LogCopier
 
 _BISECT_BYTES = 64
 """Precision of the bisection that finds the next readable key after a corrupt block.

@@ -25,7 +25,7 @@ from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict
 from kvnode.config import Limits
 from kvnode.server.storage.engine import Footprint
 from kvnode.server.storage.group_commit import GroupCommitter
-from kvnode.server.storage.options import BLOB_AGE_CUTOFF
+from kvnode.server.storage.rocksdb.options import BLOB_AGE_CUTOFF
 from kvnode.server.storage.sizes import MIB, Sizes
 
 _MEASURE_S: Final = 1.0

@@ -27,8 +27,8 @@ from kvnode.server.cluster import generation
 from kvnode.server.process import systemd
 from kvnode.server.storage import data_dir, offline
 from kvnode.server.storage.data_dir import DataDirectory
-from kvnode.server.storage.database import Database
 from kvnode.server.storage.errors import StorageError
+from kvnode.server.storage.rocksdb.database import Database
 from kvnode.server.storage.sizes import fit_to_disk
 from kvnode.tools.admin import output
 from kvnode.tools.bulk import archive, declare

@@ -14,8 +14,8 @@ import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kvnode.server.storage.log_files import NAMES, SEGMENTS
-from kvnode.server.storage.log_format import (
+from kvnode.server.storage.log.files import NAMES, SEGMENTS
+from kvnode.server.storage.log.records import (
     BLOCK_BYTES,
     HEADER_BYTES,
     Record,

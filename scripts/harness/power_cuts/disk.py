@@ -12,8 +12,8 @@ from collections.abc import Callable, Generator, Iterable
 from pathlib import Path
 
 from kvnode.server.storage import name_codec
-from kvnode.server.storage.log_format import NO_CHECKPOINT, Checkpoint
-from kvnode.server.storage.pending_rows import Item
+from kvnode.server.storage.log.pending_rows import Item
+from kvnode.server.storage.log.records import NO_CHECKPOINT, Checkpoint
 
 SECTOR_BYTES = 512
 PHYSICAL_BYTES = 4096

@@ -7,9 +7,12 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest.mock import patch
 
-from kvnode.server.storage import log_recovery, name_codec
-from kvnode.server.storage.log_files import SEGMENTS, LogFolder
-from kvnode.server.storage.log_format import (
+from kvnode.server.storage import name_codec
+from kvnode.server.storage.log import recovery as log_recovery
+from kvnode.server.storage.log.files import SEGMENTS, LogFolder
+from kvnode.server.storage.log.logged_rows import LoggedRows
+from kvnode.server.storage.log.pending_rows import PendingRows
+from kvnode.server.storage.log.records import (
     BLOCK_BYTES,
     NO_CHECKPOINT,
     Checkpoint,
@@ -18,10 +21,8 @@ from kvnode.server.storage.log_format import (
     find_records,
     record_at,
 )
-from kvnode.server.storage.log_writer import LogWriter
-from kvnode.server.storage.logged_rows import LoggedRows
+from kvnode.server.storage.log.writer import LogWriter
 from kvnode.server.storage.name_index import NameIndex
-from kvnode.server.storage.pending_rows import PendingRows
 from scripts.harness.power_cuts.disk import SimFile
 
 Patch = AbstractContextManager[Any]

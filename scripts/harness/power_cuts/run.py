@@ -21,11 +21,14 @@ from functools import partial
 from typing import Any
 from unittest.mock import patch
 
-from kvnode.server.storage import log_recovery, log_writer, logged_rows, name_codec, name_index
+from kvnode.server.storage import name_codec, name_index
 from kvnode.server.storage.errors import DamagedRow
-from kvnode.server.storage.log_format import BLOCK_BYTES, CHECKPOINT_KEY, Checkpoint
-from kvnode.server.storage.log_writer import LogWriter
-from kvnode.server.storage.logged_rows import LoggedRows, SaveProgress
+from kvnode.server.storage.log import logged_rows
+from kvnode.server.storage.log import recovery as log_recovery
+from kvnode.server.storage.log import writer as log_writer
+from kvnode.server.storage.log.logged_rows import LoggedRows, SaveProgress
+from kvnode.server.storage.log.records import BLOCK_BYTES, CHECKPOINT_KEY, Checkpoint
+from kvnode.server.storage.log.writer import LogWriter
 from kvnode.server.storage.row_codec import META_PREFIX, with_checksum
 from scripts.harness.power_cuts.disk import SimDisk
 from scripts.harness.power_cuts.scheduler import Scheduler
@@ -42,7 +45,7 @@ class Violation(Exception):
 
 
 def start_log(disk: Any, segment_bytes: int, salt: int, save: SaveProgress) -> LogWriter:
-    """Recover a simulated disk and begin a cycle, as `RocksEngine.open` does. Raises DamagedRow."""
+    """Recover a simulated disk and begin a cycle, as `DiskEngine.open` does. Raises DamagedRow."""
     checkpoint = Checkpoint.decode(disk.database.get(CHECKPOINT_KEY))
     rows = log_recovery.recover(disk, checkpoint, disk.progress, "MANIFEST")
     start = Checkpoint(checkpoint.cycle + 1, salt, 1)

@@ -15,7 +15,7 @@ from kvclient.wire.values import Ballot
 from kvnode.config import Limits
 from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.server.process.fault_injection import Faults, FaultyEngine
-from kvnode.server.storage.rocksdb import RocksEngine
+from kvnode.server.storage.disk import DiskEngine
 from scripts.harness.chaos import cluster, disks
 
 ROWS = 20
@@ -27,7 +27,7 @@ async def written(rows: Path) -> None:
     loop = asyncio.get_running_loop()
     aside = rows.with_name("aside")
     aside.mkdir()
-    engine = RocksEngine.open(aside, Limits(), pytest.fail, loop)
+    engine = DiskEngine.open(aside, Limits(), pytest.fail, loop)
     for number in range(ROWS):
         done = loop.create_future()
         engine.put(b"\0\1default\0%d" % number, IMAGE, sync=True, callback=lambda done=done: done.set_result(None))
@@ -45,7 +45,7 @@ async def test_torn_tail_loses_no_earlier_write(tmp_path: Path, seed: int) -> No
     rows = tmp_path / "rows"
     await written(rows)
     disks.tear_tail(rows, random.Random(seed))
-    engine = RocksEngine.open(rows, Limits(), pytest.fail, asyncio.get_running_loop())
+    engine = DiskEngine.open(rows, Limits(), pytest.fail, asyncio.get_running_loop())
     assert len(list(engine.scan(b"\0", b"\xff"))) == ROWS
     await engine.close()
 
@@ -86,7 +86,7 @@ async def test_a_filled_disk_rejects_puts_but_not_deletes(tmp_path, monkeypatch)
     """R68: the probes rely on this, however little the node stores."""
     usage = SimpleNamespace(f_blocks=disks.SMALL_DISK_BYTES, f_bavail=disks.FULL_FREE_BYTES, f_frsize=1)
     monkeypatch.setattr(os, "statvfs", lambda path: usage)
-    engine = RocksEngine.open(
+    engine = DiskEngine.open(
         tmp_path, cluster.plan_cluster(tmp_path, 3).limits, pytest.fail, asyncio.get_running_loop()
     )
     accepted = engine.writable, engine.has_reserve

@@ -18,7 +18,7 @@ from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.server.process import fault_injection, process
 from kvnode.server.process.fault_injection import HEALTHY, FaultInjector, Faults
 from kvnode.server.runtime import RealClock
-from kvnode.server.storage.rocksdb import RocksEngine
+from kvnode.server.storage.disk import DiskEngine
 
 KEY = b"\0\1default\0k"
 IMAGE = EMPTY_KEY_STATE._replace(promised=Ballot(bytes(27) + b"\1"))
@@ -80,7 +80,7 @@ async def test_sync_failure_is_permanent(bench: Bench, failure: str, stays: bool
     await bench.put()
     assert "injected fault" in str(bench.failures)
     await bench.engine.close()
-    reopened = RocksEngine.open(bench.engine.path, Limits(), pytest.fail, asyncio.get_running_loop())
+    reopened = DiskEngine.open(bench.engine.path, Limits(), pytest.fail, asyncio.get_running_loop())
     assert (reopened.load(KEY) is not None) is stays
     await reopened.close()
 

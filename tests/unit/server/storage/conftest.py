@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from unit.server.storage.builders import LIMITS
 
+from kvnode.server.storage.disk import DiskEngine
 from kvnode.server.storage.engine import Engine
 from kvnode.server.storage.memory import MemoryEngine
-from kvnode.server.storage.rocksdb import RocksEngine
 
 
 @pytest.fixture(params=["memory", "rocks"])
@@ -21,6 +21,6 @@ async def engine(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterato
     if request.param == "memory":
         opened = MemoryEngine(loop.call_soon, pytest.fail)
     else:
-        opened = RocksEngine.open(tmp_path / "rows", LIMITS, pytest.fail, loop)
+        opened = DiskEngine.open(tmp_path / "rows", LIMITS, pytest.fail, loop)
     yield opened
     await opened.close()

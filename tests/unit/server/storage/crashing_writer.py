@@ -8,12 +8,12 @@ from pathlib import Path
 
 from unit.server.storage.builders import LIMITS, key, key_state
 
-from kvnode.server.storage.rocksdb import RocksEngine
+from kvnode.server.storage.disk import DiskEngine
 
 
 async def write(folder: Path, sync: bool) -> None:
     loop = asyncio.get_running_loop()
-    engine = RocksEngine.open(folder, LIMITS, lambda error: sys.exit(str(error)), loop)
+    engine = DiskEngine.open(folder, LIMITS, lambda error: sys.exit(str(error)), loop)
     number = 0
 
     def put_next(acknowledged: int) -> None:

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from kvnode.server.storage import log_files
-from kvnode.server.storage.log_files import LogFile
+from kvnode.server.storage.log import files as log_files
+from kvnode.server.storage.log.files import LogFile
 from kvnode.util import files
 
 FULL_SYNC = 51

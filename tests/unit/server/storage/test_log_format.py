@@ -5,7 +5,7 @@ import struct
 import pytest
 from crc32c import crc32c
 
-from kvnode.server.storage.log_format import encode_header
+from kvnode.server.storage.log.records import encode_header
 
 
 @pytest.mark.parametrize("salt", [0, 2**62, 2**64 - 1])

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from kvnode.server.replica.disk_space import DiskSpace
-from kvnode.server.storage import pending_rows
-from kvnode.server.storage.log_format import BLOCK_BYTES
-from kvnode.server.storage.logged_rows import LoggedRows
+from kvnode.server.storage.log import pending_rows
+from kvnode.server.storage.log.logged_rows import LoggedRows
+from kvnode.server.storage.log.pending_rows import PendingRows, overlay
+from kvnode.server.storage.log.records import BLOCK_BYTES
 from kvnode.server.storage.memory import MemoryEngine
-from kvnode.server.storage.pending_rows import PendingRows, overlay
 from kvnode.server.storage.row_codec import with_checksum
 from scripts.harness.power_cuts.disk import SimDisk
 from scripts.harness.power_cuts.run import start_log

@@ -11,18 +11,18 @@ from itertools import product
 import pytest
 from unit.server.storage.builders import LIMITS, key, key_state, written
 
-from kvnode.server.storage import name_codec, name_index, rocksdb, row_codec
-from kvnode.server.storage.database import Database
+from kvnode.server.storage import disk, name_codec, name_index, row_codec
+from kvnode.server.storage.disk import DiskEngine
+from kvnode.server.storage.log.pending_rows import PendingRows
 from kvnode.server.storage.name_index import NameIndex
-from kvnode.server.storage.pending_rows import PendingRows
-from kvnode.server.storage.rocksdb import RocksEngine
+from kvnode.server.storage.rocksdb.database import Database
 
 NAMES = [b"s\0" + bytes(letters) for size in range(4) for letters in product(b"\0\1\xf4", repeat=size)]
 
 
 @asynccontextmanager
 async def opened(path):
-    engine = RocksEngine.open(path, LIMITS, pytest.fail, asyncio.get_running_loop())
+    engine = DiskEngine.open(path, LIMITS, pytest.fail, asyncio.get_running_loop())
     try:
         yield engine
     finally:
@@ -89,7 +89,7 @@ async def test_a_restart_needs_no_build_after_a_stop_or_a_crash(tmp_path):
 
 
 async def test_a_build_waits_for_disk_space(tmp_path, monkeypatch):
-    monkeypatch.setattr(rocksdb, "_BUILD_RETRY_S", 0.001)
+    monkeypatch.setattr(disk, "_BUILD_RETRY_S", 0.001)
     await fill(tmp_path)
     write_as_release_0_2(tmp_path)
     async with opened(tmp_path) as engine:
@@ -133,4 +133,4 @@ async def test_the_index_gives_up_at_a_run_of_removals_in_the_log(engine):
     for number in range(20):
         engine.remove(key(number), sync=False, callback=None)
     await written(engine, sync=False)
-    assert by_name(engine) == (None if isinstance(engine, RocksEngine) else [])
+    assert by_name(engine) == (None if isinstance(engine, DiskEngine) else [])

@@ -14,11 +14,11 @@ from unit.server.storage.builders import LIMITS, key, key_state, written
 
 from kvnode.core.model.record import Record
 from kvnode.server.storage import row_codec, row_delta
-from kvnode.server.storage.log_files import SEGMENTS
-from kvnode.server.storage.log_format import BLOCK_BYTES
+from kvnode.server.storage.disk import DiskEngine
+from kvnode.server.storage.log.files import SEGMENTS
+from kvnode.server.storage.log.records import BLOCK_BYTES
 from kvnode.server.storage.offline import Damage, read_stopped
-from kvnode.server.storage.options import database_options
-from kvnode.server.storage.rocksdb import RocksEngine
+from kvnode.server.storage.rocksdb.options import database_options
 
 ROWS = 1000
 LARGE = 500
@@ -216,7 +216,7 @@ async def test_the_nodes_own_log_is_read_past_damage_and_overrides_the_tables(
     """Ten rows are in a table. Ten records add one each, and the last record, which may be torn, removes one."""
     loop = asyncio.get_running_loop()
     for numbers in (range(10), range(10, 20)):
-        engine = RocksEngine.open(tmp_path / "live", LIMITS, pytest.fail, loop)
+        engine = DiskEngine.open(tmp_path / "live", LIMITS, pytest.fail, loop)
         for number in numbers:
             engine.put(key(number), key_state(number + 1), sync=True, callback=None)
             await written(engine)
@@ -233,7 +233,7 @@ async def test_the_nodes_own_log_is_read_past_damage_and_overrides_the_tables(
 @pytest.mark.parametrize("is_checkpointed", [False, True])
 async def test_a_delete_that_is_stored_as_a_delta_is_read_with_its_row(tmp_path: Path, is_checkpointed: bool) -> None:
     """R95. The second delta was made for a row that has been replaced since."""
-    engine = RocksEngine.open(tmp_path / "live", LIMITS, pytest.fail, asyncio.get_running_loop())
+    engine = DiskEngine.open(tmp_path / "live", LIMITS, pytest.fail, asyncio.get_running_loop())
     base, ballot, later = key_state(1, 5000), key_state(2).promised, key_state(3, 5000)
     deleted = base._replace(promised=ballot, accepted_ballot=ballot, accepted=Record(bytes(40), b""))
     for number, row in enumerate((base, later)):

@@ -21,14 +21,14 @@ from unit.server.storage.builders import LIMITS, key, key_state, written
 from kvnode.config import Limits
 from kvnode.server.storage import row_codec
 from kvnode.server.storage.data_dir import LastRun
-from kvnode.server.storage.database import Database
+from kvnode.server.storage.disk import DiskEngine
 from kvnode.server.storage.errors import DamagedRow, StorageError
-from kvnode.server.storage.log_files import NAMES, SEGMENTS, WITNESS
-from kvnode.server.storage.log_format import BLOCK_BYTES, HEADER_BYTES, Record, find_records, record_at
-from kvnode.server.storage.options import database_options
-from kvnode.server.storage.rocksdb import RocksEngine
-from kvnode.server.storage.rocksdb_errors import storage_error
-from kvnode.server.storage.start_check import check_rows
+from kvnode.server.storage.log.files import NAMES, SEGMENTS, WITNESS
+from kvnode.server.storage.log.records import BLOCK_BYTES, HEADER_BYTES, Record, find_records, record_at
+from kvnode.server.storage.rocksdb.database import Database
+from kvnode.server.storage.rocksdb.errors import storage_error
+from kvnode.server.storage.rocksdb.options import database_options
+from kvnode.server.storage.rocksdb.start_check import check_rows
 
 ROOT = Path(__file__).parents[4]
 WRITER = Path(__file__).with_name("crashing_writer.py")
@@ -53,7 +53,7 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> SimpleNamespace:
     root = tmp_path_factory.mktemp("killed")
 
     async def write() -> None:
-        engine = RocksEngine.open(root / "live", LIMITS, pytest.fail, asyncio.get_running_loop())
+        engine = DiskEngine.open(root / "live", LIMITS, pytest.fail, asyncio.get_running_loop())
         for number in range(800):
             engine.put(key(number), key_state(number, 161), sync=True, callback=None)
             if number % 8 == 7:
@@ -72,12 +72,12 @@ def copy(killed: SimpleNamespace, tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-async def reopened() -> AsyncIterator[Callable[..., RocksEngine]]:
+async def reopened() -> AsyncIterator[Callable[..., DiskEngine]]:
     engines = []
 
-    def reopen(folder: Path, **last_run: Any) -> RocksEngine:
+    def reopen(folder: Path, **last_run: Any) -> DiskEngine:
         recovery = check_rows(folder, LIMITS, LastRun(**last_run))
-        engines.append(RocksEngine.open(folder, LIMITS, pytest.fail, asyncio.get_running_loop(), recovery=recovery))
+        engines.append(DiskEngine.open(folder, LIMITS, pytest.fail, asyncio.get_running_loop(), recovery=recovery))
         return engines[-1]
 
     yield reopen
@@ -107,7 +107,7 @@ def flip(file: Path, share: float, bit: int = 1) -> None:
     file.write_bytes(data)
 
 
-def numbers(engine: RocksEngine) -> list[int]:
+def numbers(engine: DiskEngine) -> list[int]:
     return [int(key[-6:]) for key, _ in engine.scan(b"", AFTER_ALL)]
 
 
@@ -285,7 +285,7 @@ async def test_a_reopened_database_uses_the_current_limits(
     for write_buffer_bytes in (1 << 20, 2 << 20):
         loop = asyncio.get_running_loop()
         limits = Limits(disk_reserve_bytes=0, write_buffer_bytes=write_buffer_bytes)
-        await RocksEngine.open(tmp_path, limits, pytest.fail, loop).close()
+        await DiskEngine.open(tmp_path, limits, pytest.fail, loop).close()
         options = max(tmp_path.glob("OPTIONS-*"), key=lambda file: int(file.name[8:])).read_text()
         assert f"write_buffer_size={write_buffer_bytes}\n" in options
         assert "filter_policy=bloomfilter" in options
@@ -344,7 +344,7 @@ async def test_a_failed_write_or_sync_is_fatal_and_acknowledges_nothing(
     """R45: it is never retried, and no callback runs afterwards."""
     loop = asyncio.get_running_loop()
     fatal: asyncio.Future[BaseException] = loop.create_future()
-    engine = RocksEngine.open(tmp_path, LIMITS, fatal.set_result, loop)
+    engine = DiskEngine.open(tmp_path, LIMITS, fatal.set_result, loop)
     await written(engine)
     calls, syncs = fail(monkeypatch, engine._rows, "append_to_log"), fail(monkeypatch, engine._rows, "sync_log")
     engine.put(key(2), key_state(2), sync=sync, callback=lambda: pytest.fail("acknowledged"))
@@ -362,7 +362,7 @@ async def test_a_failed_checkpoint_is_fatal_and_loses_nothing(
 ) -> None:
     loop = asyncio.get_running_loop()
     fatal: asyncio.Future[BaseException] = loop.create_future()
-    engine = RocksEngine.open(tmp_path, LIMITS, fatal.set_result, loop)
+    engine = DiskEngine.open(tmp_path, LIMITS, fatal.set_result, loop)
     engine.put(key(1), key_state(1), sync=True, callback=None)
     with monkeypatch.context() as patch:
         calls = fail(patch, Database, method)
@@ -377,7 +377,7 @@ async def test_a_failed_final_sync_is_fatal_so_the_shutdown_is_not_clean(
 ) -> None:
     """R48: rows of durability "os" were acknowledged before any sync."""
     fatal: list[BaseException] = []
-    engine = RocksEngine.open(tmp_path, LIMITS, fatal.append, asyncio.get_running_loop())
+    engine = DiskEngine.open(tmp_path, LIMITS, fatal.append, asyncio.get_running_loop())
     await written(engine, sync=False)
     fail(monkeypatch, engine._rows, "sync_log")
     await engine.close()
@@ -395,7 +395,7 @@ async def test_a_write_that_rocksdb_would_delay_is_rejected_instead(tmp_path: Pa
     database.close()
 
 
-def nearly_full(engine: RocksEngine, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+def nearly_full(engine: DiskEngine, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """Give the engine a reserve of 1,000 MiB and one MiB more of free space, which `f_bavail` of the result sets."""
     free = SimpleNamespace(f_blocks=10_000, f_bavail=1001, f_frsize=1 << 20)
     monkeypatch.setattr(os, "statvfs", lambda path: free)
@@ -423,7 +423,7 @@ async def test_the_event_loop_runs_while_rocksdb_flushes(tmp_path: Path) -> None
 async def test_a_file_system_that_reports_no_size_takes_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """R68: zero free blocks out of zero do not mean a full disk, whatever the configured reserve."""
     monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_blocks=0, f_bavail=0, f_frsize=4096))
-    engine = RocksEngine.open(tmp_path, Limits(), pytest.fail, asyncio.get_running_loop())
+    engine = DiskEngine.open(tmp_path, Limits(), pytest.fail, asyncio.get_running_loop())
     await written(engine)
     assert (engine.writable, engine.has_reserve, engine.free_bytes()) == (True, True, -1)
     await engine.close()

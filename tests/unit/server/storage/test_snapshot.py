@@ -10,8 +10,8 @@ from unit.server.storage.builders import LIMITS, key, key_state, written
 
 from kvclient.wire.values import Ballot
 from kvnode.server.storage import row_delta
+from kvnode.server.storage.disk import DiskEngine
 from kvnode.server.storage.engine import Engine
-from kvnode.server.storage.rocksdb import RocksEngine
 
 END = b"\xff\xfe"
 
@@ -57,7 +57,7 @@ async def test_a_snapshot_applies_the_deltas_of_its_moment(engine: Engine) -> No
 
 
 async def test_closing_a_snapshot_frees_its_files(tmp_path: Path) -> None:
-    engine = RocksEngine.open(tmp_path, LIMITS, pytest.fail, asyncio.get_running_loop())
+    engine = DiskEngine.open(tmp_path, LIMITS, pytest.fail, asyncio.get_running_loop())
     engine.put(key(1), key_state(1), sync=False, callback=None)
     await rewritten(engine)
     (table,), snapshot = tmp_path.glob("*.sst"), engine.snapshot()

@@ -15,17 +15,18 @@ from live_files import copy_live
 from rocksdict import Rdict
 from unit.server.storage.builders import LIMITS, key, key_state, written
 
-from kvnode.server.storage import row_codec, views
+from kvnode.server.storage import row_codec
 from kvnode.server.storage.data_dir import PROGRESS_FILE, LastRun
+from kvnode.server.storage.disk import DiskEngine
 from kvnode.server.storage.errors import DamagedRow, StorageError
-from kvnode.server.storage.log_files import NAMES, SEGMENTS, WITNESS
-from kvnode.server.storage.log_format import BLOCK_BYTES, HEADER_BYTES
+from kvnode.server.storage.log.files import NAMES, SEGMENTS, WITNESS
+from kvnode.server.storage.log.records import BLOCK_BYTES, HEADER_BYTES
 from kvnode.server.storage.offline import Damage, read_stopped
-from kvnode.server.storage.options import database_options
-from kvnode.server.storage.rocksdb import RocksEngine
-from kvnode.server.storage.start_check import check_rows
-from kvnode.server.storage.wal_check import HEADER
-from kvnode.server.storage.wal_salvage import append_batch
+from kvnode.server.storage.rocksdb import views
+from kvnode.server.storage.rocksdb.options import database_options
+from kvnode.server.storage.rocksdb.start_check import check_rows
+from kvnode.server.storage.rocksdb.wal_check import HEADER
+from kvnode.server.storage.rocksdb.wal_salvage import append_batch
 from scripts.harness.stored_rows import NODE, start, stop
 
 ROWS = 20
@@ -153,7 +154,7 @@ async def test_an_older_copy_of_the_database_is_refused(stopped: Path) -> None:
 
 
 async def test_a_release_that_records_no_checkpoint_may_run_in_between(stopped: Path) -> None:
-    engine = RocksEngine.open(stopped / "rows", LIMITS, pytest.fail, asyncio.get_running_loop())
+    engine = DiskEngine.open(stopped / "rows", LIMITS, pytest.fail, asyncio.get_running_loop())
     engine.put(key(ROWS), key_state(1), sync=True, callback=None)
     await written(engine)
     crashed = copy_live(stopped, stopped.parent / "crashed" / NODE)

@@ -24,11 +24,11 @@ from kvnode.server.cluster import epochs, generation
 from kvnode.server.cluster.view import View
 from kvnode.server.storage import data_dir, name_codec, offline, row_codec
 from kvnode.server.storage.data_dir import DataDirectory
-from kvnode.server.storage.database import Database
 from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.name_index import NameIndex
-from kvnode.server.storage.start_check import check_rows
-from kvnode.server.storage.views import AFTER_ALL_KEYS
+from kvnode.server.storage.rocksdb.database import Database
+from kvnode.server.storage.rocksdb.start_check import check_rows
+from kvnode.server.storage.rocksdb.views import AFTER_ALL_KEYS
 from kvnode.tools.bulk import restore_directories, restored_state
 from kvnode.util import files
 from scripts.harness.simulator.mutants import restores as mutants

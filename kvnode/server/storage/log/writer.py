@@ -14,8 +14,8 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Final
 
-from kvnode.server.storage.log_files import NAMES, LogFolder
-from kvnode.server.storage.log_format import HEADER_BYTES, Checkpoint, Rows, aligned, encode_header, encode_payload
+from kvnode.server.storage.log.files import NAMES, LogFolder
+from kvnode.server.storage.log.records import HEADER_BYTES, Checkpoint, Rows, aligned, encode_header, encode_payload
 
 _GROWTH_BYTES: Final = 256 * 1024
 """Step by which a log file grows. A write past the file's end is padded to a multiple of this size.

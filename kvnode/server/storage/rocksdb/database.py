@@ -27,10 +27,10 @@ from rocksdict import Rdict, RdictIter, ReadOptions, WriteBatch, WriteOptions
 
 from kvnode.config import Limits
 from kvnode.server.storage import name_codec, row_codec
-from kvnode.server.storage.options import database_options
-from kvnode.server.storage.pending_rows import Item
-from kvnode.server.storage.rocksdb_errors import storage_error
-from kvnode.server.storage.views import views_of
+from kvnode.server.storage.log.pending_rows import Item
+from kvnode.server.storage.rocksdb.errors import storage_error
+from kvnode.server.storage.rocksdb.options import database_options
+from kvnode.server.storage.rocksdb.views import views_of
 from kvnode.util import files
 
 _INCOMPLETE = "Result incomplete"

@@ -23,17 +23,17 @@ from kvnode.config import Limits
 from kvnode.core.model.record import KeyState
 from kvnode.server.storage import row_codec, row_delta
 from kvnode.server.storage.data_dir import LastRun
-from kvnode.server.storage.database import Database
 from kvnode.server.storage.engine import Footprint
 from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.group_commit import Callback
-from kvnode.server.storage.log_format import Checkpoint
-from kvnode.server.storage.log_writer import LogWriter
-from kvnode.server.storage.logged_rows import LoggedRows, SaveProgress, open_log
+from kvnode.server.storage.log.logged_rows import LoggedRows, SaveProgress, open_log
+from kvnode.server.storage.log.records import Checkpoint
+from kvnode.server.storage.log.writer import LogWriter
+from kvnode.server.storage.rocksdb.database import Database
+from kvnode.server.storage.rocksdb.start_check import Recovery, check_rows
 from kvnode.server.storage.sizes import fit_to_disk
 from kvnode.server.storage.snapshot import Snapshot
 from kvnode.server.storage.space import SpaceMonitor
-from kvnode.server.storage.start_check import Recovery, check_rows
 from kvnode.server.storage.worker import Worker
 
 _SEGMENT_BYTES_MAX = 64 << 20
@@ -56,7 +56,7 @@ def segment_bytes(limits: Limits) -> int:
     return min(limits.write_buffer_bytes // 2, _SEGMENT_BYTES_MAX)
 
 
-class RocksEngine:
+class DiskEngine:
     """A storage engine on a RocksDB database. See `kvnode.server.storage.engine.Engine` for the interface."""
 
     def __init__(

@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Final
 
 from kvnode.server.storage import name_codec
-from kvnode.server.storage.log_format import Rows
+from kvnode.server.storage.log.records import Rows
 from kvnode.server.storage.row_codec import with_checksum
 from kvnode.server.storage.snapshot import FrozenRows
 

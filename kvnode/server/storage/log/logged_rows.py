@@ -26,13 +26,13 @@ from typing import Final, TypeVar
 
 from kvnode.core.model.record import KeyState
 from kvnode.server.storage import name_codec
-from kvnode.server.storage.database import Database
 from kvnode.server.storage.group_commit import Callback, Group, GroupCommitter
-from kvnode.server.storage.log_files import WITNESS, LogFolder
-from kvnode.server.storage.log_format import CHECKPOINT_KEY, Checkpoint, Rows, record_at
-from kvnode.server.storage.log_writer import LogWriter
+from kvnode.server.storage.log.files import WITNESS, LogFolder
+from kvnode.server.storage.log.pending_rows import Item, PendingRows, overlay
+from kvnode.server.storage.log.records import CHECKPOINT_KEY, Checkpoint, Rows, record_at
+from kvnode.server.storage.log.writer import LogWriter
 from kvnode.server.storage.name_index import NameIndex
-from kvnode.server.storage.pending_rows import Item, PendingRows, overlay
+from kvnode.server.storage.rocksdb.database import Database
 from kvnode.server.storage.row_codec import decode, decode_content, with_checksum
 from kvnode.server.storage.snapshot import FrozenRows
 from kvnode.server.storage.worker import Worker

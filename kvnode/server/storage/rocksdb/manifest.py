@@ -16,7 +16,7 @@ from typing import Final
 
 from kvnode.server.storage import sectors
 from kvnode.server.storage.errors import DamagedRow
-from kvnode.server.storage.wal_salvage import append_batch, batches, intact_bytes
+from kvnode.server.storage.rocksdb.wal_salvage import append_batch, batches, intact_bytes
 
 SEQUENCE_MAX: Final = 1 << 55
 """A sequence number above those of all stored rows, and below RocksDB's limit of 2^56."""

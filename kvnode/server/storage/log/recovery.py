@@ -15,8 +15,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from kvnode.server.storage.errors import DamagedRow, StorageError
-from kvnode.server.storage.log_files import NAMES, SEGMENTS, WITNESS, LogFolder
-from kvnode.server.storage.log_format import (
+from kvnode.server.storage.log.files import NAMES, SEGMENTS, WITNESS, LogFolder
+from kvnode.server.storage.log.records import (
     BLOCK_BYTES,
     Checkpoint,
     Record,

@@ -4,7 +4,7 @@ Only releases 0.1 and 0.2 used RocksDB's own log.
 
 RocksDB's own recovery drops the rest of a 32 KiB block after a corrupt record, and does not report how much it dropped.
 This module resumes at the next record with a valid CRC, and counts lost writes by the gaps in the sequence numbers.
-`kvnode.server.storage.wal_check` describes the format, which the manifest shares.
+`kvnode.server.storage.rocksdb.wal_check` describes the format, which the manifest shares.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import IO
 
 from kvnode.server.storage import sectors
-from kvnode.server.storage.wal_check import (
+from kvnode.server.storage.rocksdb.wal_check import (
     BATCH,
     BLOCK_BYTES,
     FIRST,

@@ -19,7 +19,7 @@ from typing import Final
 
 from crc32c import crc32c
 
-from kvnode.server.storage.wal_check import masked
+from kvnode.server.storage.rocksdb.wal_check import masked
 
 _MAGIC: Final = (0x00248F37).to_bytes(4, "little")
 _HEADER: Final = _MAGIC + (1).to_bytes(4, "little") + bytes(22)

@@ -27,17 +27,18 @@ from pathlib import Path
 from rocksdict import Rdict
 
 from kvnode.config import Limits
-from kvnode.server.storage import log_recovery, sectors
+from kvnode.server.storage import sectors
 from kvnode.server.storage.data_dir import LastRun
 from kvnode.server.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
-from kvnode.server.storage.log_files import SEGMENTS, LogFolder
-from kvnode.server.storage.log_format import CHECKPOINT_KEY, NO_CHECKPOINT, Checkpoint, Rows
-from kvnode.server.storage.manifest import Manifest
-from kvnode.server.storage.options import database_options
-from kvnode.server.storage.rocksdb_errors import storage_error
-from kvnode.server.storage.views import Views, views_of
-from kvnode.server.storage.wal_check import check_logs, numbered_files
-from kvnode.server.storage.wal_salvage import torn_tail
+from kvnode.server.storage.log import recovery as log_recovery
+from kvnode.server.storage.log.files import SEGMENTS, LogFolder
+from kvnode.server.storage.log.records import CHECKPOINT_KEY, NO_CHECKPOINT, Checkpoint, Rows
+from kvnode.server.storage.rocksdb.errors import storage_error
+from kvnode.server.storage.rocksdb.manifest import Manifest
+from kvnode.server.storage.rocksdb.options import database_options
+from kvnode.server.storage.rocksdb.views import Views, views_of
+from kvnode.server.storage.rocksdb.wal_check import check_logs, numbered_files
+from kvnode.server.storage.rocksdb.wal_salvage import torn_tail
 from kvnode.util import files
 
 
