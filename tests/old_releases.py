@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from processes import ROOT
+from skips import HAS_ROCKSDB
 
 COMMITS = {
     "0.1.0": "622021a242b0097058c9e6873df10deead2a2bf8",
@@ -36,6 +37,8 @@ def released_file(version: str, path: str) -> str:
 @pytest.fixture(scope="session")
 def install_release(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
     """A function that installs a release once, and returns the directory to put on PYTHONPATH."""
+    if not HAS_ROCKSDB:
+        pytest.skip("needs RocksDB, the only storage engine of the earlier releases")
 
     @cache
     def install(version: str) -> Path:

@@ -11,6 +11,7 @@ import json
 import re
 import sys
 from collections import defaultdict
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -37,7 +38,12 @@ EXPECTED = {
         r"only Linux can .*",
         r"other systems have only one loopback address",
     ],
-    "they need another version of Python": [r"needs eager tasks", r"these versions start no threads by then"],
+    "they need another version of Python": [
+        r"needs eager tasks",
+        r"these versions start no threads by then",
+        r"needs RocksDB.*",
+        r"needs lz4, which has no wheel for this Python",
+    ],
     "they need something that CI does not install": [
         r"needs systemd-analyze",
         r"(curl|node|npm) is not installed on this machine",
@@ -47,6 +53,9 @@ EXPECTED = {
     ],
 }
 """The reasons for which CI may skip a test, as patterns, by their explanation."""
+
+HAS_ROCKSDB = find_spec("rocksdict") is not None
+needs_rocksdb = pytest.mark.skipif(not HAS_ROCKSDB, reason="needs RocksDB, and rocksdict is not installed")
 
 
 class Recorder:

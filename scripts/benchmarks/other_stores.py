@@ -82,6 +82,8 @@ class Peer(NamedTuple):
     client: str = ""
     """The client's pip requirement. `module` is its import name."""
     module: str = ""
+    get_module: str = ""
+    """How to get `module`, if installing `client` is not the way."""
 
     def missing(self) -> str:
         """Return a message that lists the missing dependencies and how to install them, or "" if none are missing."""
@@ -89,7 +91,8 @@ class Peer(NamedTuple):
         if self.program and not find(self.program):
             problems.append(f"{self.program} is not on PATH ({self.get_program})")
         if self.module and not importlib.util.find_spec(self.module):
-            problems.append(f"the Python module {self.module} is not installed (pip install '{self.client}')")
+            remedy = self.get_module or f"pip install '{self.client}'"
+            problems.append(f"the Python module {self.module} is not installed ({remedy})")
         return f"Skipping {self.title}: {', and '.join(problems)}." if problems else ""
 
     def versions(self) -> str:
@@ -455,5 +458,12 @@ PEERS: Mapping[str, Peer] = {
     "redis": Peer("Redis, WAIT 1", run=redis, client="redis[hiredis]", module="redis", **_REDIS),
     "glide": Peer("Redis, valkey-glide", run=glide, **_GLIDE),
     "glide-merged": Peer("Redis, merged reads", run=partial(glide, merges_reads=True), **_GLIDE),
-    "floor": Peer("the floor", "synced on 2 of 3", "the newer of two replicas", floor),
+    "floor": Peer(
+        "the floor",
+        "synced on 2 of 3",
+        "the newer of two replicas",
+        floor,
+        module="rocksdict",
+        get_module="it has wheels for Python 3.11 to 3.14",
+    ),
 }

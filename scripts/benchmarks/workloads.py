@@ -51,11 +51,12 @@ import uvloop
 import kvclient
 from kvclient.errors import KvError
 from kvnode import is_compiled
+from kvnode.tools.admin import output
 from scripts.benchmarks.cluster import BenchCluster, running
 from scripts.benchmarks.command import LOAD, Report, flag, options, some_of
 from scripts.benchmarks.common import cpu_s, machine, progress, quantile_ms
 from scripts.benchmarks.load import WARM_UP_S, Operation, closed_loop, fill
-from scripts.benchmarks.other_stores import consecutive_free_ports
+from scripts.benchmarks.other_stores import PEERS, consecutive_free_ports
 
 FLOOR = Path(__file__).parents[1] / "floor.py"
 NO_TLS_DIR = Path(__file__).resolve().parent / "no_tls"
@@ -355,6 +356,9 @@ def json_report(arguments: argparse.Namespace, ours: dict[str, Result], floor: d
 
 def run(arguments: argparse.Namespace) -> Report:
     """Run the benchmark."""
+    if arguments.floor and (missing := PEERS["floor"].missing()):
+        output.notice(missing)
+        arguments.floor = False
     with ExitStack() as stack:
         clusters = {"": stack.enter_context(running(arguments.nodes))}
         if arguments.tls:

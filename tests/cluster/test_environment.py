@@ -75,20 +75,56 @@ def test_a_copied_clone_does_not_use_the_originals_installation(clone):
     assert "Making" in prepare(shutil.copytree(clone, clone.with_name("copy"), symlinks=True)).stderr
 
 
+def pretend(clone, statement):
+    """Run `statement` at the start of each Python whose path contains the value of the variable CHANGED."""
+    with (clone.parent / "stubs/sitecustomize.py").open("a") as file:
+        file.write(f"\nimport os, sys, sysconfig\nif os.environ['CHANGED'] in sys.executable: {statement}")
+
+
+def add_python(clone, name):
+    """Put another Python on the PATH. It creates the file `asked` when it runs."""
+    (program := clone.parent / "stubs" / name).write_text(f'#!/bin/sh\ntouch asked; exec "{sys.executable}" "$@"')
+    program.chmod(0o755)
+
+
+FREE_THREADED = "sysconfig.get_config_vars()['Py_GIL_DISABLED'] = 1"
+FUTURE = "sys.version_info = (3, 99, 0)"
+
+
 @pytest.mark.slow
-def test_a_python_without_a_storage_engine_is_passed_over_or_explained(clone):
-    stubs = clone.parent / "stubs"
-    with (stubs / "sitecustomize.py").open("a") as file:
-        file.write("\nimport os, sys\nif os.environ['NEW'] in sys.executable: sys.version_info = (3, 15, 0)")
-    assert "uv python install 3.14" in prepare(clone, NEW="python").stderr
-    (stubs / "python3.14").write_text(f'#!/bin/sh\ntouch asked; exec "{sys.executable}" "$@"')
-    (stubs / "python3.14").chmod(0o755)
-    assert prepare(clone, NEW="stubs/python3").stdout == "42\n"
-    assert (clone / "asked").exists()
+@pytest.mark.parametrize(
+    ("statement", "is_passed_over"), [("sys.version_info = (3, 15, 0)", False), (FUTURE, True), (FREE_THREADED, True)]
+)
+def test_python3_is_passed_over_only_if_the_locked_packages_lack_wheels_for_it(clone, statement, is_passed_over):
+    pretend(clone, statement)
+    add_python(clone, "python3.15")
+    assert prepare(clone, CHANGED="stubs/python3").stdout == "42\n"
+    assert (clone / "asked").exists() == is_passed_over
+
+
+@pytest.mark.slow
+def test_a_later_python_is_used_if_there_is_no_other(clone):
+    pretend(clone, FUTURE)
+    assert prepare(clone, CHANGED="python").stdout == "42\n"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("statement", "cause"),
+    [
+        (FREE_THREADED, "is a free-threaded build"),
+        ("sys.version_info = (3, 10, 0)", "is Python 3.10"),
+        ("sys.modules['ensurepip'] = None", "cannot create environments"),
+    ],
+)
+def test_an_unsuitable_python_is_refused_with_the_cause(clone, statement, cause):
+    pretend(clone, statement)
+    assert f"python3 {cause}" in prepare(clone, CHANGED="python").stderr
+    assert f"'python3', which {cause}" in prepare(clone, CHANGED="python", KVNODE_PYTHON="python3").stderr
 
 
 def test_an_unusable_kvnode_python_is_refused(clone):
-    assert "KVNODE_PYTHON is 'pyhton'" in prepare(clone, KVNODE_PYTHON="pyhton").stderr
+    assert "KVNODE_PYTHON is 'pyhton', which is missing" in prepare(clone, KVNODE_PYTHON="pyhton").stderr
 
 
 def package_names(path):

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from skips import needs_rocksdb
 
 from scripts.benchmarks import comparison as compare
 
@@ -45,6 +46,7 @@ def test_demo_rejects_arguments() -> None:
 
 
 @pytest.mark.slow
+@needs_rocksdb  # for the floor
 def test_compare_reports_every_measurement_of_a_store() -> None:
     small = ["--rounds", "1", "--seconds", "0.5", "--keys", "10", "--concurrency", "4"]
     program = "from scripts.benchmarks import load; load.WARM_UP_S = 0.05; from scripts import bench; bench.main()"

@@ -386,7 +386,9 @@ BACKENDS = {
     [(name, False) for name in BACKENDS] + [(name, True) for name in ("django", "json", "msgpack", "herd")],
 )
 def test_django_sessions_and_cache_entries_survive_the_move(run, node, store, url, name, is_named) -> None:
-    require("django", "django_redis", "lz4", "pyzstd")
+    if name == "Lz4" and sys.version_info >= (3, 15):
+        pytest.importorskip("lz4", reason="needs lz4, which has no wheel for this Python")
+    require("django", "django_redis", "pyzstd", *(["lz4"] if name == "Lz4" else []))
     from django.conf import settings
     from django.contrib.sessions.backends.cache import SessionStore
     from django.core.cache import caches
