@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from processes import ROOT
+from skips import HAS_ROCKSDB
 
 COMMITS = {
     "0.1.0": "622021a242b0097058c9e6873df10deead2a2bf8",
@@ -21,6 +22,7 @@ COMMITS = {
     "0.5.0": "0820a82be102ce2d389c6932ab057e811e2deb81",
     "0.6.0": "6cc8ed1ead7fc2d300f35eb986134d36db62f0ce",
     "0.7.0": "482ade571818c85c455e75165672ee7667f5e449",
+    "0.8.0": "64d6f3e269f1052f86049f2e030e84f6eeae51e2",
 }
 
 
@@ -35,6 +37,8 @@ def released_file(version: str, path: str) -> str:
 @pytest.fixture(scope="session")
 def install_release(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
     """A function that installs a release once, and returns the directory to put on PYTHONPATH."""
+    if not HAS_ROCKSDB:
+        pytest.skip("needs RocksDB, the only storage engine of the earlier releases")
 
     @cache
     def install(version: str) -> Path:
