@@ -78,7 +78,7 @@ COMPILED = (
     "kvnode/server/storage/group_commit.py",
     "kvnode/server/storage/log/records.py",
     "kvnode/server/storage/log/writer.py",
-    "kvnode/server/storage/log/logged_rows.py",
+    "kvnode/server/storage/logged_rows.py",
     "kvnode/server/storage/name_codec.py",
     "kvnode/server/storage/log/pending_rows.py",
     "kvnode/server/storage/row_codec.py",

@@ -36,6 +36,7 @@ from kvnode.util import files
 from kvnode.util.sanitize import sanitize_line
 from scripts.harness.chaos import client_stats, cluster, convergence, disks, perseus, report, run, schedule, verdict
 from scripts.harness.chaos.nemeses.registry import NEMESES
+from scripts.harness.stored_rows import ENGINES
 
 HEADERS = ("fault", "ok", "failed", "unknown", "p50 ms", "p99 ms", "longest gap s", "longest strong gap s")
 CONVERGENCE_HEADERS = (
@@ -63,6 +64,9 @@ EVIDENCE_MAX = 10
 @click.option("--report", "page", type=click.Path(path_type=Path), help="Write a report to this HTML file.")
 @click.option("--keep", type=click.Path(path_type=Path), help="Keep data and logs in this directory.")
 @click.option("--evicting", "is_evicting", is_flag=True, help="Add a store that evicts, and write to purged keys.")
+@click.option(
+    "--storage-engine", "engine", type=click.Choice(ENGINES), default="auto", show_default=True, help="The database."
+)
 @click.option("--perseus", "is_perseus", is_flag=True, help="Run only the Perseus availability benchmark.")
 @click.option("--list", "is_list", is_flag=True, help="List the faults and the guarantee for each.")
 def main(
@@ -76,6 +80,7 @@ def main(
     page: Path | None,
     keep: Path | None,
     is_evicting: bool,
+    engine: str,
     is_perseus: bool,
     is_list: bool,
 ) -> None:
@@ -92,6 +97,8 @@ def main(
         plan = schedule.make(seconds, time.time_ns() % 1_000_000 if seed is None else seed, names)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--faults") from error
+    if is_perseus and engine != "auto":
+        raise click.UsageError("--perseus does not take --storage-engine")
     os.umask(files.UMASK)  # nemeses create private keys, which nodes reject if others can read them (S8)
     if not disks.is_in_namespace():
         disks.enter_namespace()
@@ -99,7 +106,7 @@ def main(
         directory = keep or Path(scratch)
         if is_perseus:
             sys.exit(0 if perseus.main(directory, seconds) else 1)
-        run_log = _run(plan, directory, nodes, clients, heal_within, history, is_evicting=is_evicting)
+        run_log = _run(plan, directory, nodes, clients, heal_within, history, is_evicting=is_evicting, engine=engine)
     result = verdict.check_run(run_log)
     if page is not None:
         page.write_text(report.page(run_log, result), encoding="utf-8")
@@ -116,11 +123,12 @@ def _run(
     history: Path | None,
     *,
     is_evicting: bool,
+    engine: str,
 ) -> run.RunLog:
     log = _timed()
     out: TextIO | None = history.open("w", encoding="utf-8") if history else None
     with cluster.running(
-        directory, nodes, small_disk=disks.is_in_namespace(), is_evicting=is_evicting
+        directory, nodes, small_disk=disks.is_in_namespace(), is_evicting=is_evicting, engine=engine
     ) as chaos_cluster:
         disk = "a tmpfs in a user namespace" if chaos_cluster.small_disk else "simulated"
         run_log = run.RunLog(plan, nodes, disk, converge_s=converge_s)

@@ -22,13 +22,15 @@ from kvnode.server.storage.errors import StorageError
 from kvnode.tools.bulk.salvage import salvage
 from scripts.harness import damage, fuse_drive
 from scripts.harness.damage import FAULTS, NEEDED, NOT_NEEDED, READ_ERROR, STATES, Sample, Violation
-from scripts.harness.stored_rows import NODE
+from scripts.harness.stored_rows import ENGINES, NODE
 
 
 def check(sample: Sample, faults: list[str], places: int) -> bool:
     """Check each fault at `places` offsets of every file, and print the outcomes. Return whether all are right."""
     shares = [0.5] if places == 1 else [place / (places - 1) for place in range(places)]
-    outcomes: dict[str, Counter[str]] = {pattern: Counter() for pattern in (*NEEDED, *NOT_NEEDED)}
+    outcomes: dict[str, Counter[str]] = {
+        pattern: Counter() for pattern in (*NEEDED[sample.engine], *NOT_NEEDED[sample.engine])
+    }
     for state, (pattern, counts), fault in product(STATES, outcomes.items(), faults):
         files = sample.files(state, pattern)[: 1 if places == 1 else None]
         for file, share in product(files, shares[: 1 if fault == "removal" else None]):
@@ -56,7 +58,7 @@ def measure(sample: Sample, faults: list[str], repeats: int) -> None:
         return time.perf_counter() - began_s
 
     print(f"{'':22}", *(f"{fault:>14}" for fault in faults), f"{'intact':>10}")
-    for pattern in NEEDED:
+    for pattern in NEEDED[sample.engine]:
         file, ratios, all_intact = sample.files("killed", pattern)[0], [], []
         for fault in faults:
             with damage.damaged(sample, "killed", file, fault, 0.5) as directory:
@@ -74,6 +76,7 @@ def main() -> None:
     parser.add_argument("--places", type=int, default=7, help="offsets at which each file is damaged (default: 7)")
     parser.add_argument("--fault", choices=FAULTS, help="only this fault")
     parser.add_argument("--time", type=int, metavar="N", help="time each salvage N times instead of checking it")
+    parser.add_argument("--storage-engine", choices=ENGINES, default="auto", help="the database (default: auto)")
     options = parser.parse_args()
     if options.keys < 200 or options.places < 1 or (options.time is not None and options.time < 1):
         parser.error("--keys must be at least 200, and --places and --time at least 1")
@@ -84,7 +87,7 @@ def main() -> None:
         if not faults:
             sys.exit(fuse_drive.UNAVAILABLE)
     with TemporaryDirectory(prefix="kvnode-damage-") as root:
-        sample = asyncio.run(damage.make_sample(Path(root), options.keys))
+        sample = asyncio.run(damage.make_sample(Path(root), options.keys, options.storage_engine))
         if options.time:
             measure(sample, faults, options.time)
         elif not check(sample, faults, options.places):

@@ -16,7 +16,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
 
-from scripts.harness import fuse_drive
+from scripts.harness import fuse_drive, stored_rows
 from scripts.harness.power_cuts import real
 from scripts.harness.power_cuts.mutants import MUTANTS
 from scripts.harness.power_cuts.run import Run, Violation
@@ -34,12 +34,12 @@ def first_violation(seeds: range, counts: Counter[str]) -> str:
     return ""
 
 
-def run_real(kind: str, cuts: int) -> None:
+def run_real(kind: str, cuts: int, engine: str) -> None:
     """Cut the power under a real file system, then check that the same cuts expose writes that are not synced."""
     try:
         if not fuse_drive.enter_private_mounts():
             raise real.Unavailable("it needs Linux, root and FUSE")
-        counts = real.run(kind, cuts)
+        counts = real.run(kind, cuts, engine)
     except real.Unavailable as error:
         print(f"cannot run on {kind}: {error}")
         sys.exit(fuse_drive.UNAVAILABLE)
@@ -47,7 +47,7 @@ def run_real(kind: str, cuts: int) -> None:
         sys.exit(f"{kind}: {violation}")
     print(f"{kind} holds:", ", ".join(f"{count:,} {event}" for event, count in counts.items()))
     try:
-        real.run(kind, 100, sync=False)
+        real.run(kind, 100, engine, sync=False)
     except Violation as violation:
         print(f"mutant no_sync: {violation}")
     else:
@@ -61,11 +61,16 @@ def main() -> None:
     parser.add_argument("--first", type=int, default=0, help="the first seed (default: 0)")
     parser.add_argument("--real", choices=real.FILE_SYSTEMS, help="the type of the real file system")
     parser.add_argument("--cuts", type=int, default=100, help="number of cuts with --real (default: 100)")
+    parser.add_argument(
+        "--storage-engine", choices=stored_rows.ENGINES, help="the database with --real (default: auto)"
+    )
     options = parser.parse_args()
     if options.seeds < 1 or options.cuts < 1:
         parser.error("--seeds and --cuts must be at least 1")
+    if options.storage_engine and not options.real:
+        parser.error("--storage-engine needs --real; the simulated disk stands for both databases")
     if options.real:
-        run_real(options.real, options.cuts)
+        run_real(options.real, options.cuts, options.storage_engine or "auto")
         return
     seeds = range(options.first, options.first + options.seeds)
     counts: Counter[str] = Counter()

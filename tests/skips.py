@@ -56,6 +56,11 @@ EXPECTED = {
 
 HAS_ROCKSDB = find_spec("rocksdict") is not None
 needs_rocksdb = pytest.mark.skipif(not HAS_ROCKSDB, reason="needs RocksDB, and rocksdict is not installed")
+ENGINES = [
+    pytest.param("rocksdb", marks=needs_rocksdb),
+    pytest.param("sqlite", marks=[pytest.mark.slow] if HAS_ROCKSDB else []),
+]
+"""The parameters of a test that runs with each storage engine. The quick suite takes the default one."""
 
 
 class Recorder:

@@ -85,6 +85,8 @@ class Config:
     metrics: MetricsConfig = MetricsConfig()  # noqa: RUF009 (frozen)
     undeclared_stores: str = ClusterTable.undeclared_stores
     """The policy for stores that the cluster file does not declare. With "refuse", nodes reject their requests."""
+    storage_engine: str = ClusterTable.storage_engine
+    """The database of new data directories: "auto", "rocksdb" or "sqlite"."""
 
     def metrics_address(self, node_id: str) -> tuple[str, int]:
         """Return the host and port of a node's metrics endpoint; port 0 means disabled.
@@ -199,7 +201,11 @@ class Config:
     def to_toml(self) -> str:
         """Serialize this configuration as a cluster file that `load` can read back. `data_dir` becomes absolute."""
         cluster = ClusterTable(
-            self.cluster_name, self.partitions, str(self.data_dir.absolute()), self.undeclared_stores
+            self.cluster_name,
+            self.partitions,
+            str(self.data_dir.absolute()),
+            self.undeclared_stores,
+            self.storage_engine,
         )
         default = self.stores.get(DEFAULT_STORE, StoreConfig())
         tables = [("[cluster]", _used_keys(cluster))]
@@ -305,6 +311,7 @@ def _from_tables(raw: Mapping[str, Any], folder: Path) -> Config:
         data_dir=folder / cluster.data_dir,
         partitions=cluster.partitions,
         undeclared_stores=cluster.undeclared_stores,
+        storage_engine=cluster.storage_engine,
         stores=_stores(check_mapping(raw.get("stores", {}), "[stores]")),
         limits=Limits(**read_table(Limits, raw.get("limits", {}), "[limits]")),
         gateway=_gateway(raw.get("gateway", {}), folder),

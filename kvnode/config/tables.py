@@ -97,7 +97,7 @@ class Limits:
     cached_promises_max: int = integer(65536, 0, 1 << 24)
     """Maximum number of keys with a cached Paxos promise, which lets the next write skip the prepare phase."""
     block_cache_bytes: int = integer(0, 0, TIB, "bytes")
-    """Bytes of RocksDB block cache, in addition to the operating system's page cache."""
+    """Bytes of the database's cache, in addition to the operating system's page cache."""
     write_buffer_bytes: int = integer(32 * MIB, MIB, GIB, "bytes")
     """Bytes of recent writes that are kept in memory and in the write-ahead log."""
     files_open_max: int = integer(512, 16, 65536)
@@ -416,6 +416,10 @@ class ClusterTable:
     undeclared_stores: str = choice("allow", "refuse", since=6)
     """With "allow", a store without a [stores.NAME] table has the default settings. With "refuse", its requests are
     rejected.
+    """
+    storage_engine: str = choice("auto", "rocksdb", "sqlite", since=12)
+    """The database of new data directories; "auto" means RocksDB if the package rocksdict is installed, and otherwise
+    SQLite. An existing directory keeps its engine.
     """
 
 

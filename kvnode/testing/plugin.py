@@ -78,12 +78,16 @@ def simulated(kv_config: Config, request: pytest.FixtureRequest, _kv_anonymous: 
 
 
 def _local_copy(config: object) -> Config:
-    """Return a local configuration with the node count, stores and limits of `config`.
+    """Return a local configuration with the node count, stores, limits and storage engine of `config`.
 
     Hosts, paths and users are not copied, because they may be those of a production cluster.
     """
     if not isinstance(config, Config):
         raise TypeError(f"kv_config must return kvnode.config.load(PATH) or kvnode.config.local(NODES), not {config!r}")
     return replace(
-        local(len(config.nodes)), stores=config.stores, limits=config.limits, undeclared_stores=config.undeclared_stores
+        local(len(config.nodes)),
+        stores=config.stores,
+        limits=config.limits,
+        undeclared_stores=config.undeclared_stores,
+        storage_engine=config.storage_engine,
     )

@@ -15,8 +15,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any, cast
 
 from kvnode.core.model.record import KeyState
+from kvnode.server.storage import backends, sectors
 from kvnode.server.storage.disk import DiskEngine
 from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.log.files import WITNESS
@@ -29,12 +31,22 @@ from scripts.harness.stored_rows import NODE
 STATES = ("stopped", "killed")
 READ_ERROR = "read error"
 FAULTS = ("flipped bit", "zeroed sector", "truncation", "removal", READ_ERROR)
-HOLD_ROWS = ("rows/*.sst", "rows/*.blob", "rows/segment-0.wal", "rows/segment-1.wal")
-NEEDED = (*HOLD_ROWS, "rows/MANIFEST-*", "rows/CURRENT", "identity.json")
-NOT_NEEDED = (
-    *("lock", "ring.json", "progress.json", "rows/synced.wal", "rows/*.log", "rows/IDENTITY", "rows/LOCK"),
-    *("rows/LOG*", "rows/OPTIONS-*", "rows/rocksdict-config.json"),
-)
+_SEGMENTS = ("rows/segment-0.wal", "rows/segment-1.wal")
+_SQLITE = ("rows/rows.sqlite", "rows/rows.sqlite-wal")
+_HOLD_ROWS = {"rocksdb": ("rows/*.sst", "rows/*.blob", *_SEGMENTS), "sqlite": (*_SQLITE, *_SEGMENTS)}
+NEEDED = {
+    "rocksdb": (*_HOLD_ROWS["rocksdb"], "rows/MANIFEST-*", "rows/CURRENT", "identity.json"),
+    "sqlite": (*_HOLD_ROWS["sqlite"], "identity.json"),
+}
+"""The patterns of the files that a node cannot do without, by engine."""
+_SPARE = ("lock", "ring.json", "progress.json", "rows/synced.wal")
+NOT_NEEDED = {
+    "rocksdb": (
+        *(*_SPARE, "rows/*.log", "rows/IDENTITY", "rows/LOCK"),
+        *("rows/LOG*", "rows/OPTIONS-*", "rows/rocksdict-config.json"),
+    ),
+    "sqlite": (*_SPARE, "rows/rows.sqlite-shm"),
+}
 _BATCHES = 5
 
 
@@ -47,11 +59,16 @@ class Sample:
     """Intact data directories in each of `STATES`, with the same rows."""
 
     root: Path
+    engine: str
     rows: dict[bytes, KeyState] = field(default_factory=dict)
     history: dict[bytes, list[KeyState]] = field(default_factory=dict)
     """Every state that each key has had."""
     batches: dict[bytes, int] = field(default_factory=dict)
-    """The batch that last wrote each key. No file holds the latest writes of two batches."""
+    """The batch that last wrote each key. No file of RocksDB holds the latest writes of two batches."""
+
+    def needs(self, file: Path) -> bool:
+        """Return whether a node cannot do without `file`."""
+        return any(map(file.match, NEEDED[self.engine]))
 
     def files(self, state: str, pattern: str = "**/*") -> list[Path]:
         """Return the paths of some files within a directory, largest first."""
@@ -60,12 +77,16 @@ class Sample:
         return [file.relative_to(directory) for file in found]
 
 
-async def make_sample(root: Path, keys: int) -> Sample:
-    """Write about `keys` rows, with overwrites and removals: to two levels, to blob files, and to the log."""
-    sample = Sample(root)
-    await stored_rows.stop(*stored_rows.start(root / "stopped"))
+async def make_sample(root: Path, keys: int, name: str) -> Sample:
+    """Write about `keys` small and large rows with the engine `name`, and overwrite and remove some of them.
+
+    They end up in two levels of RocksDB or in SQLite's file and journal, and in the log.
+    """
+    sample = Sample(root, backends.choose(name))
+    await stored_rows.stop(*stored_rows.start(root / "stopped", engine=name))
     directory, engine = stored_rows.start(root / "stopped", 1 << 30)
     directory.save_ring({"epoch": 1, "partitions": 1})
+    backups = []
     for batch in range(_BATCHES):
         await _write_batch(sample, engine, batch, range(batch, keys, 1 if batch < 2 else 5 + batch))
         done = asyncio.Event()
@@ -77,9 +98,12 @@ async def make_sample(root: Path, keys: int) -> Sample:
             engine.compact(b"", b"\xff" * 4, done.set)
             await done.wait()
             sample.batches = dict.fromkeys(sample.batches, batch)
+            if sample.engine == "sqlite":
+                backups.append(engine.snapshot())  # The later checkpoints stay in the journal.
     await _settle(engine)
     shutil.copytree(root / "stopped", root / "killed")
-    engine._database.rdict.set_options({"disable_auto_compactions": "true"})
+    if sample.engine == "rocksdb":
+        _rocksdb(engine).set_options({"disable_auto_compactions": "true"})
     await stored_rows.stop(directory, engine)
     return sample
 
@@ -108,9 +132,14 @@ async def _settle(engine: DiskEngine) -> None:
         while True:
             witness = record_at((engine.path / WITNESS).read_bytes(), 0)
             is_covered = witness is not None and witness.synced == engine._rows.log.position.sequence - 1
-            if is_covered and len(list(engine.path.glob("*.sst"))) == len(engine._database.rdict.live_files()):
+            tables = _rocksdb(engine).live_files() if engine.name == "rocksdb" else []
+            if is_covered and len(list(engine.path.glob("*.sst"))) == len(tables):
                 return
             await asyncio.sleep(0.01)
+
+
+def _rocksdb(engine: DiskEngine) -> Any:
+    return cast(Any, engine._database).rdict
 
 
 @contextmanager
@@ -123,7 +152,9 @@ def damaged(sample: Sample, state: str, file: Path, fault: str, share: float) ->
         at = int(max(0, len(content.rstrip(b"\0")) - 1) * share)
         sector = slice(at - at % SECTOR_BYTES, min(len(content), at - at % SECTOR_BYTES + SECTOR_BYTES))
         path.unlink()
-        if fault == READ_ERROR:
+        if fault == READ_ERROR and any(map(file.match, _SQLITE)):  # SQLite looks for its files beside a link's target.
+            stack.enter_context(Drive(content, at).mounted(path))
+        elif fault == READ_ERROR:  # Unlike a mount point, a link can be replaced.
             stack.enter_context(Drive(content, at).mounted(Path(root, "drive")))
             path.symlink_to(Path(root, "drive"))
         elif fault == "truncation":
@@ -147,11 +178,12 @@ def check_salvage(sample: Sample, directory: Path, file: Path) -> int:
     if any(state not in sample.history.get(key, ()) for key, state in rows.items()):
         raise Violation("the salvage returned a row that was never written")
     lost = [key for key in sample.batches if rows.get(key) != sample.rows.get(key)]
-    if len({sample.batches[key] for key in lost}) > any(map(file.match, HOLD_ROWS)):
+    batches_held = _BATCHES if any(map(file.match, _SQLITE)) else any(map(file.match, _HOLD_ROWS[sample.engine]))
+    if len({sample.batches[key] for key in lost}) > batches_held:
         raise Violation(f"the salvage lost {len(lost)} rows, some of them in intact files")
     if lost and not (damage and file.name in damage.files):
         raise Violation(f"the salvage lost {len(lost)} rows, and reported {damage}")
-    if damage and not any(map(file.match, NEEDED)):
+    if damage and not sample.needs(file):
         raise Violation(f"the salvage reported {damage} for a file without rows")
     return len(lost)
 
@@ -162,12 +194,13 @@ async def check_start(sample: Sample, directory: Path, file: Path) -> str:
     try:
         opened, engine = stored_rows.start(directory.parent)
     except StorageError as error:
-        _check_error(error, file)
+        _check_error(sample, error, file)
         if _contents(directory) == before:
             return "refuses"
-        # The check reads no data blocks, but the start's flush may begin a compaction that does.
-        tables = [path for path in before if path.suffix in (".sst", ".blob")]
-        if file.suffix in (".sst", ".blob") and "cannot be flushed" in str(error) and all(map(Path.exists, tables)):
+        # The check reads hardly any blocks. The start's flush does in SQLite, and may begin a compaction in RocksDB.
+        has_blocks = file.suffix in (".sst", ".blob") or any(map(file.match, _SQLITE))
+        tables = [path for path in before if path.suffix in (".sst", ".blob", ".sqlite")]
+        if has_blocks and "cannot be flushed" in str(error) and all(map(Path.exists, tables)):
             return "stops"
         raise Violation(f"the refused start changed the directory: {error}") from error
     outcome = "serves"
@@ -180,7 +213,7 @@ async def check_start(sample: Sample, directory: Path, file: Path) -> str:
                 if key is not None and engine.load(key) != sample.rows.get(key):
                     raise Violation(f"the row {key!r} is wrong or missing")
             except StorageError as error:
-                _check_error(error, file)
+                _check_error(sample, error, file)
                 outcome = "stops"
     finally:
         engine._fatal = lambda error: None  # A compaction may have met the damage too.
@@ -189,8 +222,8 @@ async def check_start(sample: Sample, directory: Path, file: Path) -> str:
     return outcome
 
 
-def _check_error(error: StorageError, file: Path) -> None:
-    if not any(map(file.match, NEEDED)):
+def _check_error(sample: Sample, error: StorageError, file: Path) -> None:
+    if not sample.needs(file):
         raise Violation(f"the node does not need this file: {error}") from error
     if file.name not in str(error) or "`kvnode replace`" not in str(error):
         raise Violation(f"the error does not name the file and the remedy: {error}") from error
@@ -199,4 +232,4 @@ def _check_error(error: StorageError, file: Path) -> None:
 def _contents(directory: Path) -> dict[Path, bytes | str]:
     """Return all files but `lock`, which a start creates. A link to a faulty drive stands for its content."""
     paths = (path for path in directory.rglob("*") if path.name != "lock" and not path.is_dir())
-    return {path: os.readlink(path) if path.is_symlink() else path.read_bytes() for path in paths}
+    return {path: os.readlink(path) if path.is_symlink() else sectors.read(path)[0] for path in paths}

@@ -16,16 +16,19 @@ from kvnode.server.storage.data_dir import DataDirectory
 from kvnode.server.storage.disk import DiskEngine
 
 NODE = "n1"
+ENGINES = ("auto", "rocksdb", "sqlite")
+"""The values of the scripts' option `--storage-engine`."""
 BLOB_BYTES = 40_000
-"""The size of a value that RocksDB stores in a blob file."""
+"""The size of a value that a database stores apart from the small rows."""
 
 
-def start(root: Path, write_buffer_bytes: int = 1 << 20) -> tuple[DataDirectory, DiskEngine]:
-    """Open the data directory `root / NODE` as a starting node does. Raises StorageError."""
-    config = replace(local(1, root), limits=Limits(disk_reserve_bytes=0, write_buffer_bytes=write_buffer_bytes))
-    directory, engine = open_storage(config, NODE, DiskEngine.open, _fail, random.getrandbits)
-    assert isinstance(engine, DiskEngine)
-    return directory, engine
+def start(root: Path, write_buffer_bytes: int = 1 << 20, engine: str = "auto") -> tuple[DataDirectory, DiskEngine]:
+    """Open the data directory `root / NODE` as a starting node does. A new one gets `engine`. Raises StorageError."""
+    limits = Limits(disk_reserve_bytes=0, write_buffer_bytes=write_buffer_bytes)
+    config = replace(local(1, root), limits=limits, storage_engine=engine)
+    directory, opened = open_storage(config, NODE, DiskEngine.open, _fail, random.getrandbits)
+    assert isinstance(opened, DiskEngine)
+    return directory, opened
 
 
 async def stop(directory: DataDirectory, engine: DiskEngine) -> None:

@@ -1,4 +1,4 @@
-"""The write-ahead log of real nodes: power cuts, damage, and a RocksDB that falls behind (R46-R48, R94)."""
+"""The write-ahead log of real nodes: power cuts, damage, and a database that falls behind (R46-R48, R94)."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_a_start_that_fails_leaves_a_format_that_older_releases_open(
         assert not list(cluster.directory.glob("n1/rows/*.wal"))
 
 
-def test_a_node_whose_rocksdb_is_stalled_rejects_writes_and_serves_reads(
+def test_a_node_whose_database_is_stalled_rejects_writes_and_serves_reads(
     new_cluster: NewCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     faults = tmp_path / "n1.json"

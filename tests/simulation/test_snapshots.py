@@ -22,6 +22,7 @@ from kvnode.core.acl import make_user
 from kvnode.core.quorum import Quorums
 from kvnode.server import messages as m
 from kvnode.server.coordinator.snapshots import SNAPSHOTS_MAX
+from kvnode.server.storage.engine import Footprint
 from kvnode.testing.simulation.world import MAIN, SimWorld
 from kvnode.tools.bulk import archive, backup, pacing, snapshot
 
@@ -236,6 +237,12 @@ async def be_full(world: SimWorld, kv: kvclient.Kv) -> str:
     return "its disk is full"
 
 
+async def fill_the_journals(world: SimWorld, kv: kvclient.Kv) -> str:
+    for host in world.hosts:
+        host.engine.footprint = lambda: Footprint(is_journal_full=True)
+    return "have filled SQLite's journal"
+
+
 async def be_joint(world: SimWorld, kv: kvclient.Kv) -> str:
     ids = {host.name: host.node_id for host in world.hosts}
     epoch = membership.bind_node_ids(world.hosts[0].node.view.membership, ids)
@@ -248,7 +255,7 @@ async def be_joint(world: SimWorld, kv: kvclient.Kv) -> str:
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("obstacle", [be_old, be_full, be_joint])
+@pytest.mark.parametrize("obstacle", [be_old, be_full, fill_the_journals, be_joint])
 @inside(serving)
 async def test_without_a_snapshot_the_keys_are_scanned_unless_one_is_required(
     world: SimWorld, obstacle: Any, monkeypatch: pytest.MonkeyPatch
@@ -302,6 +309,14 @@ async def test_a_killed_command_leaves_no_pause_and_no_snapshot(world: SimWorld,
 async def test_a_full_disk_closes_the_snapshot(world: SimWorld) -> None:
     await pause(world)
     fill_disk(world, 0)
+    await asyncio.sleep(0.06)
+    assert held(world)[0] == (0, False)
+
+
+@inside(serving)
+async def test_a_full_journal_closes_the_snapshot(world: SimWorld) -> None:
+    await pause(world)
+    world.hosts[0].engine.footprint = lambda: Footprint(is_journal_full=True)
     await asyncio.sleep(0.06)
     assert held(world)[0] == (0, False)
 

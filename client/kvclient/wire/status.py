@@ -296,6 +296,8 @@ class NodeStatus(TypedDict, total=False):
     """The size of the node's live keys and their values, without compression."""
     bytes: int
     """The size of the node's files, including the log."""
+    storage_engine: str
+    """The node's database: "rocksdb" or "sqlite", or "memory" in a simulation. Releases up to 0.8 omit it."""
     disk: DiskStatus
     budgets: dict[str, BudgetStatus]
     """Maps the name of each store with a size limit (a budget) to a report on that store.

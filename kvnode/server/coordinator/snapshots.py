@@ -5,7 +5,8 @@ slow disk sync: the node rejects nothing and keeps serving reads. `kvnode.tools.
 and merges their rows.
 
 A snapshot belongs to one client connection, and no other connection can read it. The pause ends at the client's request
-or at its time limit. The snapshot is closed with its connection, when its lease ends, or when the disk is full.
+or at its time limit. The snapshot is closed with its connection, when its lease ends, or when the disk or
+SQLite's journal is full.
 """
 
 from __future__ import annotations
@@ -80,15 +81,22 @@ class Snapshots:
     def tick(self, now_s: float) -> None:
         """Close each snapshot whose client has disconnected or whose lease has ended.
 
-        If the disk is full, close all snapshots.
+        If the disk or the database's journal is full, close all snapshots.
         """
         for link, lease in list(self._leases.items()):
             if not link.is_open:
                 self._close(link)
-            elif now_s > lease.ends_s or not self._engine.writable:
-                why = "its lease has ended" if now_s > lease.ends_s else "the disk is full"
+            elif why := "its lease has ended" if now_s > lease.ends_s else self._lack_of_room():
                 _log.warning("closing the snapshot of a backup, because %s", why)
                 self._close(link)
+
+    def _lack_of_room(self) -> str:
+        """Return why the node has no room for what a snapshot keeps, or ""."""
+        if not self._engine.writable:
+            return "its disk is full"
+        if self._engine.footprint().is_journal_full:
+            return "writes during a backup have filled SQLite's journal; back up while there are fewer writes"
+        return ""
 
     def _take(self, request: Request, message: m.TakeSnapshot) -> None:
         if not 0 < message.pause_ms <= m.SNAPSHOT_PAUSE_MS_MAX:
@@ -115,8 +123,8 @@ class Snapshots:
             return f"it has epoch {membership.number}, and the command has epoch {epoch}"
         if len(membership.live_nodes) < len(membership.ring.nodes):  # clients do not know the reduced replica sets
             return "a node that was declared dead is still in the ring"
-        if not self._engine.writable:
-            return "its disk is full"
+        if why := self._lack_of_room():
+            return why
         if self._engine.groups.is_paused or len(self._leases) >= SNAPSHOTS_MAX:
             return "other backups are running"
         return ""

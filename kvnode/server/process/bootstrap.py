@@ -31,11 +31,12 @@ from kvnode.server.cluster.epochs import load_epoch
 from kvnode.server.cluster.view import EPOCH, initial_epoch, ring_record
 from kvnode.server.rebalance.store_changes import has_data
 from kvnode.server.rebalance.store_file import TYPES_META, load_saved
+from kvnode.server.storage import backends
 from kvnode.server.storage import data_dir as directory
+from kvnode.server.storage.database import Backend, Recovery
 from kvnode.server.storage.engine import Engine, RowReader
 from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.offline import read_stopped
-from kvnode.server.storage.rocksdb.start_check import Recovery, check_rows
 
 _UNKNOWN_ADDRESS = ("", 0)
 """Placeholder address of a node that is in neither the snapshot nor the file. It is replaced when that
@@ -62,7 +63,7 @@ def open_storage(
 
     `open_engine` takes the arguments of `DiskEngine.open`. Raises StorageError.
     """
-    checked: list[Recovery] = []
+    checked: list[tuple[Backend, Recovery]] = []
     opened = directory.DataDirectory.open(
         config.data_dir / node_id,
         cluster=config.cluster_name,
@@ -70,14 +71,29 @@ def open_storage(
         random_bits=random_bits,
         volatile=any(store.durability == "os" for store in config.stores.values()),
         accept_data_loss=accept_data_loss,
-        check=lambda rows_path, last: checked.append(check_rows(rows_path, config.limits, last)),
+        engine=config.storage_engine,
+        check=lambda backend, rows_path, last: checked.append((backend, backend.check(rows_path, config.limits, last))),
     )
     try:
-        loop, recovery = asyncio.get_running_loop(), checked.pop()
-        if recovery.manifest is not None and not recovery.manifest.is_stored:
-            _log.warning("%s has a torn or damaged end, which is dropped; no row is missing", recovery.manifest.path)
+        loop, (backend, recovery) = asyncio.get_running_loop(), checked.pop()
+        if recovery.warning:
+            _log.warning("%s", recovery.warning)
+        if config.storage_engine not in (backends.AUTO, backend.name):
+            _log.warning(
+                '%s keeps its engine "%s", because storage_engine = "%s" applies to new data directories; to change it,'
+                " rebuild this node with `kvnode replace`",
+                opened.path,
+                backend.name,
+                config.storage_engine,
+            )
         engine = open_engine(
-            opened.rows_path, config.limits, fatal, loop, recovery=recovery, save_progress=opened.save_progress
+            opened.rows_path,
+            config.limits,
+            fatal,
+            loop,
+            backend=backend,
+            recovery=recovery,
+            save_progress=opened.save_progress,
         )
         opened.mark_rows()
     except BaseException:

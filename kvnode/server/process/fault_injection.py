@@ -18,10 +18,10 @@ from typing import Any, Literal, cast, get_args
 from kvclient.errors import ConfigError
 from kvclient.net.files import read_json
 from kvnode.server.runtime import RealClock
+from kvnode.server.storage.database import Database
 from kvnode.server.storage.disk import DiskEngine
 from kvnode.server.storage.log.records import Rows
 from kvnode.server.storage.log.writer import LogWriter
-from kvnode.server.storage.rocksdb.database import Database
 
 POLL_S = 0.02
 SYNC_DELAY_S_MAX = 60.0
@@ -48,7 +48,7 @@ class Faults:
     is_full: bool = False
     """Whether the disk appears full: its free space is below the minimum that a node needs to accept writes."""
     is_flush_stalled: bool = False
-    """Whether RocksDB's flushes do not finish, so that checkpoints of the write-ahead log fall behind."""
+    """Whether the database's flushes do not finish, so that checkpoints of the write-ahead log fall behind."""
 
 
 HEALTHY = Faults()
@@ -94,7 +94,7 @@ def _format(value: object) -> str:
 
 
 class FaultyEngine(DiskEngine):
-    """A RocksDB engine that applies the disk faults in its `faults` attribute."""
+    """An engine that applies the disk faults in its `faults` attribute."""
 
     faults = HEALTHY
 
@@ -139,7 +139,7 @@ class FaultyLog:
 
 
 class FaultyDatabase:
-    """A wrapper of RocksDB that stalls its flushes."""
+    """A wrapper of the database that stalls its flushes."""
 
     def __init__(self, database: Database, engine: FaultyEngine) -> None:
         self._database = database

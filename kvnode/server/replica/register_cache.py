@@ -68,7 +68,7 @@ _UNWRITTEN_LARGE_MAX: Final = 512
 """How many of those commits may have values of at least `SHARED_BYTES_MIN`.
 
 Until its commit is written, a row holds both the old and the new value. An early commit replaces that row while it is
-only in the write-ahead log, so RocksDB stores one value instead of three.
+only in the write-ahead log, so the database stores one value instead of three.
 """
 _UNWRITTEN_S: Final = 2.0
 """How long a commit may stay only in memory."""

@@ -2,7 +2,7 @@
 
     lock            locked with flock while the process runs; contains its pid
     identity.json   format, cluster, node, node_id, incarnation, since, boot_id, clean, volatile, has_rows,
-                    is_bound, crc32c
+                    is_bound, crc32c; with SQLite also engine and base_format
     ring.json       the last ring that the node served (`process.bootstrap`), crc32c; absent until it serves
     progress.json   node_id, and the cycle, salt and sequence of a checkpoint that is durable in rows/, crc32c
     restored.json   the digest of the backup and settings that `--restore` built the directory from, crc32c
@@ -32,7 +32,8 @@ from typing import IO, Any
 from crc32c import crc32c
 
 from kvclient.net.files import read_json
-from kvnode.server.storage import sectors
+from kvnode.server.storage import backends, sectors, sqlite
+from kvnode.server.storage.database import Backend, LastRun
 from kvnode.server.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
 from kvnode.server.storage.log.records import NO_CHECKPOINT, Checkpoint
 from kvnode.util import files, system
@@ -81,6 +82,12 @@ _LOGGED_FORMATS = {
 Old releases would ignore the rows in that log. The replacement number makes them refuse to open the directory (R93).
 """
 _CLOSED_FORMATS = {logged: closed for closed, logged in _LOGGED_FORMATS.items()}
+SQLITE_FORMAT = 10
+"""Format number in `identity.json` of a data directory that uses SQLite.
+
+Releases up to 0.8 refuse to open it, because they would find no RocksDB database there (R249). The engine is
+independent of what the other numbers record, so the file keeps that number as `base_format`.
+"""
 NODE_ID_BITS = 64
 
 
@@ -113,22 +120,8 @@ class DirectoryIdentity:
 
     A node with a new data directory must not serve until then (R1).
     """
-
-
-@dataclass(frozen=True, slots=True)
-class LastRun:
-    """The state of a node's previous run, read from the JSON files of its data directory.
-
-    The start-up check compares the database with them to detect lost data.
-    """
-
-    has_rows: bool = False
-    """True if an earlier run created the database, so that a missing database means data loss (R44)."""
-    is_clean: bool = False
-    may_have_lost: bool = False
-    """True if the previous run may have lost unsynced writes, and the operator has accepted that loss (R48)."""
-    reached: Checkpoint = NO_CHECKPOINT
-    """A position in the write-ahead log up to which the database is known to have stored all rows (R118)."""
+    engine: str = backends.ROCKSDB
+    """The database in `rows`. It can change only while that directory is empty (R249)."""
 
 
 class DataDirectory:
@@ -152,13 +145,15 @@ class DataDirectory:
         volatile: bool,
         accept_data_loss: bool = False,
         boot_id: str | None = None,
-        check: Callable[[Path, LastRun], None] = lambda rows_path, last: None,
+        engine: str = backends.AUTO,
+        check: Callable[[Backend, Path, LastRun], None] = lambda backend, rows_path, last: None,
     ) -> DataDirectory:
         """Open a node's data directory: lock it, verify its identity, and durably count this start (incarnation).
 
         `path` is created if necessary. `volatile` says whether any store acknowledges writes before they are synced.
-        `boot_id` defaults to the kernel's boot id. The callback `check` receives the storage engine's directory before
-        anything is written, and may raise to refuse the start.
+        `boot_id` defaults to the kernel's boot id. `engine` is the setting that chooses a new directory's database.
+        The callback `check` receives the database's directory before anything is written, and may raise to refuse the
+        start.
 
         Raises StorageError, with the problem and the remedy, if the directory cannot be used. It is then unchanged.
         """
@@ -180,13 +175,16 @@ class DataDirectory:
             lost = before.volatile and not before.clean and before.boot_id not in ("", boot_id)
             if lost and not accept_data_loss:
                 raise StorageError(_loss_text(path))
-            check(path / "rows", replace(_last_run(path, before), may_have_lost=lost))
+            if not any((path / "rows").iterdir()):
+                before = replace(before, engine=backends.choose(engine))
+            backend = backends.load(before.engine, path)
+            check(backend, path / "rows", replace(_last_run(path, before), may_have_lost=lost))
             incarnation = before.incarnation + 1
             since = before.since if before.clean else incarnation
             identity = replace(
                 before, incarnation=incarnation, since=since, boot_id=boot_id, clean=False, volatile=volatile
             )
-            _write(path, IDENTITY_FILE, asdict(identity))
+            _write_identity(path, identity)
         return cls(path, identity, lock, may_have_lost=lost)
 
     @classmethod
@@ -198,12 +196,13 @@ class DataDirectory:
             _check_owner(path, found, cluster, node)
         return cls(path, found, lock, may_have_lost=False)
 
-    def begin_restore(self, random_bits: Callable[[int], int]) -> None:
+    def begin_restore(self, random_bits: Callable[[int], int], engine: str) -> None:
         """Empty the directory for a restore from a backup, and block starts on it until `finish_restore` (R148).
 
-        The node gets a new id, because other nodes may know the old id as that of a node with other data.
+        The node gets a new id, because other nodes may know the old id as that of a node with other data. `engine`
+        names the database that the restore builds.
         """
-        self._replace(format=RESTORED_FORMAT, node_id=_new_id(random_bits), has_rows=False, clean=True)
+        self._replace(format=RESTORED_FORMAT, node_id=_new_id(random_bits), has_rows=False, clean=True, engine=engine)
         try:
             for name in (RESTORED_FILE, RING_FILE, PROGRESS_FILE, CLONE_FILE):
                 (self.path / name).unlink(missing_ok=True)
@@ -278,7 +277,7 @@ class DataDirectory:
 
     def _replace(self, **changes: Any) -> None:
         self.identity = replace(self.identity, **changes)
-        _write(self.path, IDENTITY_FILE, asdict(self.identity))
+        _write_identity(self.path, self.identity)
 
 
 def read_ring(path: Path) -> dict[str, Any] | None:
@@ -299,6 +298,17 @@ def restored_digest(path: Path) -> str:
     if found is None or found.format != RESTORED_FORMAT or not found.has_rows:
         return ""
     return str((_read_if_intact(path / RESTORED_FILE) or {}).get("digest", "unknown"))
+
+
+def engine_of(path: Path) -> str:
+    """Return the name of the database in the data directory `path`, even if its identity is missing or damaged.
+
+    Raises StorageError if the directory cannot be read, or has a format that this version does not support.
+    """
+    with suppress(DamagedRow):
+        if (identity := read_identity(path)) is not None:
+            return identity.engine
+    return backends.of_files(path / "rows")
 
 
 def last_run(path: Path) -> LastRun:
@@ -456,8 +466,9 @@ def _check_owner(path: Path, found: DirectoryIdentity, cluster: str, node: str) 
             " of its own"
         )
     if found.has_rows and not any((path / "rows").iterdir()):
+        place = path / "rows" / sqlite.DATABASE if found.engine == backends.SQLITE else path
         raise StorageError(
-            f'the data of node "{node}" is missing from {path}, and the node cannot rejoin empty under its old'
+            f'the data of node "{node}" is missing from {place}, and the node cannot rejoin empty under its old'
             f" identity; {REPLACE_NODE_ADVICE}"
         )
 
@@ -480,10 +491,12 @@ def read_identity(path: Path) -> DirectoryIdentity | None:
         _verified(fields)
         if fields.get("format") == 1:
             return DirectoryIdentity(**{**fields, "format": FORMAT, "since": fields["incarnation"] + 1})
+        if fields.get("format") == SQLITE_FORMAT:
+            fields["format"] = fields.pop("base_format", None)
         if fields.get("format") not in (*_LOGGED_FORMATS, *_CLOSED_FORMATS):
             raise StorageError(
                 f"the data directory {path} has format {fields.get('format')}, but this version reads up to"
-                f" {max(_CLOSED_FORMATS)}; use the version of kvnode that wrote it"
+                f" {SQLITE_FORMAT}; use the version of kvnode that wrote it"
             )
         return DirectoryIdentity(**fields)
     except (ValueError, TypeError) as error:
@@ -521,6 +534,15 @@ def _verified(fields: dict[str, Any]) -> dict[str, Any]:
     if fields.pop("crc32c", None) != _checksum(fields):
         raise ValueError("checksum mismatch")
     return fields
+
+
+def _write_identity(path: Path, identity: DirectoryIdentity) -> None:
+    fields = asdict(identity)
+    if identity.engine == backends.SQLITE:
+        fields |= {"format": SQLITE_FORMAT, "base_format": identity.format}
+    else:
+        del fields["engine"]  # Earlier releases take an unknown field for damage.
+    _write(path, IDENTITY_FILE, fields)
 
 
 def _write(path: Path, name: str, fields: dict[str, Any]) -> None:

@@ -1,11 +1,11 @@
-"""The on-disk storage engine: the node's own write-ahead log in front of RocksDB (R45-R48, R93, R94).
+"""The on-disk storage engine: the node's own write-ahead log in front of a database (R45-R48, R93, R94).
 
 Invariants:
 - Reads run on the event loop's thread, because they normally touch only memory and the page cache. Syncs of the log and
-  flushes of RocksDB run on two other threads.
+  flushes of the database run on two other threads.
 - Results return to the loop through `call_soon_threadsafe`, so all callbacks and `fatal` run there.
 - A failed write or sync is never retried, because a second fsync may report success for data that is lost.
-- After `close`, RocksDB holds all rows and the log's files are gone.
+- After `close`, the database holds all rows and the log's files are gone.
 """
 
 from __future__ import annotations
@@ -21,16 +21,14 @@ from weakref import WeakSet
 
 from kvnode.config import Limits
 from kvnode.core.model.record import KeyState
-from kvnode.server.storage import row_codec, row_delta
-from kvnode.server.storage.data_dir import LastRun
+from kvnode.server.storage import backends, row_codec, row_delta
+from kvnode.server.storage.database import Backend, Database, LastRun, Recovery
 from kvnode.server.storage.engine import Footprint
 from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.group_commit import Callback
-from kvnode.server.storage.log.logged_rows import LoggedRows, SaveProgress, open_log
 from kvnode.server.storage.log.records import Checkpoint
 from kvnode.server.storage.log.writer import LogWriter
-from kvnode.server.storage.rocksdb.database import Database
-from kvnode.server.storage.rocksdb.start_check import Recovery, check_rows
+from kvnode.server.storage.logged_rows import LoggedRows, SaveProgress, open_log
 from kvnode.server.storage.sizes import fit_to_disk
 from kvnode.server.storage.snapshot import Snapshot
 from kvnode.server.storage.space import SpaceMonitor
@@ -49,7 +47,7 @@ Scan = Generator[tuple[bytes, KeyState], None, None]
 
 
 def segment_bytes(limits: Limits) -> int:
-    """Return the size of each of the two write-ahead log files: half of RocksDB's write buffer, up to a limit.
+    """Return the size of each of the two write-ahead log files: half of the write buffer, up to a limit.
 
     Under load, a log file may grow to 1.5 times this size. Its rows then still fit into one write buffer.
     """
@@ -57,18 +55,20 @@ def segment_bytes(limits: Limits) -> int:
 
 
 class DiskEngine:
-    """A storage engine on a RocksDB database. See `kvnode.server.storage.engine.Engine` for the interface."""
+    """A storage engine on a database. See `kvnode.server.storage.engine.Engine` for the interface."""
 
     def __init__(
         self,
         log: LogWriter,
         database: Database,
+        name: str,
         path: Path,
         limits: Limits,
         fatal: Callable[[BaseException], None],
         loop: asyncio.AbstractEventLoop,
         save_progress: SaveProgress,
     ) -> None:
+        self.name = name
         self.path = path
         self._database = database
         self._fatal = fatal
@@ -76,7 +76,7 @@ class DiskEngine:
         self._syncer, self._flusher = Worker("kvnode-sync", loop), Worker("kvnode-flush", loop)
         self._rows = LoggedRows(log, database, loop, self._syncer, self._flusher, self._on_failure, save_progress)
         self.groups = groups = self._rows.groups
-        self.space = SpaceMonitor(path, limits, groups, database.rdict)
+        self.space = SpaceMonitor(path, limits, groups, database)
         self._rows.before_append = self.space.check
         self.load, self.put, self.remove = self._rows.load, groups.put, groups.remove
         self.put_meta, self.remove_meta = groups.put_meta, groups.remove_meta
@@ -96,6 +96,7 @@ class DiskEngine:
         fatal: Callable[[BaseException], None],
         loop: asyncio.AbstractEventLoop,
         *,
+        backend: Backend | None = None,
         recovery: Recovery | None = None,
         save_progress: SaveProgress = lambda checkpoint: None,
     ) -> Self:
@@ -103,28 +104,31 @@ class DiskEngine:
 
         `fatal` is called at most once, on the loop, when a write or sync fails; the process must then exit.
 
-        `recovery` is the result of the start-up check, `check_rows`. If it is None, this method runs that check,
+        `backend` defaults to that of the files in `path`, and for a new database to the setting "auto".
+
+        `recovery` is the result of the start-up check, `backend.check`. If it is None, this method runs that check,
         without any information about the node's previous run.
 
         Raises DamagedRow, naming the file, if the data is corrupt, and StorageError for other failures.
         """
-        recovery = recovery or check_rows(path, limits, LastRun())
+        backend = backend or backends.load(backends.of_files(path), path)
+        recovery = recovery or backend.check(path, limits, LastRun())
         try:
             limits = fit_to_disk(limits, path)
-            recovery.prepare_database()
+            recovery.repair()
         except OSError as error:
             raise StorageError(f"the database in {path} cannot be opened: {error}") from error
-        database = Database(path, limits)
+        database = backend.open(path, limits)
         start = Checkpoint(recovery.checkpoint.cycle + 1, secrets.randbits(64), 1)
         try:
             log = open_log(recovery.log, database, recovery.rows, start, segment_bytes(limits), save_progress)
-        except Exception as error:  # rocksdict raises the base class `Exception`.
+        except Exception as error:
             with contextlib.suppress(Exception):
                 database.close()
             if isinstance(error, StorageError):
                 raise
             raise StorageError(f"the write-ahead log in {path} cannot be opened: {error}") from error
-        return cls(log, database, path, limits, fatal, loop, save_progress)
+        return cls(log, database, backend.name, path, limits, fatal, loop, save_progress)
 
     @property
     def syncs(self) -> int:
@@ -179,7 +183,7 @@ class DiskEngine:
         return snapshot
 
     def checkpoint(self, callback: Callback) -> None:
-        """Call `callback` once all rows that were submitted so far are in RocksDB's table files."""
+        """Call `callback` once all rows that were submitted so far are in the database's files."""
         self._rows.checkpoint(callback)
 
     def footprint(self) -> Footprint:
@@ -187,7 +191,7 @@ class DiskEngine:
         return self.space.footprint()
 
     def compact(self, start: bytes, end: bytes, callback: Callback, *, all_blobs: bool = False) -> None:
-        """Rewrite the table files that hold the keys from `start` to `end` on a thread, then call `callback`."""
+        """Compact the keys from `start` to `end` on a thread, then call `callback`."""
 
         def report() -> None:
             with contextlib.suppress(RuntimeError):  # The loop is already closed.
@@ -222,7 +226,7 @@ class DiskEngine:
         return tracked
 
     async def close(self) -> None:
-        """Complete pending writes, move all rows to RocksDB, and close it. After a failure, only close it."""
+        """Complete pending writes, move all rows to the database, and close it. After a failure, only close it."""
         if self._closed:
             return
         self._closed = True

@@ -48,6 +48,8 @@ class Footprint(NamedTuple):
     """Free space that one compaction may need."""
     steps: int = 1
     """Number of key ranges into which a manual compaction of all rows should be split, so that each is short."""
+    is_journal_full: bool = False
+    """Whether open snapshots have made SQLite's journal grow past its limit, so that they must be closed."""
     backlog_bytes_max: int = BACKLOG_BYTES_MAX
     """Maximum bytes of writes that may be queued for the disk.
 
@@ -70,6 +72,9 @@ class RowReader(Protocol):
 
 class Engine(Protocol):
     """A node's storage engine. All methods must be called from the event loop's thread."""
+
+    name: str
+    """The database that holds the rows, as the setting `storage_engine` names it."""
 
     groups: GroupCommitter
     """The queue of pending writes, which batches them into group commits.

@@ -1,6 +1,6 @@
 """An in-memory storage engine with simulated crashes, for tests and simulation.
 
-It is the reference implementation, and the RocksDB engine must behave the same way. A *group* is a batch of rows that
+It is the reference implementation, and the on-disk engine must behave the same way. A *group* is a batch of rows that
 is written together. Its completion is scheduled with the injected `call_soon`. A `MemoryDisk` outlives its engine, so
 that a node can restart on it.
 
@@ -78,6 +78,8 @@ class MemoryDisk:
 
 class MemoryEngine:
     """A storage engine on a `MemoryDisk`. See `kvnode.server.storage.engine.Engine` for the interface."""
+
+    name = "memory"
 
     def __init__(
         self,

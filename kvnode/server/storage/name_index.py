@@ -6,7 +6,7 @@ records who wrote last:
     state    cycle 8 | sequence 8 | cursor
 
 Every start of release 0.3 or later raises the log's cycle. Releases 0.1 and 0.2 can open only a closed database, whose
-state has RocksDB's last sequence number; in an open one, that field is 0.
+state has its last sequence number; in an open one, that field is 0.
 
 A build first removes the entries that have no row, and then adds those of all rows. The cursor is the database key at
 which it continues. It is written in the same batch as the entries, so a build resumes after a crash.
@@ -20,9 +20,9 @@ from itertools import islice
 from typing import Final
 
 from kvnode.server.storage import name_codec, row_codec
+from kvnode.server.storage.database import Database
 from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.log.pending_rows import Item
-from kvnode.server.storage.rocksdb.database import Database
 
 STATE_KEY: Final = name_codec.END
 STEP_ROWS: Final = 256
@@ -55,7 +55,7 @@ class NameIndex:
         return _state(self._cycle, self._database.sequence + 2, self._cursor)
 
     def build_step(self) -> None:
-        """Do about a millisecond of the build, unless RocksDB is stalling writes. Raises StorageError."""
+        """Do about a millisecond of the build, unless the database is stalling writes. Raises StorageError."""
         items, cursor = self._orphans() if self._cursor >= _UNBUILT else self._missing()
         if self._database.write([*items, _state(self._cycle, 0, cursor)]):
             self._cursor = cursor

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -47,6 +48,16 @@ def read(path: Path) -> tuple[bytes, bool]:
             raise OSError(error.errno, error.strerror, str(path)) from error
         return b"", False
     return b"".join(parts), is_whole
+
+
+def chunks(path: Path) -> Iterator[bytes]:
+    """Yield a file's content in pieces, with zeros for unreadable pages. Other errors raise OSError."""
+    with open(path, "rb", buffering=0) as file:
+        size = os.fstat(file.fileno()).st_size
+        for at in range(0, size, _CHUNK_BYTES):
+            parts: list[bytes] = []
+            _read_range(file.fileno(), range(at, min(size, at + _CHUNK_BYTES), _CHUNK_BYTES), parts)
+            yield from parts
 
 
 def _read_range(descriptor: int, offsets: range, parts: list[bytes]) -> bool:

@@ -1,4 +1,4 @@
-"""The sizes of RocksDB's buffers and files for a disk, and the free space that they require (R68).
+"""The sizes of a database's buffers and files for a disk, and the free space that they require (R68).
 
 Free space must be reserved, because a flush or a compaction writes its output before it frees its input. On a small
 disk, the sizes are reduced in proportion, so that most of the disk remains available for data.
@@ -7,6 +7,7 @@ disk, the sizes are reduced in proportion, so that most of the disk remains avai
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -25,6 +26,30 @@ the next level.
 """
 _OTHER_FILES_BYTES: Final = 4 * MIB
 """Disk space to reserve for RocksDB's small files: a new manifest, its options and its log messages."""
+UNLIMITED_BYTES: Final = 1 << 60
+"""The free space that is assumed for a file system that reports no size.
+
+On such a file system, a full disk is detected only when a write fails.
+"""
+
+
+def free_bytes(path: Path) -> int:
+    """Return the free space of the file system of `path`, or -1 if it cannot be read."""
+    try:
+        stats = os.statvfs(path)
+    except OSError:
+        return -1
+    return stats.f_bavail * stats.f_frsize if stats.f_bavail or stats.f_blocks else UNLIMITED_BYTES
+
+
+def list_files(path: Path) -> list[tuple[str, os.stat_result]]:
+    """Return the name and the status of each file in the directory `path`. Raises OSError."""
+    files = []
+    with os.scandir(path) as entries:
+        for entry in entries:
+            with suppress(FileNotFoundError):  # A compaction may delete the file concurrently.
+                files.append((entry.name, entry.stat()))
+    return files
 
 
 def fit_to_disk(limits: Limits, path: Path) -> Limits:
@@ -37,11 +62,11 @@ def fit_to_disk(limits: Limits, path: Path) -> Limits:
 
 @dataclass(frozen=True)
 class Sizes:
-    """The sizes of RocksDB's buffers and files on a file system of `capacity_bytes`."""
+    """The sizes of a database's buffers and files on a file system of `capacity_bytes`."""
 
     capacity_bytes: int
     buffer_bytes: int
-    """Size of one RocksDB memtable. The two files of the write-ahead log together have the same size."""
+    """Size of one write buffer of the database. The two files of the write-ahead log together have the same size."""
 
     @classmethod
     def of(cls, limits: Limits, path: Path) -> Sizes:
@@ -71,8 +96,8 @@ class Sizes:
     def flush_needs(self, log_bytes: int) -> int:
         """Return the free disk space that the write-ahead log needs to grow to its largest size and then be flushed.
 
-        `log_bytes` is the log's current size. The log is largest while RocksDB cannot keep up: one and a half times its
-        normal size, plus one group commit.
+        `log_bytes` is the log's current size. The log is largest while the database cannot keep up: one and a half
+        times its normal size, plus one group commit.
         """
         largest_bytes = 3 * self.buffer_bytes // 2 + min(GROUP_BYTES_MAX, self.backlog_bytes)
         return max(0, largest_bytes - log_bytes) + largest_bytes + _OTHER_FILES_BYTES

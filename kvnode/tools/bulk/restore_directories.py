@@ -1,8 +1,8 @@
 """Build the data directories of a new cluster from a backup: `kvnode up --restore` and `kvnode node --restore` (R148).
 
 The backup is read twice, in constant memory: once to verify it, and once to convert it (`restored_state`). The rows go
-to RocksDB without a log, because an interrupted build starts over. If all nodes get the same rows, one database is
-built and the others are copies of it.
+to the database without a log, because an interrupted build starts over. If all nodes get the same rows, one database
+is built and the others are copies of it.
 
 Invariants:
 - No directory is changed before the whole backup has been verified.
@@ -25,10 +25,10 @@ from kvclient import InvalidRequest
 from kvnode.config import Config, store_tables
 from kvnode.server.cluster import generation
 from kvnode.server.process import systemd
-from kvnode.server.storage import data_dir, offline
+from kvnode.server.storage import backends, data_dir, offline
 from kvnode.server.storage.data_dir import DataDirectory
+from kvnode.server.storage.database import Backend
 from kvnode.server.storage.errors import StorageError
-from kvnode.server.storage.rocksdb.database import Database
 from kvnode.server.storage.sizes import fit_to_disk
 from kvnode.tools.admin import output
 from kvnode.tools.bulk import archive, declare
@@ -37,7 +37,7 @@ from kvnode.tools.bulk.restored_state import RestoredState
 from kvnode.util import files
 
 _STALL_S = 0.005
-"""Pause before retrying a write that RocksDB has rejected because its flushes or compactions are behind."""
+"""Pause before retrying a write that the database has rejected because its flushes or compactions are behind."""
 _BUILD_S_MAX = 86_400
 """The extended start timeout, in seconds, that a node requests from systemd while it restores a backup."""
 
@@ -92,6 +92,7 @@ def _has_other_data(path: Path) -> StorageError:
 
 
 def _build(config: Config, paths: dict[str, Path], state: RestoredState, file: IO[bytes], summary: Summary) -> None:
+    backend = backends.load(backends.choose(config.storage_engine))
     with ExitStack() as stack:
         directories = {
             name: stack.enter_context(closing(DataDirectory.claim(path, config.cluster_name, name, secrets.randbits)))
@@ -101,21 +102,21 @@ def _build(config: Config, paths: dict[str, Path], state: RestoredState, file: I
             if directory.identity.is_bound:
                 raise _has_other_data(paths[name])
         for directory in directories.values():
-            directory.begin_restore(secrets.randbits)
+            directory.begin_restore(secrets.randbits, backend.name)
         built = list(directories)[:1] if state.is_equal_everywhere else list(directories)
-        _write_rows(config, {name: directories[name].rows_path for name in built}, state, file, summary)
+        _write_rows(config, backend, {name: directories[name].rows_path for name in built}, state, file, summary)
         for name, directory in directories.items():
             _complete_rows(directories[name if name in built else built[0]].rows_path, directory.rows_path)
             directory.finish_restore(state.digest)
 
 
 def _write_rows(
-    config: Config, paths: dict[str, Path], state: RestoredState, file: IO[bytes], summary: Summary
+    config: Config, backend: Backend, paths: dict[str, Path], state: RestoredState, file: IO[bytes], summary: Summary
 ) -> None:
     """Write each node's share of the backup to a new database. `paths` maps node names to database directories."""
     with ExitStack() as stack, output.progress("restore", summary.keys) as advance:
         databases = {
-            config.node_index(name): stack.enter_context(closing(Database(path, fit_to_disk(config.limits, path))))
+            config.node_index(name): stack.enter_context(closing(backend.open(path, fit_to_disk(config.limits, path))))
             for name, path in paths.items()
         }
         done = 0
@@ -131,7 +132,7 @@ def _write_rows(
 
 
 def _complete_rows(source: Path, target: Path) -> None:
-    """Make a closed RocksDB database durable in the directory `target`, copying it from `source` if the two differ.
+    """Make a closed database durable in the directory `target`, copying it from `source` if the two differ.
 
     A database needs a sync even if it is not copied. rocksdict does not sync the file that it adds, and RocksDB does
     not sync the removal of obsolete files.

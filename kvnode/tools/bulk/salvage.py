@@ -26,8 +26,9 @@ from kvnode.core.model.record import Entry, KeyState
 from kvnode.server.coordinator.hints.store import PREFIX, parse_hint
 from kvnode.server.process.fd_limits import raise_limit
 from kvnode.server.storage import data_dir
+from kvnode.server.storage.database import Damage
 from kvnode.server.storage.errors import StorageError
-from kvnode.server.storage.offline import Damage, OfflineRows, read_stopped
+from kvnode.server.storage.offline import OfflineRows, read_stopped
 from kvnode.tools.admin import output
 from kvnode.tools.bulk import archive, salvage_sources
 from kvnode.tools.bulk.archive import Summary, Tally, Writer

@@ -36,6 +36,7 @@ _STUCK_TXN_S = 10.0
 
 A transaction normally ends sooner, through either its coordinator or recovery.
 """
+_ENGINE_NAMES = {"rocksdb": "RocksDB", "sqlite": "SQLite"}
 _UNDECIDED_MAX = 1000
 """`kvnode status` shows a note if a node has more than this many Paxos proposals with an unknown outcome.
 
@@ -169,7 +170,7 @@ class ClusterStatus:
         stats: dict[str, object] = {
             "cluster": self._cluster or None,
             "problems": self._problems,
-            "nodes": self.nodes,
+            "nodes": [with_engine(node) for node in self.nodes],
             "gateway": value,
         }
         stats["degraded"] = self._degraded
@@ -185,6 +186,7 @@ class ClusterStatus:
         lines = [
             *self._summary,
             *build_lines(self.nodes),
+            *engine_lines(self.nodes),
             output.table([name for name, _ in columns], rows, may_transpose=True),
         ]
         if wide:
@@ -204,9 +206,28 @@ def build_lines(nodes: Sequence[NodeStatus]) -> list[str]:
     for node in nodes:
         if "compiled" in node:
             builds.setdefault("compiled" if node["compiled"] else "pure Python (slower)", []).append(node["node"])
+    return _grouped_line("build", builds, nodes)
+
+
+def engine_lines(nodes: Sequence[NodeStatus]) -> list[str]:
+    """Return a list with one line that names the nodes' storage engines. It is empty unless a node uses SQLite."""
+    engines: dict[str, list[str]] = {}
+    for node in map(with_engine, nodes):
+        if name := _ENGINE_NAMES.get(node.get("storage_engine", "")):
+            engines.setdefault(name, []).append(node["node"])
+    return _grouped_line("storage engine", engines, nodes) if "SQLite" in engines else []
+
+
+def _grouped_line(label: str, groups: Mapping[str, list[str]], nodes: Sequence[NodeStatus]) -> list[str]:
+    """Return a line with each value of `groups` and its nodes. If all nodes that replied agree, none is named."""
     replied = sum("version" in node for node in nodes)
-    parts = [build if len(names) == replied else f"{build} on {', '.join(names)}" for build, names in builds.items()]
-    return [f"build: {'; '.join(parts)}"] if parts else []
+    parts = [value if len(names) == replied else f"{value} on {', '.join(names)}" for value, names in groups.items()]
+    return [f"{label}: {'; '.join(parts)}"] if parts else []
+
+
+def with_engine(node: NodeStatus) -> NodeStatus:
+    """Return a node's status with its storage engine, if it has replied. Releases up to 0.8 have only RocksDB."""
+    return {**node, "storage_engine": node.get("storage_engine", "rocksdb")} if "version" in node else node
 
 
 def new_candidates(ring: Stats) -> list[str]:

@@ -94,7 +94,7 @@ class ChaosCluster(fault_cluster.FaultCluster):
         return first if self.small_disk is not None and first in self.names else ""
 
     def rows(self, name: str) -> Path:
-        """Return the path of a node's RocksDB directory."""
+        """Return the path of a node's database directory."""
         return self.directory / name / "rows"
 
     async def restart(self, *names: str) -> None:
@@ -166,7 +166,7 @@ class ChaosCluster(fault_cluster.FaultCluster):
         return [NodeExit(match[1], message) for message in messages if (match := _EXIT_MESSAGE.match(message))]
 
 
-def plan_cluster(directory: Path, nodes: int, *, is_evicting: bool = False) -> Config:
+def plan_cluster(directory: Path, nodes: int, *, is_evicting: bool = False, engine: str = "auto") -> Config:
     """Return the configuration of a chaos cluster.
 
     Small write buffers make RocksDB create every kind of file. Anti-entropy runs often, and tombstones are purged in
@@ -188,16 +188,18 @@ def plan_cluster(directory: Path, nodes: int, *, is_evicting: bool = False) -> C
         repair_interval_s=REPAIR_INTERVAL_S,
         hint_age_s=GC_GRACE_S / 2,
     )
-    return plan.on_free_ports(replace(config, stores=stores, limits=limits))
+    return plan.on_free_ports(replace(config, stores=stores, limits=limits, storage_engine=engine))
 
 
 @contextmanager
-def running(directory: Path, nodes: int, *, small_disk: bool, is_evicting: bool = False) -> Iterator[ChaosCluster]:
+def running(
+    directory: Path, nodes: int, *, small_disk: bool, is_evicting: bool = False, engine: str = "auto"
+) -> Iterator[ChaosCluster]:
     """Run a chaos cluster for the duration of the block.
 
     With `small_disk`, the first node gets a dedicated tmpfs that can be filled.
     """
-    config = plan_cluster(directory, nodes, is_evicting=is_evicting)
+    config = plan_cluster(directory, nodes, is_evicting=is_evicting, engine=engine)
     directory.mkdir(parents=True, exist_ok=True)
     disk = SmallDisk.mount(config.data_dir / config.nodes[0].id) if small_disk else None
     try:

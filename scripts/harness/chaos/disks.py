@@ -9,8 +9,10 @@ import asyncio
 import errno
 import os
 import random
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -113,20 +115,22 @@ class Flip:
     """The content of a log segment when the bit was chosen."""
 
     @classmethod
-    def draw(cls, rows: Path, rng: random.Random) -> Flip:
-        """Choose a bit uniformly at random from the table files and the provably synced log records in `rows`.
+    def draw(cls, rows: Path, rng: random.Random) -> Flip | BlockFlip:
+        """Choose a bit uniformly at random from the database and the provably synced log records in `rows`.
 
         Recovery cannot tell damage in a later record from a torn write (R46).
         """
         records = _log_records(rows)
         synced = max((record.synced for _, record in records), default=0)
-        spans = [(path, 0, path.stat().st_size) for path in sorted(rows.glob("*.sst"))]
+        spans = [(path, 0, path.stat().st_size) for path in sorted([*rows.glob("*.sst"), *rows.glob("*.sqlite")])]
         spans += [
             (path, record.at, HEADER_BYTES + len(record.payload))
             for path, record in records
             if record.payload and record.sequence <= synced
         ]
         ((path, at, size),) = rng.choices(spans, [size for _, _, size in spans])
+        if path.suffix == ".sqlite":
+            return BlockFlip.draw(path, rng)
         return cls(
             path, at + rng.randrange(size), rng.randrange(8), path.read_bytes() if path.suffix == ".wal" else None
         )
@@ -150,6 +154,34 @@ class Flip:
 
     def __str__(self) -> str:
         return f"bit {self.bit} of byte {self.at} of {self.path.name}"
+
+
+@dataclass(frozen=True, slots=True)
+class BlockFlip:
+    """One bit of a block in SQLite. It is flipped through SQL, because the block may move before it is restored."""
+
+    path: Path
+    number: int
+    intact: bytes = field(repr=False)
+    damaged: bytes = field(repr=False)
+
+    @classmethod
+    def draw(cls, path: Path, rng: random.Random) -> BlockFlip:
+        """Choose a bit of any block of the database `path`."""
+        with closing(sqlite3.connect(path)) as database:
+            (number,) = rng.choice(database.execute("SELECT id FROM blocks").fetchall())
+            (intact,) = database.execute("SELECT data FROM blocks WHERE id = ?", (number,)).fetchone()
+        damaged = int.from_bytes(intact) ^ 1 << rng.randrange(8 * len(intact))
+        return cls(path, number, intact, damaged.to_bytes(len(intact)))
+
+    def apply(self) -> None:
+        """Flip the bit; a second call restores it. A node never rewrites a damaged block."""
+        swap = "UPDATE blocks SET data = CASE data WHEN :intact THEN :damaged ELSE :intact END WHERE id = :number"
+        with closing(sqlite3.connect(self.path)) as database, database:
+            database.execute(swap, {"intact": self.intact, "damaged": self.damaged, "number": self.number})
+
+    def __str__(self) -> str:
+        return f"a bit of block {self.number} of {self.path.name}"
 
 
 def tear_tail(rows: Path, rng: random.Random) -> str:

@@ -262,7 +262,7 @@ def _how(run_log: RunLog) -> str:
         command += f" --faults {','.join(run_log.plan.faults)}"
     return (
         "<h2>How it was run</h2>"
-        "<p>Each node is a separate process that uses RocksDB and calls fsync before each acknowledgement. A TCP proxy "
+        "<p>Each node is a separate process that calls fsync before each acknowledgement. A TCP proxy "
         "between every pair of nodes blocks, delays, throttles or resets each direction independently. Half of the "
         "clients connect to a single node, so isolated nodes also receive requests. Each key is retired after at most "
         f"a few hundred operations. The full disk is {escape(run_log.disk)}; fsync failures, fsync delays and clock "

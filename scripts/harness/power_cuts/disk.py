@@ -2,7 +2,8 @@
 
 After a power cut, each unsynced sector holds any of the contents that it has had since its last sync. A physical block
 that was being written may be unreadable as a whole. A file's size, and the creation or removal of a file, may be old or
-new. The database keeps its flushed rows and any prefix of the later batches, because RocksDB also flushes by itself.
+new. The database keeps its flushed rows, and any prefix of the later batches, because it also flushes by itself.
+Like SQLite, it may keep only the lowest keys of those batches.
 """
 
 from __future__ import annotations
@@ -138,8 +139,11 @@ class SimDatabase:
     def after_crash(self, disk: SimDisk) -> SimDatabase:
         """Return a copy for `disk` that has lost some of the last unflushed batches."""
         rows = dict(self._flushed)
-        for batch in self._unflushed[: disk.rng.randint(0, len(self._unflushed))]:
-            _apply(rows, batch)
+        kept = [item for batch in self._unflushed[: disk.rng.randint(0, len(self._unflushed))] for item in batch]
+        if len(kept) % 2:
+            highest = random.Random(len(kept)).choice(kept)[0]
+            kept = [(key, row) for key, row in kept if key <= highest or key == _SEQUENCE]
+        _apply(rows, kept)
         database = SimDatabase(disk, rows)
         database.earlier = self.earlier
         return database

@@ -10,7 +10,6 @@ from unittest.mock import patch
 from kvnode.server.storage import name_codec
 from kvnode.server.storage.log import recovery as log_recovery
 from kvnode.server.storage.log.files import SEGMENTS, LogFolder
-from kvnode.server.storage.log.logged_rows import LoggedRows
 from kvnode.server.storage.log.pending_rows import PendingRows
 from kvnode.server.storage.log.records import (
     BLOCK_BYTES,
@@ -22,6 +21,7 @@ from kvnode.server.storage.log.records import (
     record_at,
 )
 from kvnode.server.storage.log.writer import LogWriter
+from kvnode.server.storage.logged_rows import LoggedRows
 from kvnode.server.storage.name_index import NameIndex
 from scripts.harness.power_cuts.disk import SimFile
 

@@ -45,9 +45,9 @@ def _state(write: int) -> KeyState | None:
     return stored_rows.state_of(write, size) if size else None
 
 
-async def _check(root: Path, acknowledged: int) -> int:
+async def _check(root: Path, acknowledged: int, name: str) -> int:
     """Return the number of writes after which the rows are as they are, or raise Violation."""
-    directory, engine = stored_rows.start(root)
+    directory, engine = stored_rows.start(root, engine=name)
     writes = int(engine.load_meta("writes") or 0)
     rows = dict(engine.scan(b"", b"\xff"))
     indexed = engine.keys_by_name(b"", b"\xff", False, _KEYS)
@@ -62,10 +62,10 @@ async def _check(root: Path, acknowledged: int) -> int:
     return writes
 
 
-async def _write(root: Path, acknowledged: Any, sync: bool) -> None:
+async def _write(root: Path, acknowledged: Any, sync: bool, name: str) -> None:
     """Start, write and stop, again and again, until the process is killed."""
     while True:
-        directory, engine = stored_rows.start(root)
+        directory, engine = stored_rows.start(root, engine=name)
         first = int(engine.load_meta("writes") or 0)
         for group in range(first, first + _WRITES_PER_START, _GROUP):
             for write in range(group, group + _GROUP):
@@ -78,14 +78,14 @@ async def _write(root: Path, acknowledged: Any, sync: bool) -> None:
         await stored_rows.stop(directory, engine)
 
 
-def _writer(root: Path, acknowledged: Any, sync: bool) -> None:
+def _writer(root: Path, acknowledged: Any, sync: bool, name: str) -> None:
     os.dup2(os.open(root.with_name("writer.log"), os.O_WRONLY | os.O_CREAT | os.O_TRUNC), 2)
-    asyncio.run(_write(root, acknowledged, sync))
+    asyncio.run(_write(root, acknowledged, sync, name))
 
 
-def _checker(root: Path, acknowledged: Any, failures: Any) -> None:
+def _checker(root: Path, acknowledged: Any, failures: Any, name: str) -> None:
     try:
-        acknowledged.value = asyncio.run(_check(root, acknowledged.value))
+        acknowledged.value = asyncio.run(_check(root, acknowledged.value, name))
     except Exception as error:
         failures.put(f"{type(error).__name__}: {error}")
 
@@ -101,8 +101,8 @@ def _file_system(image: Path, root: Path, failure: type[Exception]) -> Iterator[
         subprocess.run(["umount", root], check=True)
 
 
-def _write_until_cut(drive: Drive, root: Path, acknowledged: Any, flushes: int, sync: bool) -> None:
-    writer = _PROCESSES.Process(target=_writer, args=(root, acknowledged, sync))
+def _write_until_cut(drive: Drive, root: Path, acknowledged: Any, flushes: int, sync: bool, name: str) -> None:
+    writer = _PROCESSES.Process(target=_writer, args=(root, acknowledged, sync, name))
     drive.cut_power_at_flush(flushes)
     writer.start()
     for _ in range(_WAIT_S * 50):
@@ -116,11 +116,11 @@ def _write_until_cut(drive: Drive, root: Path, acknowledged: Any, flushes: int, 
         raise Violation(f"the writer stopped before the cut: {root.with_name('writer.log').read_text()[-500:]}")
 
 
-def run(kind: str, cuts: int, *, sync: bool = True) -> Counter[str]:
+def run(kind: str, cuts: int, engine: str, *, sync: bool = True) -> Counter[str]:
     """Cut the power `cuts` times under a file system of type `kind`, and return counts of what happened.
 
     Without `sync`, writes are acknowledged from the page cache, which the check must notice. Raises Violation and
-    Unavailable. RocksDB runs only in child processes, because its threads would not survive a fork.
+    Unavailable. The engine runs only in child processes, because its threads would not survive a fork.
     """
     drive, rng = Drive(bytearray(_DRIVE_BYTES)), random.Random()
     acknowledged, failures = _PROCESSES.Value("q", 0, lock=False), _PROCESSES.SimpleQueue()
@@ -135,12 +135,12 @@ def run(kind: str, cuts: int, *, sync: bool = True) -> Counter[str]:
         for cut in range(cuts + 1):
             with _file_system(image, root, Violation if cut else Unavailable):
                 if cut == cuts or rng.random() < 0.7:  # Otherwise the next cut may interrupt the recovery.
-                    checker = _PROCESSES.Process(target=_checker, args=(root, acknowledged, failures))
+                    checker = _PROCESSES.Process(target=_checker, args=(root, acknowledged, failures, engine))
                     checker.start()
                     checker.join()
                     if checker.exitcode or not failures.empty():
                         raise Violation(f"after cut {cut}: {checker.exitcode or failures.get()}")
                 if cut < cuts:
-                    _write_until_cut(drive, root, acknowledged, rng.randint(1, 200), sync)
+                    _write_until_cut(drive, root, acknowledged, rng.randint(1, 200), sync, engine)
             drive.restore_power()
     return Counter({"power cuts": cuts, "writes": acknowledged.value})

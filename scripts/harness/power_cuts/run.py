@@ -21,14 +21,13 @@ from functools import partial
 from typing import Any
 from unittest.mock import patch
 
-from kvnode.server.storage import name_codec, name_index
+from kvnode.server.storage import logged_rows, name_codec, name_index
 from kvnode.server.storage.errors import DamagedRow
-from kvnode.server.storage.log import logged_rows
 from kvnode.server.storage.log import recovery as log_recovery
 from kvnode.server.storage.log import writer as log_writer
-from kvnode.server.storage.log.logged_rows import LoggedRows, SaveProgress
 from kvnode.server.storage.log.records import BLOCK_BYTES, CHECKPOINT_KEY, Checkpoint
 from kvnode.server.storage.log.writer import LogWriter
+from kvnode.server.storage.logged_rows import LoggedRows, SaveProgress
 from kvnode.server.storage.row_codec import META_PREFIX, with_checksum
 from scripts.harness.power_cuts.disk import SimDisk
 from scripts.harness.power_cuts.scheduler import Scheduler

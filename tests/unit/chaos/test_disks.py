@@ -10,12 +10,16 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from skips import needs_rocksdb
 
 from kvclient.wire.values import Ballot
 from kvnode.config import Limits
 from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.server.process.fault_injection import Faults, FaultyEngine
+from kvnode.server.storage import backends
+from kvnode.server.storage.database import LastRun
 from kvnode.server.storage.disk import DiskEngine
+from kvnode.server.storage.errors import DamagedRow
 from scripts.harness.chaos import cluster, disks
 
 ROWS = 20
@@ -23,7 +27,7 @@ IMAGE = EMPTY_KEY_STATE._replace(promised=Ballot(bytes(27) + b"\1"))
 
 
 async def written(rows: Path) -> None:
-    """Create a RocksDB directory whose rows are only in the WAL, as after a crash."""
+    """Create a database directory whose rows are only in the WAL, as after a crash."""
     loop = asyncio.get_running_loop()
     aside = rows.with_name("aside")
     aside.mkdir()
@@ -51,6 +55,7 @@ async def test_torn_tail_loses_no_earlier_write(tmp_path: Path, seed: int) -> No
 
 
 @pytest.mark.slow
+@needs_rocksdb
 async def test_flipping_a_bit_twice_restores_the_file(tmp_path: Path) -> None:
     rows = tmp_path / "rows"
     await written(rows)
@@ -61,6 +66,17 @@ async def test_flipping_a_bit_twice_restores_the_file(tmp_path: Path) -> None:
         assert sum((one ^ other).bit_count() for one, other in zip(before, flip.path.read_bytes(), strict=True)) == 1
         flip.apply()
         assert flip.path.read_bytes() == before
+
+
+def test_flipping_a_bit_of_a_block_twice_restores_it(tmp_path: Path) -> None:
+    sqlite = backends.load("sqlite")
+    sqlite.open(tmp_path, Limits()).close()
+    flip = disks.Flip.draw(tmp_path, random.Random(0))
+    flip.apply()
+    with pytest.raises(DamagedRow):
+        sqlite.check(tmp_path, Limits(), LastRun())
+    flip.apply()
+    assert sqlite.check(tmp_path, Limits(), LastRun()).rows == {}
 
 
 def test_flipping_a_bit_of_a_deleted_file_does_nothing(tmp_path: Path) -> None:

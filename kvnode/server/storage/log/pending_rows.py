@@ -1,8 +1,8 @@
-"""The rows of one log segment that are not yet in RocksDB, with snapshots for scans.
+"""The rows of one log segment that are not yet in the database, with snapshots for scans.
 
 A write costs one dictionary update. Keys are sorted in steps, because sorting a whole segment would pause the event
-loop for tens of milliseconds. A row's checksum is computed only when the row is scanned or moved to RocksDB, so a row
-that is overwritten before then never needs one.
+loop for tens of milliseconds. A row's checksum is computed only when the row is scanned or moved to the database, so a
+row that is overwritten before then never needs one.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from kvnode.server.storage.log.records import Rows
 from kvnode.server.storage.row_codec import with_checksum
 from kvnode.server.storage.snapshot import FrozenRows
 
-_UNSORTED_MAX: Final = 4096
+UNSORTED_MAX: Final = 4096
+"""Maximum number of new keys that one step sorts."""
 _INDEXED_MAX: Final = 16_384
 """Maximum number of keys that one listing sorts by name. This takes about as long as a listing without the index."""
 _INSERTED_MAX: Final = 128
@@ -57,7 +58,7 @@ class Snapshot:
 
 
 class PendingRows:
-    """The rows that are in the write-ahead log but not yet in RocksDB, by key.
+    """The rows that are in the write-ahead log but not yet in the database, by key.
 
     It is used in two phases. First, `update` collects rows. Then `first` and `drop` take them out in key order, and
     `update` must not be called again.
@@ -82,7 +83,7 @@ class PendingRows:
         if self._snapshots:
             self._detach()
         self.rows.update(rows)
-        if len(self.rows) - len(self._keys) >= _UNSORTED_MAX:
+        if len(self.rows) - len(self._keys) >= UNSORTED_MAX:
             self._sort()
 
     def first(self, rows_max: int, bytes_max: int) -> list[Item]:
@@ -124,11 +125,12 @@ class PendingRows:
         """
         entries, behind = self._entries, len(self.rows) - self._indexed
         if behind > _INDEXED_MAX:
-            _merge(entries, sorted(name_codec.entries(islice(self.rows, self._indexed, self._indexed + _INDEXED_MAX))))
+            some = islice(self.rows, self._indexed, self._indexed + _INDEXED_MAX)
+            merge_sorted(entries, sorted(name_codec.entries(some)))
             self._indexed += _INDEXED_MAX
             return None
         if behind:
-            _merge(entries, sorted(name_codec.entries(islice(reversed(self.rows), behind))))
+            merge_sorted(entries, sorted(name_codec.entries(islice(reversed(self.rows), behind))))
             self._indexed += behind
         at: int = bisect_left(entries, start)
         stop: int = bisect_left(entries, end, at)
@@ -164,10 +166,10 @@ class PendingRows:
 
     def _sort(self) -> None:
         if count := len(self.rows) - len(self._keys):  # A dictionary keeps the order in which keys were added.
-            _merge(self._keys, sorted(islice(reversed(self.rows), count)))
+            merge_sorted(self._keys, sorted(islice(reversed(self.rows), count)))
 
 
-def _merge(keys: list[bytes], added: list[bytes]) -> None:
+def merge_sorted(keys: list[bytes], added: list[bytes]) -> None:
     """Merge the sorted new keys `added` into the sorted list `keys`. Consecutive ones are inserted as one slice."""
     count = len(added)
     at = done = runs = 0

@@ -38,7 +38,7 @@ BLOCK_BYTES: Final = 4096
 A drive's physical sectors are at most this large, so no two records share a sector.
 """
 CHECKPOINT_KEY: Final = row_codec.META_PREFIX + b"\xff"
-"""The RocksDB key of the checkpoint. It sorts after all metadata, so that no scan of any release returns it."""
+"""The database key of the checkpoint. It sorts after all metadata, so that no scan of any release returns it."""
 
 _FAMILY: Final = b"kvw"
 _MAGIC: Final = _FAMILY + b"l"
@@ -61,7 +61,7 @@ decode_payload: Final = msgpack.Decoder(Rows).decode
 
 
 class Checkpoint(NamedTuple):
-    """The position in the log at which recovery starts. RocksDB holds the rows of all earlier records."""
+    """The position in the log at which recovery starts. The database holds the rows of all earlier records."""
 
     cycle: int
     """How many times the log has been opened."""

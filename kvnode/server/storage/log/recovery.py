@@ -45,25 +45,25 @@ class _Contents:
     """The highest sequence number up to which the log is known to have been synced."""
 
 
-def recover(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, manifest: str) -> Rows:
+def recover(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, suspect: str) -> Rows:
     """Replay the write-ahead log from the position `checkpoint`, and return each key's latest row.
 
     `checkpoint` is the position that the database records now. `reached` is a position that the database is known to
-    have recorded earlier. `manifest` is the path of RocksDB's manifest, and is used only in error messages.
+    have recorded earlier. `suspect` is the database's file that error messages blame if that position is lost.
 
     Raises DamagedRow if `checkpoint` is behind `reached`, or if a synced record is missing.
     """
     files = _read(folder)
     if checkpoint.precedes(reached):
         raise DamagedRow(
-            f"the database had reached {reached}, but is back at {checkpoint}: the file {manifest} is truncated or"
+            f"the database had reached {reached}, but is back at {checkpoint}: the file {suspect} is truncated or"
             " outdated, so acknowledged rows are missing"
         )
     newest = max(_first_records(files), key=lambda record: record.cycle, default=None)
     if newest is not None and newest.cycle > checkpoint.cycle:
         raise DamagedRow(
             f"the write-ahead log in {folder.path} has cycle {newest.cycle}, but the database has only"
-            f" reached cycle {checkpoint.cycle}: the file {manifest} is truncated or outdated, so"
+            f" reached cycle {checkpoint.cycle}: the file {suspect} is truncated or outdated, so"
             " acknowledged rows are missing"
         )
     if not checkpoint.sequence:
@@ -81,7 +81,7 @@ def recover(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, mani
         sequence += 1
     if sequence <= contents.synced:
         place = contents.places.get(sequence) or " or ".join(str(folder.path / name) for name in SEGMENTS)
-        cause = "" if checkpoint == reached else f"; the cause may also be a truncated {manifest}"
+        cause = "" if checkpoint == reached else f"; the cause may also be a truncated {suspect}"
         raise DamagedRow(
             f"the write-ahead log is damaged in {place}: record {sequence} is unreadable although all records up to"
             f" {contents.synced} were synced, so acknowledged rows are missing{cause}"

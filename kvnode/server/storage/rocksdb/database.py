@@ -27,10 +27,13 @@ from rocksdict import Rdict, RdictIter, ReadOptions, WriteBatch, WriteOptions
 
 from kvnode.config import Limits
 from kvnode.server.storage import name_codec, row_codec
+from kvnode.server.storage.database import SKIPPED_KEYS_MAX, DiskUse
 from kvnode.server.storage.log.pending_rows import Item
+from kvnode.server.storage.rocksdb import space
 from kvnode.server.storage.rocksdb.errors import storage_error
 from kvnode.server.storage.rocksdb.options import database_options
 from kvnode.server.storage.rocksdb.views import views_of
+from kvnode.server.storage.sizes import Sizes
 from kvnode.util import files
 
 _INCOMPLETE = "Result incomplete"
@@ -38,21 +41,16 @@ _INCOMPLETE = "Result incomplete"
 
 The message has to be matched, because rocksdict provides no error codes.
 """
-_SKIPPED_MAX = 4096
-"""Maximum number of RocksDB's deletion markers that one step of `first_keys` passes, in about half a millisecond."""
 
 
-class Database:
-    """An open RocksDB database.
-
-    Its methods raise DamagedRow with the file's name if data is corrupt, and StorageError for other failures.
-    """
+class RocksDatabase:
+    """An open RocksDB database. See `kvnode.server.storage.database.Database` for the interface."""
 
     def __init__(self, path: Path, limits: Limits) -> None:
         """Open or create the database in the directory `path`."""
         self._path = path
         try:
-            options = database_options(limits, path)
+            self._sizes, options = Sizes.of(limits, path), database_options(limits, path)
             self.rdict = Rdict(str(path), options, {"default": options})
         except Exception as error:  # rocksdict raises the base class `Exception`.
             self._raise(error, f"the database in {path} cannot be opened")
@@ -61,7 +59,7 @@ class Database:
         # A scan must not evict the working set from the cache. The type stub omits this argument.
         self._scanning.fill_cache(False)  # type: ignore[call-arg]
         self._listing = ReadOptions()
-        self._listing.set_max_skippable_internal_keys(_SKIPPED_MAX)
+        self._listing.set_max_skippable_internal_keys(SKIPPED_KEYS_MAX)
         self._unlogged = WriteOptions()
         self._unlogged.disable_wal = True  # type: ignore[assignment, method-assign]
         self._unlogged.no_slowdown = True
@@ -79,10 +77,7 @@ class Database:
             self._raise(error, f"the row of {row_codec.describe(key)} cannot be read")
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[Item, None, None]:
-        """Yield the rows with start <= key < end, in key order or its reverse.
-
-        The rows come from a snapshot that is taken when iteration starts.
-        """
+        """Yield the rows with start <= key < end, from a snapshot."""
         yield from self._rows_backwards(start, end) if reverse else self._rows_from(self._cursor(end), end, start)
 
     def has(self, start: bytes, end: bytes) -> bool:
@@ -162,11 +157,7 @@ class Database:
             del cursor
 
     def write(self, items: Sequence[Item], *, has_index: bool = True) -> bool:
-        """Write rows and their entries in the name index (R198) to RocksDB's memory, as one atomic batch.
-
-        Return False, having written none, if RocksDB is stalling writes. `has_index` may be false only for a new
-        database, whose index the node then builds (R199).
-        """
+        """Write rows and their index entries to a memtable, atomically. Return False if RocksDB is stalling writes."""
         batch = WriteBatch(raw_mode=True)
         for key, row in items:
             if row is None:
@@ -196,6 +187,14 @@ class Database:
         except Exception as error:  # This also reports corruption that a compaction has found.
             self._raise(error, f"the database in {self._path} cannot be flushed")
         files.sync_folder(self._path)
+
+    def measure(self, is_tight: bool) -> DiskUse:
+        """Measure the files."""
+        return space.measure(self.rdict, self._path, self._sizes, is_tight)
+
+    def compact(self, start: bytes, end: bytes, all_blobs: bool, is_cancelled: Callable[[], bool]) -> None:
+        """Rewrite the files that hold the keys from `start` to `end`. RocksDB cannot cancel that."""
+        space.compact(self.rdict, start, end, all_blobs)
 
     def close(self) -> None:
         """Close the database. No other thread may be using it."""

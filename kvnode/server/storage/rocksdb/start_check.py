@@ -21,18 +21,18 @@ checkpoint. Without a log, at least one of these must be true:
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from rocksdict import Rdict
 
 from kvnode.config import Limits
 from kvnode.server.storage import sectors
-from kvnode.server.storage.data_dir import LastRun
+from kvnode.server.storage.database import LastRun, Recovery
 from kvnode.server.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
 from kvnode.server.storage.log import recovery as log_recovery
 from kvnode.server.storage.log.files import SEGMENTS, LogFolder
-from kvnode.server.storage.log.records import CHECKPOINT_KEY, NO_CHECKPOINT, Checkpoint, Rows
+from kvnode.server.storage.log.records import CHECKPOINT_KEY, Checkpoint
 from kvnode.server.storage.rocksdb.errors import storage_error
 from kvnode.server.storage.rocksdb.manifest import Manifest
 from kvnode.server.storage.rocksdb.options import database_options
@@ -40,34 +40,6 @@ from kvnode.server.storage.rocksdb.views import Views, views_of
 from kvnode.server.storage.rocksdb.wal_check import check_logs, numbered_files
 from kvnode.server.storage.rocksdb.wal_salvage import torn_tail
 from kvnode.util import files
-
-
-@dataclass(frozen=True, slots=True)
-class Recovery:
-    """The result of checking a database at start-up: the logged rows to replay, and the files to repair."""
-
-    log: LogFolder
-    checkpoint: Checkpoint = NO_CHECKPOINT
-    rows: Rows = field(default_factory=dict)
-    """Each key's latest row among the write-ahead log records that the database does not hold yet."""
-    manifest: Manifest | None = None
-    torn_logs: dict[Path, int] = field(default_factory=dict)
-    """Maps the path of RocksDB's newest log to the size to which it must be truncated. Empty unless its end is torn."""
-
-    def prepare_database(self) -> None:
-        """Repair harmless damage that would keep RocksDB from opening the database. Raises OSError.
-
-        This cuts torn ends off RocksDB's manifest and log, and deletes its IDENTITY file if that is unreadable.
-        """
-        identity = self.log.path / "IDENTITY"  # RocksDB restores it from the manifest.
-        if identity.exists() and not sectors.read(identity)[1]:
-            identity.unlink()
-        if self.manifest is not None and not self.manifest.is_stored:
-            files.replace(self.manifest.path, self.manifest.content)  # Truncation would read a bad last sector.
-        for path, size in self.torn_logs.items():
-            with path.open("r+b") as file:
-                os.ftruncate(file.fileno(), size)
-                files.sync(file.fileno())
 
 
 def check_rows(path: Path, limits: Limits, last: LastRun) -> Recovery:
@@ -128,4 +100,22 @@ def _check(views: Views, manifest: Manifest, database: Rdict, last: LastRun) -> 
         ) from error
     checkpoint = Checkpoint.decode(row)
     rows = log_recovery.recover(log, checkpoint, last.reached, str(manifest.path))
-    return Recovery(log, checkpoint, rows, manifest, torn_logs)
+    warning = f"{manifest.path} has a torn or damaged end, which is dropped; no row is missing"
+    repair = partial(_repair, path, manifest, torn_logs)
+    return Recovery(log, checkpoint, rows, repair, "" if manifest.is_stored else warning)
+
+
+def _repair(path: Path, manifest: Manifest, torn_logs: dict[Path, int]) -> None:
+    """Cut torn ends off RocksDB's manifest and log, and delete its IDENTITY file if that is unreadable.
+
+    `torn_logs` maps the path of RocksDB's newest log to the size to which it must be truncated, if its end is torn.
+    """
+    identity = path / "IDENTITY"  # RocksDB restores it from the manifest.
+    if identity.exists() and not sectors.read(identity)[1]:
+        identity.unlink()
+    if not manifest.is_stored:
+        files.replace(manifest.path, manifest.content)  # Truncation would read a bad last sector.
+    for log, size in torn_logs.items():
+        with log.open("r+b") as file:
+            os.ftruncate(file.fileno(), size)
+            files.sync(file.fileno())

@@ -64,8 +64,8 @@ def restore_keeps_fencing_tokens(patch: Patcher) -> None:
 def directory_is_finished_before_its_rows(patch: Patcher) -> None:
     begin = DataDirectory.begin_restore
 
-    def finished(directory: Any, random_bits: Any) -> None:
-        begin(directory, random_bits)
+    def finished(directory: Any, random_bits: Any, engine: str) -> None:
+        begin(directory, random_bits, engine)
         directory._replace(has_rows=True)
 
     patch.setattr(DataDirectory, "begin_restore", finished)
@@ -110,7 +110,9 @@ def a_vote_does_not_make_a_directory_used(patch: Patcher) -> None:
 
 def rebuilt_directory_keeps_its_node_id(patch: Patcher) -> None:
     begin = DataDirectory.begin_restore
-    patch.setattr(DataDirectory, "begin_restore", lambda own, _: begin(own, lambda bits: own.identity.node_id))
+    patch.setattr(
+        DataDirectory, "begin_restore", lambda own, _, engine: begin(own, lambda bits: own.identity.node_id, engine)
+    )
 
 
 def directory_of_another_backup_is_kept(patch: Patcher) -> None:

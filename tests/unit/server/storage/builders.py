@@ -23,6 +23,11 @@ def key(number: int, partition: int = 0) -> bytes:
     return partition.to_bytes(2, "big") + b"default\0" + b"k%06d" % number
 
 
+def numbers(engine: Engine) -> list[int]:
+    """Return the numbers of all keys that have a row."""
+    return [int(found[-6:]) for found, _ in engine.scan(b"", b"\xff\xff")]
+
+
 async def written(engine: Engine, *, sync: bool = True) -> None:
     """Wait until all earlier writes have completed, and have been synced if `sync` is true."""
     done = asyncio.Event()

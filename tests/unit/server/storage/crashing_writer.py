@@ -1,4 +1,4 @@
-"""Write rows until killed, printing the number of each acknowledged row. Usage: crashing_writer.py FOLDER fsync|os"""
+"""Write rows until killed, printing the number of each acknowledged row. Arguments: FOLDER ENGINE fsync|os"""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from pathlib import Path
 
 from unit.server.storage.builders import LIMITS, key, key_state
 
+from kvnode.server.storage import backends
 from kvnode.server.storage.disk import DiskEngine
 
 
-async def write(folder: Path, sync: bool) -> None:
+async def write(folder: Path, name: str, sync: bool) -> None:
     loop = asyncio.get_running_loop()
-    engine = DiskEngine.open(folder, LIMITS, lambda error: sys.exit(str(error)), loop)
+    engine = DiskEngine.open(folder, LIMITS, lambda error: sys.exit(str(error)), loop, backend=backends.load(name))
     number = 0
 
     def put_next(acknowledged: int) -> None:
@@ -30,4 +31,4 @@ async def write(folder: Path, sync: bool) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(write(Path(sys.argv[1]), sys.argv[2] == "fsync"))
+    asyncio.run(write(Path(sys.argv[1]), sys.argv[2], sys.argv[3] == "fsync"))

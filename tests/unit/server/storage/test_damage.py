@@ -8,10 +8,13 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from collections.abc import Callable
+from functools import cache
 from itertools import product
 from pathlib import Path
 
 import pytest
+from skips import needs_rocksdb
 
 from scripts.harness import damage
 from scripts.harness.damage import FAULTS, NEEDED, NOT_NEEDED, READ_ERROR, STATES, Sample
@@ -20,40 +23,46 @@ from scripts.harness.fuse_drive import UNAVAILABLE
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[4]
+ONLY_AFTER_A_CRASH = (".wal", "-wal", "-shm")
 CASES = [
-    (pattern, fault, state)
-    for pattern, fault, state in product((*NEEDED, *NOT_NEEDED), FAULTS, STATES)
-    if fault != READ_ERROR and (state == "killed" or not pattern.endswith(".wal"))
+    pytest.param(engine, pattern, fault, state, marks=[needs_rocksdb] if engine == "rocksdb" else [])
+    for engine in NEEDED
+    for pattern, fault, state in product((*NEEDED[engine], *NOT_NEEDED[engine]), FAULTS, STATES)
+    if fault != READ_ERROR and (state == "killed" or not pattern.endswith(ONLY_AFTER_A_CRASH))
 ]
 
 
 @pytest.fixture(scope="module")
-def sample(tmp_path_factory: pytest.TempPathFactory) -> Sample:
-    return asyncio.run(damage.make_sample(tmp_path_factory.mktemp("sample"), 200))
+def sample_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Sample]:
+    return cache(lambda engine: asyncio.run(damage.make_sample(tmp_path_factory.mktemp("sample"), 200, engine)))
 
 
 @pytest.mark.parametrize("state", STATES)
-def test_the_cases_cover_every_file(sample: Sample, state: str) -> None:
-    covered = {file for pattern in (*NEEDED, *NOT_NEEDED) for file in sample.files(state, pattern)}
-    assert covered == set(sample.files(state))
+def test_the_cases_cover_every_file(sample_of: Callable[[str], Sample], engine_name: str, state: str) -> None:
+    sample, patterns = sample_of(engine_name), (*NEEDED[engine_name], *NOT_NEEDED[engine_name])
+    assert {file for pattern in patterns for file in sample.files(state, pattern)} == set(sample.files(state))
 
 
-@pytest.mark.parametrize(("pattern", "fault", "state"), CASES)
-async def test_a_damaged_file_gives_no_wrong_row(sample: Sample, pattern: str, fault: str, state: str) -> None:
+@pytest.mark.parametrize(("name", "pattern", "fault", "state"), CASES)
+def test_a_damaged_file_gives_no_wrong_row(
+    sample_of: Callable[[str], Sample], name: str, pattern: str, fault: str, state: str
+) -> None:
+    sample = sample_of(name)
     file = sample.files(state, pattern)[0]
     with damage.damaged(sample, state, file, fault, 0.4) as directory:
         lost = damage.check_salvage(sample, directory, file)
-        outcome = await damage.check_start(sample, directory, file)
+        outcome = asyncio.run(damage.check_start(sample, directory, file))
     if lost:
         assert outcome != "serves"
-    if pattern in NOT_NEEDED:
+    if not sample.needs(file):
         assert outcome == "serves"
 
 
-def test_an_unreadable_sector_gives_no_wrong_row() -> None:
+def test_an_unreadable_sector_gives_no_wrong_row(engine_name: str) -> None:
     line = [sys.executable, ROOT / "scripts" / "damage.py", "--fault", READ_ERROR, "--keys", "200", "--places", "1"]
+    line += ["--storage-engine", engine_name]
     done = subprocess.run(line, capture_output=True, text=True, check=False)
     if done.returncode == UNAVAILABLE:
         pytest.skip(done.stdout.strip())
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "31 cases, 0 wrong" in done.stdout
+    assert f"{31 if engine_name == 'rocksdb' else 15} cases, 0 wrong" in done.stdout

@@ -1,4 +1,4 @@
-"""The guarantees of `kvnode.server.storage.engine`, tested against both engines."""
+"""The guarantees of `kvnode.server.storage.engine`, tested against all engines."""
 
 from __future__ import annotations
 

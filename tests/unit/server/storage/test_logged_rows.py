@@ -9,9 +9,9 @@ import pytest
 
 from kvnode.server.replica.disk_space import DiskSpace
 from kvnode.server.storage.log import pending_rows
-from kvnode.server.storage.log.logged_rows import LoggedRows
 from kvnode.server.storage.log.pending_rows import PendingRows, overlay
 from kvnode.server.storage.log.records import BLOCK_BYTES
+from kvnode.server.storage.logged_rows import LoggedRows
 from kvnode.server.storage.memory import MemoryEngine
 from kvnode.server.storage.row_codec import with_checksum
 from scripts.harness.power_cuts.disk import SimDisk
@@ -71,7 +71,7 @@ def test_only_the_last_version_of_a_row_reaches_the_database() -> None:
 
 @pytest.mark.patches
 def test_snapshots_of_pending_rows_are_sorted_and_do_not_change(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pending_rows, "_UNSORTED_MAX", 16)
+    monkeypatch.setattr(pending_rows, "UNSORTED_MAX", 16)
     monkeypatch.setattr(pending_rows, "_INSERTED_MAX", 4)
     monkeypatch.setattr(pending_rows, "_RUNS_MAX", 2)
     rng, pending, model, snapshots = random.Random(0), PendingRows(), {}, []

@@ -15,14 +15,13 @@ from kvnode.server.storage import disk, name_codec, name_index, row_codec
 from kvnode.server.storage.disk import DiskEngine
 from kvnode.server.storage.log.pending_rows import PendingRows
 from kvnode.server.storage.name_index import NameIndex
-from kvnode.server.storage.rocksdb.database import Database
 
 NAMES = [b"s\0" + bytes(letters) for size in range(4) for letters in product(b"\0\1\xf4", repeat=size)]
 
 
 @asynccontextmanager
-async def opened(path):
-    engine = DiskEngine.open(path, LIMITS, pytest.fail, asyncio.get_running_loop())
+async def opened(path, backend=None):
+    engine = DiskEngine.open(path, LIMITS, pytest.fail, asyncio.get_running_loop(), backend=backend)
     try:
         yield engine
     finally:
@@ -44,16 +43,17 @@ async def built(engine):
     return keys
 
 
-async def fill(path, count=600):
-    async with opened(path) as engine:
+async def fill(path, count=600, backend=None):
+    async with opened(path, backend) as engine:
         for number in range(count):
             engine.put(key(number, number % 7), key_state(number), sync=False, callback=None)
 
 
-def write_as_release_0_2(path):
-    with closing(Database(path, LIMITS)) as database:
-        database.rdict.put(key(9000), row_codec.encode(key(9000), key_state(1)))
-        database.rdict.delete(key(0))
+def write_without_index(path, backend):
+    """Change the rows as release 0.2 does."""
+    with closing(backend.open(path, LIMITS)) as database:
+        database.write([(key(9000), row_codec.encode(key(9000), key_state(1))), (key(0), None)], has_index=False)
+        database.flush()
 
 
 async def test_any_range_of_names_equals_the_sorted_scan(engine):
@@ -76,8 +76,8 @@ async def test_any_range_of_names_equals_the_sorted_scan(engine):
             assert engine.keys_by_name(start, end, reverse, 3) == found[:3]
 
 
-async def test_a_restart_needs_no_build_after_a_stop_or_a_crash(tmp_path):
-    await fill(tmp_path / "rows")
+async def test_a_restart_needs_no_build_after_a_stop_or_a_crash(backend, tmp_path):
+    await fill(tmp_path / "rows", backend=backend)
     async with opened(tmp_path / "rows") as engine:
         assert by_name(engine) == scanned(engine)
         engine.put(key(9000), key_state(1), sync=True, callback=None)
@@ -88,10 +88,10 @@ async def test_a_restart_needs_no_build_after_a_stop_or_a_crash(tmp_path):
         assert key(9000) in by_name(engine)
 
 
-async def test_a_build_waits_for_disk_space(tmp_path, monkeypatch):
+async def test_a_build_waits_for_disk_space(backend, tmp_path, monkeypatch):
     monkeypatch.setattr(disk, "_BUILD_RETRY_S", 0.001)
-    await fill(tmp_path)
-    write_as_release_0_2(tmp_path)
+    await fill(tmp_path, backend=backend)
+    write_without_index(tmp_path, backend)
     async with opened(tmp_path) as engine:
         engine.space.appears_full, before = True, engine._database.sequence
         await asyncio.sleep(0.02)
@@ -100,11 +100,10 @@ async def test_a_build_waits_for_disk_space(tmp_path, monkeypatch):
         assert await built(engine) == scanned(engine)
 
 
-def test_a_build_resumes_where_it_stopped_and_follows_the_writes_meanwhile(tmp_path):
-    with closing(Database(tmp_path, LIMITS)) as database:
-        for number in range(600):
-            database.rdict.put(key(number, 1), b"row")
-        database.rdict.put(name_index.STATE_KEY, b"damaged")
+def test_a_build_resumes_where_it_stopped_and_follows_the_writes_meanwhile(backend, tmp_path):
+    with closing(backend.open(tmp_path, LIMITS)) as database:
+        rows = [(key(number, 1), b"row") for number in range(600)]
+        database.write([*rows, (name_index.STATE_KEY, b"damaged")], has_index=False)
         for step in range(8):
             if not (index := NameIndex(database, 1)).is_complete:
                 index.build_step()
@@ -115,8 +114,8 @@ def test_a_build_resumes_where_it_stopped_and_follows_the_writes_meanwhile(tmp_p
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_a_seek_gives_up_among_many_removed_keys(tmp_path, reverse):
-    with closing(Database(tmp_path, LIMITS)) as database:
+def test_a_seek_gives_up_among_many_removed_keys(backend, tmp_path, reverse):
+    with closing(backend.open(tmp_path, LIMITS)) as database:
         database.write([(key(number), None if number % 5000 else b"row") for number in range(5001)])
         assert database.first_keys(name_codec.PREFIX, name_codec.END, reverse, 5) is None
 

@@ -38,9 +38,10 @@ def test_each_mutant_of_the_log_is_caught(name: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_engine_survives_power_cuts_on_a_real_file_system() -> None:
+def test_the_engine_survives_power_cuts_on_a_real_file_system(engine_name: str) -> None:
     """R45, R118. The script also checks that the cuts expose an engine that does not sync."""
     line = [sys.executable, ROOT / "scripts" / "power_cuts.py", "--real", "ext4", "--cuts", "4"]
+    line += ["--storage-engine", engine_name]
     done = subprocess.run(line, capture_output=True, text=True, check=False)
     if done.returncode == UNAVAILABLE:
         pytest.skip(done.stdout.strip())

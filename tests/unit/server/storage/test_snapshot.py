@@ -1,4 +1,4 @@
-"""An engine's snapshots and the pause of its group commits (R115), tested against both engines."""
+"""An engine's snapshots and the pause of its group commits (R115), tested against all engines."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from skips import needs_rocksdb
 from unit.server.storage.builders import LIMITS, key, key_state, written
 
 from kvclient.wire.values import Ballot
@@ -17,7 +18,7 @@ END = b"\xff\xfe"
 
 
 async def rewritten(engine: Engine) -> None:
-    """Move all rows to table files, and compact them."""
+    """Move all rows to the database, and compact them."""
     for start in (engine.checkpoint, lambda callback: engine.compact(b"", END, callback)):
         done = asyncio.Event()
         start(done.set)
@@ -56,7 +57,8 @@ async def test_a_snapshot_applies_the_deltas_of_its_moment(engine: Engine) -> No
     assert snapshot.page(b"", END, 9, 9) == ([(key(1), state)], False)
 
 
-async def test_closing_a_snapshot_frees_its_files(tmp_path: Path) -> None:
+@needs_rocksdb
+async def test_closing_a_snapshot_frees_rocksdbs_files(tmp_path: Path) -> None:
     engine = DiskEngine.open(tmp_path, LIMITS, pytest.fail, asyncio.get_running_loop())
     engine.put(key(1), key_state(1), sync=False, callback=None)
     await rewritten(engine)

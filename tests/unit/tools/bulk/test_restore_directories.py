@@ -22,13 +22,10 @@ from kvclient import ConfigError, InvalidRequest
 from kvnode.config import StoreConfig, local
 from kvnode.server.cluster import epochs, generation
 from kvnode.server.cluster.view import View
-from kvnode.server.storage import data_dir, name_codec, offline, row_codec
+from kvnode.server.storage import backends, data_dir, name_codec, offline, row_codec
 from kvnode.server.storage.data_dir import DataDirectory
 from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.name_index import NameIndex
-from kvnode.server.storage.rocksdb.database import Database
-from kvnode.server.storage.rocksdb.start_check import check_rows
-from kvnode.server.storage.rocksdb.views import AFTER_ALL_KEYS
 from kvnode.tools.bulk import restore_directories, restored_state
 from kvnode.util import files
 from scripts.harness.simulator.mutants import restores as mutants
@@ -68,9 +65,13 @@ def opened(config, name):
             node=name,
             random_bits=secrets.randbits,
             volatile=False,
-            check=lambda path, last: check_rows(path, config.limits, last),
+            check=lambda backend, path, last: backend.check(path, config.limits, last),
         )
     )
+
+
+def database_of(directory, config):
+    return closing(backends.load(directory.identity.engine).open(directory.rows_path, config.limits))
 
 
 def node_id(config):
@@ -98,7 +99,7 @@ def test_the_name_index_of_a_restored_directory_is_built_later_and_hidden_from_s
     """R199"""
     restore(config)
     expected = sorted(name_codec.entries(rows(config, "n2")))
-    with opened(config, "n2") as directory, closing(Database(directory.rows_path, config.limits)) as database:
+    with opened(config, "n2") as directory, database_of(directory, config) as database:
         index = NameIndex(database, 0)
         while not index.is_complete:
             index.build_step()
@@ -180,8 +181,8 @@ def test_the_fast_parser_agrees_with_the_general_one():
 def started(config, name):
     """Return the digest and all rows with which a node starts, or None if it refuses an unfinished directory."""
     try:
-        with opened(config, name) as directory, closing(Database(directory.rows_path, config.limits)) as database:
-            return data_dir.restored_digest(directory.path), list(database.scan(b"", AFTER_ALL_KEYS))
+        with opened(config, name) as directory, database_of(directory, config) as database:
+            return data_dir.restored_digest(directory.path), list(database.scan(b"", b"\xff" * 4))
     except StorageError as error:
         claim("was interrupted; start with --restore again" in str(error), f"a start fails: {error}")
         return None
@@ -261,7 +262,7 @@ def test_an_unused_directory_is_rebuilt_only_if_the_backup_or_the_placement_diff
 def vote(config):
     """Store what a node stores with its first vote, just before its directory counts as bound."""
     key = row_codec.meta_key(generation.META)
-    with opened(config, "n1") as directory, closing(Database(directory.rows_path, config.limits)) as database:
+    with opened(config, "n1") as directory, database_of(directory, config) as database:
         directory.mark_rows()
         database.write([(key, row_codec.encode_meta(key, bytes(8)))])
         database.flush()

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import gzip
 import json
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import msgpack
 import pytest
 from click.testing import CliRunner
-from rocksdict import Options, Rdict
 from schedule import catch
 from scripted import ScriptedCluster
 from world import World
@@ -20,7 +20,7 @@ from kvclient.errors import ConfigError
 from kvclient.net.addresses import parse_seeds
 from kvclient.wire.lock_keys import queue_key
 from kvclient.wire.values import NO_BALLOT, body_pack
-from kvnode.config import StoreConfig
+from kvnode.config import Limits, StoreConfig
 from kvnode.core.model import dedup
 from kvnode.core.model.intents import make_commit_record
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record, entry_make
@@ -28,8 +28,8 @@ from kvnode.core.model.version import ballot_make, version_eventual, version_str
 from kvnode.server import messages as m
 from kvnode.server.cluster.view import ring_key
 from kvnode.server.process.bootstrap import make_snapshot
-from kvnode.server.storage import row_codec
-from kvnode.server.storage.data_dir import DataDirectory
+from kvnode.server.storage import backends, row_codec
+from kvnode.server.storage.data_dir import DataDirectory, engine_of
 from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import archive, importer, jsonl, restore
 from kvnode.tools.bulk.salvage import Salvaged, salvage
@@ -43,15 +43,18 @@ def open_directory(path: Path, cluster: str = "test") -> DataDirectory:
     return DataDirectory.open(path, cluster=cluster, node=path.name, random_bits=lambda _: 1, volatile=False)
 
 
+def store_rows(path: Path, rows: dict[bytes, bytes]) -> None:
+    with closing(backends.load(engine_of(path)).open(path / "rows", Limits())) as database:
+        database.write(list(rows.items()), has_index=False)
+        database.flush()
+
+
 def disks(world: World, root: Path, *indexes: int) -> list[Path]:
     """Copy the simulated disks of some nodes into real data directories."""
     paths = [root / f"n{index + 1}" for index in indexes]
     for index, path in zip(indexes, paths, strict=True):
         open_directory(path).close()
-        database = Rdict(str(path / "rows"), Options(raw_mode=True))
-        for key, row in world.hosts[index].engine.disk.rows.items():
-            database[key] = row
-        database.close()
+        store_rows(path, world.hosts[index].engine.disk.rows)
     return paths
 
 
@@ -273,11 +276,8 @@ def member(path: Path, node_id: int, *others: int, epoch: int = 1) -> Path:
     directory.mark_bound()
     directory.save_ring({"epoch": epoch, "partitions": 256})
     directory.close()
-    database = Rdict(str(path / "rows"), Options(raw_mode=True))
-    for other in others:
-        key = row_codec.meta_key(f"binding/n{other}")
-        database[key] = row_codec.encode_meta(key, msgpack.packb([f"n{other}", other, 1, 1]))
-    database.close()
+    values = {row_codec.meta_key(f"binding/n{other}"): msgpack.packb([f"n{other}", other, 1, 1]) for other in others}
+    store_rows(path, {key: row_codec.encode_meta(key, value) for key, value in values.items()})
     return path
 
 

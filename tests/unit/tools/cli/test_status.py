@@ -274,6 +274,23 @@ def test_a_dead_node_does_not_count_as_another_build() -> None:
     assert status.build_lines(nodes) == ["build: compiled"]
 
 
+@pytest.mark.parametrize(
+    ("engines", "expected"),
+    [
+        (["rocksdb", "rocksdb", None], []),
+        (["sqlite"] * 3, ["storage engine: SQLite"]),
+        (["sqlite", "rocksdb", None], ["storage engine: SQLite on n1; RocksDB on n2, n3"]),
+    ],
+)
+def test_the_text_names_the_engines_unless_all_are_rocksdb_and_the_json_always_does(engines, expected) -> None:
+    """A node of release 0.8 reports no engine."""
+    nodes = [node | {"storage_engine": name} if name else node for node, name in zip(cluster(), engines, strict=True)]
+    report = status.ClusterStatus("c", nodes, table(), None)
+    assert [line for line in report.text(wide=False).splitlines() if line.startswith("storage")] == expected
+    reported = [node["storage_engine"] for node in json.loads(report.as_json())["nodes"]]
+    assert reported == [name or "rocksdb" for name in engines]
+
+
 def test_a_line_feed_in_a_name_does_not_start_a_line() -> None:
     made, nodes = table(), cluster()
     made.zones = {"n1": "a\nb", "n2": "a\nb", "n3": "c"}

@@ -1,4 +1,4 @@
-"""Stores rows in a write-ahead log first, and moves them to RocksDB in the background (R45, R93, R94, R118).
+"""Stores rows in a write-ahead log first, and moves them to the database in the background (R45, R93, R94, R118).
 
 Each group commit writes one log record, and its rows also stay in memory. The log alternates between two files, its
 *segments*. When one is full, the log continues in the other, and a *checkpoint* moves the full segment's rows to the
@@ -26,13 +26,13 @@ from typing import Final, TypeVar
 
 from kvnode.core.model.record import KeyState
 from kvnode.server.storage import name_codec
+from kvnode.server.storage.database import Database
 from kvnode.server.storage.group_commit import Callback, Group, GroupCommitter
 from kvnode.server.storage.log.files import WITNESS, LogFolder
 from kvnode.server.storage.log.pending_rows import Item, PendingRows, overlay
 from kvnode.server.storage.log.records import CHECKPOINT_KEY, Checkpoint, Rows, record_at
 from kvnode.server.storage.log.writer import LogWriter
 from kvnode.server.storage.name_index import NameIndex
-from kvnode.server.storage.rocksdb.database import Database
 from kvnode.server.storage.row_codec import decode, decode_content, with_checksum
 from kvnode.server.storage.snapshot import FrozenRows
 from kvnode.server.storage.worker import Worker
@@ -53,7 +53,7 @@ _RETRY_S: Final = 0.02
 _BEHIND_S: Final = 1.0
 """How long the write-ahead log may stay full before new writes are rejected as overloaded.
 
-The log fills up when RocksDB cannot store its rows fast enough.
+The log fills up when the database cannot store its rows fast enough.
 """
 _WITNESS_S: Final = 0.05
 _INLINE_BYTES_MAX: Final = 16 * 1024
@@ -111,7 +111,7 @@ def _item(checkpoint: Checkpoint) -> Item:
 
 
 class LoggedRows:
-    """A row store that appends each group commit to a write-ahead log, and later moves the rows to RocksDB.
+    """A row store that appends each group commit to a write-ahead log, and later moves the rows to a database.
 
     Use it only on the event loop's thread.
     """
@@ -356,7 +356,7 @@ class LoggedRows:
         assert self._target is not None
         try:
             is_written = self._database.write(items or [_item(self._target)])
-        except Exception as error:  # rocksdict raises the base class `Exception`.
+        except Exception as error:
             self.groups.failed(error)
             return
         if not is_written:

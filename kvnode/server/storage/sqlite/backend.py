@@ -1,0 +1,13 @@
+"""The entry points of the SQLite database."""
+
+from typing import Final
+
+from kvnode.server.storage.database import Backend
+from kvnode.server.storage.sqlite.database import SqliteDatabase
+from kvnode.server.storage.sqlite.offline import read_stopped
+from kvnode.server.storage.sqlite.start_check import check_rows
+
+VERSION_MIN: Final = (3, 22)
+"""The first version of SQLite that reads a journal without writing to its directory."""
+
+BACKEND: Final = Backend("sqlite", check_rows, SqliteDatabase, read_stopped)

@@ -1,0 +1,127 @@
+"""The format of the rows in SQLite: checksummed blocks that prove the absence of a key as well (R46, R250).
+
+SQLite has no page checksums. With one SQL row for each key, a flipped bit in a key or an inner page would make that key
+look absent. The keys are therefore divided into contiguous ranges, and one *block* holds all rows of a range, together
+with its bounds. Suppose that a block says "from `cat` up to `dog`: `cat`, `cow`". If its checksum holds, `cub` is
+absent. If a damaged tree leads the lookup of `elk` to that block, the bounds reveal the damage.
+
+An intact block could still be outdated, because SQLite's recovery silently drops a damaged end of its journal, even if
+some of those pages have reached the file. Each checksum is therefore stored one level above its data, as in a Merkle
+tree:
+
+    head        sequence 8 | next id 8 | sum of all checksums in `ranges` 8 | crc 4    verified by each start
+    ranges      the low bound, id and checksum of each block                           verified by each start
+    blocks      MessagePack: [low, high, {key: row, or [id, checksum] of a large row}] verified by each read
+    large_rows  rows that are kept apart, so that their neighbours can be read cheaply verified by each read
+
+All checksums are CRC32C, and all integers are big-endian. Only the last block can be empty.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple
+
+from crc32c import crc32c
+from msgspec import Struct, msgpack
+
+SCHEMA: Final = (
+    "CREATE TABLE head (data BLOB)",
+    "CREATE TABLE ranges (low BLOB PRIMARY KEY, id INTEGER, crc INTEGER) WITHOUT ROWID",
+    "CREATE TABLE blocks (id INTEGER PRIMARY KEY, data BLOB)",
+    "CREATE TABLE large_rows (id INTEGER PRIMARY KEY, data BLOB)",
+)
+PAGE_BYTES: Final = 4096
+END: Final = b"\xff" * 4
+"""The high bound of the last block. It is above all keys."""
+BLOCK_BYTES_MAX: Final = 4040
+"""A larger block is split, because SQLite would continue it on a second page."""
+SMALL_BLOCK_BYTES: Final = 1000
+"""A smaller block absorbs the next one when it changes, so that deletes leave no runs of empty blocks to search."""
+LARGE_ROW_BYTES: Final = 3000
+_FILL_BYTES: Final = 3600
+"""The size up to which new blocks are filled. Without some slack, the next write to each would split it."""
+_ITEM_BYTES: Final = 5
+"""MessagePack's overhead for a key and its row."""
+_REFERENCE_BYTES: Final = 12
+_HEAD: Final = struct.Struct(">QQQ")
+
+Stored = bytes | tuple[int, int]
+"""A row, or the id and the checksum of a large row."""
+
+
+class Block(Struct, array_like=True, gc=False):
+    """All rows with low <= key < high, in key order."""
+
+    low: bytes
+    high: bytes
+    rows: dict[bytes, Stored]
+
+    def between(self, start: bytes, end: bytes) -> list[tuple[bytes, Stored]]:
+        """Return the rows with start <= key < end."""
+        items = list(self.rows.items())
+        if start <= self.low and self.high <= end:
+            return items
+        return items[bisect_left(items, (start,)) : bisect_left(items, (end,))]
+
+
+class Head(NamedTuple):
+    """The root of the checksums, which every transaction replaces."""
+
+    sequence: int
+    """The number of keys that were ever written or removed."""
+    next_id: int
+    """An id above those of all blocks and large rows."""
+    digest: int
+    """The sum of the checksums of all blocks."""
+
+    def encode(self) -> bytes:
+        """Return the bytes to store."""
+        fields = _HEAD.pack(*self)
+        return fields + crc32c(fields).to_bytes(4)
+
+    @classmethod
+    def decode(cls, data: object) -> Head:
+        """Return the head that is stored as `data`. Raises ValueError if it is damaged."""
+        if not isinstance(data, bytes) or data[_HEAD.size :] != crc32c(data[: _HEAD.size]).to_bytes(4):
+            raise ValueError("its head fails its checksum")
+        return cls(*_HEAD.unpack_from(data))
+
+
+encode: Final = msgpack.Encoder().encode
+decode: Final = msgpack.Decoder(Block).decode
+
+
+def verified(data: object, crc: object) -> bytes:
+    """Return `data`, which may have any type in a damaged file. Raises ValueError unless its checksum is `crc`."""
+    if type(data) is not bytes or crc32c(data) != crc:
+        raise ValueError("a block is missing or fails its checksum")
+    return data
+
+
+def size_of(rows: Mapping[bytes, Stored]) -> int:
+    """Return the approximate size of `rows` in a block."""
+    return sum(_sizes(rows.items()))
+
+
+def split(block: Block) -> list[Block]:
+    """Divide `block` into blocks of about equal size, each of which fits a page if its first row does."""
+    items = list(block.rows.items())
+    sizes = _sizes(items)
+    total = sum(sizes)
+    even_bytes = total / max(1, -(-total // _FILL_BYTES))
+    pieces, filled = [Block(block.low, block.high, {})], 0
+    for (key, row), size in zip(items, sizes, strict=True):
+        if filled and (filled >= even_bytes or filled + size > _FILL_BYTES):
+            pieces[-1].high = key
+            pieces.append(Block(key, block.high, {}))
+            filled = 0
+        pieces[-1].rows[key] = row
+        filled += size
+    return pieces
+
+
+def _sizes(items: Iterable[tuple[bytes, Stored]]) -> list[int]:
+    return [_ITEM_BYTES + len(key) + (len(row) if type(row) is bytes else _REFERENCE_BYTES) for key, row in items]

@@ -1,0 +1,70 @@
+"""Check that a database and the log are complete, before anything opens them for writing (R46, R47, R118, R250).
+
+SQLite treats a damaged frame of its journal as the end of the journal, and forgets the later commits. That is right
+after a power failure, and loses rows otherwise. The check therefore accepts the state that SQLite shows only if:
+
+- The checksums of all blocks add up to the sum in the head. Otherwise the file is a mixture of several states.
+- Its checkpoint is not behind the one saved in `progress.json`.
+- The write-ahead log holds every synced record from that checkpoint on.
+
+The first test reads the table `ranges`, which is about a hundredth of the file.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from kvnode.config import Limits
+from kvnode.server.storage import sectors
+from kvnode.server.storage.database import LastRun, Recovery
+from kvnode.server.storage.errors import REPLACE_NODE_ADVICE, StorageError
+from kvnode.server.storage.log import recovery
+from kvnode.server.storage.log.files import LogFolder
+from kvnode.server.storage.log.records import CHECKPOINT_KEY, Checkpoint
+from kvnode.server.storage.sqlite import blocks, files
+from kvnode.server.storage.sqlite.reader import Reader
+
+_HEADER: Final = b"SQLite format 3\0" + blocks.PAGE_BYTES.to_bytes(2) + bytes([2, 2, 0, 64, 32, 32])
+"""The start of the file. A changed version number there would turn off the journal, or make the file read-only."""
+
+
+def check_rows(path: Path, limits: Limits, last: LastRun) -> Recovery:
+    """Check that the database in the directory `path` has lost no rows, and return what recovery must do."""
+    log = LogFolder(path)
+    try:
+        if not (path / files.DATABASE).exists():
+            if last.has_rows or files.journal_bytes(path):
+                raise StorageError(
+                    f"the database in {path} is missing (it has no file {files.DATABASE}), and the node cannot rejoin"
+                    f" empty under its old identity; {REPLACE_NODE_ADVICE}"
+                )
+            return Recovery(log)
+        with files.opened_read_only(path) as connection:
+            checkpoint = Checkpoint.decode(checked_reader(connection, path).get(CHECKPOINT_KEY))
+        names = f"{path / files.DATABASE} or its journal {path / files.JOURNAL}"
+        rows = recovery.recover(log, checkpoint, last.reached, names)
+        # SQLite rebuilds the index in place, which would fail on an unreadable sector.
+        return Recovery(log, checkpoint, rows, partial((path / files.JOURNAL_INDEX).unlink, missing_ok=True))
+    except (OSError, *files.FAILURES) as error:
+        raise files.storage_error(error, f"the database in {path} cannot be opened", path) from error
+
+
+def checked_reader(connection: sqlite3.Connection, path: Path) -> Reader:
+    """Return a reader of the database in `path`, once its structure has passed the checks.
+
+    Raises one of `files.FAILURES`, StorageError or OSError.
+    """
+    # Closing a descriptor drops the process's locks on the file, so this must precede the connection's first read.
+    if next(sectors.chunks(path / files.DATABASE), b"")[: len(_HEADER)] != _HEADER:
+        raise ValueError("its header is not as it was written")
+    connection.executescript("PRAGMA cell_size_check = ON; PRAGMA mmap_size = 0; BEGIN")
+    schema = connection.execute("SELECT sql FROM sqlite_master ORDER BY rootpage").fetchall()
+    if schema != [(statement.encode(),) for statement in blocks.SCHEMA]:
+        raise ValueError("its tables are not as they were created")
+    reader = Reader(connection, path)
+    if connection.execute("SELECT sum(crc) FROM ranges").fetchone() != (reader.head().digest,):
+        raise ValueError("its list of blocks fails its checksum")
+    return reader

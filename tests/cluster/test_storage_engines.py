@@ -1,0 +1,88 @@
+"""A cluster may mix the storage engines, and moves between them by a rebuild or a restore (R249)."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from dataclasses import replace
+
+import pytest
+from processes import RealCluster
+from skips import needs_rocksdb
+
+import kvclient.sync
+from kvnode.config import local
+from kvnode.local import daemon, statefile
+from kvnode.local.plan import on_free_ports
+from scripts.harness import stored_rows
+
+pytestmark = [pytest.mark.slow, needs_rocksdb]
+
+VALUES = {f"key/{number}": bytes([number]) * (50_000 if number % 50 == 0 else 100) for number in range(200)}
+DIRECTIONS = [("rocksdb", "sqlite"), ("sqlite", "rocksdb")]
+
+
+def planned(directory, nodes, engine):
+    return RealCluster(on_free_ports(replace(local(nodes, directory), storage_engine=engine)))
+
+
+def fill(cluster):
+    with kvclient.sync.connect(cluster.addresses, timeout=60) as kv:
+        kv.put_many(VALUES, consistency="strong", raise_errors=True)
+
+
+def listed(cluster):
+    with kvclient.sync.connect(cluster.addresses, timeout=60) as kv:
+        return {item.key: item.value for item in kv.scan("key/", consistency="strong")}
+
+
+def engines(cluster):
+    return [node["storage_engine"] for node in json.loads(cluster.kvnode("status", "--json").stdout)["nodes"]]
+
+
+@pytest.mark.parametrize(("old", "new"), DIRECTIONS)
+def test_rebuilding_one_node_at_a_time_changes_the_engine(tmp_path, old, new):
+    cluster = planned(tmp_path / "cluster", 3, old)
+    with daemon.cluster(cluster.config):
+        fill(cluster)
+        file = cluster.directory / statefile.CONFIG_FILE
+        file.write_text(file.read_text().replace(f'storage_engine = "{old}"', f'storage_engine = "{new}"'))
+        for done, name in enumerate(("n1", "n2", "n3"), start=1):
+            cluster.control("kill", name)
+            shutil.rmtree(cluster.directory / name)
+            cluster.kvnode("restart", name)
+            replaced = cluster.kvnode("replace", name)
+            assert replaced.returncode == 0, replaced.stderr
+            assert engines(cluster) == [new] * done + [old] * (3 - done)
+        assert listed(cluster) == VALUES
+
+
+@pytest.mark.parametrize(("old", "new"), DIRECTIONS)
+def test_a_backup_and_a_restore_change_the_engine(tmp_path, old, new):
+    source, target = planned(tmp_path / "source", 1, old), planned(tmp_path / "target", 3, new)
+    with daemon.cluster(source.config):
+        fill(source)
+        done = source.kvnode("backup", str(tmp_path / "backup.gz"), "--require-snapshot")
+        assert done.returncode == 0, done.stderr
+    with daemon.cluster(target.config, "--restore", str(tmp_path / "backup.gz")):
+        assert engines(target) == [new] * 3
+        assert listed(target) == VALUES
+
+
+@pytest.mark.parametrize("command", [["node", "n1", "--config", "cluster.toml"], ["salvage", "n1", "-o", "backup.gz"]])
+async def test_release_0_8_refuses_a_sqlite_directory_and_leaves_it_unchanged(tmp_path, install_release, command):
+    await stored_rows.stop(*stored_rows.start(tmp_path, engine="sqlite"))
+    (tmp_path / "cluster.toml").write_text(on_free_ports(local(1, tmp_path)).to_toml())
+
+    def contents():
+        return {file: file.read_bytes() for file in tmp_path.glob("n1/**/*") if file.is_file()}
+
+    before, environment = contents(), os.environ | {"PYTHONPATH": str(install_release("0.8.0"))}
+    line = [sys.executable, "-P", "-m", "kvnode", *command]
+    done = subprocess.run(line, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode
+    assert "has format 10, but this version reads up to 9" in done.stderr
+    assert contents() == before

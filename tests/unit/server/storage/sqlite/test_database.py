@@ -1,0 +1,211 @@
+"""The SQLite database behaves like a sorted dictionary, and bounds its journal and its file (R68, R94, R115)."""
+
+from __future__ import annotations
+
+import random
+import sqlite3
+import threading
+import time
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+from live_files import copy_live
+from unit.server.storage.builders import LIMITS, key
+
+from kvnode.server.storage.errors import DamagedRow, StorageError
+from kvnode.server.storage.sqlite import database as sqlite_database
+from kvnode.server.storage.sqlite.database import SqliteDatabase
+from kvnode.server.storage.sqlite.files import DATABASE, JOURNAL, journal_bytes
+from kvnode.server.storage.sqlite.writer import Writer
+
+END = b"\xff"
+
+
+@pytest.fixture
+def database(tmp_path):
+    with closing(SqliteDatabase(tmp_path / "rows", LIMITS)) as opened:
+        yield opened
+
+
+def store(database, items):
+    assert database.write(list(items), has_index=False)
+    database.flush()
+
+
+def compact(database):
+    database.compact(b"", b"\xff" * 4, False, lambda: False)
+
+
+def wait_until(condition):
+    deadline_s = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline_s
+        time.sleep(0.001)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_any_history_reads_like_a_dictionary(tmp_path, seed):
+    rng, model, frozen = random.Random(seed), {}, []
+    names = sorted(key(number, number % 3) + b"x" * rng.choice((0, 0, 0, 1000)) for number in range(600))
+    database = SqliteDatabase(tmp_path, LIMITS)
+    for _ in range(60):
+        first, removed_share = rng.randrange(600), rng.choice((0, 0.2, 1))
+        items = [
+            (name, None if rng.random() < removed_share else rng.randbytes(rng.choice((1, 50, 50, 900, 2999, 9000))))
+            for name in names[first : first + rng.choice((1, 30, 300)) : rng.choice((1, 3))]
+        ]
+        while not database.write(items, has_index=False):
+            database.flush()
+        model |= items
+        expected = sorted(item for item in model.items() if item[1] is not None)
+        action = rng.choice(("flush", "flush", "compact", "freeze", "reopen", "none"))
+        if action in ("flush", "reopen"):
+            database.flush()
+        if action == "compact":
+            compact(database)
+        elif action == "freeze":
+            frozen = [(database.freeze(END), expected)]
+        elif action == "reopen":
+            database.close()
+            database, frozen = SqliteDatabase(tmp_path, LIMITS), []
+        start, end = sorted(rng.sample(names, 2))
+        within = [item for item in expected if start <= item[0] < end]
+        assert list(database.scan(b"", END)) == expected
+        assert list(database.scan(start, end, True)) == within[::-1]
+        assert database.first_keys(start, end, False, 5) == [name for name, _ in within[:5]]
+        assert database.has(start, end) == bool(within)
+        assert [database.get(name) for name in names[::7]] == [model.get(name) for name in names[::7]]
+        for rows_from, rows in frozen:
+            assert list(rows_from(b"")) == rows
+    database.close()
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_an_open_scan_keeps_its_rows_through_writes(database, is_flushed):
+    rows = [(key(number), bytes(2000)) for number in range(6)]
+    store(database, rows[::2])
+    database.write(rows[1::2], has_index=False)
+    scan = database.scan(b"", END)
+    first = next(scan)
+    database.write([(key(2), None), (key(3), b"new"), (key(4), b"new"), (key(9), b"new")], has_index=False)
+    if is_flushed:
+        database.flush()
+    assert [first, *scan] == rows
+
+
+@pytest.mark.parametrize("step", ["commit", "copy_journal"])
+def test_reads_and_writes_continue_while_a_flush_waits_for_the_disk(database, monkeypatch, step):
+    """R94."""
+    store(database, [(key(0), b"stored")])
+    database.write([(key(1), b"flushing")], has_index=False)
+    is_waiting, may_continue, real = threading.Event(), threading.Event(), getattr(Writer, step)
+
+    def stalled(writer, **options):
+        is_waiting.set()
+        may_continue.wait(60)
+        return real(writer, **options)
+
+    monkeypatch.setattr(Writer, step, stalled)
+    (flush := threading.Thread(target=database.flush)).start()
+    is_waiting.wait(60)
+    assert database.write([(key(2), b"buffered")], has_index=False)
+    seen = [database.get(key(number)) for number in range(3)], [row for _, row in database.scan(b"", END)]
+    assert flush.is_alive()
+    may_continue.set()
+    flush.join()
+    assert seen == ([b"stored", b"flushing", b"buffered"],) * 2
+
+
+def test_a_full_buffer_rejects_writes_until_it_has_flushed_itself(database):
+    database.write([(key(0), bytes(LIMITS.write_buffer_bytes))])
+    assert not database.write([(key(1), b"row")])
+    wait_until(lambda: database.write([(key(1), b"row")]))
+    assert len(database.get(key(0))) == LIMITS.write_buffer_bytes
+
+
+@pytest.mark.slow
+def test_a_flush_of_scattered_rows_commits_in_key_order_with_a_bounded_journal(tmp_path, monkeypatch):
+    """R68, R93: each of these rows is on a page of its own, so one transaction would need 12 MiB."""
+    roomy = replace(LIMITS, write_buffer_bytes=32 << 20)
+    with closing(SqliteDatabase(tmp_path / "rows", roomy)) as database:
+        store(database, [(key(number), bytes(2500 if number % 2 else 1)) for number in range(6000)])
+    sizes, copies, commit = [], [], Writer.commit
+
+    def observed(writer):
+        commit(writer)
+        sizes.append(journal_bytes(tmp_path / "rows"))
+        copies.append(copy_live(tmp_path / "rows", tmp_path / f"crash{len(copies)}"))
+
+    with closing(SqliteDatabase(tmp_path / "rows", LIMITS)) as database, monkeypatch.context() as patch:
+        patch.setattr(Writer, "commit", observed)
+        store(database, [(key(number), b"new") for number in range(0, 6000, 2)])
+        assert max(sizes) <= database.measure(True).footprint.compaction_bytes
+    with closing(SqliteDatabase(copies[0], LIMITS)) as crashed:
+        is_new = [crashed.get(key(number)) == b"new" for number in range(0, 6000, 2)]
+    assert is_new == sorted(is_new, reverse=True)
+    assert 0 < sum(is_new) < 3000
+
+
+@pytest.mark.parametrize(("row_bytes", "kept_step"), [(200, 3), (200, 5000), (20_000, 10)])
+def test_a_compaction_returns_the_space_of_removed_rows(database, tmp_path, row_bytes, kept_step):
+    numbers = range(600_000 // row_bytes)
+    store(database, [(key(number), bytes(row_bytes)) for number in numbers])
+    store(database, [(key(number), None) for number in numbers if number % kept_step])
+    before_bytes = (tmp_path / "rows" / DATABASE).stat().st_size
+    compact(database)
+    assert (tmp_path / "rows" / DATABASE).stat().st_size < before_bytes / 2
+    assert [name for name, _ in database.scan(b"", END)] == [key(number) for number in numbers[::kept_step]]
+
+
+def test_removed_rows_leave_no_empty_blocks_to_search(database, tmp_path):
+    store(database, [(key(number), bytes(1000)) for number in range(600)])
+    for first in range(0, 600, 50):
+        store(database, [(key(number), None) for number in range(first, first + 50)])
+    with closing(sqlite3.connect(tmp_path / "rows" / DATABASE)) as connection:
+        assert connection.execute("SELECT count(*) FROM blocks").fetchone() == (1,)
+
+
+@pytest.mark.slow
+def test_a_snapshot_fills_the_journal_until_it_is_dropped(database, tmp_path, monkeypatch):
+    """R115."""
+    monkeypatch.setattr(sqlite_database, "JOURNAL_BYTES_MAX", 500_000)
+    snapshot, idle_bytes = database.freeze(END), database.measure(True).needs_bytes
+    store(database, [(key(0), bytes(400_000))])
+    assert not database.measure(True).footprint.is_journal_full
+    store(database, [(key(1), bytes(400_000))])
+    use = database.measure(True)
+    assert use.footprint.is_journal_full
+    assert use.unfinished_bytes == 0, "a pinned journal does not count as free space"
+    assert use.needs_bytes >= idle_bytes + 2 * 800_000, "the file must be able to take the journal's pages"
+    assert list(snapshot(b"")) == []
+    del snapshot
+    wait_until(lambda: not database.measure(True).footprint.is_journal_full)
+    assert (tmp_path / "rows" / JOURNAL).stat().st_size == 0
+
+
+@pytest.mark.slow
+def test_a_flush_on_a_full_disk_waits_until_the_snapshot_is_dropped(database, tmp_path, monkeypatch):
+    """R68: the next transaction would extend the journal, and find no space."""
+    snapshots = [database.freeze(END)]
+    monkeypatch.setattr(sqlite_database, "free_bytes", lambda path: snapshots.clear() or 0)
+    store(database, [(key(0), b"row")])
+    assert journal_bytes(tmp_path / "rows") == 0
+
+
+def test_a_write_that_finds_no_space_is_final_but_is_not_called_damage(database):
+    """R45."""
+    database._writer._execute("PRAGMA max_page_count = 1")
+    with pytest.raises(StorageError, match="cannot be flushed: database or disk is full") as raised:
+        store(database, [(key(0), bytes(50_000))])
+    assert not isinstance(raised.value, DamagedRow)
+    with pytest.raises(StorageError, match="disk is full"):
+        database.write([(key(1), b"row")])
+
+
+def test_a_directory_may_have_any_name(tmp_path):
+    """SQLite gets the path as a URI."""
+    with closing(SqliteDatabase(tmp_path / "a b?mode=ro#%41 é", LIMITS)) as database:
+        store(database, [(key(0), b"row")])
+    assert [path.name for path in tmp_path.glob("*/*")] == [DATABASE]
