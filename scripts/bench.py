@@ -48,6 +48,7 @@ COMMANDS = {
     "cache": ("eviction", "Measure a store that evicts."),
     "snapshot": ("snapshot_backups", "Measure snapshot backups."),
     "storage": ("checkpoints", "Measure the pauses of the event loop during checkpoints."),
+    "engines": ("engines", "Compare SQLite with RocksDB on YCSB's workloads."),
     "scaling": ("cluster_size", "Measure the overhead that grows with the cluster."),
     "history": ("history_check", "Time the check of a recorded history."),
     "parts": ("cpu_profile", "Profile the CPU time of puts and gets with perf."),

@@ -23,6 +23,8 @@ from kvnode.config import Config, Limits
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record
 from kvnode.core.model.version import ballot_make, version_strong
 from kvnode.server.process.process import SWITCH_INTERVAL_S
+from kvnode.server.storage import backends
+from kvnode.server.storage.database import Backend
 from kvnode.server.storage.disk import DiskEngine
 from scripts.benchmarks.command import Report, number, options
 from scripts.benchmarks.common import machine
@@ -32,6 +34,7 @@ LARGE_VALUE_BYTES = 10_000
 GROUP_ROWS = 64
 TICK_S = 0.001
 OPTIONS = options(
+    "storage-engine",
     keys=number(1_000_000, "number of small values", 20),
     rounds=number(1, "rounds; the longest pause of all is reported"),
 )
@@ -69,9 +72,9 @@ def _rows(keys: int, value_bytes: int) -> Iterator[tuple[bytes, KeyState]]:
         yield key, EMPTY_KEY_STATE._replace(committed_ballot=ballot, committed=record)
 
 
-async def _write(folder: Path, rows: Iterator[tuple[bytes, KeyState]], pauses: Pauses) -> None:
+async def _write(folder: Path, backend: Backend, rows: Iterator[tuple[bytes, KeyState]], pauses: Pauses) -> None:
     """Write rows to a new engine in synced groups, as fast as it takes them."""
-    engine = DiskEngine.open(folder, Limits(), _fail, asyncio.get_running_loop())
+    engine = DiskEngine.open(folder, Limits(), _fail, asyncio.get_running_loop(), backend=backend)
     watching = asyncio.create_task(pauses.watch())
     while group := list(islice(rows, GROUP_ROWS)):
         written = asyncio.Event()
@@ -82,7 +85,7 @@ async def _write(folder: Path, rows: Iterator[tuple[bytes, KeyState]], pauses: P
     await engine.close()
 
 
-async def measure(keys: int, rounds: int) -> dict[str, Any]:
+async def measure(keys: int, rounds: int, engine: str = "auto") -> dict[str, Any]:
     """Measure with small values, and with a twentieth as many large ones."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.freeze()  # as a node does
@@ -91,14 +94,14 @@ async def measure(keys: int, rounds: int) -> dict[str, Any]:
         found = Pauses()
         for _ in range(rounds):
             with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as folder:
-                await _write(Path(folder), _rows(count, size), found)
+                await _write(Path(folder), backends.load(backends.choose(engine)), _rows(count, size), found)
         pauses_ms[size] = {"wall": found.wall_ms, "cpu": found.cpu_ms}
     return {"machine": machine(), "pauses_ms": pauses_ms}
 
 
 def run(arguments: argparse.Namespace) -> Report:
     """Run the benchmark."""
-    stats = uvloop.run(measure(arguments.keys, arguments.rounds))
+    stats = uvloop.run(measure(arguments.keys, arguments.rounds, arguments.storage_engine))
     rows = [
         (f"Longest pause with {size:,}-byte values", f"{found['wall']:.1f} ms; at most {found['cpu']:.1f} ms of CPU")
         for size, found in stats["pauses_ms"].items()

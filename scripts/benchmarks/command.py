@@ -86,6 +86,11 @@ _SHARED = {
     "seconds": number(4.0, "seconds per measurement", least=0.5),
     "keys": number(10_000, "number of keys"),
     "repeat": number(3, "repetitions; medians are reported"),
+    "storage-engine": {
+        "choices": ("auto", "rocksdb", "sqlite"),
+        "default": "auto",
+        "help": "the database (default: auto)",
+    },
     "page": path("write the table into a Markdown page, between its markers"),
     "json": flag("print JSON"),
 }

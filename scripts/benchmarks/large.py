@@ -16,7 +16,7 @@ left out only if no selected measure needs that cluster. --only selects among th
 
 Commands are timed from their start to their exit. Their CPU time is that of the command and the nodes together. Each
 result is printed to stderr when it is known. --results keeps them in a file, to which later runs add their measures and
-sizes; the table has a column for each size in that file.
+sizes; the table has a column for each size and engine in that file.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
@@ -72,7 +73,7 @@ TICK_S: Final = 0.001
 Document = dict[str, dict[str, Any]]
 """For each size, the machine and the text of each figure by its title."""
 OPTIONS = options(
-    f"{LOAD} page",
+    f"{LOAD} page storage-engine",
     only=some_of(MEASURES) | {"nargs": "*"},
     sample=number(50_000, "most keys for a measure that writes each through a client"),
     results=path("add each result to this JSON file"),
@@ -86,7 +87,8 @@ class Figures:
     def __init__(self, arguments: argparse.Namespace) -> None:
         self._path: Path | None = arguments.results
         self.document: Document = json.loads(self._path.read_bytes()) if self._path and self._path.exists() else {}
-        column = self.document.setdefault(f"{arguments.keys:,} keys of {arguments.value_bytes:,} bytes", {})
+        engine = "" if arguments.storage_engine == "auto" else f", {arguments.storage_engine}"
+        column = self.document.setdefault(f"{arguments.keys:,} keys of {arguments.value_bytes:,} bytes{engine}", {})
         column["machine"] = machine()
         self._texts: dict[str, str] = column.setdefault("figures", {})
 
@@ -200,6 +202,7 @@ class Run:
 
     def _config(self, name: str) -> Config:
         config = plan.on_free_ports(configuration.local(3, self._folder / name))
+        config = replace(config, storage_engine=self._arguments.storage_engine)
         return configuration.parse(f"{config.to_toml()}\n[stores.purged]\ngc_grace = {GC_GRACE_MIN_S}\n", self._folder)
 
     @asynccontextmanager

@@ -157,19 +157,19 @@ def _log_tails(directory: Path) -> str:
 async def kvnode(directory: Path, consistency: Consistency = "strong") -> AsyncIterator[Calls]:
     """Run three kvnode nodes with default settings."""
     config = plan.on_free_ports(configuration.local(COPIES, directory))
-    addresses = [node.address for node in config.nodes]
-
-    @asynccontextmanager
-    async def connect() -> AsyncIterator[Calls]:
-        async with kvclient.connect(addresses, timeout=10) as kv:
-            store = kv.store("default", consistency=consistency)
-            blocking = partial(kvclient.sync.connect, addresses, timeout=10)
-            strong = partial(blocking, consistency="strong")
-            yield Calls(store.put, store.get, connect, store, blocking, strong)
-
     with daemon.cluster(config):
-        async with connect() as calls:
+        async with kvnode_client([node.address for node in config.nodes], consistency) as calls:
             yield calls
+
+
+@asynccontextmanager
+async def kvnode_client(addresses: list[str], consistency: Consistency) -> AsyncIterator[Calls]:
+    """Connect to the kvnode nodes at `addresses`."""
+    async with kvclient.connect(addresses, timeout=10) as kv:
+        store = kv.store("default", consistency=consistency)
+        blocking = partial(kvclient.sync.connect, addresses, timeout=10)
+        strong = partial(blocking, consistency="strong")
+        yield Calls(store.put, store.get, partial(kvnode_client, addresses, consistency), store, blocking, strong)
 
 
 def consecutive_free_ports() -> int:

@@ -42,19 +42,24 @@ class Table(ABC):
         """Read a record and replace it if it is unchanged, until that succeeds. Return the replaced record."""
 
 
-class _Kvnode(Table):
+class KvnodeTable(Table):
+    """The records in a store of kvnode."""
+
     def __init__(self, calls: Calls, may_be_stale: bool = False) -> None:
         super().__init__(calls)
         self.may_be_stale = may_be_stale
 
     async def insert(self, records: dict[str, bytes]) -> None:
+        """Add records."""
         await self._client.put_many(records, raise_errors=True)
 
     async def scan(self, start: str, count: int, end: bytes) -> list[bytes]:
+        """Return `count` records from the key `start` on."""
         items = self._client.scan(after=start[:-1], limit=count, complete=not self.may_be_stale)
         return [item.value async for item in items]
 
     async def exchange(self, key: str, value: bytes) -> bytes:
+        """Replace a record, and return the replaced one."""
         replaced = b""
 
         def change(current: bytes) -> bytes:
@@ -140,9 +145,9 @@ class _Etcd(_CompareAndSwap):
 
 
 TABLES: Mapping[str, Callable[[Calls], Table]] = {
-    "kvnode-default": partial(_Kvnode, may_be_stale=True),
-    "kvnode-quorum": _Kvnode,
-    "kvnode": _Kvnode,
+    "kvnode-default": partial(KvnodeTable, may_be_stale=True),
+    "kvnode-quorum": KvnodeTable,
+    "kvnode": KvnodeTable,
     "postgres": _Postgres,
     "postgres-merged": _Postgres,
     "glide": _Glide,

@@ -36,7 +36,7 @@ def fill(cluster):
 
 def listed(cluster):
     with kvclient.sync.connect(cluster.addresses, timeout=60) as kv:
-        return {item.key: item.value for item in kv.scan("key/", consistency="strong")}
+        return {item.key: item.value for item in kv.scan("key/", complete=True)}
 
 
 def engines(cluster):
@@ -72,7 +72,9 @@ def test_a_backup_and_a_restore_change_the_engine(tmp_path, old, new):
         assert listed(target) == VALUES
 
 
-@pytest.mark.parametrize("command", [["node", "n1", "--config", "cluster.toml"], ["salvage", "n1", "-o", "backup.gz"]])
+@pytest.mark.parametrize(
+    "command", [["node", "n1", "--config", "cluster.toml"], ["salvage", "n1", "--output", "backup.gz"]]
+)
 async def test_release_0_8_refuses_a_sqlite_directory_and_leaves_it_unchanged(tmp_path, install_release, command):
     await stored_rows.stop(*stored_rows.start(tmp_path, engine="sqlite"))
     (tmp_path / "cluster.toml").write_text(on_free_ports(local(1, tmp_path)).to_toml())

@@ -13,8 +13,7 @@ A group holds at most `GROUP_ROWS_MAX` rows and about `GROUP_BYTES_MAX` bytes, s
 seconds. Further rows wait in later groups. No row is rejected here; callers apply backpressure based on
 `backlog_bytes` and `is_behind`.
 
-Sources: the measurements in the decision record `0001-rocksdb.md`; PostgreSQL's "fsyncgate" for crashing instead of
-retrying.
+PostgreSQL's "fsyncgate" shows why a failed sync stops the node, and is not retried.
 """
 
 from __future__ import annotations

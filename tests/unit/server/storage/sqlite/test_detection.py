@@ -30,6 +30,8 @@ from kvnode.server.storage.sqlite.start_check import check_rows
 
 KEYS = [key(number) + b"x" * 300 for number in range(100)]
 """The keys are long, so that a small database has inner pages."""
+INDEX_LEAF, TABLE_LEAF = 10, 13
+"""The first byte of such a page."""
 ROOT_OF_RANGES = 3
 """The index of that page in the file, after the schema, the map for `auto_vacuum` and the head."""
 
@@ -137,7 +139,7 @@ def test_a_file_with_pages_of_two_states_is_detected(folder):
     new, rng = (folder / DATABASE).read_bytes(), random.Random(0)
     changed = [at for at in range(0, len(old), PAGE_BYTES) if old[at : at + PAGE_BYTES] != new[at : at + PAGE_BYTES]]
     head = (ROOT_OF_RANGES - 1) * PAGE_BYTES
-    with_rows = [at for at in changed if at == head or KEYS[0][:12] in new[at : at + PAGE_BYTES]]
+    with_rows = [at for at in changed if at == head or new[at] in (INDEX_LEAF, TABLE_LEAF)]
     subsets = [[at] for at in with_rows] + [rng.sample(with_rows, 9) for _ in range(20)]
     for stale in [*subsets, [at for at in changed if at != head]]:
         mixed = bytearray(new)
