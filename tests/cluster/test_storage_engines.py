@@ -10,7 +10,7 @@ import sys
 from dataclasses import replace
 
 import pytest
-from processes import RealCluster
+from processes import RealCluster, kvnode
 from skips import needs_rocksdb
 
 import kvclient.sync
@@ -19,7 +19,7 @@ from kvnode.local import daemon, statefile
 from kvnode.local.plan import on_free_ports
 from scripts.harness import stored_rows
 
-pytestmark = [pytest.mark.slow, needs_rocksdb]
+pytestmark = pytest.mark.slow
 
 VALUES = {f"key/{number}": bytes([number]) * (50_000 if number % 50 == 0 else 100) for number in range(200)}
 DIRECTIONS = [("rocksdb", "sqlite"), ("sqlite", "rocksdb")]
@@ -43,6 +43,7 @@ def engines(cluster):
     return [node["storage_engine"] for node in json.loads(cluster.kvnode("status", "--json").stdout)["nodes"]]
 
 
+@needs_rocksdb
 @pytest.mark.parametrize(("old", "new"), DIRECTIONS)
 def test_rebuilding_one_node_at_a_time_changes_the_engine(tmp_path, old, new):
     cluster = planned(tmp_path / "cluster", 3, old)
@@ -60,6 +61,7 @@ def test_rebuilding_one_node_at_a_time_changes_the_engine(tmp_path, old, new):
         assert listed(cluster) == VALUES
 
 
+@needs_rocksdb
 @pytest.mark.parametrize(("old", "new"), DIRECTIONS)
 def test_a_backup_and_a_restore_change_the_engine(tmp_path, old, new):
     source, target = planned(tmp_path / "source", 1, old), planned(tmp_path / "target", 3, new)
@@ -72,10 +74,19 @@ def test_a_backup_and_a_restore_change_the_engine(tmp_path, old, new):
         assert listed(target) == VALUES
 
 
-@pytest.mark.parametrize(
-    "command", [["node", "n1", "--config", "cluster.toml"], ["salvage", "n1", "--output", "backup.gz"]]
-)
-async def test_release_0_8_refuses_a_sqlite_directory_and_leaves_it_unchanged(tmp_path, install_release, command):
+def test_a_killed_sqlite_node_is_salvaged_after_a_compaction(tmp_path):
+    cluster = planned(tmp_path / "cluster", 1, "sqlite")
+    with daemon.cluster(cluster.config):
+        fill(cluster)
+        compacted = cluster.kvnode("compact")
+        assert compacted.returncode == 0, compacted.stderr
+        cluster.control("kill", "n1")
+        done = kvnode("salvage", str(cluster.directory / "n1"), "--output", str(tmp_path / "backup.gz"), "--json")
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout)["keys"] == len(VALUES)
+
+
+async def test_release_0_8_refuses_a_sqlite_directory_and_leaves_it_unchanged(tmp_path, install_release):
     await stored_rows.stop(*stored_rows.start(tmp_path, engine="sqlite"))
     (tmp_path / "cluster.toml").write_text(on_free_ports(local(1, tmp_path)).to_toml())
 
@@ -83,7 +94,7 @@ async def test_release_0_8_refuses_a_sqlite_directory_and_leaves_it_unchanged(tm
         return {file: file.read_bytes() for file in tmp_path.glob("n1/**/*") if file.is_file()}
 
     before, environment = contents(), os.environ | {"PYTHONPATH": str(install_release("0.8.0"))}
-    line = [sys.executable, "-P", "-m", "kvnode", *command]
+    line = [sys.executable, "-P", "-m", "kvnode", "node", "n1", "--config", "cluster.toml"]
     done = subprocess.run(line, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode
     assert "has format 10, but this version reads up to 9" in done.stderr

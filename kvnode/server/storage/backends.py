@@ -39,6 +39,11 @@ def of_files(rows: Path) -> str:
     return ROCKSDB if has_other_files else choose(AUTO)
 
 
+def has_database(rows: Path) -> bool:
+    """Return whether the directory `rows` holds a database of either engine, or what damage has left of one."""
+    return any(any(rows.glob(pattern)) for pattern in ("CURRENT", "*.sst", f"{sqlite.DATABASE}*"))
+
+
 def load(name: str, directory: Path | None = None) -> Backend:
     """Return the backend `name`, which the data directory `directory` uses. Raises StorageError if it cannot run."""
     if name == SQLITE:

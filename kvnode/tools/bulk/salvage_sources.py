@@ -18,7 +18,7 @@ from kvclient import ConfigError
 from kvclient.net.files import read_json
 from kvnode.core.membership import unpack
 from kvnode.server.cluster.identity import ProcessIdentity
-from kvnode.server.storage import data_dir
+from kvnode.server.storage import backends, data_dir
 from kvnode.server.storage.offline import OfflineRows
 from kvnode.util import destination
 
@@ -34,12 +34,13 @@ class _Identity(msgspec.Struct):
 def check_paths(directories: list[Path], output: Path) -> None:
     """Raise ConfigError unless each directory holds a node's database, and `output` is outside all of them."""
     for directory in directories:
-        if not (directory / "rows" / "CURRENT").exists() and not any(directory.glob("rows/*.sst")):
-            inside = " ".join(sorted(str(found.parent.parent) for found in directory.glob("*/rows/CURRENT")))
+        if not backends.has_database(directory / "rows"):
+            databases = filter(backends.has_database, directory.glob("*/rows"))
+            inside = " ".join(sorted(str(rows.parent) for rows in databases))
             remedy = f"name the nodes' own directories: {inside}" if inside else "leave it out"
-            if (directory / "CURRENT").exists():
+            if backends.has_database(directory):
                 remedy = "name the directory that contains it"
-            raise ConfigError(f"{directory} is not the data directory of a node (it has no rows/CURRENT); {remedy}")
+            raise ConfigError(f"{directory} is not the data directory of a node (it has no database in rows/); {remedy}")
         if Path(os.path.realpath(output)).is_relative_to(directory.resolve()) and output != destination.STANDARD:
             raise ConfigError(f"{output} is inside {directory}, which must stay unchanged; choose another file")
 
