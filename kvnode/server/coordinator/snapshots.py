@@ -86,7 +86,9 @@ class Snapshots:
         for link, lease in list(self._leases.items()):
             if not link.is_open:
                 self._close(link)
-            elif why := "its lease has ended" if now_s > lease.ends_s else self._lack_of_room():
+                continue
+            why = "its lease has ended" if now_s > lease.ends_s else self._lack_of_room()
+            if why:
                 _log.warning("closing the snapshot of a backup, because %s", why)
                 self._close(link)
 

@@ -52,8 +52,8 @@ def load(name: str, directory: Path | None = None) -> Backend:
         raise StorageError(
             f"the data directory {directory} uses RocksDB, but the package rocksdict is not installed for Python"
             f" {platform.python_version()}; install it, or use a Python for which it has a wheel (3.11 to 3.14)."
-            " To move to SQLite instead, rebuild one node at a time from an empty directory with `kvnode replace`, or"
-            " restore a backup with --restore"
+            f' To move to SQLite instead, set storage_engine = "{SQLITE}", and then either rebuild one node at a time'
+            " from an empty directory with `kvnode replace`, or restore a backup with --restore"
         )
     try:
         from kvnode.server.storage.rocksdb.backend import BACKEND

@@ -167,13 +167,12 @@ class DiskEngine:
         """
         return self._track(self._rows.scan(start, min(end, row_codec.META_PREFIX), reverse, row_codec.decode))
 
-    def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
+    def scan_meta(self, prefix: str, after: str = "") -> Generator[tuple[str, bytes], None, None]:
         """Lazily yield the metadata names that start with `prefix` and their values, in byte order.
 
         Close the generator if you do not exhaust it.
         """
-        start = row_codec.meta_key(prefix)
-        end = start + b"\xfe"  # Names are UTF-8, which never contains this byte. The name index starts with it.
+        start, end = row_codec.meta_range(prefix, after)
         return self._track(_named(self._rows.scan(start, end, False, row_codec.decode_meta)))
 
     def snapshot(self) -> Snapshot:
@@ -193,9 +192,18 @@ class DiskEngine:
     def compact(self, start: bytes, end: bytes, callback: Callback, *, all_blobs: bool = False) -> None:
         """Compact the keys from `start` to `end` on a thread, then call `callback`."""
 
+        def finish() -> None:
+            try:
+                if not self._closed:
+                    self._database.write([])  # On a quiet node, the next checkpoint would report damage much later.
+            except StorageError as error:
+                self.groups.failed(error)
+            else:
+                callback()
+
         def report() -> None:
             with contextlib.suppress(RuntimeError):  # The loop is already closed.
-                self._loop.call_soon_threadsafe(callback)
+                self._loop.call_soon_threadsafe(finish)
 
         self.space.compact(start, end, all_blobs, report)
 

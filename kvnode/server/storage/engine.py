@@ -118,10 +118,10 @@ class Engine(Protocol):
     def remove_meta(self, name: str, *, sync: bool, callback: Callable[[], None] | None) -> None:
         """Queue the removal of the metadata value `name`, if it exists, for the next group commit."""
 
-    def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
-        """Lazily yield the metadata names that start with `prefix` and their values, in byte order.
+    def scan_meta(self, prefix: str, after: str = "") -> Generator[tuple[str, bytes], None, None]:
+        """Lazily yield the metadata names that start with `prefix` and follow `after`, and their values, in order.
 
-        Close the generator if you do not exhaust it.
+        Close the generator if you do not exhaust it. Keep no scan open for long, because it keeps disk space in use.
         """
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:

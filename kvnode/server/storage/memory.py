@@ -137,10 +137,9 @@ class MemoryEngine:
         """Return whether there is a row with start <= key < end."""
         return bisect_left(self.disk.keys, start) < bisect_left(self.disk.keys, end)
 
-    def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
-        """Yield the metadata names that start with `prefix` and their values, from a snapshot taken at the call."""
-        start = row_codec.meta_key(prefix)
-        found = self._snapshot(start, start + b"\xff")  # Names are UTF-8, which never contains this byte.
+    def scan_meta(self, prefix: str, after: str = "") -> Generator[tuple[str, bytes], None, None]:
+        """Yield metadata names and their values as `Engine.scan_meta` does, from a snapshot taken at the call."""
+        found = self._snapshot(*row_codec.meta_range(prefix, after))
         return ((row_codec.meta_name(key), row_codec.decode_meta(key, row)) for key, row in found)
 
     def snapshot(self) -> Snapshot:

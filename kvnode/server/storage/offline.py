@@ -54,8 +54,7 @@ class OfflineRows:
 
     def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
         """Yield the intact metadata values whose names start with `prefix`, with their names."""
-        start = row_codec.meta_key(prefix)
-        for key, row in self._latest(start, start + b"\xfe"):
+        for key, row in self._latest(*row_codec.meta_range(prefix)):
             try:
                 value = row_codec.decode_meta(key, row)
             except DamagedRow:

@@ -165,6 +165,13 @@ def meta_key(name: str) -> bytes:
     return META_PREFIX + name.encode()
 
 
+def meta_range(prefix: str, after: str = "") -> tuple[bytes, bytes]:
+    """Return the range of the keys of the metadata names that start with `prefix`, and that follow `after`."""
+    start = meta_key(prefix)
+    end = start + b"\xfe"  # Names are UTF-8, which never contains this byte. The name index starts with it.
+    return max(start, meta_key(after) + b"\0") if after else start, end
+
+
 def meta_name(key: bytes) -> str:
     """Return the name of the metadata value with the storage key `key`."""
     return key[len(META_PREFIX) :].decode()

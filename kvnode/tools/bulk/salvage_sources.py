@@ -40,7 +40,9 @@ def check_paths(directories: list[Path], output: Path) -> None:
             remedy = f"name the nodes' own directories: {inside}" if inside else "leave it out"
             if backends.has_database(directory):
                 remedy = "name the directory that contains it"
-            raise ConfigError(f"{directory} is not the data directory of a node (it has no database in rows/); {remedy}")
+            raise ConfigError(
+                f"{directory} is not the data directory of a node (it has no database in rows/); {remedy}"
+            )
         if Path(os.path.realpath(output)).is_relative_to(directory.resolve()) and output != destination.STANDARD:
             raise ConfigError(f"{output} is inside {directory}, which must stay unchanged; choose another file")
 

@@ -7,7 +7,8 @@ twice is harmless (R12, R29).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
+from contextlib import closing
 from itertools import islice
 from typing import Final
 
@@ -20,8 +21,6 @@ PREFIX: Final = "hint/"
 _LOAD_BATCH: Final = 256
 """Number of stored hints that each tick loads after a restart. This many take about a millisecond."""
 _TIME_BYTES: Final = 8
-
-Rows = Generator[tuple[str, bytes], None, None]
 
 
 def keeps_entries(engine: RowReader, store: str) -> bool:
@@ -43,12 +42,10 @@ class HintStore:
     def __init__(self, names: list[str], engine: Engine) -> None:
         self._names = names
         self._engine = engine
-        self._left: Rows | None = None
-        self._removed: set[tuple[int, bytes]] = set()
-        """The (target, key) pairs of the hints that were removed while stored hints were still being loaded.
-
-        Loading skips them, because its scan of the disk may still return their rows.
-        """
+        self._loaded_up_to: str | None = None
+        """The name of the last row that was loaded after a restart, or None unless that loading is in progress."""
+        self._touched: set[str] = set()
+        """The rows that were written or removed while stored hints were being loaded. The queues already know them."""
         self.orphans: dict[str, tuple[bytes, Hint]] = {}
         """The loaded hints that hold a write for a removed node, with their keys, by row name.
 
@@ -67,15 +64,18 @@ class HintStore:
     ) -> None:
         """Write a hint for node `target`, and call `callback` once it is durable."""
         name, row = self._name(target, key), since_ms.to_bytes(_TIME_BYTES, "big") + entry
+        if self.is_loading:
+            self._touched.add(name)
         if entry or name not in self.orphans:
             self.orphans.pop(name, None)
             self._engine.put_meta(name, row, sync=sync, callback=callback)
 
     def remove(self, target: int, key: bytes) -> None:
         """Remove the hint's row, without a sync."""
-        if self._left is not None:
-            self._removed.add((target, key))
-        if (name := self._name(target, key)) not in self.orphans:
+        name = self._name(target, key)
+        if self.is_loading:
+            self._touched.add(name)
+        if name not in self.orphans:
             self._engine.remove_meta(name, sync=False, callback=None)
 
     def entry(self, target: int, key: bytes) -> Entry:
@@ -92,21 +92,25 @@ class HintStore:
     # -- loading after a restart
 
     def begin_loading(self) -> None:
-        """Start a scan of the hints that an earlier process stored. Calls of `load` advance it."""
-        self._left = self._engine.scan_meta(PREFIX)
+        """Start to load the hints that an earlier process stored. Calls of `load` continue that."""
+        self._loaded_up_to = ""
 
     @property
     def is_loading(self) -> bool:
         """True until all hints stored by an earlier process have been loaded."""
-        return self._left is not None
+        return self._loaded_up_to is not None
 
     def load(self, queues: HintQueues, is_row_key: Callable[[bytes], bool]) -> None:
         """Load the next batch of stored hints into `queues`, or into `orphans`."""
-        if self._left is None:
+        if self._loaded_up_to is None:
             return
-        some = list(islice(self._left, _LOAD_BATCH))
+        # One scan for all batches would keep SQLite's journal growing for as long as the loading takes.
+        with closing(self._engine.scan_meta(PREFIX, self._loaded_up_to)) as rows:
+            some = list(islice(rows, _LOAD_BATCH))
         targets = {name: index for index, name in enumerate(self._names)}
         for name, row in some:
+            if name in self._touched:
+                continue
             node, key, entry = parse_hint(name, row)
             target = targets.get(node, -1)
             queue = queues.by_node.get(target)
@@ -117,11 +121,13 @@ class HintStore:
             elif queue is None or not is_row_key(key) or not (entry or queues.has_room):
                 # The ring or the settings have changed. A write may be the only copy, so it is kept without room (R43).
                 self._engine.remove_meta(name, sync=False, callback=None)
-            elif not queue.contains(key) and (target, key) not in self._removed:
+            elif not queue.contains(key):
                 queues.restore(target, key, hint)
         if len(some) < _LOAD_BATCH:
-            self._left = None
-            self._removed.clear()
+            self._loaded_up_to = None
+            self._touched.clear()
+        else:
+            self._loaded_up_to = some[-1][0]
 
     def redirect_orphans(self, is_due: Callable[[bytes, Hint], bool], redirect: Callable[[bytes, Entry], None]) -> None:
         """Pass the writes of some `orphans` to `redirect`, and remove their rows. Those that are not due wait."""

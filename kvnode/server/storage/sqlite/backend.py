@@ -8,6 +8,6 @@ from kvnode.server.storage.sqlite.offline import read_stopped
 from kvnode.server.storage.sqlite.start_check import check_rows
 
 VERSION_MIN: Final = (3, 22)
-"""The first version of SQLite that reads a journal without writing to its directory."""
+"""The oldest version of SQLite with which the tests have passed."""
 
 BACKEND: Final = Backend("sqlite", check_rows, SqliteDatabase, read_stopped)

@@ -9,7 +9,7 @@ An intact block could still be outdated, because SQLite's recovery silently drop
 some of those pages have reached the file. Each checksum is therefore stored one level above its data, as in a Merkle
 tree:
 
-    head        sequence 8 | next id 8 | sum of all checksums in `ranges` 8 | crc 4    verified by each start
+    head        four numbers of 8 bytes (see `Head`), and their checksum               verified by each start
     ranges      the low bound, id and checksum of each block                           verified by each start
     blocks      MessagePack: [low, high, {key: row, or [id, checksum] of a large row}] verified by each read
     large_rows  rows that are kept apart, so that their neighbours can be read cheaply verified by each read
@@ -46,7 +46,7 @@ _FILL_BYTES: Final = 3600
 _ITEM_BYTES: Final = 5
 """MessagePack's overhead for a key and its row."""
 _REFERENCE_BYTES: Final = 12
-_HEAD: Final = struct.Struct(">QQQ")
+_HEAD: Final = struct.Struct(">QQQQ")
 
 Stored = bytes | tuple[int, int]
 """A row, or the id and the checksum of a large row."""
@@ -72,9 +72,10 @@ class Head(NamedTuple):
 
     sequence: int
     """The number of keys that were ever written or removed."""
-    next_id: int
-    """An id above those of all blocks and large rows."""
-    digest: int
+    next_block_id: int
+    next_row_id: int
+    """Large rows have ids of their own. Each write uses one, whereas a salvage may have to try every id of a block."""
+    crc_sum: int
     """The sum of the checksums of all blocks."""
 
     def encode(self) -> bytes:
@@ -107,7 +108,7 @@ def size_of(rows: Mapping[bytes, Stored]) -> int:
 
 
 def split(block: Block) -> list[Block]:
-    """Divide `block` into blocks of about equal size, each of which fits a page if its first row does."""
+    """Divide `block` into blocks of about equal size, each of which fits a page unless its keys are long."""
     items = list(block.rows.items())
     sizes = _sizes(items)
     total = sum(sizes)

@@ -38,7 +38,7 @@ _BATCH_BYTES: Final = MIB
 _OVERRUN_BYTES: Final = 4 * MIB
 """How far a transaction's journal may exceed its limit: by the pages of one batch, and those in the writer's cache."""
 _CACHE_BYTES_MIN: Final = MIB
-"""The reader's cache holds the inner pages. Blocks are left to the operating system's cache."""
+"""The least size of a reader's page cache, which is enough for the inner pages. Each commit empties it."""
 _RELEASE_WAIT_S: Final = 5.0
 """How long a commit on a full disk waits for the node to close its snapshots, which it does within a second."""
 _STEP_BYTES: Final = 32 * MIB
@@ -118,7 +118,7 @@ class SqliteDatabase:
         with self._buffers_lock:
             buffers = [buffer for buffer in reversed(self._buffers) if buffer.rows]
             for buffer in buffers:
-                buffer.readers += 1
+                buffer.scans += 1
             return buffers, self._reader
 
     def _items(
@@ -149,7 +149,7 @@ class SqliteDatabase:
         added, removed = name_codec.changes(items if has_index else ())
         changes = [*items, *((entry, b"") for entry in added), *((entry, None) for entry in removed)]
         with self._buffers_lock:
-            if self._buffers[0].readers:
+            if self._buffers[0].scans:
                 self._buffers = self._buffers[0].copy(), *self._buffers[1:]
             self._buffers[0].update(changes)
             self.sequence += len(changes)
@@ -182,9 +182,12 @@ class SqliteDatabase:
                 with self._writing("compacted"):
                     if start < min(end, END):
                         start = self._writer.repack(start)
+                        if self._writer.has_changes:
+                            self._commit()
                     else:
                         has_free_pages = self._writer.vacuum(_VACUUM_PAGES)
-                    self._commit()
+                        if self._writer.size_bytes() < self._size_bytes:
+                            self._commit()
                 time.sleep(0.001)  # Locks are not fair, so a waiting flush needs this chance.
 
     def measure(self, is_tight: bool) -> DiskUse:
@@ -280,7 +283,7 @@ class SqliteDatabase:
 
 def _release(buffers: list[WriteBuffer]) -> None:
     for buffer in buffers:
-        buffer.readers -= 1
+        buffer.scans -= 1
 
 
 def _batches(items: Iterator[Item]) -> Iterator[list[Item]]:

@@ -36,8 +36,10 @@ _ENVIRONMENT: Final = (
     sqlite3.SQLITE_READONLY,
 )
 """The error codes that do not mean damage. Any other does, even "no such table", because all statements are valid."""
-_UNREADABLE: Final = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR | 33 << 8)
-"""The I/O errors that do mean damage. The last is SQLITE_IOERR_CORRUPTFS, which older versions lack."""
+_IOERR_CORRUPTFS: Final = 8458
+"""Python defines this code only if it was built with SQLite 3.34 or later."""
+_UNREADABLE: Final = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, _IOERR_CORRUPTFS)
+"""The I/O errors that do mean damage."""
 
 
 def connect(file: Path, parameters: str) -> sqlite3.Connection:
@@ -62,7 +64,7 @@ def create(folder: Path) -> None:
         )
         connection.execute("INSERT INTO blocks VALUES (1, ?)", (first,))
         connection.execute("INSERT INTO ranges VALUES (?, 1, ?)", (b"", crc32c(first)))
-        connection.execute("INSERT INTO head VALUES (?)", (blocks.Head(0, 2, crc32c(first)).encode(),))
+        connection.execute("INSERT INTO head VALUES (?)", (blocks.Head(0, 2, 1, crc32c(first)).encode(),))
         connection.execute("PRAGMA journal_mode = WAL").fetchall()
     content = draft.read_bytes()
     draft.unlink()
@@ -98,7 +100,7 @@ def journal_bytes(folder: Path) -> int:
 
 def suspects(folder: Path) -> list[str]:
     """Return the names of the files that may hold a damaged page. SQLite does not say which one it has read."""
-    return [DATABASE, JOURNAL] if (folder / JOURNAL).exists() else [DATABASE]
+    return [DATABASE, JOURNAL] if journal_bytes(folder) else [DATABASE]
 
 
 def storage_error(error: BaseException, problem: str, folder: Path) -> StorageError:

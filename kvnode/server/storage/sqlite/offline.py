@@ -6,7 +6,7 @@
 | A block fails its checksum | Its rows are tried one by one, because each has a checksum of its own |
 | The table `ranges` | All blocks are read by id, because each states its own range |
 
-A database with a journal, which only a crash leaves, is copied too, because SQLite must index that journal.
+A database with a journal is copied too if its directory is read-only, because SQLite must index that journal.
 
 Nothing replaces a damaged inner page of the table `blocks`. The blocks below it are lost: all of them, if it is the
 root. So are the commits that follow a damaged frame of the journal, unless the node's log still has their rows.
@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import sqlite3
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
@@ -32,6 +32,8 @@ from kvnode.server.storage.sqlite.blocks import END, PAGE_BYTES, Block
 from kvnode.server.storage.sqlite.reader import Reader
 from kvnode.server.storage.sqlite.start_check import checked_reader
 
+_GUESSED_IDS_MAX: Final = 50_000_000
+"""Trying this many ids takes a few minutes."""
 _PAGE_COUNT: Final = slice(28, 32)
 """Where the file's header states its number of pages."""
 
@@ -40,8 +42,7 @@ _PAGE_COUNT: Final = slice(28, 32)
 def read_stopped(path: Path, last: LastRun, damage: Damage) -> Iterator[StoppedDatabase]:
     """Open the database in the directory `path`, and count the damage that this reveals."""
     with ExitStack() as stack:
-        reader = None if files.journal_bytes(path) else _read_if_intact(path, stack)
-        reader = reader or _read_copy(path, stack, damage)
+        reader = _read_if_intact(path, stack) or _read_copy(path, stack, damage)
         salvaged, checkpoint = _Blocks(reader, files.suspects(path)), NO_CHECKPOINT
         with suppress(DamagedRow):
             rows = dict(salvaged.readable(CHECKPOINT_KEY, END, Damage()))
@@ -116,16 +117,20 @@ class _Blocks:
     @cached_property
     def _starts(self) -> list[tuple[bytes, int]]:
         """The low bounds and the ids of all blocks that can be decoded, in order."""
-        try:
-            next_id = self._reader.head().next_id
-        except DamagedRow:
-            last = self._select("SELECT max(id) FROM blocks")
-            next_id = 1 + last if isinstance(last, int) else 0
-        found = ((self._unverified(number), number) for number in range(next_id))
-        return sorted((block.low, number) for block, number in found if block is not None)
+        found = ((self._unverified(block_id), block_id) for block_id in self._ids())
+        return sorted((block.low, block_id) for block, block_id in found if block is not None)
 
-    def _unverified(self, number: int) -> Block | None:
-        data = self._select("SELECT data FROM blocks WHERE id = ?", number)
+    def _ids(self) -> Sequence[int]:
+        """Return the ids of all blocks. If damage ends the scan of their table, return all that may exist."""
+        with suppress(*files.FAILURES):
+            return [block_id for (block_id,) in self._reader.connection.execute("SELECT id FROM blocks")]
+        with suppress(DamagedRow):
+            return range(self._reader.head().next_block_id)
+        last = self._select("SELECT max(id) FROM blocks")
+        return range(min(last + 1, _GUESSED_IDS_MAX) if isinstance(last, int) else 0)
+
+    def _unverified(self, block_id: int) -> Block | None:
+        data = self._select("SELECT data FROM blocks WHERE id = ?", block_id)
         with suppress(ValueError):
             return blocks.decode(data) if isinstance(data, bytes) else None
         return None

@@ -64,9 +64,9 @@ class Reader:
 
     def large_row(self, key: bytes, reference: tuple[int, int]) -> bytes:
         """Return the large row to which the block of `key` refers."""
-        number, crc = reference
+        row_id, crc = reference
         try:
-            found = self._execute("SELECT data FROM large_rows WHERE id = ?", (number,)).fetchone() or _NOTHING
+            found = self._execute("SELECT data FROM large_rows WHERE id = ?", (row_id,)).fetchone() or _NOTHING
             return verified(found[0], crc)
         except files.FAILURES as error:
             raise self._error(error, key) from error

@@ -27,8 +27,11 @@ from kvnode.server.storage.log.records import CHECKPOINT_KEY, Checkpoint
 from kvnode.server.storage.sqlite import blocks, files
 from kvnode.server.storage.sqlite.reader import Reader
 
-_HEADER: Final = b"SQLite format 3\0" + blocks.PAGE_BYTES.to_bytes(2) + bytes([2, 2, 0, 64, 32, 32])
-"""The start of the file. A changed version number there would turn off the journal, or make the file read-only."""
+_HEADERS: Final = tuple(
+    b"SQLite format 3\0" + blocks.PAGE_BYTES.to_bytes(2) + bytes([2, 2, reserved_bytes, 64, 32, 32])
+    for reserved_bytes in (0, 12)  # Apple's build reserves the end of each page.
+)
+"""The possible starts of the file. A changed version number would turn off the journal, or make the file read-only."""
 
 
 def check_rows(path: Path, limits: Limits, last: LastRun) -> Recovery:
@@ -44,7 +47,7 @@ def check_rows(path: Path, limits: Limits, last: LastRun) -> Recovery:
             return Recovery(log)
         with files.opened_read_only(path) as connection:
             checkpoint = Checkpoint.decode(checked_reader(connection, path).get(CHECKPOINT_KEY))
-        names = f"{path / files.DATABASE} or its journal {path / files.JOURNAL}"
+        names = f"{path / files.DATABASE} or its journal {path / files.JOURNAL}"  # A lost journal has the same effect.
         rows = recovery.recover(log, checkpoint, last.reached, names)
         # SQLite rebuilds the index in place, which would fail on an unreadable sector.
         return Recovery(log, checkpoint, rows, partial((path / files.JOURNAL_INDEX).unlink, missing_ok=True))
@@ -58,13 +61,13 @@ def checked_reader(connection: sqlite3.Connection, path: Path) -> Reader:
     Raises one of `files.FAILURES`, StorageError or OSError.
     """
     # Closing a descriptor drops the process's locks on the file, so this must precede the connection's first read.
-    if next(sectors.chunks(path / files.DATABASE), b"")[: len(_HEADER)] != _HEADER:
+    if not next(sectors.chunks(path / files.DATABASE), b"").startswith(_HEADERS):
         raise ValueError("its header is not as it was written")
     connection.executescript("PRAGMA cell_size_check = ON; PRAGMA mmap_size = 0; BEGIN")
     schema = connection.execute("SELECT sql FROM sqlite_master ORDER BY rootpage").fetchall()
     if schema != [(statement.encode(),) for statement in blocks.SCHEMA]:
         raise ValueError("its tables are not as they were created")
     reader = Reader(connection, path)
-    if connection.execute("SELECT sum(crc) FROM ranges").fetchone() != (reader.head().digest,):
+    if connection.execute("SELECT sum(crc) FROM ranges").fetchone() != (reader.head().crc_sum,):
         raise ValueError("its list of blocks fails its checksum")
     return reader

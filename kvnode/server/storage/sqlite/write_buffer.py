@@ -20,48 +20,60 @@ class WriteBuffer:
     def __init__(self) -> None:
         self.rows: Rows = {}
         """None marks a removal."""
-        self.readers = 0
+        self.scans = 0
         """The number of open scans. While there is one, the buffer must not change, so a writer takes a copy."""
         self._bytes = 0
         # Rows arrive in key order, and index entries do not. Apart, a scan of rows never pays for sorting entries.
-        self._sorted: tuple[list[bytes], list[bytes]] = [], []
-        self._unsorted: tuple[list[bytes], list[bytes]] = [], []
+        self._row_keys, self._index_keys = _SortedKeys(), _SortedKeys()
 
     def is_full(self, bytes_max: int) -> bool:
         """Return whether the buffer must be flushed before it takes more rows."""
         return self._bytes >= bytes_max or len(self.rows) >= _KEYS_MAX
 
     def copy(self) -> WriteBuffer:
-        """Return a buffer with the same rows, and without readers."""
+        """Return a buffer with the same rows, and without scans."""
         copy = WriteBuffer()
         copy.rows, copy._bytes = self.rows.copy(), self._bytes
-        for target, source in zip(copy._sorted + copy._unsorted, self._sorted + self._unsorted, strict=True):
-            target += source
+        copy._row_keys, copy._index_keys = self._row_keys.copy(), self._index_keys.copy()
         return copy
 
     def update(self, items: Iterable[Item]) -> None:
         """Add or replace rows."""
-        rows, unsorted, index_start = self.rows, self._unsorted, name_codec.PREFIX
+        rows, row_keys, index_keys = self.rows, self._row_keys, self._index_keys
         for key, row in items:
             if key not in rows:
-                unsorted[key >= index_start].append(key)
+                (row_keys if key < name_codec.PREFIX else index_keys).added.append(key)
             rows[key] = row
             self._bytes += len(key) + len(row or b"")
-        for part, keys in enumerate(unsorted):
-            if len(keys) >= UNSORTED_MAX:
-                self._sort(part)
+        for keys in (row_keys, index_keys):
+            if len(keys.added) >= UNSORTED_MAX:
+                keys.sort()
 
     def between(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[Item]:
         """Return an iterator over the rows and removals with start <= key < end, in key order or its reverse."""
-        spans = []
-        for part in range(start >= name_codec.PREFIX, 1 + (end > name_codec.PREFIX)):
-            keys = self._sort(part)
-            spans.append((keys, range(bisect_left(keys, start), bisect_left(keys, end))))
+        parts = [self._row_keys.sort()] if start < name_codec.PREFIX else []
+        parts += [self._index_keys.sort()] if end > name_codec.PREFIX else []
+        spans = [(keys, range(bisect_left(keys, start), bisect_left(keys, end))) for keys in parts]
         step, rows = -1 if reverse else 1, self.rows
         return ((keys[at], rows[keys[at]]) for keys, span in spans[::step] for at in span[::step])
 
-    def _sort(self, part: int) -> list[bytes]:
-        if added := self._unsorted[part]:
-            merge_sorted(self._sorted[part], sorted(added))
-            added.clear()
-        return self._sorted[part]
+
+class _SortedKeys:
+    """Distinct keys, which are sorted on demand."""
+
+    def __init__(self) -> None:
+        self.added: list[bytes] = []
+        self._sorted: list[bytes] = []
+
+    def sort(self) -> list[bytes]:
+        """Return all keys in order."""
+        if self.added:
+            merge_sorted(self._sorted, sorted(self.added))
+            self.added.clear()
+        return self._sorted
+
+    def copy(self) -> _SortedKeys:
+        """Return an independent copy."""
+        copy = _SortedKeys()
+        copy.added, copy._sorted = self.added.copy(), self._sorted.copy()
+        return copy

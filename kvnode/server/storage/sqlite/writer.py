@@ -55,7 +55,7 @@ class _Loaded:
     """A block from the file, with its id, checksum and size there."""
 
     block: Block
-    number: int
+    id: int
     crc: int
     size_bytes: int
     is_changed: bool = False
@@ -69,10 +69,16 @@ class Writer:
         self._execute = self._connection.execute
         try:
             self._connection.executescript(_SETTINGS)
-            self.sequence, self._next_id, self._digest = Reader(self._connection, folder).head()
+            head = Reader(self._connection, folder).head()
         except BaseException:
             self._connection.close()
             raise
+        self.sequence, self._next_block_id, self._next_row_id, self._crc_sum = head
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether a transaction is open."""
+        return self._connection.in_transaction
 
     def apply(self, items: Sequence[Item]) -> None:
         """Write or remove up to `BATCH_KEYS` rows, which are in key order."""
@@ -92,13 +98,13 @@ class Writer:
 
     def repack(self, start: bytes) -> bytes:
         """Join sparse blocks, beginning with that of the key `start`, and return the key at which to continue."""
-        self._begin()
         low = self._load([start])[0].block.low
         run = self._select(_BLOCKS_FROM, [low])
         if not run or [each.block.low for each in run] != [low, *(each.block.high for each in run[:-1])]:
             raise ValueError("the ranges of its blocks are not contiguous")
         pieces = blocks.split(_joined(run))
         if len(pieces) <= _REPACK_GAIN * len(run):
+            self._begin()
             self._store([run])
         return run[-1].block.high
 
@@ -110,8 +116,9 @@ class Writer:
 
     def commit(self) -> None:
         """End the open transaction, if there is one, and sync the journal."""
-        if self._connection.in_transaction:
-            self._execute("UPDATE head SET data = ?", (Head(self.sequence, self._next_id, self._digest).encode(),))
+        if self.has_changes:
+            head = Head(self.sequence, self._next_block_id, self._next_row_id, self._crc_sum)
+            self._execute("UPDATE head SET data = ?", (head.encode(),))
             self._execute("COMMIT")
 
     def copy_journal(self, *, truncate: bool = False) -> bool:
@@ -130,7 +137,7 @@ class Writer:
         self._connection.close()
 
     def _begin(self) -> None:
-        if not self._connection.in_transaction:
+        if not self.has_changes:
             self._execute("BEGIN IMMEDIATE")
 
     def _load(self, keys: list[bytes]) -> list[_Loaded]:
@@ -150,8 +157,8 @@ class Writer:
 
     def _select(self, statement: str, parameters: list[bytes]) -> list[_Loaded]:
         return [
-            _Loaded(blocks.decode(blocks.verified(data, crc)), number, crc, len(data))
-            for number, crc, data in self._execute(statement, parameters).fetchall()
+            _Loaded(blocks.decode(blocks.verified(data, crc)), block_id, crc, len(data))
+            for block_id, crc, data in self._execute(statement, parameters).fetchall()
         ]
 
     def _change(
@@ -172,8 +179,9 @@ class Writer:
             elif len(row) < blocks.LARGE_ROW_BYTES:
                 rows[key] = row
             else:
-                added.append((number := self._new_id(), row))
-                rows[key] = number, crc32c(row)
+                added.append((self._next_row_id, row))
+                rows[key] = self._next_row_id, crc32c(row)
+                self._next_row_id += 1
         if has_new_keys:
             loaded.block.rows = dict(sorted(rows.items()))
         if loaded.is_changed:
@@ -201,18 +209,18 @@ class Writer:
         ranges: list[tuple[bytes, int, int]] = []
         unused: list[int] = []
         for run in runs:
-            whole, numbers = _joined(run), [each.number for each in reversed(run)]
-            self._digest -= sum(each.crc for each in run)
+            whole, ids = _joined(run), [each.id for each in reversed(run)]
+            self._crc_sum -= sum(each.crc for each in run)
             data = blocks.encode(whole)
             for piece in [whole] if len(data) <= blocks.BLOCK_BYTES_MAX else blocks.split(whole):
                 content = data if piece is whole else blocks.encode(piece)
-                number, crc = numbers.pop() if numbers else self._new_id(), crc32c(content)
-                written.append((number, content))
-                ranges.append((piece.low, number, crc))
-                self._digest += crc
-            unused += numbers
+                block_id, crc = ids.pop() if ids else self._new_block_id(), crc32c(content)
+                written.append((block_id, content))
+                ranges.append((piece.low, block_id, crc))
+                self._crc_sum += crc
+            unused += ids
         self._many("DELETE FROM ranges WHERE low IN ({})", [(each.block.low,) for run in runs for each in run[1:]])
-        self._many("DELETE FROM blocks WHERE id IN ({})", [(number,) for number in unused])
+        self._many("DELETE FROM blocks WHERE id IN ({})", [(block_id,) for block_id in unused])
         self._many("REPLACE INTO blocks VALUES {}", written)
         self._many("REPLACE INTO ranges VALUES {}", ranges)
 
@@ -225,9 +233,9 @@ class Writer:
                 self._execute(statement.format(marks), list(chain.from_iterable(rows[at : at + count])))
                 at += count
 
-    def _new_id(self) -> int:
-        self._next_id += 1
-        return self._next_id - 1
+    def _new_block_id(self) -> int:
+        self._next_block_id += 1
+        return self._next_block_id - 1
 
 
 def _joined(run: list[_Loaded]) -> Block:

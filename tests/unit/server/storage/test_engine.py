@@ -239,3 +239,10 @@ async def test_a_scan_of_meta_values_reads_a_snapshot(engine: Engine) -> None:
     engine.remove_meta("x/2", sync=True, callback=None)
     await written(engine)
     assert [name for name, _ in scan] == ["x/2", "x/3"]
+
+
+async def test_a_scan_of_metadata_continues_after_a_name(engine: Engine) -> None:
+    for name in ("a/1", "a/2", "a/22", "b/1"):
+        engine.put_meta(name, b"", sync=False, callback=None)
+    await written(engine)
+    assert [name for name, _ in engine.scan_meta("a/", "a/2")] == ["a/22"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import sqlite3
 import threading
@@ -13,8 +14,12 @@ import pytest
 from live_files import copy_live
 from unit.server.storage.builders import LIMITS, key
 
+from kvnode.core.hint_queue import HintQueues
+from kvnode.server.coordinator.hints.store import HintStore
+from kvnode.server.storage.disk import DiskEngine
 from kvnode.server.storage.errors import DamagedRow, StorageError
 from kvnode.server.storage.sqlite import database as sqlite_database
+from kvnode.server.storage.sqlite.backend import BACKEND
 from kvnode.server.storage.sqlite.database import SqliteDatabase
 from kvnode.server.storage.sqlite.files import DATABASE, JOURNAL, journal_bytes
 from kvnode.server.storage.sqlite.writer import Writer
@@ -35,6 +40,11 @@ def store(database, items):
 
 def compact(database):
     database.compact(b"", b"\xff" * 4, False, lambda: False)
+
+
+async def checkpoint(engine):
+    engine.checkpoint((done := asyncio.Event()).set)
+    await done.wait()
 
 
 def wait_until(condition):
@@ -192,6 +202,24 @@ def test_a_flush_on_a_full_disk_waits_until_the_snapshot_is_dropped(database, tm
     monkeypatch.setattr(sqlite_database, "free_bytes", lambda path: snapshots.clear() or 0)
     store(database, [(key(0), b"row")])
     assert journal_bytes(tmp_path / "rows") == 0
+
+
+async def test_loading_stored_hints_does_not_pin_the_journal(tmp_path):
+    """Loading can take a minute, and the node could not end it for lack of space as it ends a backup."""
+    engine = DiskEngine.open(tmp_path, LIMITS, pytest.fail, asyncio.get_running_loop(), backend=BACKEND)
+    hints, queues = HintStore(["a", "b"], engine), HintQueues([1], 1 << 20, 1 << 10)
+    for number in range(300):
+        hints.put(1, key(number), 1000)
+    await checkpoint(engine)
+    hints.begin_loading()
+    hints.load(queues, lambda name: True)
+    await checkpoint(engine)
+    pinned_bytes, was_loading = journal_bytes(tmp_path), hints.is_loading
+    hints.load(queues, lambda name: True)
+    await engine.close()
+    assert was_loading
+    assert pinned_bytes == 0
+    assert queues.total == 300
 
 
 def test_a_write_that_finds_no_space_is_final_but_is_not_called_damage(database):

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import shutil
 import sqlite3
@@ -18,11 +19,12 @@ from unit.server.storage.directories import contents, overwrite
 
 from kvnode.server.storage import row_codec
 from kvnode.server.storage.database import Damage, LastRun
+from kvnode.server.storage.disk import DiskEngine
 from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.log.records import CHECKPOINT_KEY, Checkpoint
 from kvnode.server.storage.offline import read_stopped
 from kvnode.server.storage.sqlite import files
-from kvnode.server.storage.sqlite.blocks import PAGE_BYTES
+from kvnode.server.storage.sqlite.blocks import PAGE_BYTES, SCHEMA
 from kvnode.server.storage.sqlite.database import SqliteDatabase
 from kvnode.server.storage.sqlite.files import DATABASE, JOURNAL, JOURNAL_INDEX
 from kvnode.server.storage.sqlite.reader import Reader
@@ -140,7 +142,7 @@ def test_a_file_with_pages_of_two_states_is_detected(folder):
     changed = [at for at in range(0, len(old), PAGE_BYTES) if old[at : at + PAGE_BYTES] != new[at : at + PAGE_BYTES]]
     head = (ROOT_OF_RANGES - 1) * PAGE_BYTES
     with_rows = [at for at in changed if at == head or new[at] in (INDEX_LEAF, TABLE_LEAF)]
-    subsets = [[at] for at in with_rows] + [rng.sample(with_rows, 9) for _ in range(20)]
+    subsets = [[at] for at in with_rows] + [rng.sample(changed, len(changed) // 2) + with_rows[-1:] for _ in range(20)]
     for stale in [*subsets, [at for at in changed if at != head]]:
         mixed = bytearray(new)
         for at in stale:
@@ -200,6 +202,36 @@ def test_a_journal_whose_header_is_torn_counts_as_empty(folder, content):
     assert is_served(folder, 1)
 
 
+def test_a_file_from_apples_sqlite_is_accepted(tmp_path):
+    """That build reserves 12 bytes of each page. A file without tables can be changed to do so too."""
+    with closing(sqlite3.connect(tmp_path / "apple")) as connection:
+        connection.executescript("PRAGMA page_size = 4096; PRAGMA auto_vacuum = INCREMENTAL")
+    page = bytearray((tmp_path / "apple").read_bytes())
+    page[20], page[105:107] = 12, (PAGE_BYTES - 12).to_bytes(2)
+    files.create(tmp_path / "usual")
+    (tmp_path / DATABASE).write_bytes(page)
+    with closing(sqlite3.connect(tmp_path / DATABASE, isolation_level=None)) as connection:
+        connection.execute("ATTACH ? AS usual", (str(tmp_path / "usual" / DATABASE),))
+        for statement in SCHEMA:
+            table = statement.split()[2]
+            connection.executescript(f"{statement}; INSERT INTO {table} SELECT * FROM usual.{table}")
+        connection.execute("PRAGMA main.journal_mode = WAL").fetchall()
+    with closing(SqliteDatabase(tmp_path, LIMITS)) as database:
+        store(database, 1)
+    assert (tmp_path / DATABASE).read_bytes()[20] == 12
+    assert is_served(tmp_path, 1)
+
+
+async def test_a_compaction_that_meets_damage_stops_the_node(folder):
+    overwrite(folder / DATABASE, (folder / DATABASE).read_bytes().index(rows_of(1)[KEYS[30]]) + 100)
+    loop = asyncio.get_running_loop()
+    outcome = loop.create_future()
+    engine = DiskEngine.open(folder, LIMITS, outcome.set_result, loop)
+    engine.compact(b"", b"\xff", lambda: outcome.set_result("success"))
+    assert f"{folder / DATABASE} is damaged" in str(await outcome)
+    await engine.close()
+
+
 def salvage(folder):
     before = contents(folder)
     with read_stopped(folder.parent) as rows:
@@ -228,6 +260,15 @@ def test_a_salvage_reads_the_rest_of_a_truncated_file(folder):
     found, damage = salvage(folder)
     assert len(KEYS) / 4 < len(found) < len(KEYS)
     assert damage.regions
+
+
+def test_a_salvage_finds_the_blocks_beyond_a_damaged_page(folder):
+    at = (folder / DATABASE).read_bytes().index(rows_of(1)[KEYS[30]])
+    overwrite(folder / DATABASE, at - at % PAGE_BYTES, PAGE_BYTES)
+    found, damage = salvage(folder)
+    assert KEYS[30] not in found
+    assert len(found) > len(KEYS) - 10
+    assert damage == Damage(regions=1)
 
 
 def test_a_salvage_reports_a_missing_file(folder):
