@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from datetime import UTC
-from os.path import commonprefix
 from typing import IO, Any, NamedTuple
 
 from kvclient import InvalidRequest, Item
@@ -85,7 +84,7 @@ class Table:
         """Add a row. Long values are shortened to the place where they begin to differ."""
         sides = _sides(difference)
         texts = [_value_text(side) for side in sides]
-        start = max(0, len(commonprefix(texts)) - _CELL_CHARACTERS // 3) if len(set(texts)) > 1 else 0  # noqa: RUF071
+        start = max(0, _common_length(texts) - _CELL_CHARACTERS // 3) if len(set(texts)) > 1 else 0
         cells = [_shortened(text, start) for text in texts]
         expiries = [json.loads(side.get("expires_at", "null")) or "never" for side in sides]
         if len(set(expiries)) > 1:
@@ -105,6 +104,12 @@ class Table:
 def _value_text(side: _Side) -> str:
     name, raw = next(iter(side.items()))
     return ("" if name == "value" else f"{name}:") + raw
+
+
+def _common_length(texts: list[str]) -> int:
+    """Return the length of the longest prefix that all `texts` share."""
+    first, last = min(texts), max(texts)  # the others sort between these two, so they share that prefix
+    return next((at for at, character in enumerate(first) if character != last[at]), len(first))
 
 
 def _shortened(text: str, start: int) -> str:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from kvclient.content import encode
 from kvclient.errors import ConfigError, InvalidRequest
 from kvclient.net import credentials, files
 from kvclient.net.addresses import parse_seeds
@@ -26,7 +27,7 @@ HOSTILE_TOML = {
     "size": "#" * (files.FILE_BYTES_MAX + 1),
 }
 HOSTILE_YAML = {
-    "brackets": "[" * 100_000,
+    "brackets": "[" * 100,
     "cycle": "&a [*a]",
     "aliases": "a0: &a0 [x]\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for n in range(60)),
     "merges": "a0: &a0 {x: 1}\n" + "".join(f"a{n + 1}: &a{n + 1} {{<<: [*a{n}, *a{n}]}}\n" for n in range(60)),
@@ -72,6 +73,12 @@ def test_yaml_beyond_a_limit_is_refused(tmp_path: Path, name: str) -> None:
         component_files.load(tmp_path, "shop")
 
 
+def test_yaml_that_libyaml_may_refuse_first_is_refused_for_its_nesting(tmp_path: Path) -> None:
+    (tmp_path / "a.yaml").write_text("[" * 100_000)
+    with pytest.raises(ConfigError, match=r"nested deeper|nesting depth"):
+        component_files.load(tmp_path, "shop")
+
+
 def test_oversized_token_and_certificate_files_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "large"
     file.write_bytes(b"a" * (files.FILE_BYTES_MAX + 1))
@@ -94,9 +101,11 @@ def test_an_error_that_quotes_a_huge_argument_stays_short(capsys: pytest.Capture
         assert (len(message) < 2000, message.endswith("; try another\n")) == (True, True)
 
 
-def test_a_deeply_nested_argument_is_refused_instead_of_stored_as_text() -> None:
+@pytest.mark.parametrize("depth", [500, 50_000, 1_000_000])
+def test_a_deeply_nested_argument_is_refused_instead_of_stored_as_text(depth: int) -> None:
+    """The depth at which `json` gives up depends on the version of Python. Below it, the client refuses the value."""
     with pytest.raises(InvalidRequest, match="nested deeper"):
-        jsonl.parse_value("[" * 50_000 + "]" * 50_000)
+        encode(jsonl.parse_value("[" * depth + "]" * depth))
 
 
 def test_a_marked_line_yields_only_to_the_same_setting() -> None:
