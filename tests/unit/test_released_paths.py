@@ -69,10 +69,10 @@ def test_every_path_that_a_release_names_leads_to_its_answer(version: str) -> No
     paths = named_paths(version)
     assert paths
     missing = []
-    for page, alert in sorted(paths):
-        text = read(ROOT / "docs" / page, alert)
-        if not alert:
+    for page, anchor in sorted(paths):
+        text = read(ROOT / "docs" / page, anchor)
+        if not anchor:
             missing += [f"{page}: {words}" for words in ANSWERS[page] if words not in text]
-        elif not text.lower().startswith(alert) or len(text.split()) < 10:
-            missing.append(f"{page}: the runbook of {alert}")
+        elif not text.lower().replace(" ", "-").startswith(anchor) or len(text.split()) < 10:
+            missing.append(f"{page}: the section {anchor}")
     assert missing == []
