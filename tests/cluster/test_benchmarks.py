@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from skips import HAS_ROCKSDB
 
 from kvnode import is_compiled
 from scripts import bench
@@ -96,6 +97,8 @@ def test_a_brief_run_prints_its_table(command):
         pytest.skip("needs perf and a compiled build")
     if command == "ablation" and is_compiled():
         pytest.skip("needs the pure Python build")
+    if command == "engines" and not HAS_ROCKSDB:
+        pytest.skip("needs RocksDB, and rocksdict is not installed")
     if command in ("django", "backends"):
         pytest.importorskip("redis", reason="needs .ci/requirements.lock")
     if command == "django" and not shutil.which("redis-server"):
