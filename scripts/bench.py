@@ -34,6 +34,7 @@ COMMANDS = {
     "prefix-watch": ("prefix_watch", "Measure the delay and the cost of prefix watches."),
     "prefix-calls": ("prefix_calls", "Measure count and delete_prefix."),
     "listings": ("listings", "Measure listings with and without a hash tag."),
+    "folders": ("folders", "Measure the listing of large folders."),
     "django": ("django_cache", "Compare Django's cache on kvnode and on Redis."),
     "backends": ("frameworks", "Measure Celery chords, and a site during an outage."),
     "gateway": ("gateway", "Compare HTTP and gRPC with kvclient and echo servers."),

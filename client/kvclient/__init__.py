@@ -62,6 +62,7 @@ from kvclient.health import Health
 from kvclient.item import Item
 from kvclient.operation_ids import OperationId
 from kvclient.ops.atomically import Transaction
+from kvclient.ops.folders import Entry
 from kvclient.ops.lock import Lease, Loss
 from kvclient.ops.lock_handle import Lock
 from kvclient.ops.watch_prefix import KeyChange, PrefixWatch
@@ -85,6 +86,7 @@ __all__ = [
     "Copies",
     "DeadlineExceeded",
     "Delete",
+    "Entry",
     "EtagMismatch",
     "Health",
     "InternalError",

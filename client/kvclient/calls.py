@@ -41,7 +41,7 @@ class CallKind(NamedTuple):
 
 CALLS: Final = {
     **dict.fromkeys(("get", "get_many", "exists", "explain"), CallKind(Access.READ, Quorum.LEVEL)),
-    **dict.fromkeys(("scan", "count"), CallKind(Access.READ, Quorum.LISTING)),
+    **dict.fromkeys(("scan", "ls", "count"), CallKind(Access.READ, Quorum.LISTING)),
     **dict.fromkeys(("put", "put_many", "delete", "delete_many", "remove"), CallKind(Access.WRITE, Quorum.LEVEL)),
     "delete_prefix": CallKind(Access.BOTH, Quorum.LEVEL),
     **dict.fromkeys(("add", "incr", "touch", "pop", "update"), CallKind(Access.BOTH, Quorum.STRONG)),

@@ -31,9 +31,12 @@ from kvclient.net.routing import Table
 from kvclient.net.store_names import closest
 from kvclient.net.url import Url, from_environment, is_url, parse_url
 from kvclient.operation_ids import BackdatedId
+from kvclient.ops import folders
 from kvclient.ops.all_replicas import AllReplicas
 from kvclient.ops.batch import BYTES_IN_FLIGHT_MAX, IN_FLIGHT_MAX, each
+from kvclient.ops.glob import Glob
 from kvclient.options import MAX_AGE_S_MAX, Options, key_bytes, parse_settings, seconds, store_prefix
+from kvclient.store.prefixes import open_listing
 from kvclient.transaction import OPERATIONS_MAX, BoundedAdd, Operation
 from kvclient.units import parse_seconds
 
@@ -49,6 +52,8 @@ __all__ = [  # noqa: RUF022
     "CALLS", "Quorum", "default_quorums", "parse_settings", "replicas_needed", "serves_strong_calls",
     # Work on a whole cluster's data with bounded concurrency.
     "AllReplicas", "BYTES_IN_FLIGHT_MAX", "IN_FLIGHT_MAX", "Partitions", "each",
+    # List keys by folder or by pattern.
+    "Glob", "folders", "open_listing",
     # Convert between items and their stored form.
     "item_content", "item_expires_ms", "item_from_body",
     # Write a key with an exact expiry time.

@@ -37,6 +37,7 @@ from kvclient.net.credentials import File
 from kvclient.operation_ids import OperationId
 from kvclient.ops.atomically import Transaction as AsyncTransaction
 from kvclient.ops.batch import unique_keys
+from kvclient.ops.folders import Entry
 from kvclient.ops.lock import Lease
 from kvclient.ops.lock_handle import Holds
 from kvclient.ops.scan import CHUNK, next_chunk
@@ -333,6 +334,7 @@ class Store(StoreHandle[V]):
         self,
         prefix: str = "",
         *,
+        match: str | None = None,
         after: str = "",
         before: str = "",
         reverse: bool = False,
@@ -360,20 +362,24 @@ class Store(StoreHandle[V]):
         read of that key. A complete scan takes about twice the work.
 
         A scan asks replicas of every partition. In a store with `hash_tags`, a prefix that contains a whole tag, such
-        as `"user:{42}:"`, reads only one partition. The same holds for `count` and `delete_prefix`.
+        as `"user:{42}:"`, reads only one partition. The same holds for `ls`, `count` and `delete_prefix`.
 
         In a store with a `model`, the scan omits the keys of held locks. It recognizes those keys by their values, so a
         scan with `values=False` includes them.
 
         Args:
             prefix: Return only keys that start with this prefix.
+            match: Return only keys that match this Redis pattern as a whole, such as "user:*:cart". `*` stands for any
+                text, `?` for one byte and `[a-c]` or `[^a-c]` for one byte of a set; a backslash escapes them. The
+                client filters the keys, so the scan reads everything under `prefix`, or under the pattern's literal
+                start if that is longer.
             after: Return only keys greater than this one, which need not exist. Pass the last key of a page to get the
                 next page.
             before: Return only keys less than this one, which need not exist. With `reverse`, pass the last key of a
                 page to get the next page.
             reverse: Start with the greatest key. `after` and `before` still mean "greater than" and "less than".
             values: If False, only `Item.key` is filled in.
-            limit: Maximum number of items. None means no limit.
+            limit: Maximum number of items that are returned. None means no limit.
             complete: True reads a quorum, or R replicas if more, and so includes every write that a quorum acknowledged
                 before the scan started. False reads one replica. With the default, None, too few replicas are not an
                 error: the scan logs a warning and continues on a quorum, or else on one replica.
@@ -394,6 +400,7 @@ class Store(StoreHandle[V]):
         def scanned() -> AsyncIterator[Item]:
             return store.scan(
                 prefix,
+                match=match,
                 after=after,
                 before=before,
                 reverse=reverse,
@@ -405,6 +412,50 @@ class Store(StoreHandle[V]):
             )
 
         return self._chunks(thread, thread.call(scanned))
+
+    def ls(
+        self,
+        prefix: str = "",
+        *,
+        separator: str = "/",
+        after: str = "",
+        limit: int | None = None,
+        complete: bool | None = None,
+        timeout: Seconds | None = None,
+    ) -> Iterator[Entry]:
+        """Iterate over one level of keys in order, as in a directory: the keys and folders directly below `prefix`.
+
+        Keys that have the same text up to the first `separator` after `prefix` appear as one folder. With the keys
+        "a/1", "a/b/2" and "c", `ls()` gives the folder "a/" and the key "c", and `ls("a/")` gives "a/1" and "a/b/".
+
+        The listing skips over each folder, so its time does not depend on the number of keys in them. A folder exists
+        only while it has a key. The consistency is that of `scan`.
+
+        Args:
+            prefix: List only keys that start with this prefix. To list a folder's content, end it with the separator.
+            separator: The text that ends the name of a folder.
+            after: List only entries greater than this one. Pass the last `key` of a page to get the next page.
+            limit: Maximum number of entries. None means no limit.
+            complete: As for `scan`.
+            timeout: Seconds allowed for each page. None uses the store's default.
+
+        Returns:
+            An iterator of `Entry` pairs.
+
+        Raises:
+            InvalidRequest: An argument is invalid. Raised at once; all other errors are raised during iteration.
+            QuorumUnreachable: `complete` is True and a partition has too few replicas.
+            KvError: A page could not be read, for example because of `NotConnected` or `DeadlineExceeded`.
+        """
+        thread, store = self._here(timeout)
+        return self._chunks(
+            thread,
+            thread.call(
+                lambda: store.ls(
+                    prefix, separator=separator, after=after, limit=limit, complete=complete, timeout=timeout
+                )
+            ),
+        )
 
     def watch(
         self, key: str, *, timeout: Seconds | None = None, wait_for_cluster: bool = False

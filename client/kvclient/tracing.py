@@ -97,7 +97,7 @@ class Tracer:
     def instrument(self, store: object) -> None:
         """Make each call of `store` create a span. Watches get none, because they do not end."""
         for name in [name for name, call in CALLS.items() if call.has_span]:
-            wrap = self._wrap_iterator if name == "scan" else self._wrap_call
+            wrap = self._wrap_iterator if name in ("scan", "ls") else self._wrap_call
             setattr(store, name, wrap(name, getattr(store, name)))
 
     @contextmanager

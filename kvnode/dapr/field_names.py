@@ -44,7 +44,8 @@ OPTIONS = Location("options", frozenset({"concurrency", "consistency"}))
 METADATA = Location("metadata", frozenset({TTL_NAME, "concurrency", "consistency"}), is_free_form=True)
 QUERY = Location(
     "the query",
-    frozenset({"concurrency", "consistency", "prefix", "after", "before", "reverse", "page_limit", "page_token"}),
+    frozenset({"concurrency", "consistency"})
+    | {"prefix", "match", "separator", "after", "before", "reverse", "page_limit", "page_token"},
 )
 HEADERS = Location("the headers", frozenset({"concurrency", "consistency"}))
 KEYS = Location("a bulk get", frozenset({"keys", "parallelism", "metadata"}))

@@ -23,14 +23,15 @@ import binascii
 import copy
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import aclosing
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 import kvclient
 from kvclient import Consistency, Item, KvError, RawJson
 from kvclient.content import checked_json, encode
-from kvclient.internal import IN_FLIGHT_MAX, OPERATIONS_MAX, BoundedAdd, Partitions, each
-from kvclient.wire.values import KEY_BYTES_MAX
+from kvclient.internal import IN_FLIGHT_MAX, OPERATIONS_MAX, BoundedAdd, Glob, Partitions, each, folders, open_listing
 from kvnode.dapr import errors
 from kvnode.dapr.errors import Call, StateError
 from kvnode.dapr.options import Delete, Operation, Save, check_count, check_key, wants_siblings
@@ -39,6 +40,8 @@ from kvnode.dapr.settings import SEPARATOR, DaprStore, GatewaySettings
 
 PAGE_LIMIT = 50
 PAGE_LIMIT_MAX = 1000
+PAGE_EXAMINED_MAX = 10_000
+"""Number of keys after which a page of a listing ends, even if few of them have matched its pattern."""
 BULK_BYTES_MAX = 64 * 1024 * 1024
 """Maximum total bytes of the values in one bulk response.
 
@@ -49,7 +52,6 @@ BULK_S_MAX = 30.0
 _NO_ETAG = "?"
 """An ETag that never matches, so that a write only checks the key, with the replicas of a conditional write."""
 _NULL = RawJson("null")
-_LAST = "\U0010ffff"
 
 Request = TypeVar("Request", Save, Delete)
 Result = TypeVar("Result")
@@ -250,8 +252,9 @@ class StateStore:
         prefix: str = "",
         limit: int = PAGE_LIMIT,
         token: str = "",
-        folder_of: Callable[[str], str] | None = None,
+        folder_of: folders.FolderOf | None = None,
         *,
+        match: str = "",
         after: str = "",
         before: str = "",
         reverse: bool = False,
@@ -259,14 +262,14 @@ class StateStore:
     ) -> tuple[list[str], str]:
         """Return one sorted page of the keys that start with `prefix`, and the token for the next page.
 
-        Pass the token back as `token` to continue; it is "" after the last page. `after`, `before` and `reverse` bound
-        and order the keys as in `Store.scan`, and must be the same for every page. `complete` is passed to it too.
+        Pass the token back as `token` to continue; it is "" after the last page. `match`, `after`, `before` and
+        `reverse` select and order the keys as in `Store.scan`, and must be the same for every page. `complete` is
+        passed to it too. With `match`, a page also ends after `PAGE_EXAMINED_MAX` keys, so it may be short or empty.
 
         The listing reads as many replicas as the store's consistency asks for (R215). Keys under another app's
         key prefix are omitted, because the caller could not read them.
 
-        The optional callback `folder_of` returns the folder of a key, which is one of the key's prefixes. The page then
-        lists each folder once, in place of all its keys.
+        With `folder_of`, the page lists each folder once, in place of all its keys.
         """
         if limit < 1:
             raise errors.malformed(f"page_limit must be a positive integer, not {limit}")
@@ -276,39 +279,49 @@ class StateStore:
             before = min(before, last) if before else last
         elif token:
             after = max(after, last)
-        after, before = after and self._prefix + after, before and self._prefix + before
         keys: list[str] = []
+        examined = 0
         try:
-            while len(keys) <= limit:
-                requested, scanned, skipped, reached = limit + 1 - len(keys), 0, "", ""
-                async for item in self._store.scan(
-                    self._prefix + prefix,
-                    after=after,
-                    before=before,
-                    reverse=reverse,
-                    values=False,
-                    limit=requested,
-                    complete=complete,
-                ):
-                    reached, scanned = item.key, scanned + 1
-                    key = reached[len(self._prefix) :]
-                    if self._has_prefixed_keys or SEPARATOR not in key:
-                        skipped = folder_of(key) if folder_of else ""
-                        if (skipped or key) != last:
-                            keys.append(last := skipped or key)
-                    else:
-                        skipped = key.partition(SEPARATOR)[0] + SEPARATOR
-                if scanned < requested:
-                    return keys, ""
-                # Skip the rest of a folder or of another app's keys in one step: there may be millions.
-                if reverse:
-                    before = self._prefix + skipped if skipped else reached
-                else:
-                    after = (skipped and _end_of_prefix(reached, self._prefix + skipped)) or reached
+            glob = Glob(match) if match else None
+            if (narrowed := glob.narrowed(prefix) if glob else prefix) is None:
+                return [], ""
+            entries = folders.entries(
+                open_listing(self._store, self._prefix + narrowed, complete),
+                partial(self._skipped_with, folder_of),
+                after=after and self._prefix + after,
+                before=before and self._prefix + before,
+                reverse=reverse,
+                page_keys=folders.PAGE_KEYS_MAX if glob else limit + 1,
+            )
+            async with aclosing(entries):
+                async for entry in entries:
+                    key, examined = entry.key[len(self._prefix) :], examined + 1
+                    if self._is_hidden(key):  # not even a token may reveal it
+                        continue
+                    if glob is None or glob.matches(key):
+                        if len(keys) == limit:
+                            return keys, _encode_page_token(keys[-1])
+                        keys.append(key)
+                    if examined >= PAGE_EXAMINED_MAX:
+                        return keys, _encode_page_token(key)
         except KvError as error:
             raise errors.failed(Call.LIST, self.name, prefix, error) from error
-        del keys[limit:]
-        return keys, _encode_page_token(keys[-1])
+        return keys, ""
+
+    def _is_hidden(self, key: str) -> bool:
+        """Return whether `key` is under another app's key prefix."""
+        return not self._has_prefixed_keys and SEPARATOR in key
+
+    def _skipped_with(self, folder_of: folders.FolderOf | None, name: str) -> str:
+        """Return the prefix of the keys that a listing can skip once it has seen the cluster's key `name`, or "".
+
+        Those are the rest of its folder, or of another app's keys. There may be millions.
+        """
+        key = name[len(self._prefix) :]
+        if self._is_hidden(key):
+            return self._prefix + key.partition(SEPARATOR)[0] + SEPARATOR
+        folder = folder_of(key) if folder_of else ""
+        return folder and self._prefix + folder
 
     # -- writes
 
@@ -560,16 +573,6 @@ def _element(item: Item) -> bytes:
     if item.is_json and checked_json(item.raw) is not None:
         return item.raw
     return b'"' + base64.b64encode(item.raw) + b'"'
-
-
-def _end_of_prefix(key: str, prefix: str) -> str | None:
-    """Return a scan position that sorts after practically all keys with `prefix`, so that a scan can skip them.
-
-    `key` is the scan's current position, and starts with `prefix`. Return None if the new position would not be after
-    `key`, or would be too long to be a key.
-    """
-    end = prefix + _LAST
-    return end if key < end and len(end.encode()) <= KEY_BYTES_MAX else None
 
 
 def _encode_page_token(key: str) -> str:

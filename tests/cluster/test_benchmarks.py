@@ -41,6 +41,7 @@ RUNS = {
         "membership.WORKERS = 1; membership.FIND_S = membership.WARM_S = membership.CALM_S = 0.3",
     ),
     "listings": ("50 --seconds 0.5 --concurrency 2", "listings.ROUNDS = 1"),
+    "folders": ("--folder-keys 5 --repeat 1", ""),
     "degraded-soak": ("0.5", "degraded_soak._IDLE_S = 0.1"),
     "ablation": ("--seconds 0.5 --seeds 1", "ablation.WARM_UP_S = 0.05"),
     "prefix-watch": (f"{LOAD} --repeat 1", "prefix_watch._SAMPLES = prefix_watch.WATCHES = 3"),

@@ -218,6 +218,16 @@ def test_scan_lists_a_prefix_in_order_up_to_its_limit(shared_cluster: Any) -> No
     assert [json.loads(line)["value"] for line in lines] == [1, 2, 3, 10]
 
 
+def test_keys_are_listed_by_folder_and_by_pattern(shared_cluster: Any) -> None:
+    for key in ("ls/a/1", "ls/b"):
+        shared_cluster.kvnode("put", key, "1", "-w", "3")
+    assert shared_cluster.kvnode("ls", "ls/").stdout == "ls/a/\nls/b\n"
+    assert shared_cluster.kvnode("ls", "ls/", "--limit", "1", "--json").stdout == '{"key":"ls/a/","is_folder":true}\n'
+    assert shared_cluster.kvnode("scan", "--match", "ls/*1").stdout == "ls/a/1\n"
+    assert shared_cluster.kvnode("count", "--match", "ls/?").stdout == "1\n"
+    assert "--match" in shared_cluster.kvnode("scan", "ls/*").stderr
+
+
 def scan(cluster: Any, *through: str, stdout: Any = subprocess.PIPE) -> subprocess.CompletedProcess[str]:
     """Write a key and run `kvnode scan` with the given stdout, optionally wrapped in the command `through`."""
     cluster.kvnode("put", "seen", "1", "-w", "3")

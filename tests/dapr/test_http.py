@@ -383,6 +383,15 @@ def test_keys_are_listed_page_by_page(http: Any, key: str) -> None:
     assert len(http.get("/v1.0/state/statestore", params={"prefix": key}).json()["keys"]) == 50
 
 
+def test_a_listing_groups_keys_into_folders_or_selects_them_by_a_pattern(http: Any, key: str) -> None:
+    http.save(*({"key": key + name, "value": 1} for name in ("a:1", "a:2", "b", "c:1")))
+    level = {"keys": [f"{key}b"], "folders": [f"{key}a:", f"{key}c:"], "next_page_token": ""}
+    query = {"prefix": key, "separator": ":"}
+    assert until(lambda: http.get("/v1.0/state/statestore", params=query).json(), level) == level
+    ones = [f"{key}a:1", f"{key}c:1"]
+    assert until(lambda: listed(http, prefix=key, match="*:1", page_limit="1"), ones) == ones
+
+
 def test_a_listing_strips_the_stores_key_prefix(http: Any, key: str) -> None:
     http.save({"key": key, "value": 1}, store="strong")
     assert until(lambda: listed(http, "strong", prefix=key), [key]) == [key]

@@ -6,6 +6,7 @@ import json
 import logging
 import math
 import pickle
+import random
 import shutil
 import sys
 import threading
@@ -26,6 +27,7 @@ from processes import RealCluster, kvnode, run_cluster
 import kvclient.sync
 from kvclient.errors import ConfigError, InvalidRequest
 from kvclient.net.addresses import parse_seeds
+from kvclient.ops.glob import Glob
 from kvnode import config
 from kvnode.server.security import certificates
 from kvnode.tools.admin.target import Target
@@ -467,3 +469,15 @@ def test_a_guess_is_reported_and_a_wrong_serializer_is_refused() -> None:
     assert "--serializer" in notes[0]
     with pytest.raises(InvalidRequest, match="not in the format json"):
         django_entries.convert("k", pickle.dumps("a"), "django-redis", LIMIT, print, "json")
+
+
+def test_patterns_select_the_same_keys_as_in_redis(redis: Any) -> None:
+    chance = random.Random(1)
+
+    def text(characters: str, length: int) -> str:
+        return "".join(chance.choices(characters, k=chance.randint(1, length)))
+
+    keys = {text("abc-^]\\!é", 3) for _ in range(300)}
+    redis.mset(dict.fromkeys(keys, 1))
+    for pattern in (text("abc**?[[]]-^\\!", 7) for _ in range(500)):
+        assert set(filter(Glob(pattern).matches, keys)) == {key.decode() for key in redis.keys(pattern)}, pattern

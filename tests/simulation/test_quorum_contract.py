@@ -50,6 +50,8 @@ USES = [
     ("scan", "listing", ALL, lambda call, item, value: listed(call(item.key))),
     ("scan", "complete", ALL, lambda call, item, value: listed(call(item.key, complete=True))),
     ("scan", "one", ALL, lambda call, item, value: listed(call(item.key, complete=False))),
+    ("ls", "listing", ALL, lambda call, item, value: listed(call(item.key))),
+    ("ls", "complete", ["value"], lambda call, item, value: listed(call(item.key, complete=True))),
     ("count", "listing", ALL, lambda call, item, value: call(item.key)),
     ("count", "complete", ALL, lambda call, item, value: call(item.key, complete=True)),
     ("count", "one", ALL, lambda call, item, value: call(item.key, complete=False)),

@@ -19,6 +19,7 @@ from kvclient.errors import DeadlineExceeded, InvalidRequest, KvError, NotConnec
 from kvclient.item import Item
 from kvclient.net.pool import ConnectionPool
 from kvclient.ops.batch import each
+from kvclient.ops.glob import Glob
 from kvclient.ops.own_writes import OwnWrites, Row
 from kvclient.ops.scan_reader import Read, ScanReader, key_only, read_quorum
 from kvclient.options import ONE_REPLICA, ReadPlan, check_prefix
@@ -48,55 +49,94 @@ T = TypeVar("T")
 _log = logging.getLogger("kvclient.ops.scan")
 
 
-def scan(
-    pool: ConnectionPool,
-    store: str,
-    prefix: str,
-    *,
-    after: str,
-    before: str,
-    reverse: bool,
-    values: bool,
-    limit: int | None,
-    timeout_s: float,
-    own: OwnWrites,
-    plan: ReadPlan,
-    make_read: Callable[[ReadPlan], Read],
-    may_fall_back: bool = False,
-    with_tokens: bool = False,
-) -> AsyncIterator[Item]:
-    """Return an iterator over a store's items.
+class Listing:
+    """The items of a store that have one prefix. They can be read in one range, or in several after each other."""
 
-    If `plan` asks for several replicas, `make_read(plan)` returns the function that fetches the keys on which they
-    disagree. With `may_fall_back`, the scan continues on fewer replicas if too few are reachable (R140).
+    def __init__(
+        self,
+        pool: ConnectionPool,
+        store: str,
+        prefix: str,
+        *,
+        values: bool,
+        timeout_s: float,
+        own: OwnWrites,
+        plan: ReadPlan,
+        make_read: Callable[[ReadPlan], Read],
+        may_fall_back: bool,
+        with_tokens: bool,
+        glob: Glob | None,
+    ) -> None:
+        """Prepare to list the keys that start with `prefix` and match `glob`. Raises InvalidRequest.
 
-    InvalidRequest is raised at once; other errors are raised during iteration.
-    """
-    if limit is not None and (type(limit) is not int or limit < 0):
-        raise InvalidRequest(f"limit must be a number of items, 0 or more, not {limit!r:.80}")
-    check_prefix("a prefix", prefix)
-    check_prefix("after", after)
-    check_prefix("before", before)
-    if type(reverse) is not bool:
-        raise InvalidRequest(f"reverse must be True or False, not {reverse!r:.80}")
-    start, stop = (before, after) if reverse else (after, before)
-    options = SCAN_VALUES | (SCAN_REVERSE if reverse else 0) | (0 if values else SCAN_HEADERS)
+        If `plan` asks for several replicas, `make_read(plan)` returns the function that fetches the keys on which they
+        disagree. With `may_fall_back`, the listing continues on fewer replicas if too few are reachable (R140).
+        """
+        check_prefix("a prefix", prefix)
+        narrowed = glob.narrowed(prefix) if glob else prefix
+        self._pool, self._store, self._prefix, self._glob = pool, store, narrowed or prefix, glob
+        self._is_empty = narrowed is None
+        self._values, self._with_tokens, self._timeout_s = values, with_tokens, timeout_s
+        self._own, self._make_read, self._may_fall_back = own, make_read, may_fall_back
+        self._wanted = plan
+        self._plan = plan
+        """The plan after any fallback. Later ranges keep it, so that the listing waits and warns only once."""
 
-    def items(plan: ReadPlan, start: str, limit: int | None) -> AsyncIterator[Item]:
-        marks = SCAN_MARKS if plan == ONE_REPLICA else 0
-        reader = ScanReader(pool, store, prefix, options | marks, limit, timeout_s, with_tokens, start, stop)
-        reader.fetches_ahead, reader.shares_limit = limit is None, limit is not None
+    def items(self, after: str, before: str, *, reverse: bool, limit: int | None) -> AsyncIterator[Item]:
+        """Return an iterator over the items between `after` and `before`.
+
+        InvalidRequest is raised at once; other errors are raised during iteration.
+        """
+        check_range(after, before, limit)
+        if type(reverse) is not bool:
+            raise InvalidRequest(f"reverse must be True or False, not {reverse!r:.80}")
+        start, stop = (before, after) if reverse else (after, before)
+        read = self._with_fallback if self._may_fall_back and self._plan != ONE_REPLICA else self._items
+        return read(start, stop, reverse, 0 if self._is_empty else limit)
+
+    def _items(self, start: str, stop: str, reverse: bool, limit: int | None) -> AsyncIterator[Item]:
+        plan, own = self._plan, self._own
+        options = SCAN_VALUES | (SCAN_REVERSE if reverse else 0) | (0 if self._values else SCAN_HEADERS)
+        options |= SCAN_MARKS if plan == ONE_REPLICA else 0
+        # With a pattern, the limit counts matches, and says nothing about how many keys must be read.
+        rows_max = None if self._glob else limit
+        reader = ScanReader(
+            self._pool, self._store, self._prefix, options, rows_max, self._timeout_s, self._with_tokens, start, stop
+        )
+        reader.glob = self._glob
+        reader.fetches_ahead, reader.shares_limit = limit is None, rows_max is not None
         if plan == ONE_REPLICA:
-            return _up_to_limit(reader, partial(reader.next_eventual_items, own))
+            return _up_to_limit(reader, partial(reader.next_eventual_items, own), limit)
         reader.consult(plan)
         reader.fits_any_quorum = own.fits_any_quorum and bool(reader.options & SCAN_COMPLETE)
-        if may_fall_back:
+        if self._may_fall_back:
             reader.wait_s = QUORUM_WAIT_S
-        return _up_to_limit(reader, partial(reader.next_items, make_read(plan), own))
+        return _up_to_limit(reader, partial(reader.next_items, self._make_read(plan), own), limit)
 
-    if may_fall_back and plan != ONE_REPLICA:
-        return _with_fallback(pool, store, items, plan, start, limit)
-    return items(plan, start, limit)
+    async def _with_fallback(self, start: str, stop: str, reverse: bool, limit: int | None) -> AsyncIterator[Item]:
+        while True:
+            try:
+                async for item in self._items(start, stop, reverse, limit):
+                    yield item
+                    start = item.key
+                    if limit is not None:
+                        limit -= 1
+            except QUORUM_ERRORS as error:
+                if self._plan == ONE_REPLICA:
+                    raise
+                if self._plan == self._wanted:
+                    warn_incomplete("scan", self._store, error)
+                self._plan = fallback_plan(self._pool, self._store, self._plan)
+            else:
+                return
+
+
+def check_range(after: str, before: str, limit: int | None) -> None:
+    """Raise InvalidRequest unless the bounds and the limit of a listing are valid."""
+    if limit is not None and (type(limit) is not int or limit < 0):
+        raise InvalidRequest(f"limit must be a number of items, 0 or more, not {limit!r:.80}")
+    check_prefix("after", after)
+    check_prefix("before", before)
 
 
 async def read_keys_only(
@@ -110,40 +150,18 @@ async def read_keys_only(
     return await each(keys, one)
 
 
-async def _up_to_limit(reader: ScanReader, next_batch: Callable[[], Awaitable[list[Item]]]) -> AsyncIterator[Item]:
+async def _up_to_limit(
+    reader: ScanReader, next_batch: Callable[[], Awaitable[list[Item]]], limit: int | None
+) -> AsyncIterator[Item]:
     reader.pool.check_loop()
-    while reader.limit != 0 and not reader.is_finished:
-        items = (await next_batch())[: reader.limit]
+    while limit != 0 and not reader.is_finished:
+        items = (await next_batch())[:limit]
+        if limit is not None:
+            limit -= len(items)
         if reader.limit is not None:
-            reader.limit -= len(items)
+            reader.limit = limit
         for item in items:
             yield item
-
-
-async def _with_fallback(
-    pool: ConnectionPool,
-    store: str,
-    items: Callable[[ReadPlan, str, int | None], AsyncIterator[Item]],
-    wanted: ReadPlan,
-    start: str,
-    limit: int | None,
-) -> AsyncIterator[Item]:
-    plan = wanted
-    while True:
-        try:
-            async for item in items(plan, start, limit):
-                yield item
-                start = item.key
-                if limit is not None:
-                    limit -= 1
-        except QUORUM_ERRORS as error:
-            if plan == ONE_REPLICA:
-                raise
-            if plan == wanted:
-                warn_incomplete("scan", store, error)
-            plan = fallback_plan(pool, store, plan)
-        else:
-            return
 
 
 def fallback_plan(pool: ConnectionPool, store: str, plan: ReadPlan) -> ReadPlan:

@@ -29,6 +29,7 @@ from kvclient.net.pool import ConnectionPool
 from kvclient.net.replies import LOST, Reply
 from kvclient.net.scan_plans import Share
 from kvclient.ops import connection_checks
+from kvclient.ops.glob import Glob
 from kvclient.ops.own_writes import OwnWrites, Row
 from kvclient.ops.results import new_item
 from kvclient.ops.retry import DEATHS_MAX, PAUSE_S, REFUSALS_MAX, make_error
@@ -137,6 +138,8 @@ class ScanReader:
         self.stop = stop
         self.partitions: Sequence[int] = ()
         """The partitions to read. If empty, the scan reads all partitions that may have keys with the prefix."""
+        self.glob: Glob | None = None
+        """The pattern that the listed keys must match. The nodes send the other keys too."""
         self.wait_s = math.inf
         """Maximum seconds to wait for a connection to a replica. The wait never exceeds `timeout_s`."""
         self.r = 1
@@ -171,10 +174,12 @@ class ScanReader:
             self.options |= SCAN_COMPLETE
 
     def listed(self, rows: list[Row]) -> list[Row]:
-        """Return `rows` without the internal keys of locks.
+        """Return `rows` without the internal keys of locks, and without the keys that do not match `glob`.
 
         The fencing token counter is kept if it was requested (R81).
         """
+        if (glob := self.glob) is not None:
+            rows = [row for row in rows if glob.matches(row[0])]
         hidden = "" if self.with_tokens else TOKENS
         return [row for row in rows if row[0] != hidden and not is_queue_key(row[0])]
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from functools import partial
+from typing import Any
 
 from kvclient.item import Item, V
-from kvclient.ops import delete_listing
+from kvclient.ops import delete_listing, folders
 from kvclient.ops import keys as key_ops
 from kvclient.ops import scan as scans
+from kvclient.ops.folders import Entry
+from kvclient.ops.glob import Glob
 from kvclient.ops.own_writes import OwnWrites
 from kvclient.ops.scan_reader import Read, read_quorum
 from kvclient.options import (
@@ -30,6 +33,7 @@ class PrefixCalls(BatchCalls[V]):
         self,
         prefix: str = "",
         *,
+        match: str | None = None,
         after: str = "",
         before: str = "",
         reverse: bool = False,
@@ -57,20 +61,24 @@ class PrefixCalls(BatchCalls[V]):
         read of that key. A complete scan takes about twice the work.
 
         A scan asks replicas of every partition. In a store with `hash_tags`, a prefix that contains a whole tag, such
-        as `"user:{42}:"`, reads only one partition. The same holds for `count` and `delete_prefix`.
+        as `"user:{42}:"`, reads only one partition. The same holds for `ls`, `count` and `delete_prefix`.
 
         In a store with a `model`, the scan omits the keys of held locks. It recognizes those keys by their values, so a
         scan with `values=False` includes them.
 
         Args:
             prefix: Return only keys that start with this prefix.
+            match: Return only keys that match this Redis pattern as a whole, such as "user:*:cart". `*` stands for any
+                text, `?` for one byte and `[a-c]` or `[^a-c]` for one byte of a set; a backslash escapes them. The
+                client filters the keys, so the scan reads everything under `prefix`, or under the pattern's literal
+                start if that is longer.
             after: Return only keys greater than this one, which need not exist. Pass the last key of a page to get the
                 next page.
             before: Return only keys less than this one, which need not exist. With `reverse`, pass the last key of a
                 page to get the next page.
             reverse: Start with the greatest key. `after` and `before` still mean "greater than" and "less than".
             values: If False, only `Item.key` is filled in.
-            limit: Maximum number of items. None means no limit.
+            limit: Maximum number of items that are returned. None means no limit.
             complete: True reads a quorum, or R replicas if more, and so includes every write that a quorum acknowledged
                 before the scan started. False reads one replica. With the default, None, too few replicas are not an
                 error: the scan logs a warning and continues on a quorum, or else on one replica.
@@ -86,26 +94,55 @@ class PrefixCalls(BatchCalls[V]):
             QuorumUnreachable: `complete` is True and a partition has too few replicas.
             KvError: A page could not be read, for example because of `NotConnected` or `DeadlineExceeded`.
         """
-        timeout_s = self._defaults.timeout(timeout)
-        plan = self._listing(complete)
-        return scans.scan(
-            self._pool,
-            self._name,
-            prefix,
-            after=after,
-            before=before,
-            reverse=reverse,
-            values=values,
-            limit=limit,
-            timeout_s=timeout_s,
-            own=self._own_writes(timeout_s, complete),
-            plan=plan,
-            make_read=partial(self._reader, timeout_s=timeout_s, values=values),
-            may_fall_back=complete is None,
-            with_tokens=bool(internal) or self.type != "value",  # a CRDT store has no locks, so the key is the user's
-        )
+        listing = open_listing(self, prefix, complete, timeout, values=values, match=match, internal=internal)
+        return listing.items(after, before, reverse=reverse, limit=limit)
 
-    async def count(self, prefix: str = "", *, complete: bool | None = None, timeout: Seconds | None = None) -> int:  # noqa: ASYNC109
+    def ls(
+        self,
+        prefix: str = "",
+        *,
+        separator: str = "/",
+        after: str = "",
+        limit: int | None = None,
+        complete: bool | None = None,
+        timeout: Seconds | None = None,
+    ) -> AsyncIterator[Entry]:
+        """Iterate over one level of keys in order, as in a directory: the keys and folders directly below `prefix`.
+
+        Keys that have the same text up to the first `separator` after `prefix` appear as one folder. With the keys
+        "a/1", "a/b/2" and "c", `ls()` gives the folder "a/" and the key "c", and `ls("a/")` gives "a/1" and "a/b/".
+
+        The listing skips over each folder, so its time does not depend on the number of keys in them. A folder exists
+        only while it has a key. The consistency is that of `scan`.
+
+        Args:
+            prefix: List only keys that start with this prefix. To list a folder's content, end it with the separator.
+            separator: The text that ends the name of a folder.
+            after: List only entries greater than this one. Pass the last `key` of a page to get the next page.
+            limit: Maximum number of entries. None means no limit.
+            complete: As for `scan`.
+            timeout: Seconds allowed for each page. None uses the store's default.
+
+        Returns:
+            An asynchronous iterator of `Entry` pairs.
+
+        Raises:
+            InvalidRequest: An argument is invalid. Raised at once; all other errors are raised during iteration.
+            QuorumUnreachable: `complete` is True and a partition has too few replicas.
+            KvError: A page could not be read, for example because of `NotConnected` or `DeadlineExceeded`.
+        """
+        scans.check_range(after, "", limit)
+        folder_of = folders.split_at(prefix, separator)
+        return folders.entries(open_listing(self, prefix, complete, timeout), folder_of, after=after, limit=limit)
+
+    async def count(
+        self,
+        prefix: str = "",
+        *,
+        match: str | None = None,
+        complete: bool | None = None,
+        timeout: Seconds | None = None,  # noqa: ASYNC109
+    ) -> int:
         """Count the keys that start with `prefix`, without transferring values. More keys take more time.
 
         The count is not a snapshot. It is exact if no key is created, deleted or expires during the call and the
@@ -114,6 +151,7 @@ class PrefixCalls(BatchCalls[V]):
 
         Args:
             prefix: Count only keys that start with this prefix.
+            match: Count only keys that match this pattern, as for `scan`. That is as slow as a scan without values.
             complete: As for `scan`. A count that reads several replicas is about as slow as such a scan.
             timeout: Seconds allowed for each batch of keys. None uses the store's default.
 
@@ -125,6 +163,11 @@ class PrefixCalls(BatchCalls[V]):
             KvError: A partition could not be read, for example because of `NotConnected` or `QuorumUnreachable`.
         """
         self._pool.check_loop()
+        if match is not None:
+            total, listing = 0, open_listing(self, prefix, complete, timeout, match=match)
+            async for _ in listing.items("", "", reverse=False, limit=None):
+                total += 1
+            return total
         check_prefix("a prefix", prefix)
         timeout_s = self._defaults.timeout(timeout)
         context, plan, own = self._context, self._listing(complete), self._own_writes(timeout_s, complete)
@@ -228,3 +271,31 @@ class PrefixCalls(BatchCalls[V]):
 
     def _level_and_r(self, plan: ReadPlan) -> tuple[Consistency, int]:
         return ("strong", max(plan.r, read_quorum(self._pool, self._name))) if plan.strong else ("eventual", plan.r)
+
+
+def open_listing(
+    store: PrefixCalls[Any],
+    prefix: str,
+    complete: bool | None,
+    timeout: Seconds | None = None,
+    *,
+    values: bool = False,
+    match: str | None = None,
+    internal: bool = False,
+) -> scans.Listing:
+    """Return a listing of `store` with these arguments of `scan`. Raises InvalidRequest."""
+    timeout_s = store._defaults.timeout(timeout)
+    plan = store._listing(complete)
+    return scans.Listing(
+        store._pool,
+        store._name,
+        prefix,
+        values=values,
+        timeout_s=timeout_s,
+        own=store._own_writes(timeout_s, complete),
+        plan=plan,
+        make_read=partial(store._reader, timeout_s=timeout_s, values=values),
+        may_fall_back=complete is None,
+        with_tokens=bool(internal) or store.type != "value",  # a CRDT store has no locks, so the key is the user's
+        glob=None if match is None else Glob(match),
+    )

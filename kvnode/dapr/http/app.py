@@ -17,6 +17,8 @@ from typing import NamedTuple
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from kvclient import InvalidRequest
+from kvclient.internal import folders
 from kvnode.dapr import errors
 from kvnode.dapr.admission import RESPONSE_BYTES_UNCOUNTED, Admission
 from kvnode.dapr.errors import Call, StateError
@@ -252,11 +254,21 @@ class Api:
         number = int(limit) if limit else PAGE_LIMIT
         if (reverse := query.get("reverse", "false")) not in ("true", "false"):
             raise errors.malformed(f"reverse must be true or false, not {reverse!r:.80}")
+        prefix, match, separator = (query.get(name, "") for name in ("prefix", "match", "separator"))
+        if match and separator:
+            raise errors.malformed("match selects keys, and separator groups them into folders: give only one of them")
+        try:
+            folder_of = folders.split_at(prefix, separator) if separator else None
+        except InvalidRequest as error:
+            raise errors.malformed(str(error)) from error
         keys, token = await store.keys(
-            query.get("prefix", ""), number, query.get("page_token", ""),
-            after=query.get("after", ""), before=query.get("before", ""), reverse=reverse == "true",
+            prefix, number, query.get("page_token", ""), folder_of,
+            match=match, after=query.get("after", ""), before=query.get("before", ""), reverse=reverse == "true",
         )  # fmt: skip
-        return responses.json_response(200, {"keys": keys, "next_page_token": token})
+        page = {"keys": keys, "next_page_token": token}
+        if folder_of:
+            page["keys"], page["folders"] = [key for key in keys if not folder_of(key)], list(filter(folder_of, keys))
+        return responses.json_response(200, page)
 
     async def _save(self, request: Request, store: StateStore, key: str) -> HttpResponse:
         options = request.options()

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -20,7 +19,7 @@ from starlette.types import Scope
 
 import kvclient
 from kvclient.content import checked_json
-from kvclient.internal import Partitions, each
+from kvclient.internal import Partitions, each, folders
 from kvclient.wire.lock_keys import TOKENS
 from kvnode.dapr import errors
 from kvnode.dapr.admission import Admission, Reservation
@@ -37,8 +36,8 @@ STORES_MAX: Final = 1000
 PRIVATE: Final = {"cache-control": "no-store", "x-content-type-options": "nosniff"}
 _READS_MAX: Final = 4
 """Maximum concurrent reads while listing one page of keys. It bounds the memory that their values take."""
-_FOLDER_END: Final = re.compile(r"[/:]|\|\|")
-"""Matches a separator that ends a folder name in a key: "/" (Consul, etcd), ":" (Redis) or "||" (Dapr)."""
+_SEPARATORS: Final = ("/", ":", SEPARATOR)
+"""The separators that end a folder name in a key: "/" (Consul, etcd), ":" (Redis) or "||" (Dapr)."""
 _PROXY_HEADERS: Final = (b"forwarded", b"via", b"x-forwarded-", b"x-real-ip")
 """The names and name prefixes of the HTTP headers that proxies add to a request."""
 
@@ -143,13 +142,10 @@ class KeyBrowser:
         visibility = self._visibility.for_request(request.scope)
         served = visibility.store(query.get("store", ""))
         store, prefix = kv.store(served.store), query.get("prefix", "")
-
-        def folder_of(key: str) -> str:
-            end = _FOLDER_END.search(key, len(prefix)) if query.get("folders") == "true" else None
-            return key[: end.end()] if end else ""
+        folder_of = folders.split_at(prefix, *_SEPARATORS) if query.get("folders") == "true" else None
 
         async def row(key: str) -> dict[str, Any] | None:
-            if folder_of(key):
+            if folder_of and folder_of(key):
                 return {"folder": key}
             item = await Partitions(kv).peek(store.name, served.key_prefix + key)
             return None if item is None else _describe(key, item)

@@ -18,7 +18,11 @@ _KEY: Json = {"type": "string", "minLength": 1, "maxLength": 1024, "pattern": r"
 _PAGE: Json = {
     "type": "object",
     "required": ["keys", "next_page_token"],
-    "properties": {"keys": {"type": "array", "items": {"type": "string"}}, "next_page_token": {"type": "string"}},
+    "properties": {
+        "keys": {"type": "array", "items": {"type": "string"}},
+        "folders": {"type": "array", "items": {"type": "string"}, "description": "Present if `separator` is given"},
+        "next_page_token": {"type": "string"},
+    },
 }
 
 _SCHEMAS: Json = {
@@ -139,6 +143,8 @@ def _state_paths(store: Json) -> Json:
     save["responses"]["204"]["headers"] = _headers("ETag", "The new ETag, if the request had one item")
     page = [
         _parameter("query", "prefix", {"type": "string"}),
+        _parameter("query", "match", {"type": "string", "description": "A Redis pattern for the whole key"}),
+        _parameter("query", "separator", {"type": "string", "description": "Group keys into folders that end with it"}),
         _parameter("query", "after", {"type": "string", "description": "List only keys greater than this one"}),
         _parameter("query", "before", {"type": "string", "description": "List only keys less than this one"}),
         _parameter("query", "reverse", {"type": "boolean", "default": False}),

@@ -356,7 +356,7 @@ TRANSLATIONS: Final[dict[str, Callable[..., Any]]] = {
     **dict.fromkeys(("put", "delete"), _write),
     **dict.fromkeys(("incr", "add", "remove"), _increment),
     **dict.fromkeys(("_lock", "keep_alive"), _lease),
-    **dict.fromkeys(("scan", "count", "delete_prefix", "watch", "watch_prefix"), _listing),
+    **dict.fromkeys(("scan", "ls", "count", "delete_prefix", "watch", "watch_prefix"), _listing),
     "touch": _touch,
     "pop": _pop,
     "update": _update,

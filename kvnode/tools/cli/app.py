@@ -70,6 +70,7 @@ SECTIONS = {
         "transact",
         "exists",
         "scan",
+        "ls",
         "count",
         "lock",
         "explain",

@@ -45,6 +45,11 @@ def print_updated(item: Item, as_json: bool) -> None:
         output.echo(JsonText(item.text or ""))
 
 
+def key_text(key: str) -> str:
+    """Format a key for one line of a listing. A key with unprintable characters is shown as a JSON string."""
+    return key if key.isprintable() else output.as_json(key)
+
+
 def item_line(item: Item, values: bool, as_json: bool) -> str:
     """Format an item as one line of a listing.
 
@@ -55,7 +60,7 @@ def item_line(item: Item, values: bool, as_json: bool) -> str:
 
     if as_json:
         return JsonText(jsonl.item_json(item))
-    key = item.key if item.key.isprintable() else output.as_json(item.key)
+    key = key_text(item.key)
     return f"{key}\t{jsonl.dump_value(item)}" if values else key
 
 
@@ -69,6 +74,6 @@ def print_change(key: str, item: Item | None, as_json: bool) -> None:
     elif as_json:
         output.echo(output.as_json({"key": key, "deleted": True} if key else {"synced": True}))
     elif key:
-        output.echo(f"{key if key.isprintable() else output.as_json(key)}\t")
+        output.echo(f"{key_text(key)}\t")
     else:
         output.notice("watching for changes; press Ctrl-C to stop")

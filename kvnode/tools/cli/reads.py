@@ -1,4 +1,4 @@
-"""Commands that read keys and list stores: get, exists, watch, scan, count, explain and stores."""
+"""Commands that read keys and list stores: get, exists, watch, scan, ls, count, explain and stores."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvnode.tools.admin import output, store_summary
 from kvnode.tools.admin.advice import warn_if_unknown_store
 from kvnode.tools.admin.output import JsonText
 from kvnode.tools.cli.base import command
-from kvnode.tools.cli.item_output import item_line, print_change, print_value
+from kvnode.tools.cli.item_output import item_line, key_text, print_change, print_value
 from kvnode.tools.cli.options import (
     NOT_FOUND,
     ClusterOptions,
@@ -165,6 +165,13 @@ _complete_option = click.option(
     " one replica. Default: as many replicas as a get, but with only a warning if too few are up.",
 )
 
+_match_option = click.option(
+    "--match",
+    metavar="PATTERN",
+    help="Only keys that match this Redis pattern as a whole, such as 'user:*:cart'. All keys that have PREFIX and the"
+    " pattern's literal start are read.",
+)
+
 
 class _Notices(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
@@ -187,6 +194,7 @@ def _showing_warnings() -> Iterator[None]:
 @command(short_help="List keys by prefix.")
 @click.argument("prefix", default="")
 @store_options
+@_match_option
 @click.option("--after", default="", metavar="KEY", help="List only keys that are greater than KEY.")
 @click.option("--before", default="", metavar="KEY", help="List only keys that are less than KEY.")
 @click.option("--reverse", is_flag=True, help="Start with the greatest key.")
@@ -197,6 +205,7 @@ def _showing_warnings() -> Iterator[None]:
 def scan(
     prefix: str,
     cluster: ClusterOptions,
+    match: str | None,
     after: str,
     before: str,
     reverse: bool,
@@ -215,6 +224,7 @@ def scan(
         has_any = False
         async for item in kv.store(cluster.store).scan(
             prefix,
+            match=match,
             after=after,
             before=before,
             reverse=reverse,
@@ -226,6 +236,7 @@ def scan(
             output.echo(item_line(item, values, as_json))
         if not has_any:
             await warn_if_unknown_store(kv, cluster.store)
+            _note_if_pattern(prefix)
 
     if output.is_terminal(sys.stdout):
         output.echo("keys:" if complete else "keys (at the store's consistency level):", err=True)
@@ -233,19 +244,66 @@ def scan(
         cluster.run(work)
 
 
+def _note_if_pattern(prefix: str) -> None:
+    """Explain an empty result for a PREFIX that looks like a pattern."""
+    if "*" in prefix:
+        output.notice("PREFIX is taken literally; to select keys by a pattern, use `kvnode scan --match PATTERN`")
+
+
+@command(short_help="List one level of keys and folders.")
+@click.argument("prefix", default="")
+@store_options
+@click.option("--separator", default="/", show_default=True, help="The text that ends the name of a folder.")
+@click.option("--after", default="", metavar="KEY", help="List only keys and folders that are greater than KEY.")
+@click.option("--limit", type=click.IntRange(1), metavar="N", help="Stop after N keys and folders.")
+@_complete_option
+@json_option
+def ls(
+    prefix: str,
+    cluster: ClusterOptions,
+    separator: str,
+    after: str,
+    limit: int | None,
+    complete: bool | None,
+    as_json: bool,
+) -> None:
+    """List the keys and folders directly below PREFIX, in order.
+
+    Keys that have the same text up to the next separator appear as one folder, such as `users/`. Pass that as PREFIX to
+    list its content. The list has the consistency of `kvnode scan`. With --json, each line is one object with "key" and
+    "is_folder".
+    """
+
+    async def work(kv: Kv) -> None:
+        has_any = False
+        store = kv.store(cluster.store)
+        async for entry in store.ls(prefix, separator=separator, after=after, limit=limit, complete=complete):
+            has_any = True
+            output.echo(output.as_json(entry._asdict()) if as_json else key_text(entry.key))
+        if not has_any:
+            await warn_if_unknown_store(kv, cluster.store)
+            _note_if_pattern(prefix)
+
+    with _showing_warnings():
+        cluster.run(work)
+
+
 @command(short_help="Count keys by prefix.")
 @click.argument("prefix", default="")
 @store_options
+@_match_option
 @_complete_option
 @json_option
-def count(prefix: str, cluster: ClusterOptions, complete: bool | None, as_json: bool) -> None:
+def count(prefix: str, cluster: ClusterOptions, match: str | None, complete: bool | None, as_json: bool) -> None:
     """Print the number of keys that start with PREFIX.
 
     The count has the store's consistency. With --complete, it reflects every write that a quorum has acknowledged.
     A key that is created or deleted meanwhile is counted once or not at all.
     """
     with _showing_warnings():
-        keys = cluster.use(lambda store: store.count(prefix, complete=complete))
+        keys = cluster.use(lambda store: store.count(prefix, match=match, complete=complete))
+    if not keys:
+        _note_if_pattern(prefix)
     output.echo(output.as_json({"prefix": prefix, "count": keys} if as_json else keys))
 
 
@@ -309,4 +367,4 @@ async def _stores_as_toml(kv: Kv) -> str:
     return store_tables.to_toml(store_tables.from_welcome(Partitions(kv).table.store_fields, with_ring=True))
 
 
-COMMANDS: tuple[click.Command, ...] = (get, exists, watch, scan, count, explain, stores)
+COMMANDS: tuple[click.Command, ...] = (get, exists, watch, scan, ls, count, explain, stores)

@@ -74,6 +74,7 @@ CALLS: dict[str, Callable[[Any], Any]] = {
     "atomically": lambda kv: kv.atomically(transfer),
     "snapshot": lambda kv: kv.snapshot(KEYS),
     "scan": lambda kv: drain(kv.scan(complete=True)),
+    "ls": lambda kv: drain(kv.ls()),
     "count": lambda kv: kv.count(),
     "watch": lambda kv: drain(kv.watch("k")),
     "watch_prefix": lambda kv: drain(kv.watch_prefix("many/")),

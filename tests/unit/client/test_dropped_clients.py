@@ -30,6 +30,7 @@ async def test_a_dropped_client_closes_its_connections(cluster, lazy):
 USES = {
     "store": lambda kv: kv.store("other"),
     "scan": lambda kv: kv.scan(),
+    "ls": lambda kv: kv.ls(),
     "watch": lambda kv: kv.watch("k"),
     "prefix watch": lambda kv: kv.watch_prefix(),
     "lock": lambda kv: kv.lock("k", ttl=5),

@@ -107,7 +107,8 @@ USES: dict[str, list[Callable[[Any, str, Any], Any]]] = {
     "exists": [lambda s, k, v: s.exists(k)],
     "explain": [lambda s, k, v: has_field(s.explain(k), "replicas")],
     "scan": [lambda s, k, v: s.scan(k), lambda s, k, v: s.scan(k, complete=True, internal=True)],
-    "count": [lambda s, k, v: s.count(k)],
+    "ls": [lambda s, k, v: s.ls(k)],
+    "count": [lambda s, k, v: s.count(k), lambda s, k, v: s.count(match=f"{k}*")],
     "watch": [lambda s, k, v: s.watch(k)],
     "watch_prefix": [lambda s, k, v: s.watch_prefix(k)],
     "put": [lambda s, k, v: s.put(k, v, create=True), lambda s, k, v: s.put(k, v)],
@@ -151,6 +152,8 @@ def shown(result: Any) -> Any:
     if isinstance(result, dict):
         (only,) = result.values()
         return shown(only)
+    if isinstance(result, kvclient.Entry):
+        return not result.is_folder
     return result.item if isinstance(result, kvclient.KeyChange) else result
 
 

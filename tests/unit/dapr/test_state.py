@@ -10,6 +10,7 @@ import pytest
 
 import kvclient
 from kvclient import RawJson
+from kvclient.internal import folders
 from kvnode.dapr import errors
 from kvnode.dapr import state as states
 from kvnode.dapr.errors import Call, Kind, StateError
@@ -359,6 +360,28 @@ async def test_a_listing_skips_other_apps_keys_without_scanning_them_all(cluster
     before = len(cluster.requests(m.Scan))
     assert await plain.keys() == (["a", "app", "app|", "app|z", "b", "zz"], "")
     assert len(cluster.requests(m.Scan)) - before < 20
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+async def test_a_listing_pages_through_folders_in_either_order(kv: kvclient.Kv, reverse: bool) -> None:
+    store, folder_of = StateStore(kv, DaprStore("s", "users", "app||")), folders.split_at("", "/")
+    await kv.store("users").put_many({f"app||{key}": 1 for key in ("a/1", "a/2", "b", "c/||x", "d/0||x", "d/1", "d/2")})
+    found, token = await store.keys("", 1, "", folder_of, reverse=reverse)
+    while token:
+        keys, token = await store.keys("", 1, token, folder_of, reverse=reverse)
+        found += keys
+    assert found == sorted(["a/", "b", "d/"], reverse=reverse)
+
+
+async def test_a_page_with_a_pattern_examines_a_bounded_number_of_keys(kv: kvclient.Kv, monkeypatch: Any) -> None:
+    monkeypatch.setattr(states, "PAGE_EXAMINED_MAX", 3)
+    store = StateStore(kv, DaprStore("s", "users", "app||"))
+    await store.save_many([Save(key, b"") for key in ("a", *(f"k{n}" for n in range(8)), "z")])
+    pages, token = [], ""
+    while not pages or token:
+        keys, token = await store.keys(token=token, match="k[027]")
+        pages.append(keys)
+    assert pages == [["k0", "k2"], [], ["k7"]]
 
 
 @pytest.mark.parametrize("token", ["!", "é", "====", "_w", "a"])
