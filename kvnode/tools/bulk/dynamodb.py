@@ -60,7 +60,7 @@ def starts_with_wrapper(head: str) -> bool:
         return True
     json = JsonStream(io.StringIO(head, newline=""), len(head))
     with suppress(InvalidRequest):
-        for _ in Wrappers(json, []).items():
+        for _ in Wrappers(json, [], lambda _: None).items():
             return starts_with_item(json.upcoming(len(head)))
         names = first_object(head)[0].keys()  # only its field names identify a reply without items
         return names >= {"Items", "ScannedCount"} or names >= {"Responses", "UnprocessedKeys"}
@@ -70,9 +70,10 @@ def starts_with_wrapper(head: str) -> bool:
 class Wrappers:
     """Moves a `JsonStream` from item to item, and adds a message to `gaps` if the file says that it lacks some."""
 
-    def __init__(self, json: JsonStream, gaps: list[str]) -> None:
+    def __init__(self, json: JsonStream, gaps: list[str], note: Callable[[str], None]) -> None:
         self._json = json
         self._gaps = gaps
+        self._note = note
         self._table = ""
         self._continuations: set[str] = set()
 
@@ -81,9 +82,17 @@ class Wrappers:
         for _ in self._json.records():
             # A page continues the one before it, but a later batch may have asked for other keys.
             self._continuations &= {"UnprocessedKeys"}
-            yield from self._wrapper(1)
+            yield from self._response(1)
         for name in sorted(self._continuations):
             self._gaps.append(f'DynamoDB has more items ("{name}"); export and import the rest')
+
+    def _response(self, depth: int) -> Iterator[None]:
+        """Read a wrapper, or the null with which DynamoDB answers for a key that has no item."""
+        if self._json.peek() == "n":
+            self._json.skip()
+            self._note("DynamoDB found no item for some keys; those responses are null, and are skipped")
+        else:
+            yield from self._wrapper(depth)
 
     def _wrapper(self, depth: int) -> Iterator[None]:
         json = self._json
@@ -112,10 +121,11 @@ class Wrappers:
         for _ in self._json.elements():
             if name == "Items" and not self._is_at_request():
                 yield
-                continue
-            if name != "Responses":
+            elif name == "Responses":
+                yield from self._response(depth + 1)
+            else:
                 self._enter_table(name)
-            yield from self._wrapper(depth + 1)
+                yield from self._wrapper(depth + 1)
 
     def _is_at_request(self) -> bool:
         """Return whether "Items" is the name of a table in a batch. Its first element decides that."""

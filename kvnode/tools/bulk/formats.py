@@ -103,7 +103,7 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
     if found == "dynamodb":
         _check_dynamodb_options(options)
         reader = JsonReader(text.stream, value_bytes_max, None, note)
-        records = RecordParser(options.columns, value_bytes_max)
+        records = RecordParser(options.columns, value_bytes_max, note)
         description, gaps = f"DynamoDB's {records.describe()}", reader.gaps
         entries = reader.dynamodb(records.parse, is_wrapped=not dynamodb.starts_with_item(text.head))
     elif found in _JSON_FORMATS:
@@ -122,15 +122,14 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
         if (start := text.head.lstrip()).startswith("{") and not first_object(start)[2]:  # the file is a single object
             reader.advice = "; if each member is a key, pass --format json-object"
         if has_records:
-            records = RecordParser(options.columns, value_bytes_max)
+            records = RecordParser(options.columns, value_bytes_max, note)
             description = records.describe()
             entries = (reader.lines if found == "jsonl" else reader.array)(records.parse)
         else:
             entries, gaps = method(reader), reader.gaps
     elif text.head.strip():
         text = streams.with_longer_head(text, tables.HEADER_BYTES_MAX)
-        delimiters = "\t" if options.format == "tsv" else "".join(tables.DELIMITERS)
-        header = tables.find_header(text.head, delimiters, options.columns)
+        header = tables.find_header(text.head, _delimiters(options), options.columns)
         table = TableReader(header, options.columns, value_bytes_max, options.kind, note)
         found = "tsv" if header.delimiter == "\t" else "csv"
         separated = "TSV" if found == "tsv" else f"CSV with {tables.DELIMITERS.get(header.delimiter, header.delimiter)}"
@@ -141,6 +140,15 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
         raise InvalidRequest("line 1: the CSV header is missing, because the file is empty")
     description += f" ({', '.join(text.layers)})" if text.layers else ""
     return Input(entries, found, description, not text.layers, gaps=gaps)
+
+
+def _delimiters(options: ReadOptions) -> str:
+    """Return the characters among which the delimiter of a table is detected, unless the user has named it."""
+    if options.format != "tsv":
+        return "".join(tables.DELIMITERS)
+    if options.columns.delimiter not in (None, "\t"):
+        raise InvalidRequest("--format tsv means that tabs are the delimiter; omit it or --delimiter")
+    return "\t"
 
 
 def _check_dynamodb_options(options: ReadOptions) -> None:
@@ -156,7 +164,7 @@ def _check_dynamodb_options(options: ReadOptions) -> None:
 def _detect(head: str, suffix: str, columns: Columns) -> str:
     start = head.lstrip(" \t\r\n")
     if not start:
-        return "csv" if columns.quoting or not columns.has_header else "jsonl"
+        return "csv" if columns.quoting or columns.delimiter or not columns.has_header else "jsonl"
     dynamodb.refuse_incremental_export(start)
     # Without --key-column, an item that has no wrapper is an ordinary object of keys and values.
     if dynamodb.starts_with_wrapper(start) or (columns.keys and dynamodb.starts_with_item(start)):

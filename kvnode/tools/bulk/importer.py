@@ -46,6 +46,7 @@ from kvclient import (
     Ttl,
 )
 from kvclient.internal import BYTES_IN_FLIGHT_MAX, CONNECT_TIMEOUT_S, BackdatedId, Partitions
+from kvclient.wire.lock_keys import TOKENS
 from kvnode.tools.admin import error_text, output, probe
 from kvnode.tools.admin.advice import warn_if_unknown_store
 from kvnode.tools.admin.budget_notices import noting_evictions
@@ -113,6 +114,10 @@ class ImportJob(NamedTuple):
     progress: Path | None
     again: bool
     reading: ReadOptions = ReadOptions()
+    strip_prefix: str = ""
+    """The prefix that every key of the input must have, and that is removed."""
+    add_prefix: str = ""
+    """The prefix that is then put before every key."""
 
 
 @dataclass(slots=True)
@@ -294,6 +299,8 @@ async def _open_checkpoint(job: ImportJob, target: Target, file: IO[bytes], foun
     # Other options would give the same file other entries.
     if found.format != "jsonl" or job.reading.encoding or job.reading.columns != ReadOptions().columns:
         digest += f" {found.description}"
+    if job.strip_prefix or job.add_prefix:
+        digest += f" {job.strip_prefix!r} -> {job.add_prefix!r}"
     count = count if found.is_plain and found.unit == "line" else 0
     source = Source(digest, count, job.store, job.consistency, await identities(target, job.timeout))
     path = job.progress or Path(job.file + ".kvnode-import")
@@ -360,6 +367,7 @@ class Importer:
         self._pending = self._ahead.pending if isinstance(self._ahead, ThreadedReadAhead) else source.pending
         self._doubts, self._gaps = source.doubts, source.gaps
         self._is_redis = source.format == "redis"
+        self._is_piped = source.can_pause
         self._last_read = progress.done
         self._finished: dict[int, int] = {}
         """The lines that finished while an earlier line was still in flight. The checkpoint does not cover them yet.
@@ -456,11 +464,27 @@ class Importer:
 
     def _parse(self, entry: Entry) -> jsonl.Line | None:
         line = entry.parse()
-        if line is None or line.store in ("", self._job.store):
-            return line
-        if not self._job.allows_other_stores:
+        if line is None:
+            return None
+        if line.store not in ("", self._job.store) and not self._job.allows_other_stores:
             raise InvalidRequest(f"the line is for store {line.store!r}, not {self._job.store!r}; omit --store")
-        return line
+        return self._with_new_prefix(line) if self._job.strip_prefix or self._job.add_prefix else line
+
+    def _with_new_prefix(self, line: jsonl.Line) -> jsonl.Line:
+        old, new = self._job.strip_prefix, self._job.add_prefix
+        if line.key == TOKENS and self._store(line.store or self._job.store).type == "value":
+            return line  # locks find their counter only under this name (R81)
+        if not line.key.startswith(old):
+            raise InvalidRequest(f"the key {line.key!r:.80} does not start with --strip-prefix {old!r:.80}")
+        # An export of the same store would read the new keys too, and they would be copied again and again.
+        if self._is_piped and len(new) > len(old) and line.key.startswith(new):
+            raise InvalidRequest(
+                f"the key {line.key!r:.80} already has the new prefix, so the pipe may be returning this import's own"
+                " keys; export to a file first"
+            )
+        if not line.key:
+            raise InvalidRequest("the key is empty")
+        return line._replace(key=new + line.key.removeprefix(old))
 
     def _count_if_repeated(self, entry: Entry, line: jsonl.Line) -> None:
         if self._seen is None:

@@ -87,7 +87,7 @@ class JsonReader:
 
     def dynamodb(self, parse: Callable[[bytes], Line], *, is_wrapped: bool) -> Iterator[Entry]:
         """Read DynamoDB's items. `parse` gets each as a plain JSON record."""
-        stops = dynamodb.Wrappers(self._json, self.gaps).items() if is_wrapped else self._json.records()
+        stops = dynamodb.Wrappers(self._json, self.gaps, self._note).items() if is_wrapped else self._json.records()
         return self._entries(stops, lambda raw: parse(dynamodb.plain_record(raw, self._note)))
 
     def consul(self) -> Iterator[Entry]:

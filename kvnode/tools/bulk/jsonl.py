@@ -297,6 +297,11 @@ def parse_time(text: str) -> datetime:
     return time
 
 
+def parse_time_ms(text: str) -> int:
+    """Return the time of `parse_time` in milliseconds since 1970, and at least 1. Raises ValueError."""
+    return max(1, (parse_time(text) - _EPOCH) // _MS)
+
+
 def parse_expiry(fields: dict[str, Any]) -> int | None:
     """Return the field "expires_at" in milliseconds since 1970, `NEVER` if it is null, or None if it is missing.
 
@@ -308,7 +313,7 @@ def parse_expiry(fields: dict[str, Any]) -> int | None:
     if value is None:
         return NEVER
     try:
-        return max(1, (parse_time(str(value)) - _EPOCH) // _MS)
+        return parse_time_ms(str(value))
     except ValueError as error:
         raise InvalidRequest(
             f'"expires_at" must be a time like "2030-12-31T23:59:59+00:00", or null, not {value!r:.80}'

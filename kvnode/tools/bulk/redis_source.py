@@ -135,7 +135,9 @@ class RedisSource:
         are retried for `retry_s` seconds.
         """
         if options._replace(kind=None, match=None, convert=None, serializer=None) != ReadOptions():
-            raise ConfigError("--format, --encoding, --quoting and the column options apply only to files; omit them")
+            raise ConfigError(
+                "--format, --encoding, --delimiter, --quoting and the column options apply only to files; omit them"
+            )
         if options.kind and options.convert:
             raise ConfigError("--convert determines the type of each value; omit --as")
         if options.serializer and not options.convert:

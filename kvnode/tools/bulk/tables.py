@@ -1,7 +1,8 @@
 """Read CSV and TSV as spreadsheets save them.
 
-The header is the first row that has the key column, and it determines the delimiter. Cells are text unless the user
-asks for another type, because a table does not say whether 007 or 1,234 is a number.
+The header is the first row that has the key column, and it determines the delimiter. Without a header, the delimiter is
+the one that gives the first rows the same number of cells. Cells are text unless the user asks for another type,
+because a table does not say whether 007 or 1,234 is a number.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import IO, Any, NamedTuple
 from kvclient import InvalidRequest, RawJson
 from kvclient.wire.values import KEY_BYTES_MAX
 from kvnode.tools.admin.output import as_json
-from kvnode.tools.bulk import jsonl, streams
+from kvnode.tools.bulk import expiry, jsonl, streams
 from kvnode.tools.bulk.jsonl import Line
 from kvnode.tools.bulk.streams import Entry
 
@@ -54,6 +55,10 @@ class Columns(NamedTuple):
     "cqlsh" is "backslash" for cells that were escaped once more before they were written.
     The default, None, acts like "csv", but the user is told if another choice would give a different result.
     """
+    expiry: str | None = None
+    """The column that holds each key's expiry time."""
+    delimiter: str | None = None
+    """The character between cells, or None to detect it."""
 
     def reader(self, lines: Iterable[str], delimiter: str, **dialect: Any) -> Any:
         """Return a `csv.reader` of `lines` with this quoting."""
@@ -85,6 +90,8 @@ class Header(NamedTuple):
     is_padded: bool = False
     """Whether a space follows each delimiter, as in a file typed by hand."""
     is_cut_off: bool = False
+    is_assumed: bool = False
+    """Whether the rows also fit another delimiter."""
 
 
 def find_header(head: str, delimiters: str, columns: Columns) -> Header:
@@ -93,7 +100,7 @@ def find_header(head: str, delimiters: str, columns: Columns) -> Header:
     key = columns.keys[0] if columns.keys else "key"
     first_rows, headers, doubtful = [], [], []
     first_line_delimiters = set(delimiters) & set(head.lstrip().partition("\n")[0])
-    for delimiter in hint[1] if hint else delimiters:
+    for delimiter in columns.delimiter or (hint[1] if hint else delimiters):
         widest, others = 0, first_line_delimiters - {delimiter}
         for header in _first_rows(head, delimiter, columns, skips_hint=bool(hint)):
             names, width = header.names, sum(map(bool, header.names))
@@ -111,7 +118,12 @@ def find_header(head: str, delimiters: str, columns: Columns) -> Header:
         return _checked(min(headers, key=lambda header: header.line))
     tables = [first for first in first_rows if len(first.names) > 1]
     if not tables:
-        raise InvalidRequest("line 1: the file is neither JSON nor CSV or TSV with a key column and a value column")
+        remedy = (
+            f"it has no {columns.delimiter!r}" if columns.delimiter else "name any other delimiter with --delimiter"
+        )
+        raise InvalidRequest(
+            f"line 1: the file is neither JSON nor CSV or TSV with a key column and a value column; {remedy}"
+        )
     # Cells often contain commas, but rarely tabs.
     first = max(tables, key=lambda each: (each.delimiter == "\t", len(each.names), each.delimiter != ","))
     if columns.has_header:
@@ -123,10 +135,33 @@ def find_header(head: str, delimiters: str, columns: Columns) -> Header:
             f" this line is data{below}"
         )
     if len(tables) > 1 and first.delimiter != "\t":
-        found = " and ".join(DELIMITERS[each.delimiter] for each in tables)
-        raise InvalidRequest(f"line {first.line} has {found}, so the delimiter is ambiguous; add a header line")
+        first = _choose_delimiter(head, tables, columns)
     numbers = [str(at + 1) for at in range(len(first.names))]
-    return _checked(Header(first.delimiter, numbers, 1 if hint else 0))
+    return _checked(Header(first.delimiter, numbers, 1 if hint else 0, is_assumed=first.is_assumed))
+
+
+def _choose_delimiter(head: str, first_rows: list[Header], columns: Columns) -> Header:
+    """Return the right one of several ways to split the first row of a table without a header.
+
+    Raises InvalidRequest if neither the following rows nor the user's options decide it.
+    """
+    named = {*columns.keys, *columns.values, columns.expiry or "1"}
+    fitting = {}
+    for first in first_rows:
+        width = len(first.names)
+        rows = _first_rows(head, first.delimiter, columns, skips_hint=False)
+        is_regular = all(len(row.names) == width for row in rows if not row.is_cut_off)
+        if is_regular and named <= {str(at + 1) for at in range(width)}:
+            fitting[first.delimiter] = first
+    if len(fitting) == 1:
+        return fitting.popitem()[1]
+    # cqlsh writes commas by default. Vertical bars are its users' usual other choice, so they remain a doubt.
+    if columns.quoting == "cqlsh" and fitting.keys() == {",", ";"}:
+        return fitting[","]._replace(is_assumed=True)
+    found = " and ".join(DELIMITERS[each.delimiter] for each in first_rows)
+    raise InvalidRequest(
+        f"line {first_rows[0].line} has {found}, so the delimiter is ambiguous; name it with --delimiter"
+    )
 
 
 def _first_rows(head: str, delimiter: str, columns: Columns, *, skips_hint: bool) -> Iterator[Header]:
@@ -191,15 +226,18 @@ class TableReader:
         self._first_named = next(at for at, name in enumerate(header.names) if name)
         self._keys = [self._index(name) for name in columns.keys or ["key" if columns.has_header else "1"]]
         chosen = [self._index(name) for name in columns.values]
-        taken = {*self._keys, *chosen}
+        self._expiry = None if columns.expiry is None else self._index(columns.expiry)
+        taken = {*self._keys, *chosen, self._expiry}
         others = {at: _folded(name) for at, name in enumerate(header.names) if name and at not in taken}
         named = [name for name in others.values() if name in jsonl.CONTENTS]
         # "store" and "expires_at" have their meaning from JSON Lines only in a table with the same fields.
-        self._attributes = {name: self._index(name) for name in _ATTRIBUTES if named and name in others.values()}
+        attributes = _ATTRIBUTES if columns.expiry is None else ("store",)
+        self._attributes = {name: self._index(name) for name in attributes if named and name in others.values()}
         rest = [at for at in others if at not in self._attributes.values()]
         if not chosen and not rest:
+            used = "part of the key" if columns.expiry is None else "the expiry or part of the key"
             raise InvalidRequest(
-                f"line {header.line}: every CSV column is part of the key; to store one of them as the value too, pass"
+                f"line {header.line}: every CSV column is {used}; to store one of them as the value too, pass"
                 " --value-column NAME"
             )
         if not chosen and named and len(rest) > 1:
@@ -222,6 +260,7 @@ class TableReader:
         shape = "a JSON object of " if len(self._values) > 1 else ""
         text = f"key from column {self._names(self._keys)}, value from {shape}{self._names(self._values)} as {kind}"
         text += "".join(f", {name} from {self._names([at])}" for name, at in self._attributes.items())
+        text += "" if self._expiry is None else f", expiry from {self._names([self._expiry])}"
         text += f", quoting {self._columns.quoting}" if self._columns.quoting else ""
         return text + (f", ignoring {self._names(self._ignored)}" if self._ignored else "")
 
@@ -233,6 +272,12 @@ class TableReader:
         header = self._header
         if header.has_title:
             self._note(f"the lines above the header in line {header.line} are not imported")
+        if header.is_assumed:
+            self._note("the rows also have semicolons; if those separate the cells, pass --delimiter ';'")
+        if self._expiry is None and "expires_at" not in self._attributes:
+            others = (name for at, name in enumerate(header.names) if at not in self._keys)
+            if unused := expiry.notice_of_unused(others):
+                self._note(unused)
         csv.field_size_limit(max(csv.field_size_limit(), self._row_bytes_max))
         reader = self._columns.reader(
             self._lines(stream), header.delimiter, skipinitialspace=header.is_padded, strict=True
@@ -355,7 +400,9 @@ class TableReader:
         if key != key.strip():
             self._note("some keys start or end with whitespace, which is kept")
         fields = {name: cells[at].strip() for name, at in self._attributes.items() if cells[at].strip()}
-        return Line(key, self._value(cells), fields.get("store", ""), jsonl.parse_expiry(fields))
+        at = self._expiry
+        expires_ms = jsonl.parse_expiry(fields) if at is None else expiry.parse(names[at], cells[at])
+        return Line(key, self._value(cells), fields.get("store", ""), expires_ms)
 
     def _unescaped(self, cell: str) -> str:
         """Undo cqlsh's escapes if the user asked for that, and otherwise give a notice if some seem to remain.

@@ -20,7 +20,7 @@ _PROCESSES = {"node": "node", "up": "supervisor", "gateway": "gateway", "compone
 These commands log at the level "info" by default, and all others at "warning".
 """
 _SELECTING = {
-    "import": ("--match",),
+    "import": ("--match", "--strip-prefix"),
     "export": ("--store",),
     "restore": ("--store", "--prefix", "--only", "--since", "--until"),
     "up": ("--restore",),

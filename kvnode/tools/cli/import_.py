@@ -23,6 +23,14 @@ def _checked_encoding(context: click.Context, parameter: click.Parameter, encodi
     return encoding
 
 
+def _checked_delimiter(context: click.Context, parameter: click.Parameter, given: str | None) -> str | None:
+    if given in ("tab", r"\t"):
+        return "\t"
+    if given is not None and (len(given) != 1 or not given.isascii() or given.isalnum() or given in '"\\\r\n'):
+        raise click.BadParameter(f"expected one ASCII character such as ';', or tab, not {given!r:.80}")
+    return given
+
+
 def _checked_serializer(context: click.Context, parameter: click.Parameter, name: str | None) -> str | None:
     if name is None:
         return None
@@ -67,6 +75,17 @@ def _checked_serializer(context: click.Context, parameter: click.Parameter, name
     multiple=True,
     help="Column or field that holds the value; repeat it to store a JSON object. Default: all the others.",
 )
+@click.option(
+    "--expiry-column",
+    metavar="NAME",
+    help="Column or field that holds the key's expiry, as a Unix time or an ISO 8601 time. Expired rows are skipped.",
+)
+@click.option(
+    "--delimiter",
+    metavar="CHARACTER",
+    callback=_checked_delimiter,
+    help="Character between the cells of a table, or `tab`. Default: detected.",
+)
 @click.option("--no-header", is_flag=True, help="The CSV or TSV file has no header; its columns are named 1, 2, ...")
 @click.option(
     "--quoting",
@@ -75,6 +94,8 @@ def _checked_serializer(context: click.Context, parameter: click.Parameter, name
     " cqlsh also escapes backslashes twice. With"
     " none, quotes are ordinary characters. Default: csv, unless that would join rows of a TSV file.",
 )
+@click.option("--strip-prefix", default="", metavar="PREFIX", help="Remove PREFIX from every key, which must have it.")
+@click.option("--add-prefix", default="", metavar="PREFIX", help="Put PREFIX before every key, after --strip-prefix.")
 @click.option(
     "--match", metavar="PATTERN", help="Import only the Redis keys that match this pattern, such as 'user:*'."
 )
@@ -115,6 +136,8 @@ def import_(
     kind: str | None,
     key_column: tuple[str, ...],
     value_column: tuple[str, ...],
+    expiry_column: str | None,
+    delimiter: str | None,
     no_header: bool,
     quoting: str | None,
     match: str | None,
@@ -139,6 +162,8 @@ def import_(
     expiry time (null means never), and lines that have already expired are skipped; without it the store's TTL applies.
     Keys that are not in the file are left unchanged.
 
+    To copy keys to another prefix, run `kvnode export old/ | kvnode import - --strip-prefix old/ --add-prefix new/`.
+
     Progress is saved in FILE.kvnode-import. After an interruption, run the same command again to resume. After a crash,
     about the last hundred lines are written again. An import from stdin or Redis cannot be resumed.
 
@@ -150,7 +175,9 @@ def import_(
 
     tried_s = importer.TIMEOUT_S if cluster.timeout is None else cluster.timeout
     others = click.get_current_context().get_parameter_source("store") is not ParameterSource.COMMANDLINE
-    columns = tables.Columns(tuple(dict.fromkeys(key_column)), value_column, not no_header, quoting)
+    columns = tables.Columns(
+        tuple(dict.fromkeys(key_column)), value_column, not no_header, quoting, expiry_column, delimiter
+    )
     choices["reading"] = formats.ReadOptions(format_, encoding, kind, columns, match, convert, serializer)
     job = importer.ImportJob(file=file, store=cluster.store, allows_other_stores=others, timeout=tried_s, **choices)
     report = importer.run_import(job, cluster.target)

@@ -662,3 +662,95 @@ def test_wrapped_rows_without_field_names_cause_a_notice():
 
 def test_an_empty_table_without_a_header_has_no_keys():
     assert values("", columns=Columns(has_header=False, quoting="cqlsh")) == {}
+
+
+@pytest.mark.parametrize("wrap", [lambda responses: {"Responses": responses}, list])
+def test_a_null_among_dynamodbs_responses_is_skipped_with_a_notice(wrap):
+    _, lines, notes = read(json.dumps(wrap([None, {"Item": ITEMS[0]}, None, {"Item": ITEMS[1]}])), columns=BY_ID)
+    assert [line.key for line in lines] == ["1", "2"]
+    assert len(notes) == 1
+    assert "null" in notes[0]
+
+
+@pytest.mark.parametrize(
+    ("table", "options", "first"),
+    [
+        ("a,x;y\nb,z\n", {}, "x;y"),
+        ("a;1,5\nb;2\n", {}, "1,5"),
+        ("a,x;y,1\n", {"values": ("3",)}, "1"),
+        ("a,x;y\n", {"quoting": "cqlsh"}, "x;y"),
+        ("a;1,5\n", {"delimiter": ";", "quoting": "cqlsh"}, "1,5"),
+        ("a:x,y\n", {"delimiter": ":"}, "x,y"),
+    ],
+)
+def test_the_rows_and_the_options_decide_the_delimiter_without_a_header(table, options, first):
+    assert values(table, columns=Columns(has_header=False, **options))["a"] == first
+
+
+@pytest.mark.parametrize(("table", "quoting"), [("a;1,5\nb;2,5\n", None), ("a|x,y\n", "cqlsh")])
+def test_rows_that_fit_two_delimiters_need_the_option(table, quoting):
+    with pytest.raises(InvalidRequest, match="ambiguous; name it with --delimiter"):
+        read(table, columns=Columns(has_header=False, quoting=quoting))
+
+
+def logins(form, name, cell):
+    """Return a file with one row, whose column `name` holds the JSON value `cell`."""
+    if form == "csv":
+        return f"id,user,role,{name}\na,ada,admin,{'null' if cell is None else cell}\n"
+    if form == "records":
+        return json.dumps([{"id": "a", "user": "ada", "role": "admin", name: cell}])
+    typed = {"NULL": True} if cell is None else {"S" if isinstance(cell, str) else "N": str(cell)}
+    return json.dumps({"Item": {"id": {"S": "a"}, "user": {"S": "ada"}, "role": {"S": "admin"}, name: typed}})
+
+
+FORMS = pytest.mark.parametrize("form", ["csv", "records", "dynamodb"])
+EXPIRING = Columns(("id",), expiry="TTL")
+
+
+@FORMS
+@pytest.mark.parametrize(
+    ("cell", "expires_ms"),
+    [
+        (1893456000, 1893456000_000),
+        (1893456000.25, 1893456000_250),
+        (1893456000_001, 1893456000_001),
+        ("2030-01-01 01:00:00.000+0100", 1893456000_000),
+        ("9999-12-31T23:59:59Z", jsonl.NEVER),
+        (0, jsonl.NEVER),
+        (None, jsonl.NEVER),
+        ("", None),
+    ],
+)
+def test_the_expiry_column_sets_the_expiry_and_is_not_stored(form, cell, expires_ms):
+    _, lines, notes = read(logins(form, "ttl", cell), columns=EXPIRING)
+    assert lines == [jsonl.Line("a", '{"user":"ada","role":"admin"}', "", expires_ms)]
+    assert notes == []
+
+
+@FORMS
+@pytest.mark.parametrize("cell", [3600, -1, 20301231, 20301231235959, "2030-01-01 00:00:00", "soon"])
+def test_an_expiry_that_is_not_clearly_a_time_is_refused(form, cell):
+    with pytest.raises(InvalidRequest, match=r'line .: "ttl" must be a Unix time'):
+        read(logins(form, "ttl", cell), columns=EXPIRING)
+
+
+@FORMS
+@pytest.mark.parametrize(
+    ("name", "notices"), [("ttl", 1), ("sessionTTL", 1), ("ExpiresAt", 1), ("expires_at", 1), ("bottle", 0)]
+)
+def test_an_unused_column_that_is_named_like_an_expiry_is_stored_with_a_notice(form, name, notices):
+    _, (line,), notes = read(logins(form, name, 1893456000), columns=BY_ID)
+    assert line.expires_ms is None
+    assert name in json.loads(line.value)
+    assert sum("--expiry-column" in note for note in notes) == notices
+
+
+def test_a_mistyped_expiry_column_does_not_go_unnoticed():
+    with pytest.raises(InvalidRequest, match='no columns named "TTL"'):
+        read(logins("csv", "until", 0), columns=EXPIRING)
+    assert 'no field "TTL"' in read(logins("records", "until", 0), columns=EXPIRING)[2][0]
+
+
+def test_the_expiry_column_does_not_turn_the_lines_of_an_export_into_records():
+    with pytest.raises(InvalidRequest, match="also pass --key-column"):
+        read(LINES, columns=Columns(expiry="expires_at"))

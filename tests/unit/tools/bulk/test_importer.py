@@ -26,11 +26,17 @@ async def cluster() -> AsyncIterator[ScriptedCluster]:
 
 
 async def run(
-    cluster: ScriptedCluster, file: Path, *, keep_going: bool = False, concurrency: int = 1, timeout: float = 5.0
+    cluster: ScriptedCluster,
+    file: Path,
+    *,
+    keep_going: bool = False,
+    concurrency: int = 1,
+    timeout: float = 5.0,
+    **prefixes: str,
 ) -> importer.Report:
     job = importer.ImportJob(str(file), "default", True, timeout, "strong", concurrency, keep_going, None, again=False)
     target = Target(parse_seeds([node.address for node in cluster.nodes]).addresses, ())
-    return await asyncio.to_thread(importer.run_import, job, target)
+    return await asyncio.to_thread(importer.run_import, job._replace(**prefixes), target)
 
 
 async def test_a_progress_file_of_release_0_1_does_not_stop_an_import(cluster: ScriptedCluster, tmp_path: Path) -> None:
@@ -157,3 +163,28 @@ async def test_an_import_ends_by_saying_whether_it_is_complete(cluster, tmp_path
     monkeypatch.setattr(importer, "KEYS_REMEMBERED_MAX", 2)
     (tmp_path / "data").write_text(text)
     assert (await run(cluster, tmp_path / "data", keep_going=True)).conclude().endswith(ending)
+
+
+async def test_an_import_replaces_the_prefix_of_the_keys_that_have_it(cluster, tmp_path) -> None:
+    file = tmp_path / "data.json"
+    file.write_text('{"old/a": 1, "other": 2, "lock-tokens": 3}')
+    report = await run(cluster, file, keep_going=True, strip_prefix="old/", add_prefix="new/")
+    assert report.problems == ["line 1, record 2: the key 'other' does not start with --strip-prefix 'old/'"]
+    kv = await cluster.connect()
+    assert [item.key async for item in kv.scan(internal=True)] == ["lock-tokens", "new/a"]
+
+
+@pytest.mark.patches
+async def test_an_import_to_another_prefix_does_not_resume_the_earlier_one(cluster, tmp_path, monkeypatch) -> None:
+    file, keys = tmp_path / "data.json", []
+    file.write_text('{"a": 1, "b": 2}')
+
+    async def put(self, store, line, *_) -> None:
+        keys.append(line.key)
+        if line.key == "1/b":
+            raise AccessDenied("not there")
+
+    monkeypatch.setattr(importer.Importer, "_put", put)
+    for prefix in ("1/", "2/"):
+        await run(cluster, file, add_prefix=prefix)
+    assert keys == ["1/a", "1/b", "2/a", "2/b"]

@@ -45,8 +45,8 @@ def chunk(prefix):
     return "".join(f'{{"key": "{prefix}{n}", "value": 1}}'.ljust(size - 1) + "\n" for n in range(64)).encode()
 
 
-def start_import(cluster, reading):
-    job = importer.ImportJob("-", "default", True, 60.0, "strong", 8, False, None, again=False)
+def start_import(cluster, reading, **prefixes):
+    job = importer.ImportJob("-", "default", True, 60.0, "strong", 8, False, None, again=False, **prefixes)
     target = Target(parse_seeds([node.address for node in cluster.nodes]).addresses, ())
     return asyncio.create_task(importer._import(job, target, io.BufferedReader(reading)))
 
@@ -58,6 +58,15 @@ async def until(condition, task):
 
 def keys_sent(cluster):
     return len({message.name for message in cluster.requests(m.Mutate)})
+
+
+async def test_a_piped_copy_stops_at_a_key_that_may_be_its_own(cluster):
+    with pipe(1) as (reading, writing):
+        writing.write(b'{"a": 1, "copy/a": 1}')
+        writing.close()
+        report = await start_import(cluster, reading, add_prefix="copy/")
+    assert report.written == 1
+    assert report.problems[0].endswith("export to a file first")
 
 
 async def test_an_import_finishes_its_writes_while_the_input_pauses(cluster):
