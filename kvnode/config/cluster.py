@@ -11,13 +11,15 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from kvclient.errors import ConfigError
-from kvclient.net.files import parse_toml, read_text
+from kvclient.net.files import parse_toml, read_text, resolve_path
 from kvclient.wire.values import STORE_BYTES_MAX
 from kvnode.config.schema import (
     NAME,
@@ -42,10 +44,12 @@ from kvnode.config.tables import (
     MetricsConfig,
     NodeConfig,
     StoreConfig,
+    check_bare_host,
     is_loopback,
 )
 from kvnode.util.system import is_outdated_mount
 
+FILE_NAME = "cluster.toml"
 DAPR_STORE = "statestore"
 """The store name that Dapr's own examples use. The default local cluster defines a store with this name."""
 MERGING_STORES = (("counters", "counter"), ("sets", "set"), ("siblings", "siblings"))
@@ -92,7 +96,7 @@ class Config:
         Nodes on the same host use consecutive ports.
         """
         node = self.node(node_id)
-        neighbours = [each for each in self.nodes if _address(each.host, 0) == _address(node.host, 0)]
+        neighbours = [each for each in self.nodes if canonical_address(each.host, 0) == canonical_address(node.host, 0)]
         port = self.metrics.port + neighbours.index(node) if self.metrics.port > 0 else 0
         return self.metrics.host or node.listens_on, port
 
@@ -106,7 +110,7 @@ class Config:
     @property
     def ca(self) -> Path:
         """Path of the file that holds the cluster's CA certificates."""
-        return self._certs / self.security.ca
+        return resolve_path(self._certs, self.security.ca)
 
     @property
     def _certs(self) -> Path:
@@ -114,14 +118,14 @@ class Config:
 
     def pair(self, name: str) -> tuple[Path, Path]:
         """Return the paths of the certificate and the private key of a node or user."""
-        cert, key = (self._certs / file.replace("{id}", name) for file in (self.security.cert, self.security.key))
-        return cert, key
+        cert, key = (file.replace("{id}", name) for file in (self.security.cert, self.security.key))
+        return resolve_path(self._certs, cert), resolve_path(self._certs, key)
 
     @property
     def gateway_pair(self) -> tuple[Path, Path]:
         """Paths of the gateway's server certificate and its private key."""
         cert, key = self.gateway.cert, self.gateway.key
-        return (self._certs / cert, self._certs / key) if cert else self.pair(GATEWAY_SERVER)
+        return (resolve_path(self._certs, cert), resolve_path(self._certs, key)) if cert else self.pair(GATEWAY_SERVER)
 
     @property
     def gateway_hosts(self) -> list[str]:
@@ -285,11 +289,28 @@ def partitions_for(nodes: int) -> int:
     return max(ClusterTable.partitions, min(4096, 1 << (64 * nodes - 1).bit_length()))
 
 
+def parent_hint() -> str:
+    """Return advice that names the cluster of the nearest parent folder, or "" if this folder or no parent has one."""
+    with suppress(OSError):  # the current folder was deleted, or a parent cannot be searched
+        here = Path.cwd()
+        for folder in (here, *here.parents):
+            file, data = folder / FILE_NAME, folder / ClusterTable.data_dir
+            if file.is_file() or (data / FILE_NAME).is_file():
+                option = (
+                    f"--config {shlex.quote(str(file))}" if file.is_file() else f"--data-dir {shlex.quote(str(data))}"
+                )
+                return (
+                    "" if folder == here else f"a parent folder has a cluster: run the command there, or pass {option}"
+                )
+    return ""
+
+
 def _read_text(path: Path) -> str:
     try:
         return read_text(path)
     except FileNotFoundError as error:
-        raise ConfigError("no such file; specify a cluster file with --config") from error
+        hint = parent_hint() if path == Path(FILE_NAME) else ""
+        raise ConfigError(f"no such file; {hint or 'specify a cluster file with --config'}") from error
     except OSError as error:
         raise ConfigError(f"the file cannot be read: {error.strerror}") from error
 
@@ -302,11 +323,11 @@ def _from_tables(raw: Mapping[str, Any], folder: Path) -> Config:
     config = Config(
         cluster_name=cluster.name,
         nodes=_nodes(raw.get("nodes", [])),
-        data_dir=folder / cluster.data_dir,
+        data_dir=resolve_path(folder, cluster.data_dir),
         partitions=cluster.partitions,
         undeclared_stores=cluster.undeclared_stores,
         stores=_stores(check_mapping(raw.get("stores", {}), "[stores]")),
-        limits=Limits(**read_table(Limits, raw.get("limits", {}), "[limits]")),
+        limits=_limits(raw.get("limits", {})),
         gateway=_gateway(raw.get("gateway", {}), folder),
         metrics=MetricsConfig(**read_table(MetricsConfig, raw.get("metrics", {}), "[metrics]")),
         security=read_security(raw.get("security", {}), folder),
@@ -321,11 +342,20 @@ def _nodes(raw: object) -> tuple[NodeConfig, ...]:
     return tuple(NodeConfig(**read_table(NodeConfig, table, f"[[nodes]] number {i}")) for i, table in enumerate(raw, 1))
 
 
+def _limits(raw: object) -> Limits:
+    """Parse the [limits] table. Unless it is set, `outbox_bytes_max` grows to hold a frame of the largest values."""
+    given = read_table(Limits, raw, "[limits]")
+    limits = Limits(**given)
+    if "outbox_bytes_max" in given:
+        return limits
+    return replace(limits, outbox_bytes_max=max(limits.outbox_bytes_max, limits.frame_bytes_max))
+
+
 def _gateway(raw: object, folder: Path) -> GatewayConfig:
     gateway = GatewayConfig(**read_table(GatewayConfig, raw, "[gateway]"))
     if not gateway.resources_path:
         return gateway
-    return replace(gateway, resources_path=str((folder / gateway.resources_path).absolute()))
+    return replace(gateway, resources_path=str(resolve_path(folder, gateway.resources_path).absolute()))
 
 
 def _stores(raw: Mapping[str, Any]) -> dict[str, StoreConfig]:
@@ -348,6 +378,9 @@ def _stores(raw: Mapping[str, Any]) -> dict[str, StoreConfig]:
 
 def _checked(config: Config) -> Config:
     """Return `config` after checking the constraints between its settings. Raises ConfigError."""
+    for node in config.nodes:
+        check_bare_host(f'[[nodes]] "{node.id}" host', node.host, "port")
+        check_bare_host(f'[[nodes]] "{node.id}" listen', node.listen, "port")
     if config.security.clients == "local":
         _check_loopback(config.nodes)
     _check_nodes(config.nodes)
@@ -382,8 +415,8 @@ def _check_nodes(nodes: tuple[NodeConfig, ...]) -> None:
         _check_host(node)
     if (duplicate := first_duplicate(node.id for node in nodes)) is not None:
         raise ConfigError(f'two [[nodes]] have the id "{duplicate}"; node ids must be unique')
-    if (duplicate := first_duplicate(_address(node.host, node.port) for node in nodes)) is not None:
-        both = " and ".join(node.id for node in nodes if _address(node.host, node.port) == duplicate)
+    if (duplicate := first_duplicate(canonical_address(node.host, node.port) for node in nodes)) is not None:
+        both = " and ".join(node.id for node in nodes if canonical_address(node.host, node.port) == duplicate)
         raise ConfigError(f"{both} have the same address {duplicate}; nodes on one host need different ports")
 
 
@@ -400,7 +433,8 @@ def _check_host(node: NodeConfig) -> None:
         )
 
 
-def _address(host: str, port: int) -> str:
+def canonical_address(host: str, port: int) -> str:
+    """Return a text that is equal for the usual spellings of one address."""
     return f"{'127.0.0.1' if host.lower() == 'localhost' else host.lower()}:{port}"
 
 
@@ -474,9 +508,9 @@ def _check_limits(limits: Limits) -> None:
 
 
 def _check_gateway(gateway: GatewayConfig, nodes: tuple[NodeConfig, ...]) -> None:
-    taken = {_address(node.host, node.port): f"the port of node {node.id}" for node in nodes}
+    taken = {canonical_address(node.host, node.port): f"the port of node {node.id}" for node in nodes}
     for key in ("http_port", "grpc_port"):
-        address = _address(gateway.host, getattr(gateway, key))
+        address = canonical_address(gateway.host, getattr(gateway, key))
         if address in taken:
             raise ConfigError(
                 f"[gateway] {key} = {getattr(gateway, key)} is also {taken[address]}; choose another port"
@@ -502,15 +536,18 @@ def _check_gateway(gateway: GatewayConfig, nodes: tuple[NodeConfig, ...]) -> Non
 def _check_metrics(config: Config) -> None:
     metrics, gateway = config.metrics, config.gateway
     if config.security.clients == "local" and metrics.host and not is_loopback(metrics.host):
+        check_bare_host("[metrics] host", metrics.host, "port")
         raise ConfigError(
             f'[metrics] host = "{metrics.host}" is reachable from other machines, but [security] clients = "local"'
             ' does not authenticate clients; set clients = "users", or "open" if the network is trusted'
         )
-    taken = {_address(node.host, node.port): f"used by node {node.id}" for node in config.nodes}
-    taken |= {_address(gateway.host, port): "used by the gateway" for port in (gateway.http_port, gateway.grpc_port)}
+    taken = {canonical_address(node.host, node.port): f"used by node {node.id}" for node in config.nodes}
+    taken |= {
+        canonical_address(gateway.host, port): "used by the gateway" for port in (gateway.http_port, gateway.grpc_port)
+    }
     for node in config.nodes if metrics.port > 0 else ():
         _, port = config.metrics_address(node.id)
-        if conflict := "above 65535" if port > 65535 else taken.get(_address(node.host, port)):
+        if conflict := "above 65535" if port > 65535 else taken.get(canonical_address(node.host, port)):
             raise ConfigError(
                 f"[metrics] port = {metrics.port} gives {node.id} port {port}, which is {conflict}; choose another"
             )

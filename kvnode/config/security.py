@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from kvclient.errors import ConfigError
+from kvclient.net.files import resolve_path
 from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX
 from kvnode.config.schema import (
     NAME,
@@ -71,7 +72,7 @@ class UserConfig:
 def read_security(raw: object, folder: Path) -> SecurityConfig:
     """Parse the [security] table, resolving `certs` against `folder`. Raises ConfigError."""
     security = SecurityConfig(**read_table(SecurityConfig, raw, "[security]"))
-    return replace(security, certs=str((folder / security.certs).absolute())) if security.certs else security
+    return replace(security, certs=str(resolve_path(folder, security.certs).absolute())) if security.certs else security
 
 
 def read_user(name: str, raw: object) -> UserConfig:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import re
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -46,6 +47,15 @@ def is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return host.lower() == "localhost"
+
+
+def check_bare_host(setting: str, host: str, port_key: str) -> None:
+    """Raise ConfigError if `host`, the value of `setting`, ends with a port, which belongs in the key `port_key`."""
+    if found := re.fullmatch(r"(?:\w+://)?(?:\[(?P<ipv6>.+)\]|(?P<name>[^:]+)):\d+/?", host):
+        raise ConfigError(
+            f'{setting} = "{host}" includes a port; remove the port, so that "{found["ipv6"] or found["name"]}"'
+            f" remains, and set it with the key {port_key}"
+        )
 
 
 SPARE_CONNECTIONS = 16
@@ -87,7 +97,9 @@ class Limits:
     key_queue_max: int = integer(1024, 1, 65536)
     """Maximum number of operations queued for one key."""
     outbox_bytes_max: int = integer(64 * MIB, MIB, 4 * GIB, "bytes")
-    """Maximum unsent bytes per connection to a node (a quarter of this for a client)."""
+    """Maximum unsent bytes per connection to a node (a quarter of this for a client). If it is not set, it is at least
+    4 * value_bytes_max + 1 MiB.
+    """
     clients_bytes_max: int = integer(128 * MIB, MIB, TIB, "bytes")
     """Maximum bytes of unsent replies and incomplete frames buffered for all clients together."""
     registers_max: int = integer(65536, 64, 1 << 24)
@@ -381,6 +393,7 @@ class GatewayConfig:
         Raises:
             ConfigError: The gateway is reachable from other machines and no token is set.
         """
+        check_bare_host("[gateway] host", self.host, "http_port")  # such a host would be taken for a public one
         token = os.environ.get(TOKEN_VARIABLE) or token_in_file(f"{TOKEN_VARIABLE}_FILE")
         if not token and not is_loopback(self.host):
             raise ConfigError(

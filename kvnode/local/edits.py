@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvnode.config import DEFAULT_STORE, Config, store_tables
-from kvnode.core.store_record import Change, differences
+from kvnode.core.store_record import Change, differences, retyped
 
 
 def of_stores(before: Config, after: Config) -> list[str]:
@@ -18,6 +18,15 @@ def of_stores(before: Config, after: Config) -> list[str]:
     return [
         change.describe() + (f", also in {count} other store{'s' * (count > 1)}" if count else "")
         for change, count in others.items()
+    ]
+
+
+def conditions(before: Config, after: Config) -> list[str]:
+    """Return a warning for each store whose change the nodes may postpone or refuse (R121)."""
+    return [
+        f"the type and hash_tags of [stores.{store}] change only while it is empty and every node is up;"
+        " `kvnode status` reports an edit that is not applied"
+        for store in retyped(store_tables.to_tables(before.stores), store_tables.to_tables(after.stores))
     ]
 
 

@@ -36,7 +36,7 @@ from kvnode.config import Config, GatewayConfig, NodeConfig, StoreConfig
 from kvnode.local import discovery, saved_config, statefile
 from kvnode.local.replication import AS_CONFIGURED, Replication
 from kvnode.local.statefile import CONFIG_FILE, LOGS, LocalError
-from kvnode.util import files, shell
+from kvnode.util import files
 
 DEFAULT_CONFIG = Path("cluster.toml")
 DEFAULT_DATA_DIR = statefile.DEFAULT_DATA_DIR
@@ -57,6 +57,7 @@ _claims: dict[int, socket.socket] = {}
 """The reservations by port, oldest first."""
 
 _REPLACE_COPY = "correct that saved copy, or delete it and start with your own cluster file"
+_WRITE_OWN_FILE = "Each start overwrites that file; write your own with `kvnode init`, edit it, and run `kvnode apply`"
 
 _log = logging.getLogger("kvnode")
 
@@ -159,9 +160,9 @@ def _from_saved_ring(
     if difference and source:
         store = stored.stores[configuration.DEFAULT_STORE]
         _log.warning(
-            "%s has %s = %s, but the ring in use has %s. Starting the stored cluster, with N=%d, W=%d, R=%d. %s",
+            "%s has %s = %s, but the ring in use has %s. Starting the stored cluster, with N=%d, W=%d, R=%d%s",
             *(source, difference.field, difference.now, difference.was, store.replicas, store.w, store.r),
-            _how_to_apply(source, stored),
+            f". {_WRITE_OWN_FILE}" if saved_config.is_saved_copy(source) else "",
         )
     return stored
 
@@ -179,25 +180,6 @@ def _check_options(stored: Config, nodes: int | None, replication: Replication) 
             f"{has} {replicas} replicas, not {replication.replicas}: start it without --replicas, set replicas in"
             f" its cluster file (`kvnode init` writes one), and run `kvnode apply`; {anew}"
         )
-
-
-def _how_to_apply(source: Path, stored: Config) -> str:
-    """Return the advice for making the stored cluster match the file `source`."""
-    if saved_config.is_saved_copy(source):
-        return "Each start overwrites that file; write your own with `kvnode init`, edit it, and run `kvnode apply`"
-    file = configuration.load(source)
-    if file.partitions != stored.partitions:
-        return "The number of partitions cannot change; correct the file, or restore a backup into a new cluster"
-    where: list[object] = [] if source == DEFAULT_CONFIG else ["--config", source]
-    if file.data_dir.resolve() != stored.data_dir.resolve():
-        where = ["--config", source, "--data-dir", stored.data_dir]
-    advice = f"To apply the whole file, run {shell.command('apply', *where)}"
-    unlisted = sorted({node.id for node in stored.nodes} - {node.id for node in file.nodes})
-    if unlisted:
-        advice += (
-            f"; it removes no nodes, so then run {shell.command('leave', 'NODE', *where)} for {', '.join(unlisted)}"
-        )
-    return advice
 
 
 def with_w_and_r_of(last: Mapping[str, StoreConfig], stores: Mapping[str, StoreConfig]) -> dict[str, StoreConfig]:

@@ -27,6 +27,7 @@ import msgspec
 
 from kvclient.internal import runtime
 from kvclient.net.files import read_json
+from kvnode.config.cluster import parent_hint
 from kvnode.util import files, shell
 
 STATE_FILE = "supervisor.json"
@@ -262,7 +263,8 @@ def running(directory: Path) -> State:
                 f"the supervisor of {directory} has exited, but these processes are still running: {names};"
                 f" stop them with {down_command(directory)}"
             )
-        raise LocalError(f"no cluster is running in {directory}; start one with {_up_command(directory)}")
+        hint = parent_hint() if directory == DEFAULT_DATA_DIR.absolute() else ""
+        raise LocalError(f"no cluster is running in {directory}; {hint or 'start one with ' + _up_command(directory)}")
     if state is None:
         raise LocalError(f"the supervisor of {directory} is still starting; try again in a moment")
     return state

@@ -388,9 +388,8 @@ class Supervisor:
             case "reload":
                 before = self.config
                 self._reload(str(request["config"]), str(request.get("node", "")))
-                return self.stats() | {
-                    "edits": [*edits.of_stores(before, self.config), *edits.of_users(before, self.config)]
-                }
+                listings = (edits.of_stores, edits.of_users, edits.conditions)
+                return self.stats() | {"edits": [line for lines in listings for line in lines(before, self.config)]}
             case "stores":
                 self._take_file(str(request["config"]), is_reload=False)
             case "restart":

@@ -225,7 +225,7 @@ def test_obstacles_to_a_start_and_a_connection_are_removed(project, tmp_path):
 
 
 @pytest.mark.remedy(
-    "any client that reaches", "run `kvnode down` and `kvnode up`", "in effect: run `kvnode reload`", "`AccessDenied`",
+    "any client that reaches", "a restart of the whole cluster", "than those in effect: run", "`AccessDenied`",
     "requires TLS", "the certificate of",
 )  # fmt: skip
 def test_an_open_cluster_is_secured(project):
@@ -236,7 +236,7 @@ def test_an_open_cluster_is_secured(project):
     users = {"admin": admin, "ann": UserConfig(may=(Rule(do="read", store="default"),))}
     project.edit(security=SecurityConfig(clients="users"), users=users)
     project.run(*certs)
-    assert project.reports("need a restart") == [["down"], ["up"]]
+    assert [words[0] for words in project.reports("need a restart")] == ["down", "up"]
     project.run("down")
     project.up()
     project.reports("all is well")
@@ -258,6 +258,30 @@ def test_an_open_cluster_is_secured(project):
     project.run("reload")
     project.run(*project.reports("the certificate of n1 expires")[0])
     project.run("reload")  # instead of waiting a minute
+    project.reports("all is well")
+
+
+@pytest.mark.remedy(
+    "a node cannot be renamed", "cannot change from", "settings that are not in effect", "omits members"
+)
+def test_each_command_names_the_edits_that_it_has_not_applied(project):
+    project.create(2, stores={"default": configuration.StoreConfig(replicas=1)})
+    project.up()
+    before, (n1, n2) = project.config, project.config.nodes
+
+    project.edit(nodes=(replace(n1, id="db1"), n2), partitions=64)
+    assert "a node cannot be renamed (n1 -> db1)" in project.run("apply", "--yes", code=4)
+    project.reports("partitions cannot change from 256 to 64")
+
+    stores = {"default": replace(before.stores["default"], ttl_s=60)}
+    project.edit(nodes=(n1,), partitions=before.partitions, stores=stores, undeclared_stores="refuse")
+    said = project.run("restart", "n2")
+    assert "ttl: 0 -> 60): run `kvnode apply" in said
+    assert "omits members (n2)" in said
+    project.edit(nodes=before.nodes)
+    for command in (["apply", "--yes"], ["reload"]):
+        assert "([cluster] undeclared_stores): run `kvnode down" in project.run(*command).splitlines()[-1]
+    project.edit(undeclared_stores="allow")
     project.reports("all is well")
 
 

@@ -15,6 +15,7 @@ STATUS_MODULES = (
     "admin/diagnosis.py",
     "admin/file_differences.py",
     "admin/locations.py",
+    "admin/pending_edits.py",
     "admin/survival.py",
     "cli/status.py",
 )

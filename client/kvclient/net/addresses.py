@@ -97,8 +97,11 @@ def _ca_path(path: Path, table: dict[str, Any]) -> str:
     security, cluster = table.get("security"), table.get("cluster", {})
     if not isinstance(security, dict) or security.get("clients") != "users":
         return ""
-    certs = str(security.get("certs") or Path(str(cluster.get("data_dir", ".kvnode")), "certs"))
-    return str(path.parent / certs / str(security.get("ca", "ca.pem")))
+    if security.get("certs"):
+        certs = files.resolve_path(path.parent, str(security["certs"]))
+    else:
+        certs = files.resolve_path(path.parent, str(cluster.get("data_dir", ".kvnode"))) / "certs"
+    return str(files.resolve_path(certs, str(security.get("ca", "ca.pem"))))
 
 
 def _node_address(path: Path, node: Any) -> Address:

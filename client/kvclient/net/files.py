@@ -14,6 +14,7 @@ import re
 import tomllib
 from contextlib import suppress
 from itertools import accumulate
+from pathlib import Path
 from typing import Any
 
 from kvclient.errors import ConfigError
@@ -148,3 +149,20 @@ def _without_overridden(text: str) -> str:
 def _empty_if_multiline(match: re.Match[str]) -> str:
     breaks = match[0].count("\n")
     return '""' + "\n" * breaks if breaks else match[0]
+
+
+def resolve_path(folder: Path, text: str) -> Path:
+    """Return the path that `text` names in a cluster file in `folder`. A leading "~" is the home directory.
+
+    Raises ConfigError if the path starts with a variable such as $HOME. Taken literally, either would create a folder
+    whose name is dangerous in a shell. A literal path that exists stays in use, because an earlier release may have put
+    data there.
+    """
+    literal = folder / text
+    if not text.startswith(("~", "$")) or os.path.lexists(literal):
+        return literal
+    expanded = os.path.expanduser(text)
+    if re.match(r"(?:~|\$\w+|\$\{\w+\})(?:/|$)", expanded):
+        cause = "the home directory is unknown" if text[0] == "~" else "variables are not expanded"
+        raise ConfigError(f'the path "{text:.200}" cannot be used, because {cause}; write it in full')
+    return folder / expanded

@@ -6,6 +6,7 @@ so that `kvnode status` can name a node whose file differs.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from dataclasses import fields
 from hashlib import sha256
@@ -16,6 +17,7 @@ from kvclient.wire.status import SettingsStatus
 from kvnode.config import Config, Limits
 
 _CHECK_S: Final = 1.0
+_log: Final = logging.getLogger("kvnode")
 
 
 class FileWatch:
@@ -49,8 +51,10 @@ class FileWatch:
         self._reload = reload
 
     def on_reload(self, config: Config) -> None:
-        """Record that the users of `config` are now in effect."""
+        """Record that the users of `config` are now in effect, and log its edits that a reload cannot apply."""
         self._users = _users_digest(config)
+        if keys := self._started.restart_keys(config, self._node_id):
+            _log.warning("the reload does not apply the edits of %s; restart the node to apply them", ", ".join(keys))
 
     def tick(self, now_s: float) -> None:
         """Check the file once a second."""

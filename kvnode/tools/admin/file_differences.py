@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 from kvclient.wire.status import NodeStatus, SettingsStatus
-from kvnode.config import Config, Limits, store_tables
+from kvnode.config import Limits, store_tables
 from kvnode.core.store_record import LAYOUT_KEYS, differences
 
 T = TypeVar("T")
@@ -14,7 +14,7 @@ Reports = Mapping[str, SettingsStatus]
 
 _LISTED_MAX = 3
 """Maximum number of differing settings that one message lists."""
-_RELOAD_OBSTACLES = frozenset(("[cluster] name", "[security] clients"))
+RELOAD_OBSTACLES = frozenset(("[cluster] name", "[security] clients"))
 """The settings that make a node refuse to reload its cluster file if they have been edited.
 
 They can be changed only by a restart.
@@ -31,7 +31,7 @@ def problems(nodes: Sequence[NodeStatus]) -> Iterator[str]:
     for odd, usual, own, others in _minorities(reports, lambda report: report["limits"]):
         limits = [_limit(name, own, others) for name in sorted({*own, *others}) if own.get(name) != others.get(name)]
         yield (
-            f"the limits of {odd} differ from those of {usual} ({_some(limits)}): unless that is intended, copy the"
+            f"the limits of {odd} differ from those of {usual} ({some(limits)}): unless that is intended, copy the"
             " right file and restart"
         )
 
@@ -48,30 +48,19 @@ def _files(reports: Reports) -> Iterator[str]:
     for names, report in _groups(reports, lambda each: (each["stores_differ"], _remedy(each))):
         if report["stores_differ"]:
             yield (
-                f"the file of {names} differs from the cluster's store settings ({_some(report['stores_differ'])}):"
+                f"the file of {names} differs from the cluster's store settings ({some(report['stores_differ'])}):"
                 f" {_remedy(report)}"
             )
     if names := ", ".join(name for name, each in reports.items() if each["needs_reload"] and _may_reload(each)):
         yield f"the file of {names} has other users than those in effect: reload (`kvnode reload`, or SIGHUP)"
     for names, report in _groups(reports, lambda each: (each["needs_restart"], each.get("restart_keys"))):
         if report["needs_restart"]:  # release 0.4 compares only the limits
-            keys = _some(report.get("restart_keys", ["[limits]"]))
+            keys = some(report.get("restart_keys", ["[limits]"]))
             yield f"the file of {names} has edits that need a restart ({keys}): restart one node at a time"
 
 
-def of_source(source: Config, running: Config) -> Iterator[str]:
-    """Yield a message for each kind of edit in the user's cluster file that is not in effect yet.
-
-    `source` is the content of that file, and `running` is the configuration that the cluster uses.
-    """
-    if keys := running.restart_keys(source):
-        yield f"the cluster file has edits that need a restart ({_some(keys)}): run `kvnode down` and `kvnode up`"
-    if source.users != running.users and _RELOAD_OBSTACLES.isdisjoint(keys):
-        yield "the cluster file has other users than those in effect: run `kvnode reload`"
-
-
 def _may_reload(report: SettingsStatus) -> bool:
-    return _RELOAD_OBSTACLES.isdisjoint(report.get("restart_keys", ()))
+    return RELOAD_OBSTACLES.isdisjoint(report.get("restart_keys", ()))
 
 
 def _remedy(report: SettingsStatus) -> str:
@@ -93,7 +82,7 @@ def _own_stores(reports: Reports) -> Iterator[str]:
             if any(change.key in LAYOUT_KEYS for change in changes)
             else "choose the right ones with `kvnode apply`"
         )
-        listed = _some([change.contrast(odd, usual) for change in changes])
+        listed = some([change.contrast(odd, usual) for change in changes])
         yield f"the nodes use different store settings ({listed}): {remedy}"
 
 
@@ -122,5 +111,6 @@ def _minorities(reports: Reports, key: Callable[[SettingsStatus], T]) -> Iterato
         yield names, groups[0][0], key(report), key(groups[0][1])
 
 
-def _some(items: Sequence[str]) -> str:
-    return "; ".join(items[:_LISTED_MAX]) + ("; and more" if len(items) > _LISTED_MAX else "")
+def some(items: Sequence[str], most: int = _LISTED_MAX) -> str:
+    """List the first `most` of `items` for a message."""
+    return "; ".join(items[:most]) + ("; and more" if len(items) > most else "")

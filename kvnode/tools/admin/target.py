@@ -19,6 +19,7 @@ from kvclient.internal import Address, Url, from_environment, is_url, parse_seed
 from kvclient.net.credentials import VARIABLES
 from kvnode import config as configuration
 from kvnode.config import Config
+from kvnode.config.cluster import parent_hint
 from kvnode.local import discovery, plan, saved_config, statefile
 from kvnode.local.statefile import LocalError
 from kvnode.tools.admin import output
@@ -62,7 +63,7 @@ def find(addresses: tuple[str, ...] = (), config: Path | None = None, data_dir: 
     if (url := selected_url(addresses, config, data_dir)) is not None:
         return _from_url(url)
     if addresses:
-        seeds = parse_seeds(addresses).addresses
+        seeds = parse_seeds([each for listed in addresses for each in listed.split(",")]).addresses
         return Target(seeds, tuple(str(seed) for seed in seeds))
     path = find_config(config, data_dir)
     found = from_file(path)
@@ -163,7 +164,8 @@ def find_config(config: Path | None, data_dir: Path | None) -> Path:
     if config is None and not path.exists():
         path = plan.DEFAULT_DATA_DIR / statefile.CONFIG_FILE
         if not path.exists():
-            raise LocalError("no cluster found; pass --config or --address, or start one here with `kvnode up`")
+            remedy = parent_hint() or "pass --config or --address, or start one here with `kvnode up`"
+            raise LocalError(f"no cluster found; {remedy}")
     return _effective(path)
 
 

@@ -19,7 +19,8 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -37,7 +38,7 @@ from kvnode.tools.cli.hot import hot
 from kvnode.tools.cli.init import NodeCount, init, replication_options
 from kvnode.tools.cli.lab import lab
 from kvnode.tools.cli.lock import lock
-from kvnode.tools.cli.options import config_option, data_dir_option
+from kvnode.tools.cli.options import config_option, data_dir_option, expand_home
 from kvnode.tools.cli.repair import repair
 from kvnode.tools.cli.salvage import salvage
 from kvnode.tools.cli.status import status
@@ -46,7 +47,7 @@ from kvnode.tools.cli.usage import usage
 from kvnode.util import files, logs
 
 if TYPE_CHECKING:
-    from kvnode.config import Config
+    from kvnode.config import Config, NodeConfig
     from kvnode.local.replication import Replication
     from kvnode.local.supervisor import Supervisor
 
@@ -91,6 +92,14 @@ _SYNONYMS = {
     "stop": "down",
     "shutdown": "down",
     "unpause": "resume",
+    "list": "ls",
+    "keys": "scan",
+    "rm": "delete",
+    "del": "delete",
+    "ttl": "get KEY --json, which shows expires_at",
+    "members": "ring",
+    "ping": "status",
+    "version": "--version",
 }
 """Maps command names of other stores to their kvnode equivalents, to suggest one for an unknown command.
 
@@ -120,6 +129,9 @@ class _Commands(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Look up a command, and suggest the closest one for an unknown name."""
         name, node = args[0], "".join(args[1:2])
+        if name in ("log", "logs"):
+            logs_at = statefile.DEFAULT_DATA_DIR / statefile.LOGS
+            raise click.UsageError(f"unknown command {name}; by default, `kvnode up` writes its logs to {logs_at}", ctx)
         near = [_SYNONYMS[name]] if name in _SYNONYMS else difflib.get_close_matches(name, self.commands, 1)
         if near and near[0] in _NODE_COMMANDS and node and not node.startswith("-"):
             problem = f"{name} acts on the whole cluster" if name in self.commands else f"unknown command {name}"
@@ -355,6 +367,7 @@ def node(node_id: str, config: Path, accept_data_loss: bool, backup: str | None,
 @click.option(
     "--data-dir",
     type=click.Path(path_type=Path, file_okay=False),
+    callback=expand_home,
     help="Directory for data, logs and the last-used configuration. Default: from the cluster file.",
 )
 @click.option(
@@ -402,19 +415,24 @@ def up(
     default store's. Once a cluster has data, `kvnode apply` changes its nodes and replicas. Until then, a file that
     differs in those does not change W and R either.
     """
-    from kvnode.local import edits, plan
+    from kvnode.local import plan
     from kvnode.local import supervisor as supervision
     from kvnode.local.network import Network
+    from kvnode.tools.admin import pending_edits
 
     planned = plan.make(config, data_dir, nodes, replication, stores)
+
+    def report_edits(warn: Callable[[str], None]) -> None:
+        with_options = partial(_with_options, planned.nodes if nodes is not None else (), replication, stores)
+        for pending in pending_edits.of_cluster(planned.data_dir, config, data_dir, with_options):
+            warn(pending.message)
+
     if nodes == plan.AUTO and len(planned.nodes) < (cores := plan.cores()):
         output.notice(
             f"{planned.data_dir} was created with {len(planned.nodes)} nodes and keeps that size, although there are"
             f" {cores} cores; add a node with `kvnode join NODE`"
         )
-    if not statefile.is_supervised(planned.data_dir) and (before := plan.last_served(planned.data_dir)):
-        for edit in edits.of_stores(before, planned):
-            output.line(edit)
+    _print_store_edits(planned)
     if backup is not None:
         plan.prepare(planned, with_gateway=not no_gateway)  # a port in use is reported before the long build
         _restore(planned, [each.id for each in planned.nodes], backup)
@@ -429,7 +447,11 @@ def up(
     if detach:
         extra_options = [*start_options, *(["--proxied"] if proxied else []), *(["--no-gateway"] if no_gateway else [])]
         extra_options += [f"--store={name}" for name in stores]
-        _up_detached(planned, plan.find_source(config, data_dir), nodes, [*replication.options(), *extra_options])
+        source = plan.find_source(config, data_dir)
+        is_serving = _up_detached(planned, source, nodes, [*replication.options(), *extra_options])
+        report_edits(output.notice)
+        if not is_serving:
+            sys.exit(FAILED)
         return
     network = Network(planned) if proxied else None
     supervisor = supervision.Supervisor(
@@ -440,10 +462,28 @@ def up(
         with_gateway=not no_gateway,
         origin="" if owner else str(plan.origin(config)),
     )
-    code = asyncio.run(supervisor.run(_announce, owner))
+    code = asyncio.run(supervisor.run(partial(_announce, report_edits), owner))
     if code == 0:
         _echo("stopped")
     sys.exit(code)
+
+
+def _with_options(
+    nodes: tuple[NodeConfig, ...], replication: Replication, stores: tuple[str, ...], file: Config
+) -> Config:
+    """Return `file` with what the options of `up` override, so that this is not reported as an edit."""
+    from kvnode.local import plan
+
+    return replication.applied_to(plan.with_stores(replace(file, nodes=nodes or file.nodes), stores))
+
+
+def _print_store_edits(planned: Config) -> None:
+    """Print the store settings that change with this start."""
+    from kvnode.local import edits, plan
+
+    if not statefile.is_supervised(planned.data_dir) and (before := plan.last_served(planned.data_dir)):
+        for line in (*edits.of_stores(before, planned), *edits.conditions(before, planned)):
+            output.line(line)
 
 
 def _echo(message: str) -> None:
@@ -458,8 +498,10 @@ def _log_warning(message: str) -> None:
     logging.getLogger("kvnode").warning("%s", " ".join(message.split()))
 
 
-def _announce(supervisor: Supervisor) -> None:
-    if _print_processes(supervisor.config, supervisor.stats(), _log_warning):
+def _announce(report_edits: Callable[[Callable[[str], None]], None], supervisor: Supervisor) -> None:
+    is_running = _print_processes(supervisor.config, supervisor.stats(), _log_warning)
+    report_edits(_log_warning)
+    if is_running:
         _echo("press Ctrl-C to stop")
 
 
@@ -498,11 +540,13 @@ def _print_processes(config: Config, reply: dict[str, Any], warn: Callable[[str]
 def _shortened(directory: Path) -> Path:
     """Return `directory` relative to the current one if it lies below that."""
     with suppress(ValueError, FileNotFoundError):
-        return directory.relative_to(Path.cwd())
+        if not str(relative := directory.relative_to(Path.cwd())).startswith(("~", "$")):  # not the home directory
+            return relative
     return directory
 
 
-def _up_detached(planned: Config, config: Path | None, nodes: int | None, extra_options: list[str]) -> None:
+def _up_detached(planned: Config, config: Path | None, nodes: int | None, extra_options: list[str]) -> bool:
+    """Start the cluster in the background, and return whether all its processes are serving."""
     from kvnode.local import daemon
     from kvnode.tools.admin.budget_notices import warn_about_budgets
 
@@ -514,8 +558,7 @@ def _up_detached(planned: Config, config: Path | None, nodes: int | None, extra_
     if _print_processes(planned, reply, output.notice):
         _echo(f"stop it with {statefile.down_command(_shortened(directory))}")
         warn_about_budgets(directory)
-    if any(child.state != "serving" for child in statefile.parse_children(reply)):
-        sys.exit(FAILED)
+    return all(child.state == "serving" for child in statefile.parse_children(reply))
 
 
 @cli.command(short_help="Stop a local cluster.")

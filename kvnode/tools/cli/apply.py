@@ -72,10 +72,22 @@ def apply(cluster: ClusterOptions, **flags: bool) -> None:
 
 def _apply(cluster: ClusterOptions, **flags: bool) -> None:
     """Apply the cluster file that the user edits, not the effective configuration that `kvnode up` derived from it."""
+    from kvnode.tools.admin import pending_edits
+
     file = cluster.config or (cluster.data_dir / statefile.CONFIG_FILE if cluster.data_dir else DEFAULT_CONFIG)
     if not (cluster.config or cluster.data_dir or file.exists()):
         file = DEFAULT_DATA_DIR / statefile.CONFIG_FILE
-    ApplyRunner(cluster, file, configuration.load(file), **flags).apply()
+    found = cluster.target  # first, because it explains a missing file best
+    runner = ApplyRunner(cluster, file, configuration.load(file), **flags)
+    try:
+        runner.apply()
+    finally:  # most outcomes end with an exit code, also "nothing to change"
+        if found.data_dir and statefile.is_supervised(found.data_dir):
+            # With only --data-dir, the command has read the saved copy, and has not seen the user's edits at all.
+            has_read_edits = cluster.config is not None or cluster.data_dir is None
+            for pending in pending_edits.of_cluster(found.data_dir, cluster.config, cluster.data_dir):
+                if not (pending.is_shown_by_plan and has_read_edits) and pending.message != runner.refusal:
+                    output.notice(pending.message)
 
 
 COMMANDS = (plan, apply)
@@ -108,10 +120,14 @@ class ApplyRunner(ChangeRunner):
         self._extra = {"store_changes": [], "consequences": []}
         self._unlisted: list[str] = []
         """The members that the file omits."""
+        self.refusal = ""
+        """The message about renamed nodes, if the file was rejected for them."""
 
     def apply(self) -> None:
         """Preview the file's store settings and its ring, and apply them."""
         before = self._ask(QUERY)
+        if self._supervised:
+            self._check_names(before)
         members = {node["name"] for node in before["nodes"]}
         new_nodes = [node.id for node in self._config.nodes if node.id not in members]
         listed = {node.id for node in self._config.nodes}
@@ -141,6 +157,16 @@ class ApplyRunner(ChangeRunner):
             self._apply_only_stores()
         else:
             self.run(*new_nodes)
+
+    def _check_names(self, ring: Stats) -> None:
+        """Exit if the file gives a member another id. That would start a new node on an address in use."""
+        from kvnode.tools.admin import pending_edits
+
+        addresses = {node["name"]: node["address"].rpartition(":") for node in ring["nodes"]}
+        members = {name: (host, int(port)) for name, (host, _, port) in addresses.items()}
+        if old_names := pending_edits.renamed(self._config.nodes, members):
+            self.refusal = pending_edits.describe_renames(old_names)
+            self._reject({"refused": self.refusal})
 
     def _reject(self, stats: Stats) -> NoReturn:
         if not stats.get("is_unchanged"):

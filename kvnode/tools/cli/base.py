@@ -27,6 +27,11 @@ _SELECTING = {
     "node": ("--restore",),
 }
 """The options that select the data which a command copies. A second value is refused, or the copy would lack a part."""
+_OTHER_STORES_OPTIONS = {
+    ("put", "--nx"): "`kvnode put KEY VALUE --create`",
+    ("get", "--prefix"): "`kvnode scan PREFIX --values`",
+}
+"""For a command and an option that Redis or etcd has for it, the equivalent to suggest."""
 
 
 class Command(click.Command):
@@ -54,6 +59,8 @@ class Command(click.Command):
         try:
             rest = super().parse_args(ctx, args[:])
         except click.NoSuchOption as error:
+            if meant := _OTHER_STORES_OPTIONS.get((self.name or "", error.option_name)):
+                raise click.UsageError(f"unknown option {error.option_name}; did you mean {meant}?", ctx) from error
             if error.possibilities or not any(isinstance(param, click.Argument) for param in self.params):
                 raise
             value = next(arg for arg in args if arg.startswith(error.option_name))

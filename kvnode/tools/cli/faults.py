@@ -29,7 +29,8 @@ def _node_command(what: str, short_help: str, text: str, timeout_s: float = REQU
     @config_option
     @data_dir_option
     def run(names: tuple[str, ...], config: Path | None, data_dir: Path | None) -> None:
-        request = partial(statefile.send_request, target.find_directory(config, data_dir), timeout_s)
+        directory = target.find_directory(config, data_dir)
+        request = partial(statefile.send_request, directory, timeout_s)
         known = [child.id for child in statefile.parse_children(request(do="status"))]
         for name in names:  # a mistyped name must not leave half of the fault injected
             statefile.check_child(name, known)
@@ -45,6 +46,11 @@ def _node_command(what: str, short_help: str, text: str, timeout_s: float = REQU
                 output.echo(f"{name}: gone")
             else:
                 output.echo(f"{name}: {state.state}" + (f" (pid {state.pid})" if state.pid else ""))
+        if what == "restart":
+            from kvnode.tools.admin import pending_edits
+
+            for pending in pending_edits.of_cluster(directory, config, data_dir):
+                output.notice(pending.message)
         if failures:
             raise statefile.LocalError("\n".join(failures))
 
@@ -100,7 +106,9 @@ COMMANDS = (
     _node_command(
         "restart",
         "Restart nodes.",
-        "Restart nodes of a local cluster in turn, draining those that are running. Returns once they are serving.",
+        "Restart nodes of a local cluster in turn, draining those that are running. Returns once they are serving."
+        "\n\nThe nodes keep their configuration. The command names any edits of the cluster file,"
+        " and what applies them.",
         RESTART_TIMEOUT_S,
     ),
     partition,

@@ -14,6 +14,7 @@ from click.core import ParameterSource
 
 from kvclient import NotConnected
 from kvclient.internal import parse_seconds, seconds
+from kvclient.net.files import resolve_path
 from kvnode.config import is_loopback
 from kvnode.tools.admin import target
 from kvnode.tools.admin.advice import START_HINT, warn_if_unknown_store
@@ -29,19 +30,27 @@ NOT_FOUND = 1
 TIMEOUT_S_MAX = 3600.0
 """The longest request timeout, in seconds, that a cluster can be configured to allow."""
 
+
+def expand_home(context: click.Context, parameter: click.Parameter, path: Path | None) -> Path | None:
+    """Read a path as the cluster file's are read, because a shell leaves the "~" in `--data-dir=~/data` alone."""
+    return path and resolve_path(Path(), str(path))
+
+
 config_option = click.option(
     "--config", type=click.Path(path_type=Path), help="The cluster file. Default: ./cluster.toml."
 )
 data_dir_option = click.option(
     "--data-dir",
     type=click.Path(path_type=Path, file_okay=False),
+    callback=expand_home,
     help="Data directory of a cluster started by `kvnode up`.",
 )
 address_option = click.option(
     "--address",
     multiple=True,
     metavar="HOST:PORT",
-    help="A node to connect to; may be repeated. Default: the cluster that KVNODE_URL names, if it is set.",
+    help="Nodes to connect to, separated by commas; may be repeated. Default: the cluster that KVNODE_URL names,"
+    " if it is set.",
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 

@@ -114,8 +114,10 @@ def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
     cluster, as after a restart. A store whose replicas were edited keeps its N, W and R until `kvnode apply`. On other
     hosts, send SIGHUP to each node.
 
-    The file replaces the options -w, -r and --store of `kvnode up`. The command lists what changes.
+    The file replaces the options -w, -r and --store of `kvnode up`. The command lists what changes, and then the edits
+    that need another command.
     """
+    from kvnode.tools.admin import pending_edits
     from kvnode.tools.admin.budget_notices import warn_about_budgets
 
     directory = target.find_directory(config, data_dir)
@@ -130,6 +132,8 @@ def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
         if each["state"] in ("down", "paused") and node in ("", each["id"]):
             output.notice(f"{each['id']} is {each['state']} and will reload when it is running again")
     warn_about_budgets(directory)
+    for pending in pending_edits.of_cluster(directory, config, data_dir):
+        output.notice(pending.message)
 
 
 COMMANDS = (certs, token, reload)

@@ -407,7 +407,7 @@ def _with_source(found: target.Target) -> tuple[target.Target, list[str]]:
     describes an edit that is not in effect yet.
     """
     from kvnode import config as configuration
-    from kvnode.tools.admin import file_differences
+    from kvnode.tools.admin import pending_edits
 
     if found.source is None or found.config is None:
         return found, []
@@ -418,7 +418,8 @@ def _with_source(found: target.Target) -> tuple[target.Target, list[str]]:
     listed = {node.id for node in source.nodes}
     added = tuple(node for node in running.nodes if node.id not in listed)  # by `up --nodes` or `join`
     edited = replace(source, nodes=(*source.nodes, *added))
-    return replace(found, config=edited), list(file_differences.of_source(source, running))
+    pending = pending_edits.not_in_effect(found.source, source, running)
+    return replace(found, config=edited), [each.message for each in pending if not each.is_shown_by_plan]
 
 
 async def _query_nodes(found: target.Target, state: statefile.State | None) -> list[NodeStatus]:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvclient.errors import ConfigError
+from kvclient.net.addresses import parse_seeds
 from kvnode import config
 from kvnode.config import Config, GatewayConfig, Limits, StoreConfig
 from kvnode.config.schema import table_fields
@@ -307,6 +308,15 @@ def test_out_of_range_value_is_rejected_with_the_bounds(tmp_path: Path, text: st
             GOOD.replace("7402", "7401").replace('"127.0.0.1"', '"localhost"', 1),
             "n1 and n2 have the same address 127.0.0.1:7401; nodes on one host need different ports",
         ),
+        (
+            GOOD.replace('"127.0.0.1"', '"127.0.0.1:7401"', 1),
+            '[[nodes]] "n1" host = "127.0.0.1:7401" includes a port; remove the port, so that "127.0.0.1" remains, and'
+            " set it with the key port",
+        ),
+        (
+            GOOD.replace("[cluster]", '[cluster]\ndata_dir = "$HOME/data"'),
+            'the path "$HOME/data" cannot be used, because variables are not expanded; write it in full',
+        ),
         ("[cluster]\nname = 'c'\n", "the file defines 0 nodes; expected 1 to 256 [[nodes]] tables"),
         (
             GOOD.replace('"n1"', '"n 1"'),
@@ -339,7 +349,7 @@ def test_out_of_range_value_is_rejected_with_the_bounds(tmp_path: Path, text: st
             "[limits] timeout_s = 10.0 is more than timeout_s_max = 5.0; raise timeout_s_max",
         ),
         (
-            GOOD + "[limits]\nvalue_bytes_max = 16777216\n",
+            GOOD + "[limits]\nvalue_bytes_max = 16777216\noutbox_bytes_max = 67108864\n",
             "[limits] frame_bytes_max = 68157440 (4 * value_bytes_max + 1 MiB) is more than outbox_bytes_max = 67108864"
             "; raise outbox_bytes_max",
         ),
@@ -412,3 +422,30 @@ def test_conflicting_gateway_settings_are_rejected(tmp_path: Path, text: str, ex
 def test_an_error_quotes_a_store_name_that_has_a_line_feed(tmp_path: Path, setting: str) -> None:
     text = (ROOT / "cluster.toml").read_text("utf-8") + f'[stores."a\\nb"]\n{setting}\n'
     assert refusal(tmp_path, text).startswith(r'[stores."a\nb"]')
+
+
+@pytest.mark.parametrize(("value_mib", "outbox_mib"), [(15, 64), (16, 65), (64, 257)])
+def test_the_default_outbox_follows_the_largest_value(tmp_path: Path, value_mib: int, outbox_mib: int) -> None:
+    limits = load(tmp_path, GOOD + f'[limits]\nvalue_bytes_max = "{value_mib} MiB"\n').limits
+    assert limits.outbox_bytes_max == outbox_mib << 20
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_a_tilde_is_the_home_directory_unless_the_literal_path_exists(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exists: bool
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    expected = tmp_path / ("~" if exists else "home") / "kv"
+    if exists:
+        expected.mkdir(parents=True)
+    tables = '[security]\ncerts = "~/kv"\nkey = "~/{id}.key"\n[gateway]\nresources_path = "~/kv"\n'
+    config = load(tmp_path, GOOD.replace("[cluster]", '[cluster]\ndata_dir = "~/kv"') + tables)
+    assert {config.data_dir, config.ca.parent, Path(config.gateway.resources_path)} == {expected}
+    assert config.pair("n1")[1] == tmp_path / "home/n1.key"
+
+
+def test_a_client_finds_the_ca_in_the_home_directory_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    file, users = tmp_path / "cluster.toml", '[security]\nclients = "users"\n'
+    file.write_text(GOOD.replace("[cluster]", '[cluster]\ndata_dir = "~/kv"') + users)
+    assert parse_seeds(file).ca == str(tmp_path / "home/kv/certs/ca.pem")

@@ -138,7 +138,7 @@ def test_an_edit_of_n_w_and_r_applies_entirely_or_not_at_all(
     served(plan.make())
     run_init("my file", f"--replicas={nodes}", "-w3", "-r3")
     assert sizes(plan.make(Path("my file"))) == {expected}
-    assert ("`kvnode apply --config 'my file'`" in caplog.text) == (nodes == 5)
+    assert ("Starting the stored cluster" in caplog.text) == (nodes == 5)
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ import kvclient
 from kvnode import config as configuration
 from kvnode.config import StoreConfig, store_tables
 from kvnode.core.store_record import differences
-from kvnode.tools.admin import consequences, file_differences
+from kvnode.tools.admin import consequences
 from kvnode.tools.cli.apply import ApplyRunner
 from kvnode.tools.cli.options import ClusterOptions
 from kvnode.tools.cli.ring import ChangeRequest
@@ -169,13 +169,6 @@ def test_the_printed_tables_give_the_same_stores(default, tmp_path):
     tables = store_tables.from_welcome({name: vars(each) for name, each in stores.items()}, with_ring=True)
     head = replace(CONFIG, stores={}).to_toml()
     assert configuration.parse(head + store_tables.to_toml(tables), tmp_path).stores == stores
-
-
-def test_edits_that_a_local_cluster_has_not_copied_are_named():
-    edited = replace(CONFIG, gateway=replace(CONFIG.gateway, http_port=3600), data_dir=Path("elsewhere"))
-    assert list(file_differences.of_source(edited, CONFIG)) == [
-        "the cluster file has edits that need a restart ([gateway] http_port): run `kvnode down` and `kvnode up`"
-    ]
 
 
 @pytest.mark.parametrize(("weight", "code"), [(1.0, 4), (2.0, 0)])

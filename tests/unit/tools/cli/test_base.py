@@ -11,7 +11,10 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from kvclient import ConfigError
 from kvnode import __version__
+from kvnode.local.statefile import LocalError
+from kvnode.tools.admin import target
 from kvnode.tools.cli import app, base
 from kvnode.tools.cli.app import _exit_code, cli
 from kvnode.tools.cli.base import command
@@ -112,3 +115,39 @@ def test_a_logged_warning_of_a_command_fits_the_terminal(name, options, is_wrapp
 def test_every_help_text_fits_80_columns() -> None:
     texts = [CliRunner().invoke(cli, ["help", name], terminal_width=78).output for name in ["", *cli.commands]]
     assert [line for text in texts for line in text.splitlines() if len(line) > 80] == []
+
+
+@pytest.mark.parametrize(
+    ("typed", "hint"),
+    [
+        ("list", "ls"),
+        ("keys", "scan"),
+        ("rm k", "delete"),
+        ("ttl k", "get KEY --json"),
+        ("members", "ring"),
+        ("logs n1", ".kvnode/logs"),
+        ("ping", "status"),
+        ("version", "--version"),
+        ("put k v --nx", "--create"),
+        ("get --prefix k", "scan PREFIX --values"),
+    ],
+)
+def test_a_habit_from_another_store_is_an_error_with_a_hint(typed: str, hint: str) -> None:
+    with pytest.raises(click.UsageError) as refused:
+        cli.main(typed.split(), standalone_mode=False)
+    assert hint in refused.value.message.partition(";")[2]
+
+
+@pytest.mark.parametrize("typed", ["get k", "status", "restart n1", "reload", "apply", "certs"])
+@pytest.mark.parametrize(("file", "option"), [("cluster.toml", "--config"), (".kvnode/cluster.toml", "--data-dir")])
+def test_a_command_in_a_subfolder_names_the_projects_cluster(tmp_path, monkeypatch, typed, file, option) -> None:
+    for folder in (".kvnode", "src/shop"):
+        (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / file).touch()
+    monkeypatch.chdir(tmp_path / "src/shop")
+    with pytest.raises((LocalError, ConfigError), match=f"pass {option} {tmp_path}/"):
+        cli.main(typed.split(), standalone_mode=False)
+
+
+def test_the_address_option_takes_a_list() -> None:
+    assert target.find(("a:1,b:2", "c:3")).address_texts == ("a:1", "b:2", "c:3")
