@@ -30,7 +30,7 @@ from typing import Any
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
 from kvnode.config import METRICS_VARIABLE, Config, NodeConfig
-from kvnode.local import edits, plan, statefile
+from kvnode.local import edits, plan, saved_config, statefile
 from kvnode.local.child import Child, Phase, Reporter
 from kvnode.local.network import Network
 from kvnode.local.statefile import LocalError
@@ -102,6 +102,7 @@ class Supervisor:
         self._force = asyncio.Event()
         self._socket = ""
         self._origin = origin
+        self._settled_digest = ""
         self._has_directory: Callable[[], bool] = lambda: True
         self._metrics: dict[str, NodeConfig] = {}
         """The metrics address of each node."""
@@ -140,6 +141,11 @@ class Supervisor:
     def children(self) -> list[Child]:
         """All processes: the nodes, followed by the gateway if there is one."""
         return [*self.nodes.values(), *([self.gateway] if self.gateway else [])]
+
+    def settle_file(self, digest: str) -> None:
+        """Record the digest of the user's cluster file while it has no pending edits, or "" if that is unknown."""
+        self._settled_digest = digest
+        self.save()
 
     def request_stop(self) -> None:
         """Start a graceful shutdown. A second call kills the nodes that are still draining."""
@@ -329,6 +335,7 @@ class Supervisor:
             gateway,
             is_proxied=self.network is not None,
             origin=self._origin,
+            settled_digest=self._settled_digest,
         )
         try:
             statefile.save(self.directory, state)
@@ -469,6 +476,8 @@ class Supervisor:
         users = loaded.users if is_reload else self.config.users
         self.config = plan.checked(replace(self.config, users=users, stores=stores))
         self._write_config()
+        if file and not saved_config.is_saved_copy(Path(file)):
+            self.settle_file("")  # from now on, a return to the text of the start is an edit too
 
     @staticmethod
     async def _send_sighup(node: Child) -> None:

@@ -121,12 +121,15 @@ def of_cluster(
 
     `with_options` overrides the file's settings as the command's other options did.
     """
-    is_guessed = config is None and data_dir is not None
+    is_guessed = saved_config.is_saved_copy(config) if config else data_dir is not None
     path = discovery.origin(directory) if is_guessed else config or plan.DEFAULT_CONFIG
     if path is None or not path.is_file() or saved_config.is_saved_copy(path):
         return []
     # The command has done its work, and must not fail now.
-    with suppress(ConfigError):
+    with suppress(ConfigError, statefile.LocalError):
+        # If the file is as it was at the start, any difference comes from options such as `up -w 2`, or from `join`.
+        if (state := statefile.load(directory)) and state.settled_digest == statefile.digest(path) != "":
+            return []
         running = saved_config.load(directory / statefile.CONFIG_FILE)
         try:
             file = configuration.load(path)

@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from kvnode.config import Config, NodeConfig
     from kvnode.local.replication import Replication
     from kvnode.local.supervisor import Supervisor
+    from kvnode.tools.admin.pending_edits import Pending
 
 DONE, FAILED, USAGE, MISMATCH, REFUSED, UNKNOWN = range(6)
 _MESSAGE_CHARS_MAX = 1500
@@ -421,12 +422,8 @@ def up(
     from kvnode.tools.admin import pending_edits
 
     planned = plan.make(config, data_dir, nodes, replication, stores)
-
-    def report_edits(warn: Callable[[str], None]) -> None:
-        with_options = partial(_with_options, planned.nodes if nodes is not None else (), replication, stores)
-        for pending in pending_edits.of_cluster(planned.data_dir, config, data_dir, with_options):
-            warn(pending.message)
-
+    with_options = partial(_with_options, planned.nodes if nodes is not None else (), replication, stores)
+    find_edits = partial(pending_edits.of_cluster, planned.data_dir, config, data_dir, with_options)
     if nodes == plan.AUTO and len(planned.nodes) < (cores := plan.cores()):
         output.notice(
             f"{planned.data_dir} was created with {len(planned.nodes)} nodes and keeps that size, although there are"
@@ -449,7 +446,8 @@ def up(
         extra_options += [f"--store={name}" for name in stores]
         source = plan.find_source(config, data_dir)
         is_serving = _up_detached(planned, source, nodes, [*replication.options(), *extra_options])
-        report_edits(output.notice)
+        for pending in find_edits():
+            output.notice(pending.message)
         if not is_serving:
             sys.exit(FAILED)
         return
@@ -462,7 +460,7 @@ def up(
         with_gateway=not no_gateway,
         origin="" if owner else str(plan.origin(config)),
     )
-    code = asyncio.run(supervisor.run(partial(_announce, report_edits), owner))
+    code = asyncio.run(supervisor.run(partial(_announce, plan.origin(config), find_edits), owner))
     if code == 0:
         _echo("stopped")
     sys.exit(code)
@@ -498,9 +496,13 @@ def _log_warning(message: str) -> None:
     logging.getLogger("kvnode").warning("%s", " ".join(message.split()))
 
 
-def _announce(report_edits: Callable[[Callable[[str], None]], None], supervisor: Supervisor) -> None:
+def _announce(file: Path, find_edits: Callable[[], list[Pending]], supervisor: Supervisor) -> None:
     is_running = _print_processes(supervisor.config, supervisor.stats(), _log_warning)
-    report_edits(_log_warning)
+    digest = statefile.digest(file)  # first, so that it covers no edit that the comparison has missed
+    edits = find_edits()
+    supervisor.settle_file("" if edits else digest)
+    for pending in edits:
+        _log_warning(pending.message)
     if is_running:
         _echo("press Ctrl-C to stop")
 
