@@ -156,7 +156,11 @@ class Config:
         """
 
         def keys(config: Config) -> dict[str, Any]:
-            cluster = {"name": config.cluster_name, "undeclared_stores": config.undeclared_stores}
+            cluster = {
+                "name": config.cluster_name,
+                "undeclared_stores": config.undeclared_stores,
+                "storage_engine": config.storage_engine,
+            }
             tables = {
                 "[cluster]": cluster | ({"data_dir": str(config.data_dir)} if node_id else {}),
                 "[limits]": to_table(config.limits),
