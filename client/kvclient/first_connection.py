@@ -95,15 +95,15 @@ class FirstConnection(Generic[Client]):
             if self._timer is not None:
                 self._timer.cancel()
             self._attempt = tasks.start(self._connect(wait_s))
-            self._attempt.add_done_callback(partial(self._on_attempt_done, tasks.AtLoopEnd(self.close)))
+            self._attempt.add_done_callback(partial(self._on_attempt_done, tasks.at_loop_end(self.close)))
         return self._attempt
 
     async def _connect(self, wait_s: float) -> Client:
         self.client = client = await self._open_client(self._outage, wait_s)
         return client
 
-    def _on_attempt_done(self, at_loop_end: tasks.AtLoopEnd, attempt: asyncio.Task[Client]) -> None:
-        at_loop_end.cancel()
+    def _on_attempt_done(self, cancel_loop_hook: Callable[[], object], attempt: asyncio.Task[Client]) -> None:
+        cancel_loop_hook()
         error = None if attempt.cancelled() else attempt.exception()
         if self.client is not None or self._is_closed or attempt is not self._attempt:
             return

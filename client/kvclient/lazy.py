@@ -11,11 +11,12 @@ import asyncio
 import inspect
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager
 from functools import wraps
 from math import inf
 from typing import Any, NoReturn, Self
 
+from kvclient import tasks
 from kvclient.errors import NotConnected
 from kvclient.first_connection import CLOSED, FirstConnection, Open, limit_s, remaining, wait_for_first_connection
 from kvclient.handle import AsyncOnly, StoreHandle, store_name
@@ -141,7 +142,7 @@ class LazyStore(StoreHandle):
         """Return a prefix watch that connects when it is first iterated."""
         return _LazyPrefixWatch(lambda: self._real(options), lambda store: store.watch_prefix(*arguments, **options))
 
-    @asynccontextmanager
+    @tasks.context_manager
     async def _enter(self, method: str, /, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
         async with getattr(await self._real(), method)(*arguments, **options) as entered:
             yield entered

@@ -4,22 +4,28 @@ A typical shutdown handler cancels everything in `asyncio.all_tasks()`, as `asyn
 blocks of the program then still need their connections and locks. The client therefore keeps its tasks out of that
 set. Ignoring the cancellation would not do, because the handler also waits for the tasks.
 
-Code that starts such a task must keep a reference to it, and must end it. `AtLoopEnd` does so for a client that the
+Code that starts such a task must keep a reference to it, and must end it. `at_loop_end` does so for a client that the
 program never closes.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
+import os
 import sys
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from contextlib import suppress
-from typing import Any, Final, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial, wraps
+from typing import Any, Final, ParamSpec, TypeVar
 
-GENERATORS_S: Final = 30.0
-"""The longest time for which a client stays open for the program's async generators when the loop shuts down."""
+_CLEANUP_S: Final = 1.0
+"""How long a client stays open for the tasks that are still pending when their loop is closed."""
 
+P = ParamSpec("P")
 T = TypeVar("T")
+Hook = Callable[[], Coroutine[Any, Any, None]]
 
 
 def start(work: Coroutine[Any, Any, T], group: asyncio.TaskGroup | None = None) -> asyncio.Task[T]:
@@ -39,66 +45,71 @@ def as_future(work: Awaitable[T]) -> asyncio.Future[T]:
 
 def _hide(task: asyncio.Task[Any]) -> None:
     asyncio._unregister_task(task)  # documented in Python's "Extending asyncio"
-    _allow_dropping(task)
+    task._log_destroy_pending = False  # type: ignore[attr-defined]  # the program has no way to cancel it
 
 
-def _allow_dropping(task: asyncio.Task[Any]) -> None:
-    """Keep asyncio from logging `task` if the program closes the loop without having had a chance to cancel it."""
-    task._log_destroy_pending = False  # type: ignore[attr-defined]
+def context_manager(function: Callable[P, AsyncIterator[T]]) -> Callable[P, AbstractAsyncContextManager[T]]:
+    """Like `asynccontextmanager`, except that `loop.shutdown_asyncgens` does not close the generator.
 
-
-class AtLoopEnd:
-    """Awaits `close()` when the running loop is shut down, unless `cancel` is called first.
-
-    asyncio has no hook for this. `asyncio.run` and its equivalents cancel all tasks, and then close all async
-    generators. A program may take either step alone and continue, so this waits for both: the cancellation of an
-    ordinary task starts a generator, and closing that generator calls `close`.
+    It closes all generators at once. One that is also ended by an enclosing generator would raise RuntimeError, and a
+    lock would be released before the cleanup that it protects.
     """
+    return asynccontextmanager(wraps(function)(lambda *args, **options: _Unlisted(function(*args, **options))))
 
-    def __init__(self, close: Callable[[], Awaitable[None]]) -> None:
-        self._close = close
-        self._task: asyncio.Task[object] | None = None
-        self._generator: AsyncGenerator[None, None] | None = None
-        if sys.get_asyncgen_hooks().firstiter is not None:  # the simulator's loop never closes generators
-            self._task = asyncio.create_task(asyncio.Event().wait(), name="kvclient")
-            self._task.add_done_callback(self._on_cancelled)
-            _allow_dropping(self._task)
 
-    def cancel(self) -> None:
-        """Stop waiting for the end of the loop."""
-        task, self._task = self._task, None
-        generator, self._generator = self._generator, None
-        if task is not None:
-            task.cancel()
-        if generator is not None:
-            _advance(generator)
+class _Unlisted(AsyncIterator[Any]):
+    """An async generator that the event loop does not list. The loop still closes it if it is garbage collected."""
 
-    def _on_cancelled(self, _: object) -> None:
-        if self._task is not None:  # otherwise `cancel` did it, and not the program
-            self._generator = self._until_closed()
-            _advance(self._generator)
+    def __init__(self, generator: Any) -> None:
+        self._generator, self.athrow, self.aclose = generator, generator.athrow, generator.aclose
 
-    async def _until_closed(self) -> AsyncGenerator[None, None]:
+    def __anext__(self) -> Any:
+        hooks = sys.get_asyncgen_hooks()
+        sys.set_asyncgen_hooks(firstiter=None)
         try:
-            yield
-        except GeneratorExit:
-            self._generator = None
-            await _wait_for_other_generators()
-            await self._close()
+            return anext(self._generator)
+        finally:
+            sys.set_asyncgen_hooks(*hooks)
 
 
-def _advance(generator: AsyncGenerator[None, None]) -> None:
-    """Run `generator` to its next `yield` or to its end. It must await nothing on the way."""
-    with suppress(StopIteration, StopAsyncIteration):
-        generator.asend(None).send(None)
+def at_loop_end(close: Hook) -> Callable[[], object]:
+    """Await `close()` just before the running loop is closed. Return a function that cancels this.
+
+    asyncio has no hook for it, so the loop object's `close` is wrapped, once for each loop.
+    """
+    loop: Any = asyncio.get_running_loop()
+    if not hasattr(loop, "_kvclient_hooks"):
+        loop._kvclient_hooks = {}
+        loop.close = partial(_close_loop, loop, loop._kvclient_hooks, loop.close)
+    loop._kvclient_hooks[key := object()] = os.getpid(), close
+    return partial(loop._kvclient_hooks.pop, key, None)
 
 
-async def _wait_for_other_generators() -> None:
-    """Wait for the async generators that the loop is closing, because their `finally` blocks may use a client."""
-    await asyncio.sleep(0)  # asyncio lists an eager task anew when it first suspends, which would undo `_hide`
-    if (own := asyncio.current_task()) is not None:
-        _hide(own)  # otherwise clients would wait for themselves and for each other
-    await asyncio.sleep(0)  # lets the other clients get this far
-    closing = [task for task in asyncio.all_tasks() if type(task.get_coro()).__name__ == "async_generator_athrow"]
-    if closing:
-        await asyncio.wait(closing, timeout=GENERATORS_S)
+def _close_loop(loop: asyncio.AbstractEventLoop, hooks: dict[Any, tuple[int, Hook]], close: Callable[[], Any]) -> None:
+    # A forked child must not release its parent's locks.
+    own = [hook for process, hook in list(hooks.values()) if process == os.getpid()]
+    # The garbage collector also closes a loop, but may have closed its sockets first.
+    can_run = not (loop.is_running() or loop.is_closed() or gc.is_finalized(loop))
+    try:
+        if own and can_run and asyncio._get_running_loop() is None:
+            _run_hooks(loop, own)
+        elif own and can_run:  # a thread can run only one loop at a time
+            with ThreadPoolExecutor(1, "kvclient") as thread:
+                thread.submit(_run_hooks, loop, own).result()
+    finally:
+        close()
+
+
+def _run_hooks(loop: asyncio.AbstractEventLoop, hooks: list[Hook]) -> None:
+    # The program has abandoned these tasks, so they must not resume their work when the loop runs again.
+    cancelled = [task for task in asyncio.all_tasks(loop) if task.cancel()]
+
+    async def close_clients() -> None:
+        if cancelled:
+            await asyncio.wait(cancelled, timeout=_CLEANUP_S)
+        await asyncio.gather(*(start(hook()) for hook in hooks))
+
+    _hide(closing := loop.create_task(close_clients()))
+    closing.add_done_callback(lambda _: loop.stop())
+    while not closing.done():  # a `stop` of the program may still be pending
+        loop.run_forever()

@@ -121,7 +121,7 @@ class ConnectionPool:
         self._dial_s = min(connect_timeout_s, DIAL_S)
         self._tasks: dict[asyncio.Task[None], None] = {}
         """The background tasks. Unlike a set, a dictionary keeps the order of their cancellation deterministic."""
-        self._at_loop_end = tasks.AtLoopEnd(self.close)
+        self._cancel_loop_hook = tasks.at_loop_end(self.close)
         self._is_closing = False
         self._closer: asyncio.Task[None] | None = None
         """The task that completes a cancelled `close`."""
@@ -332,7 +332,7 @@ class ConnectionPool:
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         del self._tasks[task]
         if not self._tasks:  # `_monitor` runs until the pool is closed
-            self._at_loop_end.cancel()
+            self._cancel_loop_hook()
         if not task.cancelled():
             with self._reporting_errors():
                 task.result()

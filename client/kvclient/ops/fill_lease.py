@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from typing import Final
 
-from kvclient import runtime
+from kvclient import runtime, tasks
 from kvclient.errors import EtagMismatch, KvError
 from kvclient.item import Item
 from kvclient.ops import write
@@ -42,7 +42,7 @@ class FillLease:
         self._has_ended = False
         """Whether the lease was found to have expired, or its key to have changed."""
 
-    @asynccontextmanager
+    @tasks.context_manager
     async def observed(self) -> AsyncIterator[FillLease]:
         """Read the key's version, and keep the lease valid until the block ends or the key changes."""
         self._until_s = runtime.now_s() + VALID_S

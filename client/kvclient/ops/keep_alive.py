@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from math import inf
 from typing import Final
 
+from kvclient import tasks
 from kvclient.errors import KvError, NotConnected
 from kvclient.item import item_content
 from kvclient.net.pool import task_failure
@@ -30,7 +30,7 @@ RETRIES_PER_TTL: Final = 10
 _log = logging.getLogger(__name__)
 
 
-@asynccontextmanager
+@tasks.context_manager
 async def hold(
     context: ClientContext, seen: SessionVersions, key: str, put: Mutation, timeout_s: float
 ) -> AsyncIterator[None]:

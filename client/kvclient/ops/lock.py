@@ -12,13 +12,13 @@ import logging
 import warnings
 from collections import deque
 from collections.abc import AsyncIterator, Generator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from kvclient import content as contents
-from kvclient import runtime
+from kvclient import runtime, tasks
 from kvclient.errors import DeadlineExceeded, EtagMismatch, KvError, LockNotAcquired, NotConnected
 from kvclient.item import Item
 from kvclient.net.pool import task_failure
@@ -245,7 +245,7 @@ class LockRequest(NamedTuple):
     """
 
 
-@asynccontextmanager
+@tasks.context_manager
 async def hold(context: ClientContext, store: LockStore, request: LockRequest) -> AsyncIterator[Lease]:
     """Acquire a lock, and hold it for the duration of the context."""
     claim = store.name, request.key, request.owner or asyncio.current_task()

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, suppress
 from inspect import isawaitable
 from typing import Final, NamedTuple, cast
 
@@ -118,7 +118,7 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
             raise InvalidRequest(f"get_or_compute takes a function, not a {kind}: pass it without calling it")
         return await self.get(call.key, max_age=call.max_age, timeout=call.timeout)
 
-    @asynccontextmanager
+    @tasks.context_manager
     async def _item_or_turn(self, call: Computation) -> AsyncIterator[Item[V] | FillLease]:
         """A context manager that waits until a missing key has a value, or until this caller may compute the value.
 

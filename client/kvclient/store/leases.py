@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from functools import partial
 from typing import Any
 
+from kvclient import tasks
 from kvclient.errors import InvalidRequest
 from kvclient.item import V
 from kvclient.ops import keep_alive, lock
@@ -86,7 +87,7 @@ class LeaseCalls(StoreBase[V]):
         put = Mutation(name, PUT, CHECK_NONE, "", self._defaults.encode(value), parse_ttl_ms(ttl_s), w)
         return keep_alive.hold(self._context, self._seen, key, put, min(ttl_s, self._defaults.timeout_s))
 
-    @asynccontextmanager
+    @tasks.context_manager
     async def _lock(
         self, key: str, ttl: Seconds | str, wait: Seconds | None, value: Any, thread: object = None
     ) -> AsyncIterator[Lease]:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 import sys
+from contextlib import AsyncExitStack
 
 import pytest
 import uvloop
@@ -12,7 +14,6 @@ from unit.client.every_call import CALLS, KEYS, both, hold
 
 import kvclient
 import kvclient.sync
-from kvclient import tasks
 from kvnode import config
 from kvnode.testing.simulated import Simulator
 
@@ -103,17 +104,75 @@ def test_open_clients_close_with_their_loop_after_the_programs_generators(served
     assert remaining_keys(served) == {"saved"}
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs eager tasks")
-def test_open_clients_do_not_delay_the_end_of_a_loop_with_eager_tasks(served, monkeypatch):
-    monkeypatch.setattr(tasks, "GENERATORS_S", 3600)
+def wrapping_factory(loop, work, **options):
+    """A task factory like those of tracing libraries, which hides the coroutine of each task."""
+
+    async def traced():
+        return await work
+
+    return asyncio.Task(traced(), loop=loop, **options)
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+@pytest.mark.parametrize("lazy", [False, True])
+def test_a_generator_keeps_its_lock_while_the_loop_closes_it(served, run, lazy, caplog):
+    observed = []
+
+    async def rows(kv):
+        async with kv.lock("lock", ttl=600), kv.keep_alive("alive", 1, ttl=600):
+            try:
+                yield
+            finally:
+                await kv.put("saved", 1)
+                observed.append((await kv.exists("lock"), await kv.exists("alive")))
 
     async def main():
-        loop = asyncio.get_running_loop()
-        loop.set_task_factory(asyncio.eager_task_factory)
-        loop.call_later(30, loop.stop)  # makes `asyncio.run` fail instead of hanging
-        return [await kvclient.connect(served.nodes[0].address, timeout=30) for _ in range(2)]
+        asyncio.get_running_loop().set_task_factory(wrapping_factory)
+        kv = await kvclient.connect(served.nodes[0].address, lazy=lazy, consistency="strong", timeout=30)
+        await anext(generator := rows(kv))
+        return generator
 
-    assert [kv._pool.is_closed for kv in asyncio.run(main())] == [True, True]
+    run(main())
+    assert observed == [(True, True)]
+    assert remaining_keys(served) == {"saved"}
+    assert caplog.messages == []
+
+
+async def hold_both(served, lazy=False):
+    """Return a client that holds a lock and a `keep_alive` key, and the object that keeps them."""
+    kv = await kvclient.connect(served.nodes[0].address, lazy=lazy, consistency="strong", timeout=30)
+    held = AsyncExitStack()
+    await held.enter_async_context(kv.lock("lock", ttl=600))
+    await held.enter_async_context(kv.keep_alive("alive", 1, ttl=600))
+    return kv, held
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+@pytest.mark.parametrize("lazy", [False, True])
+def test_a_lock_that_is_still_held_is_released_without_an_error(served, run, lazy, caplog):
+    run(hold_both(served, lazy))
+    assert remaining_keys(served) == set()
+    assert caplog.messages == []
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs eager tasks")
+def test_a_loop_with_eager_tasks_closes_its_clients(served):
+    async def main():
+        asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+        return await hold_both(served)
+
+    asyncio.run(main())
+    assert remaining_keys(served) == set()
+
+
+def test_a_lock_that_is_garbage_collected_is_released(served):
+    async def main():
+        async with kvclient.connect(served.nodes[0].address, timeout=30) as kv:
+            lease = await kv.lock("lock", ttl=600).acquire()
+            async with asyncio.timeout(30):
+                await lease.lost
+
+    asyncio.run(main())
 
 
 def test_a_cancelled_close_still_deletes_a_key_whose_heartbeat_is_in_flight(served):
@@ -156,23 +215,84 @@ def test_a_lazy_client_that_was_connecting_can_still_be_used(served, steps):
     assert remaining_keys(served) == {"saved"}
 
 
+both_loops = pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
+
+
+async def close_from_another_loop(loop):
+    loop.close()
+
+
+CLOSES = {
+    "directly": lambda loop: loop.close(),
+    "after a stop": lambda loop: (loop.stop(), loop.close()),
+    "twice": lambda loop: (loop.close(), loop.close()),
+    "from another loop": lambda loop: asyncio.run(close_from_another_loop(loop)),
+}
+
+
+@both_loops
+@pytest.mark.parametrize("how", CLOSES)
+def test_a_loop_that_is_closed_by_hand_closes_its_clients(served, new_loop, how, caplog):
+    loop = new_loop()
+    kv, _held = loop.run_until_complete(hold_both(served))
+    loop.run_until_complete(cancel_others())
+    CLOSES[how](loop)
+    assert loop.is_closed()
+    assert kv._pool.is_closed
+    assert remaining_keys(served) == set()
+    assert caplog.messages == []
+
+
+@both_loops
+def test_closing_a_loop_does_not_resume_an_abandoned_task(served, new_loop):
+    steps = []
+
+    async def work(kv, may_continue):
+        try:
+            await may_continue
+            steps.append("resumed")
+        finally:
+            await kv.put("saved", 1)
+
+    loop = new_loop()
+    kv, _held = loop.run_until_complete(hold_both(served))
+    task = loop.create_task(work(kv, may_continue := loop.create_future()))
+    loop.run_until_complete(asyncio.sleep(0))
+    may_continue.set_result(None)
+    loop.close()
+    assert task.cancelled()
+    assert steps == []
+    assert remaining_keys(served) == {"saved"}
+
+
+@both_loops
+def test_a_refused_close_of_a_running_loop_leaves_the_client_open(served, new_loop):
+    async def main():
+        kv, _held = await hold_both(served)
+        with pytest.raises(RuntimeError, match="running"):
+            loop.close()
+        assert await kv.exists("lock")
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        loop = runner.get_loop()
+        runner.run(main())
+
+
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_a_loop_that_is_closed_by_hand_drops_an_open_client_quietly(served, new_loop, caplog, monkeypatch):
-    async def main():
-        kv = await kvclient.connect(served.nodes[0].address, timeout=30)
-        await (lock := kv.lock("lock", ttl=600)).acquire()
-        await cancel_others()
-        return lock
-
+@pytest.mark.parametrize("end", ["closed by a forked child", "garbage collected"])
+def test_a_loop_that_cannot_run_again_drops_an_open_client_quietly(served, end, caplog, monkeypatch):
     gc.collect()
     caplog.clear()
-    loop, unraisable = new_loop(), []
+    loop, unraisable = asyncio.new_event_loop(), []
     monkeypatch.setattr(sys, "unraisablehook", unraisable.append)
-    lock = loop.run_until_complete(main())
-    loop.close()
-    del lock, loop
+    held = loop.run_until_complete(hold_both(served))
+    if end == "closed by a forked child":
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "getpid", lambda: 0)
+            loop.close()
+    del held, loop
     gc.collect()
-    assert unraisable == []
+    assert remaining_keys(served) == {"lock", "alive"}
+    assert [each for each in unraisable if not isinstance(each.exc_value, ResourceWarning)] == []
     assert caplog.messages == []
