@@ -8,7 +8,7 @@ Outcomes are dropped in two ways (R24), and the table records a cutoff time for 
 
 - *Expiry*: an outcome is dropped once the time in a Paxos round's ballot is past the operation's deadline. Every later
   record of the key has a higher ballot. A retry that could miss the outcome is therefore rejected as late, regardless
-  of clocks. While they are few, such outcomes are kept a minute longer for late retries.
+  of clocks. The newest such outcomes are kept a minute longer for late retries.
 - *Eviction*: the table is full, and the earliest-issued operations are dropped. From then on, an operation is never run
   unless it was issued later than the dropped ones. The issue time is the same in every attempt, so this does not depend
   on clocks either.
@@ -45,7 +45,7 @@ ENTRIES_MAX: Final = 1024
 KEPT_LATE_MAX: Final = 64
 """How many results a deduplication table keeps past their deadline, to answer late retries.
 
-If there are more, it drops them all, because every write of the key carries the whole table.
+If there are more, it drops the oldest, because every write of the key carries the whole table.
 """
 
 KEEP_AFTER_DEADLINE_MS: Final = 60_000
@@ -366,35 +366,25 @@ class DedupTable:
     def expire(self, ballot_ms: int) -> None:
         """Drop the outcomes that have expired by `ballot_ms`, the time of the current Paxos round (R24).
 
-        An outcome expires at its operation's deadline. While few outcomes have expired, the table keeps them somewhat
+        An outcome expires at its operation's deadline. The table keeps the newest `KEPT_LATE_MAX` of those somewhat
         longer, so that it can answer late retries.
         """
-        keeps_late = self.size <= KEPT_LATE_MAX or self._has_few_late(ballot_ms)
-        before_ms = ballot_ms - KEEP_AFTER_DEADLINE_MS + 1 if keeps_late else ballot_ms
-        if self.size and self._soonest_ms < before_ms:
-            expired = [
-                (series.name, outcome.sequence)
+        oldest_ms = ballot_ms - KEEP_AFTER_DEADLINE_MS + 1
+        if self.size and self._soonest_ms < (oldest_ms if self.size <= KEPT_LATE_MAX else ballot_ms):
+            late = [
+                (outcome.deadline_ms, series.name, outcome.sequence)
                 for series in self._series.values()
                 for outcome in series.outcomes
-                if outcome.deadline_ms < before_ms
+                if outcome.deadline_ms < ballot_ms
             ]
-            for name, sequence in expired:
-                self._forget(name, sequence)
+            # In a nearly full table, they would cause the eviction of outcomes that are within their deadline.
+            kept = 0 if self.size > ENTRIES_MAX - KEPT_LATE_MAX else KEPT_LATE_MAX
+            for at, (deadline_ms, name, sequence) in enumerate(sorted(late, reverse=True)):
+                if at >= kept or deadline_ms < oldest_ms:
+                    self._forget(name, sequence)
         # Retries this late are reported as UNKNOWN anyway.
         if ballot_ms >= self.forgot_until_ms + KEEP_AFTER_DEADLINE_MS:
             self.forgot_until_ms = self.forgot_issued_ms = 0
-
-    def _has_few_late(self, ballot_ms: int) -> bool:
-        """Return whether a large table can afford its outcomes that are past their deadline.
-
-        The others do not count, or the first retries after an outage would displace the outcomes that the rest need.
-        """
-        if self._soonest_ms >= ballot_ms:
-            return True
-        # In a nearly full table, they would cause the eviction of outcomes that are within their deadline.
-        if self.size > ENTRIES_MAX - KEPT_LATE_MAX:
-            return False
-        return sum(outcome.deadline_ms < ballot_ms for outcome in self._outcomes()) <= KEPT_LATE_MAX
 
     def _forget(self, series: bytes, sequence: int) -> None:
         outcomes = self._series[series].outcomes

@@ -172,8 +172,13 @@ def test_outcomes_within_their_deadline_do_not_displace_late_ones() -> None:
     table = dedup_table(*((A, 1, sequence, done(sequence)) for sequence in range(1, 200)))
     table.expire(KEPT_LATE_MAX + 1)
     assert table.size == 199
-    table.expire(KEPT_LATE_MAX + 2)
-    assert table.size == 198 - KEPT_LATE_MAX
+
+
+def test_the_newest_late_outcomes_are_kept() -> None:
+    table = dedup_table(*((A, 1, sequence, done(sequence)) for sequence in reversed(range(1, 200))))
+    table.expire(150)
+    assert [sequence for sequence in range(1, 200) if table.find(A, sequence)] == list(range(150 - KEPT_LATE_MAX, 200))
+    assert table.forgot_until_ms == 149 - KEPT_LATE_MAX
 
 
 def test_a_nearly_full_table_drops_outcomes_at_their_deadline_and_records_that() -> None:
@@ -190,7 +195,7 @@ def test_the_record_of_dropped_outcomes_lasts_while_a_retry_may_arrive() -> None
     """R24, R35: after that, the tombstone of a deleted key can be purged."""
     table = dedup_table(*((A, 1, sequence, done()) for sequence in range(1, KEPT_LATE_MAX + 2)))
     table.expire(1001)
-    assert table.size == 0
+    assert table.size == KEPT_LATE_MAX
     assert ends_ms(table.encode()) == 1000 + KEEP_AFTER_DEADLINE_MS
     again = DedupTable.decode(table.encode())
     assert again.may_have_forgotten(1, 1000, 1001)
