@@ -41,7 +41,7 @@ from kvnode.server.coordinator.optimistic_reads import OptimisticReads
 from kvnode.server.coordinator.request import LARGE_BYTES, WEIGHED_BYTES, ForwardLink, Request, RequestHandlers
 from kvnode.server.coordinator.scheduling.backlog import TEXT, Backlog
 from kvnode.server.coordinator.scheduling.purge_gate import PurgeGate
-from kvnode.server.coordinator.scheduling.window import WEIGHT_BYTES, AnyWrite, Windows
+from kvnode.server.coordinator.scheduling.window import WEIGHT_BYTES, AnyWrite, Windows, wait_ends_s
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.coordinator.txn.two_phase_commit import Transactions
 from kvnode.server.coordinator.validation import BadField, Edits, is_token_counter
@@ -244,7 +244,7 @@ class Admission:
         except SkewedRequest as skewed:
             request.fail(codes.CLOCK_SKEW, str(skewed))
         except StoreFenced as fenced:
-            self._hold(request, message, str(fenced))
+            self._hold(request, str(fenced))
         except (BadName, BadField) as error:
             request.fail(codes.INVALID_REQUEST, str(error), is_final=_is_only_attempt(message))
         except Exception as unexpected:
@@ -258,14 +258,15 @@ class Admission:
         """Return whether the purge and the store's budget let a request run now. If not, it waits or was rejected."""
         if request.has_passed_gates:  # counted twice, a write could be refused because of its own bytes
             return True
-        may_outrun_purge = self._purge_gate.is_closed and type(message) in _WRITES
+        may_outrun_purge = self._purge_gate.is_closed and type(message) in _WRITES and not request.has_met_purge_gate
+        request.has_met_purge_gate = True
         if may_outrun_purge and not self._purge_gate.admit(request, message, partial(self.begin, request)):
             return False
         # The other keys of a transaction may be in stores with a budget (R130).
         spans_stores = isinstance(message, _MUTATE) and message.action == m.ATOMIC
         if placement.store.bytes_max or (spans_stores and self._peers.view.has_budgets):
-            timeout_s = _timeout_s(message, self._batcher.now_ms())
-            if not self._budgets.admit(request, placement, timeout_s, self.begin):
+            until_s = wait_ends_s(self._rpcs, self._limits, request)
+            if not self._budgets.admit(request, placement, until_s, self.begin):
                 return False
         request.has_passed_gates = True
         return True
@@ -280,23 +281,22 @@ class Admission:
         self._fence.check(write.name)  # a write that the fence holds must not occupy a place
         window = self._windows.of_value(len(content))
         if not window.admits(request):
-            window.wait(request, write, partial(self.begin, request))
+            window.wait(request, partial(self.begin, request))
             return False
         request.on_end = partial(window.leave, window.enter(write, 1 + len(content) // WEIGHT_BYTES))
         return True
 
-    def _hold(self, request: Request, message: Any, reason: str) -> None:
+    def _hold(self, request: Request, reason: str) -> None:
         """Retry a request shortly, because its store is blocked while its settings change (R121).
 
         If the request has already waited too long, reject it with `reason`.
         """
         request.leave_fence()  # a transaction's primary may have passed it, and the change would wait for that
         request.leave_window()  # a restarted write has kept its place, which writes to other stores need
-        waited_s = self._clock.monotonic_s() - request.started_s
-        # The request keeps half of its timeout to run, or it could expire with an unknown outcome.
-        if waited_s + _FENCE_POLL_S < min(_FENCE_WAIT_S, _timeout_s(message, self._clock.wall_ms()) / 2):
+        until_s = min(request.started_s + _FENCE_WAIT_S, wait_ends_s(self._rpcs, self._limits, request))
+        if self._clock.monotonic_s() + _FENCE_POLL_S < until_s:
             mark("write-waits-for-fence")
-            request.weigh(_content(message))
+            request.weigh(_content(request.message))
             self._rpcs.pause(partial(self._resume, request), _FENCE_POLL_S)
         else:
             mark("write-refused-by-fence")

@@ -63,6 +63,7 @@ class Request:
     __slots__ = (
         "_on_restart",
         "_value_bytes",
+        "has_met_purge_gate",
         "has_passed_gates",
         "is_crdt",
         "is_explained",
@@ -99,6 +100,8 @@ class Request:
         self.statistics = statistics
         self._on_restart = on_restart
         self.is_restarting = False
+        self.has_met_purge_gate = False
+        """Whether the request has come to the purge gate, where it must not queue again after a later wait."""
         self.has_passed_gates = False
         """Whether the purge gate and the budgets have let the request pass, and must not count it again."""
         self.store_class = NO_STORE

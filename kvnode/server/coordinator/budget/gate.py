@@ -38,6 +38,7 @@ from kvnode.server.runtime import Clock
 from kvnode.server.storage.engine import Engine
 
 _WAIT_S: Final = 1.0
+_FETCH_S: Final = 0.5
 _RECENCY_BYTES_MAX: Final = 48 << 20
 """Total memory for the LRU lists of all stores that evict, divided equally among those stores.
 
@@ -161,11 +162,11 @@ class Budgets:
         if evictor is not None:
             evictor.on_change(key, before, after)
 
-    def admit(self, request: Request, placement: Placement, timeout_s: float, resume: Resume) -> bool:
+    def admit(self, request: Request, placement: Placement, until_s: float, resume: Resume) -> bool:
         """Return whether the stores' size limits let a request run now.
 
         If the result is False, the request has been rejected, or it will be passed to the callback `resume` after a
-        wait. Raises BadField or BadName.
+        wait that ends by `until_s`. Raises BadField or BadName.
         """
         self._follow_settings()
         message = request.message
@@ -179,7 +180,7 @@ class Budgets:
             # Only the last change of a key's value decides its size.
             steps = list({step.name: step for step in steps if step.action != m.TOUCH}.values())
         demands = self._demands(steps, placement, message.name, fetched)
-        wait_s = min(_WAIT_S, timeout_s / 2)
+        until_s = min(until_s, request.started_s + _WAIT_S)
         for budget, demand in demands.items():
             if demand.growth_bytes <= 0:
                 continue
@@ -192,9 +193,8 @@ class Budgets:
                 mark("full-store-fetches-sizes")
                 request.weigh(message.content)
                 rpc = self._rpcs.begin(request)
-                rpc.run(self._fetch(rpc, request, remote, self._clock.monotonic_s() + wait_s / 2, resume))
+                rpc.run(self._fetch(rpc, request, remote, self._clock.monotonic_s() + _FETCH_S, resume))
                 return False
-            until_s = request.started_s + wait_s
             if must_wait and remedy in ("", _DELETE) and self._clock.monotonic_s() < until_s:
                 request.weigh(message.content)
                 self._wait(budget, _Waiting(request, demand.growth_bytes, until_s, resume))

@@ -65,7 +65,7 @@ class PurgeGate:
         """The lines of the peers that report `PurgeBehind`."""
         self._started_keys = 0
         """The keys of the writes that have started since the last tick. The pace counts a key only at its commit."""
-        self._is_armed = self._is_resuming = False
+        self._is_armed = False
 
     def admit(self, request: Request, write: AnyWrite, resume: Callable[[], None]) -> bool:
         """Return whether `write` may start. If not, it is rejected, or `resume` is called later.
@@ -73,13 +73,13 @@ class PurgeGate:
         Raises BadField or BadName.
         """
         line = self._by_primary.get(self._rpcs.peers.view.of(write.name).owners[0], self._own)
-        if self._is_resuming or not self._holds(line):
+        if not self._holds(line):
             return True
         has_etag = isinstance(write, m.Mutate) and write.check == CHECK_ETAG
         keys = len({step.name for step in steps_of(write) if self._makes_work(step, has_etag)})
         if not keys:
             return True
-        until_s = wait_ends_s(self._rpcs, self._limits, request, write)
+        until_s = wait_ends_s(self._rpcs, self._limits, request)
         if until_s > self._rpcs.batcher.now_s() and self._make_room(line, request, len(write.content)):
             request.weigh(write.content)
             line.waiting.add(request, (until_s, keys, resume))
@@ -139,7 +139,7 @@ class PurgeGate:
             self.follow_pace()
 
     def _resume(self) -> None:
-        self._is_resuming, left = True, int(SHARE_MAX)
+        left = int(SHARE_MAX)
         for line in self._lines():
             while left and self._can_advance(line) and (taken := line.waiting.take()) is not None:
                 _until_s, keys, resume = taken[1]
@@ -149,7 +149,6 @@ class PurgeGate:
                     self._started_keys += keys
                 left -= 1
                 resume()
-        self._is_resuming = False
 
     def tick(self, now_s: float) -> None:
         """Reject the writes whose wait has ended, start those that may, and tell the peers if the purge holds any."""

@@ -14,7 +14,7 @@ half of a target duration, and shrinks while they exceed that target.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from kvclient.wire import codes
 from kvnode.config import Limits
@@ -73,9 +73,9 @@ class Window:
         """Return whether `request` may `enter`. If not, it must `wait`."""
         return request is self._resumed or (self._weight < self._limit and not self._waiting.count)
 
-    def wait(self, request: Request, write: AnyWrite, resume: Callable[[], None]) -> None:
+    def wait(self, request: Request, resume: Callable[[], None]) -> None:
         """Call `resume` when it is the turn of `request`, or reject it once half of its timeout has passed."""
-        until_s = wait_ends_s(self._rpcs, self._limits, request, write)
+        until_s = wait_ends_s(self._rpcs, self._limits, request)
         if until_s > self._rpcs.batcher.now_s():
             request.has_passed_gates = True
             self._waiting.add(request, (until_s, resume))
@@ -167,14 +167,19 @@ class Windows:
             window.tick(now_s)
 
 
-def wait_ends_s(rpcs: RpcTable, limits: Limits, request: Request, write: AnyWrite) -> float:
-    """Return the monotonic time until which `write` may wait, which leaves it half of its timeout to run."""
-    if not isinstance(write, m.Mutate):
-        return request.started_s + _half_timeout_s(write)
-    left_s = (write.deadline_ms - rpcs.batcher.now_ms()) / 1000
-    asks_outcome = write.attempt > 1 and left_s < 0  # R24
-    return rpcs.batcher.now_s() + (limits.timeout_s / 2 if asks_outcome else left_s - _half_timeout_s(write))
+def wait_ends_s(rpcs: RpcTable, limits: Limits, request: Request) -> float:
+    """Return the monotonic time until which `request` may wait at a gate, the fence or a window.
+
+    It keeps half of its timeout to run, or it could expire with an unknown outcome.
+    """
+    message, now_ms = request.message, rpcs.batcher.now_ms()
+    if isinstance(message, m.Mutate) and (message.attempt <= 1 or message.deadline_ms >= now_ms):
+        return rpcs.batcher.now_s() + (message.deadline_ms - now_ms) / 1000 - _half_timeout_s(message)
+    # EXPLAIN has no timeout, nor has a retry that comes after its deadline to learn its outcome (R24).
+    has_timeout = not isinstance(message, m.Mutate | m.Explain)
+    return request.started_s + (_half_timeout_s(message) if has_timeout else limits.timeout_s / 2)
 
 
-def _half_timeout_s(write: AnyWrite) -> float:
-    return (write.deadline_ms - write.issued_at_ms if isinstance(write, m.Mutate) else write.timeout_ms) / 2000
+def _half_timeout_s(message: Any) -> float:
+    ms: int = message.deadline_ms - message.issued_at_ms if isinstance(message, m.Mutate) else message.timeout_ms
+    return ms / 2000

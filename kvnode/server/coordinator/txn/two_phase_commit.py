@@ -162,7 +162,7 @@ class Transactions:
         weight = len(parts) + len(mutate.content) // WEIGHT_BYTES
         window = self._windows.of_transaction(weight)
         if not window.admits(request):
-            window.wait(request, mutate, partial(resume, request))
+            window.wait(request, partial(resume, request))
             return
         request.open_writes = self._peers.view.fence.admit(mutate.name)
         left_s = (mutate.deadline_ms - self._clock.wall_ms()) / 1000

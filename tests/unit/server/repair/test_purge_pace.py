@@ -10,6 +10,7 @@ from kvclient.wire.status import SLOW_DISK
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.purge_pace import STEPS_PER_KEY, PurgePace
 from kvnode.server import messages as m
+from kvnode.server.coordinator.budget.store_budget import StoreBudget
 from kvnode.server.repair import purge
 from scripts.harness.simulator.mutants.overload import peers_ignore_a_late_purge, writers_never_wait_for_the_purge
 
@@ -79,6 +80,22 @@ def test_a_plain_write_waits_in_a_store_that_evicts() -> None:
     call = world.put("k", b"v", at)
     world.run(0.2)
     assert call.reply is None
+
+
+@pytest.mark.patches
+def test_a_write_that_waits_for_its_budget_does_not_queue_for_the_purge_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, at = closed_gate(bytes_max=1 << 20)
+    pace = world.hosts[at].node.purge_gate.pace
+    fall_behind(pace, 4000, world.scheduler.now_s)
+    with monkeypatch.context() as patch:
+        patch.setattr(StoreBudget, "must_wait", lambda *_: True)
+        call = world.put("k", b"v", at, ttl_ms=60_000)
+        for _ in range(2 * STEPS_PER_KEY):  # pays for one write
+            pace.on_step(is_late=True)
+        world.run(0.2)
+        assert call.reply is None
+    world.run(0.2)
+    assert call.kind is m.Applied
 
 
 def test_the_queue_and_the_wait_are_bounded() -> None:
