@@ -19,7 +19,7 @@ from __future__ import annotations
 from kvclient.wire.values import NO_BALLOT, body_expires_ms, body_is_absent
 from kvnode.core.model.crdt import DELETES
 from kvnode.core.model.dedup import has_txn_state
-from kvnode.core.model.operation import CHECK_ABSENT, EVICT, Edit, Operation
+from kvnode.core.model.operation import CHECK_ETAG, CHECK_PRESENT, EVICT, Edit, Operation
 from kvnode.core.model.record import NO_RECORD, Entry, KeyState, Record
 from kvnode.core.paxos.register import Register, Verdict, visible_body
 
@@ -37,15 +37,14 @@ def is_read_or_delete(operation: Operation) -> bool:
 
 
 def may_add_tombstone(operation: Operation) -> bool:
-    """Return whether an operation writes a tombstone even if its key is absent (R110).
+    """Return whether a read or delete may create a row for an absent key, as a delete that succeeds does (R110).
 
-    An unconditional delete does. The delete of a CRDT and a check for absence do so to record a supplied id (R23).
+    The row may also serve only to record an outcome: any outcome of a retry, or a success with a supplied id (R23).
     """
-    is_recorded = operation.has_supplied_id
-    return any(
-        _deletes(step) and (step.is_blind or (is_recorded and (step.crdt_op is not None or step.check == CHECK_ABSENT)))
-        for step in operation.steps
-    )
+    steps = operation.steps
+    may_succeed = all(step.check not in (CHECK_ETAG, CHECK_PRESENT) for step in steps)
+    stores_success = operation.has_supplied_id or any(step.crdt_op is None and not step.only_checks for step in steps)
+    return not operation.is_read and (not operation.is_first_try or (may_succeed and stores_success))
 
 
 def is_stored(key_state: KeyState) -> bool:

@@ -65,6 +65,16 @@ def a_strong_delete_supersedes_a_write_that_its_quorum_lacks() -> None:
     claim_everywhere(world, None)
 
 
+def a_delete_is_final_if_its_transaction_has_read_the_key_as_absent() -> None:
+    delete = [[m.DELETE, m.CHECK_ABSENT, "", b"", 0]]
+    for steps in ({"other": b"1", "k": delete}, {"k": delete, "other": b"1"}):
+        world, a, _b, c = trio()
+        with isolated(world, c):
+            write(world, b"secret", c)
+            assert finished(world, world.transact(steps, a)).kind is m.Committed
+        claim_everywhere(world, None)
+
+
 def a_delete_in_a_transaction_is_final_too() -> None:
     world, a, _b, c = trio()
     with isolated(world, c):
@@ -101,6 +111,11 @@ CASES = [
         "R110",
         a_strong_delete_supersedes_a_write_that_its_quorum_lacks,
         lost_writes.delete_of_absent_key_writes_nothing,
+    ),
+    Case(
+        "R110",
+        a_delete_is_final_if_its_transaction_has_read_the_key_as_absent,
+        lost_writes.delete_after_a_read_of_absence_writes_nothing,
     ),
     Case("R110", a_delete_in_a_transaction_is_final_too, lost_writes.delete_of_absent_key_writes_nothing),
     Case("R110", a_strong_delete_supersedes_an_abandoned_proposal, lost_writes.delete_of_absent_key_writes_nothing),

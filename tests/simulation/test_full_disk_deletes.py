@@ -105,3 +105,42 @@ async def test_a_check_for_absence_needs_the_allowance_only_with_an_operation_id
         await kv.transact("k", kvclient.Check())
         with pytest.raises(kvclient.Overloaded):
             await kv.transact("k", kvclient.Check(), operation_id=kv.new_operation_id())
+
+
+async def read_and_delete(tx):
+    await tx.get("k")
+    tx.delete("k")
+
+
+REJECTED = {
+    "a delete with an id as text": lambda kv: kv.delete("k", operation_id=str(kv.new_operation_id())),
+    "a mismatch with an id as text": lambda kv: kv.delete("k", etag="old", operation_id=str(kv.new_operation_id())),
+    "a delete after a read": lambda kv: kv.atomically(read_and_delete),
+}
+
+
+@pytest.mark.parametrize("call", REJECTED)
+@inside(serving)
+async def test_beyond_the_allowance_a_rejected_delete_adds_no_row(world, call):
+    for host in world.hosts:
+        host.node.acceptor.disk.backlog_bytes_max = 3000
+    await fill(world.hosts)
+    async with kvclient.connect(world.addresses, consistency="strong", timeout=1) as kv:
+        with pytest.raises((kvclient.Overloaded, kvclient.OutcomeUnknown)):
+            await REJECTED[call](kv)
+    assert not any(is_stored(row) for _, row in world.hosts[0].engine.scan(b"\0\0", b"\1\0"))
+
+
+@inside(serving)
+async def test_beyond_the_allowance_a_late_retry_adds_no_row(world):
+    for host in world.hosts:
+        host.node.acceptor.disk.backlog_bytes_max = 3000
+    await fill(world.hosts)
+    async with kvclient.connect(world.addresses, consistency="strong", timeout=1) as kv:
+        operation_id = kv.new_operation_id()
+        for pause_s in (0, 10):
+            await asyncio.sleep(pause_s)
+            with pytest.raises(kvclient.KvError) as raised:
+                await kv.delete("k", operation_id=operation_id)
+            assert raised.value.outcome == "not applied"
+    assert not any(is_stored(row) for _, row in world.hosts[0].engine.scan(b"\0\0", b"\1\0"))

@@ -186,6 +186,11 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
 
     A transaction's write to its primary key also goes through this function.
     """
+    # This comes first, because the rejection of a late retry would add a row too (R110).
+    if not (operation.may_add_row or key.body or operation.was_proposed):
+        # A final result saves the client its backoff, which would delay a batch's deletes of stored keys. The result
+        # of a retry says nothing about the earlier attempts, so it needs no record (R21).
+        return Result(NOT_APPLIED, code=codes.OVERLOADED, is_final=operation.is_first_try)
     known = key.dedup_table.find(operation.series, operation.sequence)
     if known is not None and known.result != dedup.FENCED:
         result, op = _repeat(key, known), operation.steps[0].crdt_op
@@ -292,10 +297,6 @@ def _counter_at(key: WorkingState, total: int, created_at_ms: int) -> bytes:
 
 def _execute(key: WorkingState, operation: Operation) -> Result:
     steps = operation.steps
-    if not (operation.may_add_row or key.body or operation.was_proposed):
-        # A final result saves the client its backoff, which would delay a batch's deletes of stored keys. The result
-        # of a retry says nothing about the earlier attempts, so it needs no record (R21).
-        return Result(NOT_APPLIED, code=codes.OVERLOADED, is_final=operation.is_first_try)
     outcome, version = key.edit(steps, operation.created_at_ms)
     _remember(key, operation, outcome, version)
     if outcome == dedup.REFUSED:

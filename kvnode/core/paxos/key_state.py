@@ -181,8 +181,9 @@ class WorkingState:
                 if _lowers(content, new_content):
                     new_content = content
                     total = None if total is None else parse_integer(content)
-            # An unconditional delete also supersedes the writes that this round does not see (R110).
-            changed = changed or bool(content or new_content) or step.check == CHECK_NONE
+            # A delete must also supersede the writes that this round does not see. That includes the delete of a key
+            # that its transaction has read as absent (R110).
+            changed = changed or bool(content or new_content) or step.check in (CHECK_NONE, CHECK_ABSENT)
             content = new_content
         if not changed:
             return dedup.UNCHANGED, NO_VERSION_PADDED

@@ -9,7 +9,7 @@ from kvclient.state.session import SessionVersions
 from kvclient.wire.values import TOMBSTONE
 from kvnode.core.full_disk import may_add_tombstone
 from kvnode.core.model import dedup
-from kvnode.core.model.operation import APPLIED, Operation, Result
+from kvnode.core.model.operation import APPLIED, CHECK_ABSENT, Operation, Result
 from kvnode.core.model.record import NO_ENTRY
 from kvnode.core.paxos import change
 from kvnode.core.paxos.key_state import WorkingState
@@ -53,15 +53,26 @@ def delete_of_absent_key_writes_nothing(patch: Patcher) -> None:
     patch.setattr(WorkingState, "edit", mutated)
 
 
+def delete_after_a_read_of_absence_writes_nothing(patch: Patcher) -> None:
+    edit = WorkingState.edit
+
+    def mutated(key: Any, steps: Any, created_at_ms: int) -> Any:
+        is_needless = not key.content and all(step.check == CHECK_ABSENT and not step.content for step in steps)
+        if is_needless and steps[0].crdt_op is None and steps[0].amount is None:
+            return dedup.UNCHANGED, dedup.NO_VERSION_PADDED
+        return edit(key, steps, created_at_ms)
+
+    patch.setattr(WorkingState, "edit", mutated)
+
+
 def full_disks_skip_the_tombstone_of_an_absent_key(patch: Patcher) -> None:
-    execute = change._execute
+    execute, skipped = change._execute, set[Operation]()
 
     def charge(allowance: TombstoneAllowance, key: bytes, operations: list[Operation]) -> None:
-        for operation in operations:
-            operation.may_add_row = not may_add_tombstone(operation)
+        skipped.update(filter(may_add_tombstone, operations))
 
     def mutated(key: WorkingState, operation: Operation) -> Result:
-        if operation.may_add_row or key.content:
+        if operation not in skipped or key.content:
             return execute(key, operation)
         change._remember(key, operation, dedup.UNCHANGED, dedup.NO_VERSION_PADDED)
         return Result(APPLIED, key.reported_version)
