@@ -22,6 +22,9 @@ from kvclient.wire.frames import pack
 from kvnode.core.paxos.register import InvariantViolation
 from kvnode.server import messages as m
 
+SENDING_S = 2.2
+"""After this long, a write no longer counts as in flight, so a replica without it gets a read repair (R176)."""
+
 
 class Broken(AssertionError):
     """A scenario's claim does not hold."""

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from schedule import Case, both_ways, catch, claim, finished, read_local, settle, watch, write
+from schedule import SENDING_S, Case, both_ways, catch, claim, finished, put, read_local, settle, watch, write
 from world import Call, World, name_of
 
 from kvnode.server import messages as m
 from kvnode.server.coordinator.eventual.read_fanout import LATE_REPLY_S
 from scripts.harness.simulator.mutants import majority_writes as mutants
+from scripts.harness.simulator.mutants import repair
 
 
 def with_stale(*stale: int) -> World:
@@ -17,6 +18,7 @@ def with_stale(*stale: int) -> World:
     for index in stale:
         catch(world, m.Entry, target=index)
     write(world, b"new", min({0, 1, 2} - set(stale)))
+    settle(world, SENDING_S)
     return world
 
 
@@ -40,8 +42,50 @@ def a_reply_after_the_answer_leads_to_a_repair() -> None:
         assert not world.hosts[0].node.reads.fanout._attempts
 
 
+def repairs_of_a_read(world: World) -> int:
+    assert finished(world, world.get("k", 0, strong=False, r=3)).value == b"new"
+    return world.hosts[0].node.stats()["read_repairs"]
+
+
+def a_write_in_flight_is_not_repeated_as_a_repair() -> None:
+    for send, kind in ((write, m.Entry), (put, m.Commits)):
+        world = World(3)
+        catch(world, kind, target=2)
+        send(world, b"new", 0)
+        settle(world)
+        claim(repairs_of_a_read(world) == 0, "a healthy replica counts as repaired")
+
+
+def a_write_in_flight_does_not_excuse_a_newer_one_that_is_missing() -> None:
+    world = World(3, is_repair_held=True)
+    settle(world)
+    write(world, b"old", 0)
+    catch(world, m.Entry, target=2)
+    write(world, b"new", 1)
+    claim(repairs_of_a_read(world) == 1, "a replica stays stale")
+
+
+def a_write_on_a_lost_link_is_no_longer_in_flight() -> None:
+    world = World(3, is_repair_held=True)
+    settle(world)
+    catch(world, m.Entry, target=2)
+    write(world, b"new", 0)
+    world.cut(0, 2)
+    world.reconnect(0, 2)
+    claim(repairs_of_a_read(world) == 1, "a replica stays stale")
+
+
 test_holds, test_breaks_without_the_rule = both_ways(
-    [Case("R31", a_reply_after_the_answer_leads_to_a_repair, mutants.late_replies_are_dropped)]
+    [
+        Case("R31", a_reply_after_the_answer_leads_to_a_repair, mutants.late_replies_are_dropped),
+        Case("R176", a_write_in_flight_is_not_repeated_as_a_repair, repair.read_repair_repeats_a_write_in_flight),
+        Case(
+            "R176",
+            a_write_in_flight_does_not_excuse_a_newer_one_that_is_missing,
+            repair.read_repair_relies_on_a_write_of_any_version,
+        ),
+        Case("R176", a_write_on_a_lost_link_is_no_longer_in_flight, repair.read_repair_relies_on_a_lost_link),
+    ]
 )
 
 

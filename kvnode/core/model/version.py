@@ -249,6 +249,12 @@ def version_origin(version: Version) -> bytes:
     return version[-8:]
 
 
+def version_is_from(version: Version, node_id: int) -> bool:
+    """Return whether the node with `node_id` issued `version`, which must not be empty."""
+    issuer = read_u64(version, VERSION_BYTES - 8) if version_timestamp(version) else read_u64(version, 8)
+    return issuer >> WRITER_LOCAL_BITS == node_id >> WRITER_LOCAL_BITS
+
+
 def version_text(version: Version) -> str:
     """Format a version for display, or return "-" if it is empty."""
     if len(version) != VERSION_BYTES:

@@ -260,7 +260,7 @@ class Node:
         registers.loads.after_joins = runtime.timers.call_soon
 
         self.hints = hints = Hints(rpcs, registers, engine, disk, budget, runtime, limits)
-        read_repair = ReadRepair(peers, budget, statistics)
+        read_repair = ReadRepair(peers, budget, hints, statistics, identity.node_id)
         self.commits = commits = Commits(peers, registers, hints, read_repair, runtime.timers, limits)
         reads = StrongReads(rpcs, registers, commits, read_repair, statistics, runtime, limits)
         self.contention = Contention(peers, clock)

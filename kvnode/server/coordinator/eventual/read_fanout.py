@@ -271,6 +271,8 @@ class ReadFanout:
     def _repair_stale(self, attempt: _Attempt, result: Newest) -> list[int]:
         """Send `result` to the replicas that lack it, and return those to which it was sent."""
         key, stale = attempt.read.key, attempt.replies.take_repairs(result)
+        if not attempt.read.placement.is_crdt:  # a CRDT's version does not show whose operations a replica lacks
+            stale = [at for at in stale if not self._read_repair.is_on_its_way(at, key, result.version)]
         return [at for at in stale if self._read_repair.repair(at, key, result.ballot, result.record, result.overlay)]
 
     def _await_late_replies(self, attempt: _Attempt) -> None:

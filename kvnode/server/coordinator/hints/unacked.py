@@ -77,6 +77,11 @@ class UnackedKeys:
         """
         return len(self.keys) + sum(len(keys) for _, keys in self._closed)
 
+    def latest_recipients(self, key: bytes) -> int:
+        """Return the bitmask of the recipients of `key` in this period or the one before. They may not have synced."""
+        closed = self._closed
+        return self.keys.get(key, closed[-1][1].get(key, 0) if closed and closed[-1][0] == self._since_s else 0)
+
     def unacknowledged(self, index: int) -> list[dict[bytes, int]]:
         """Return the sent keys that node `index` has not acknowledged, grouped by periods of about a second.
 

@@ -8,6 +8,9 @@ from kvnode.core.merkle import item_hash
 from kvnode.core.model.record import NO_ENTRY, KeyState
 from kvnode.server import messages as m
 from kvnode.server.cluster.validation import check_records
+from kvnode.server.coordinator import read_repair
+from kvnode.server.coordinator.hints.handoff import Hints
+from kvnode.server.coordinator.read_repair import ReadRepair
 from kvnode.server.repair.anti_entropy import codec, initiator, responder, trees
 from kvnode.server.replica.acceptor import Acceptor, make_repair_record
 from scripts.harness.simulator.patching import Patcher
@@ -70,3 +73,15 @@ def read_repair_ignores_the_floor(patch: Patcher) -> None:
         acceptor.take(link, check_records(message.fields), acceptor._registers.removals.mark, is_hint=False)
 
     patch.setattr(Acceptor, "on_read_repair", mutated)
+
+
+def read_repair_repeats_a_write_in_flight(patch: Patcher) -> None:
+    patch.setattr(ReadRepair, "is_on_its_way", lambda repair, index, key, version: False)
+
+
+def read_repair_relies_on_a_write_of_any_version(patch: Patcher) -> None:
+    patch.setattr(read_repair, "version_is_from", lambda version, node_id: True)
+
+
+def read_repair_relies_on_a_lost_link(patch: Patcher) -> None:
+    patch.setattr(Hints, "backlog", lambda hints, target: (0, False))

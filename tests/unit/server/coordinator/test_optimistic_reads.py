@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from schedule import catch, finished, put, read_local, settle, watch, write
+from schedule import SENDING_S, catch, finished, put, read_local, settle, watch, write
 from world import Call, World, name_of
 
 from kvnode.config import StoreConfig
@@ -104,6 +104,7 @@ def test_a_lagging_replica_is_repaired_without_a_second_query(level) -> None:
     world = with_value()
     catch(world, m.Accept, m.Commits, target=2)
     put(world, b"new", 0)
+    settle(world, SENDING_S if level == QUORUM else 0.0)
     world.cut(0, 1)
     queries = watch(world, m.ReadBatch, m.Read)
     assert finished(world, get(world, level), 0).value == b"new"
@@ -155,6 +156,7 @@ def test_a_quorum_read_repairs_whichever_replica_lags(stale) -> None:
     world = with_value()
     catch(world, m.Entry, target=stale)
     write(world, b"new", 0, w=2)
+    settle(world, SENDING_S)
     assert finished(world, get(world, QUORUM), 0).value == b"new"
     settle(world)
     assert read_local(world, stale) == b"new"
