@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import json
 from contextlib import suppress
@@ -13,6 +14,7 @@ import pytest
 import kvclient
 from kvnode.local import plan
 from kvnode.local.statefile import LocalError
+from kvnode.server.cluster import unreachable_log
 from kvnode.testing.simulation.world import MAIN
 from kvnode.tools.admin import target
 from kvnode.tools.cli.ring import ChangeRequest, send_change
@@ -110,6 +112,41 @@ def test_a_small_cluster_gets_a_node_and_a_replica(site):
     site.kvnode("join", "n3")
     site.edit(replace(site.config(), nodes=site["n3"].config.nodes))
     site.kvnode("apply")
+
+
+@pytest.mark.remedy("is leaving, and waits to hand over")
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_leaving_node_names_the_replica_that_it_waits_for(site, is_lost):
+    async def kill_before_the_handover():
+        while site["n1"].node.lifecycle.state != "leaving":
+            await asyncio.sleep(0.001)
+        site.faults.kill("n2")
+
+    site.build(nodes=5, partitions=8)
+    site.start("n2", "n3", "n4", "n5")
+    site.world.is_repair_held = True  # so that n1 keeps its hints until it leaves
+    site.start("n1")
+    site.wait(1)
+    site.world.is_repair_held = False
+    site.run(site.world.serving())
+    site.stop("n2")
+    site.run(site.connect().put_many({str(number): 1 for number in range(32)}))
+    site.start("n2")
+    site.wait(5)
+    killer = site.do(asyncio.ensure_future, kill_before_the_handover())
+    site.kvnode("leave", "n1")
+    assert killer.done()
+    with patch.object(unreachable_log._log, "warning") as warning:
+        site.wait(10)
+    logged = [call.args[0] % call.args[1:] for call in warning.call_args_list]
+    assert any("waits to hand over its hints, but cannot reach: n2" in line for line in logged)
+    site.reports("n1 is leaving, and waits to hand over writes that n2 missed")
+    if is_lost:
+        site.kvnode("leave", "n2", "--dead")
+    else:
+        site.start("n2")
+    site.until(lambda: site["n1"].has_left, bool)
+    site.file.write_text(replace(site.world.config, nodes=site.world.config.nodes[1 + is_lost :]).to_toml())
 
 
 @pytest.mark.remedy("will be rejected again")

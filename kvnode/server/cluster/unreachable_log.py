@@ -19,6 +19,10 @@ FIRST_S: Final = 3.0
 Nodes that are started together connect sooner than this, so a normal start logs no warning.
 """
 PAUSE_S_MAX: Final = 600.0
+_LEAVING: Final = (
+    "this node is leaving, and waits to hand over its hints, but cannot reach: %s; start any node that is down, or"
+    " remove a lost one with `kvnode leave --dead`"
+)
 
 _log: Final = logging.getLogger("kvnode")
 
@@ -44,10 +48,11 @@ class UnreachableLog:
         self._pause_s = FIRST_S
         self._logged_s = 0.0
 
-    def tick(self, now_s: float, *, serves: bool) -> None:
+    def tick(self, now_s: float, *, serves: bool, waits_to_leave: bool = False) -> None:
         """Log the unreachable nodes if the next warning is due.
 
-        `serves` is whether this node is serving clients yet.
+        `serves` is whether this node is serving clients yet. `waits_to_leave` is whether it has left the ring, but
+        still has hints to deliver (R43).
         """
         unreachable = {
             self._view.names[index]: info
@@ -64,4 +69,5 @@ class UnreachableLog:
             f"{name} at {address} for {now_s - since_s:.0f} s ({error or 'no reply yet'})"
             for name, (address, since_s, error) in islice(unreachable.items(), _NAMED_MAX)
         ) + (f"; and {len(unreachable) - _NAMED_MAX} more" if len(unreachable) > _NAMED_MAX else "")
-        _log.warning("%s: %s", "cannot reach" if serves else "not serving yet, waiting for", details)
+        subject = "cannot reach" if serves else "not serving yet, waiting for"
+        _log.warning(_LEAVING if waits_to_leave else f"{subject}: %s", details)

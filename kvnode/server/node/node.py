@@ -447,7 +447,8 @@ class Node:
         self.health.tick(now_s, state is _SERVING)
         self._readiness.tick(now_s, is_serving=self.admission.is_serving)
         self.replication.tick(self.peers.health.sync_overdue)
-        self.unreachable_log.tick(now_s, serves=self.admission.is_serving)
+        waits_to_leave = state is NodeState.LEAVING and self.hints.has_pending
+        self.unreachable_log.tick(now_s, serves=self.admission.is_serving, waits_to_leave=waits_to_leave)
         self.generation.tick(now_s)
         self.identities.tick(now_s)
         self.strong.tick(now_s)

@@ -303,6 +303,11 @@ def _state(node: NodeStatus, is_local: bool) -> Iterator[str]:
         yield f"{name} is not serving yet: it is waiting for {missing or 'the other nodes'}"
     elif state == "waiting":
         yield f"{name} is waiting to be admitted: run `kvnode ring` to see the command for that"
+    elif state == "leaving" and (targets := " and ".join(node.get("hints_owed") or ())):
+        yield (
+            f"{name} is leaving, and waits to hand over writes that {targets} missed: start any node that is down, or"
+            " remove a lost one with `kvnode leave --dead`"
+        )
     elif state in ("starting", "draining", "stopping"):
         yield f"{name} is {state}"
     elif state == "down" and is_local:
