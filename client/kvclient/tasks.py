@@ -14,8 +14,8 @@ import asyncio
 import gc
 import os
 import sys
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial, wraps
 from typing import Any, Final, ParamSpec, TypeVar
@@ -94,8 +94,9 @@ def _close_loop(loop: asyncio.AbstractEventLoop, hooks: dict[Any, tuple[int, Hoo
         if own and can_run and asyncio._get_running_loop() is None:
             _run_hooks(loop, own)
         elif own and can_run:  # a thread can run only one loop at a time
-            with ThreadPoolExecutor(1, "kvclient") as thread:
-                thread.submit(_run_hooks, loop, own).result()
+            thread = threading.Thread(target=_run_hooks, args=(loop, own), name="kvclient")
+            thread.start()
+            thread.join()
     finally:
         close()
 
