@@ -260,7 +260,7 @@ class Node:
         registers.loads.after_joins = runtime.timers.call_soon
 
         self.hints = hints = Hints(rpcs, registers, engine, disk, budget, runtime, limits)
-        read_repair = ReadRepair(peers, budget, statistics)
+        read_repair = ReadRepair(peers, budget, hints, statistics, identity.node_id)
         self.commits = commits = Commits(peers, registers, hints, read_repair, runtime.timers, limits)
         reads = StrongReads(rpcs, registers, commits, read_repair, statistics, runtime, limits)
         self.contention = Contention(peers, clock)
@@ -447,7 +447,8 @@ class Node:
         self.health.tick(now_s, state is _SERVING)
         self._readiness.tick(now_s, is_serving=self.admission.is_serving)
         self.replication.tick(self.peers.health.sync_overdue)
-        self.unreachable_log.tick(now_s, serves=self.admission.is_serving)
+        waits_to_leave = state is NodeState.LEAVING and self.hints.has_pending
+        self.unreachable_log.tick(now_s, serves=self.admission.is_serving, waits_to_leave=waits_to_leave)
         self.generation.tick(now_s)
         self.identities.tick(now_s)
         self.strong.tick(now_s)
