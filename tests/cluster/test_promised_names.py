@@ -95,13 +95,21 @@ def test_the_fault_script_of_a_release_uses_only_promised_names(version):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("version", "verb"), [("0.1.0", "are"), ("0.7.0", "were")])
-def test_a_copy_of_a_released_fault_script_still_runs(tmp_path, version, verb):
+@pytest.mark.parametrize(
+    ("version", "result"),
+    [
+        ("0.1.0", "1000 writes were acknowledged, 0 are lost"),
+        ("0.7.0", "1000 writes were acknowledged, 0 were lost"),
+        ("0.8.0", "Passed: kvnode kept the promise of each call's level."),
+    ],
+    ids=["0.1.0", "0.7.0", "0.8.0"],
+)
+def test_a_copy_of_a_released_fault_script_still_runs(tmp_path, version, result):
     """The scripts of the other releases make the calls of one of these."""
     (tmp_path / "copy.py").write_text(released_file(version, SCRIPT))
     done = subprocess.run([sys.executable, "-P", "copy.py"], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout.splitlines() == ["n2: kill", "n2: restart", f"1000 writes were acknowledged, 0 {verb} lost"]
+    assert done.stdout.splitlines()[:3] == ["n2: kill", "n2: restart", result]
 
 
 @pytest.mark.slow

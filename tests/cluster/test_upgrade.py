@@ -28,7 +28,7 @@ from kvnode.testing.checker.rules import CLOCK_ERROR_S, Setup
 
 pytestmark = pytest.mark.slow
 
-BEFORE = "0.7.0"
+BEFORE = "0.8.0"
 NAMES = ("n1", "n2", "n3")
 
 

@@ -24,7 +24,6 @@ import kvclient
 from kvclient import Kv, Put
 
 sys.path.append(str(Path(__file__).parents[2]))  # last, so that only `scripts` comes from the clone
-kvnode.testing.__path__.append(f"{sys.path[-1]}/kvnode/testing")  # release 0.7 lacks the checker's record of a call
 
 from scripts.harness.promise_workload import PATTERNS, PromiseWorkload  # noqa: E402
 
