@@ -25,7 +25,7 @@ from kvclient.wire.integers import split_sum
 from kvclient.wire.values import Ballot, Version
 
 PROTOCOL_VERSION: Final = 1
-VERSION: Final = 11
+VERSION: Final = 12
 """The feature version: a number that says which optional parts of the protocol a node or a client supports.
 
 Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Each version adds features:
@@ -34,7 +34,7 @@ Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Each version a
 - 3: membership changes, which a node announces to clients by sending another `Welcome`.
 - 4: ATOMIC.
 - 5: SCAN_UNDECIDED.
-- 6 (release 0.3), 7 (0.4), 8 (0.5), 9 (0.6), 10 (0.7) and 11 (0.8): see the `MIN_VERSION_*` constants.
+- 6 (release 0.3), 7 (0.4), 8 (0.5), 9 (0.6), 10 (0.7), 11 (0.8) and 12 (0.9): see the `MIN_VERSION_*` constants.
 """
 
 MIN_VERSION_MEMBERSHIP: Final = 3
@@ -83,7 +83,7 @@ MIN_VERSION_BITMAPS: Final = 9
 MIN_VERSION_SHARED_LIMIT: Final = 10
 """First version in which nodes honour SCAN_SHARED_LIMIT (R200)."""
 MIN_VERSION_ANY_STORED_SIZE: Final = 11
-"""First version in which nodes and clients receive stored values above the current `value_bytes_max` (R232)."""
+"""First version in which clients receive stored values above the current `value_bytes_max` (R232)."""
 MIN_VERSION_TAGS: Final = 8
 """First version in which nodes and clients place keys by their hash tags (R162)."""
 MIN_VERSION_STORES: Final = 7

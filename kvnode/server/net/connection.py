@@ -317,7 +317,7 @@ class SocketLink(asyncio.Protocol):
         return True
 
     def _fits(self, packed: bytes) -> bool:
-        # An older peer would close the link at a stored value far above the current limit (R232).
+        # An older client would close the link at a stored value far above the current limit (R232).
         takes_any = self.greeting.get("version", 1) >= MIN_VERSION_ANY_STORED_SIZE
         try:
             check_fits(len(packed), node_frame_bytes_max() if takes_any else self._limits.frame_bytes_max)

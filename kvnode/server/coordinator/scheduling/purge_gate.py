@@ -162,6 +162,5 @@ class PurgeGate:
         self.pace.advance(now_s)  # the purge does not do this while the node drains
         if self._holds(self._own):
             peers = self._rpcs.peers
-            told = [index for index in peers.view.others if peers.nodes[index].version >= m.MIN_VERSION_PURGE_BEHIND]
-            peers.send(told, m.PurgeBehind(steps))
+            peers.send(peers.view.others, m.PurgeBehind(steps))
         self.follow_pace()

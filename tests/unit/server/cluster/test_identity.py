@@ -253,15 +253,15 @@ def test_an_existing_directory_does_not_wait_indefinitely_for_a_silent_node() ->
 
 
 @pytest.mark.parametrize("epoch", [1, 9])
-@pytest.mark.parametrize("version", [None, 5, 7, 9])
+@pytest.mark.parametrize("version", [None, 5, 7, 10])
 def test_a_node_older_than_the_previous_release_is_refused_but_not_stopped(version: int | None, epoch: int) -> None:
     """R137: release 0.2 has version 5, which it sends in WELCOME but not in HELLO."""
     fixture = Fixture()
     refusal = fixture.members.check_handshake(fixture.handshake_fields(version=version, epoch=epoch))
     assert refusal is not None
     assert refusal[0] == "protocol"
-    assert "upgrade every node to 0.7 first" in refusal[1]
-    assert fixture.members.check_handshake(fixture.handshake_fields(version=10, epoch=epoch)) is None
+    assert "upgrade every node to 0.8 first" in refusal[1]
+    assert fixture.members.check_handshake(fixture.handshake_fields(version=11, epoch=epoch)) is None
 
 
 def test_a_replaced_directory_cannot_rejoin_under_its_name() -> None:
