@@ -62,11 +62,11 @@ class Fuzzer:
 
     def generate(self, kind: type[m.Message]) -> Any:
         """Return a message of type `kind`, built from recently recorded values and extreme ones."""
-        values = []
+        values = {}
         for name, shape in _get_fields(kind).items():
             seen = self._seen[name, type(shape)][-20:]
-            values.append(self.rng.choice(seen) if seen and self.rng.random() < 0.8 else self._extreme(shape))
-        return kind(*values)
+            values[name] = self.rng.choice(seen) if seen and self.rng.random() < 0.8 else self._extreme(shape)
+        return kind(**values)
 
     def mutate(self, message: Any) -> Any:
         """Return a message with one or two fields changed."""

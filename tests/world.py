@@ -406,10 +406,10 @@ class World:
 
     # -- requests
 
-    def request(self, index: int, kind: type[m.Message], *fields: Any) -> Call:
+    def request(self, index: int, kind: type[m.Message], *fields: Any, **named: Any) -> Call:
         """Send a client request to node `index`, and return its `Call`."""
         call = Call(next(self._calls))
-        self.hosts[index].node.on_batch(call, [received(kind(call.number, *fields))])
+        self.hosts[index].node.on_batch(call, [received(kind(call.number, *fields, **named))])
         return call
 
     def put(self, key: str, value: bytes, at: int | None = None, **options: Any) -> Call:

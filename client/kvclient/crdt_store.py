@@ -38,7 +38,7 @@ from kvclient.wire.client_messages import (
     Merge,
 )
 from kvclient.wire.crdt import AMOUNT_MAX, TAG_SIBLINGS, State, decode, encode
-from kvclient.wire.values import NO_VERSION, body_content
+from kvclient.wire.values import NO_VERSION, VERSION_BYTES, Version, body_content
 
 READ_AGE_S_MAX: Final = 30.0
 """Maximum time between the read and the write of an `update`.
@@ -312,6 +312,8 @@ class MergingStore(Store):
             reply: Any = (await write.mutate(self._context, change, timeout_s, operation_id))[0]
         else:
             message = Merge(0, name, plan.w, int(timeout_s * 1000) or 1, action, content, ttl_ms, read)
+            # An add removes nothing, and a strong write cannot say which siblings were read (R224).
+            message.is_convertible = int(action != ADD and not read and plan.w > 0)
             reply = await write.merge(self._context, message, timeout_s)
         body: bytes = reply.crdt_body() if isinstance(reply, Applied) else reply.body
         if isinstance(reply, Conflict):
@@ -319,6 +321,8 @@ class MergingStore(Store):
                 f"{key!r:.80} in store {self._name!r} would exceed its size limit: split it over several keys",
                 item_from_body(key, body),
             )
+        if action == PUT and len(body) == VERSION_BYTES:  # a node of 0.8 has answered the retry of a converted put
+            return Item(key, Version(body), content, 0, 0)
         if not body_content(body):  # a retried removal from a missing key leaves a tombstone without state (R23)
             return Item(key, NO_VERSION, contents.encode(0 if self.type == "counter" else []), 0, 0)
         return merged_item(key, body)

@@ -6,9 +6,12 @@ stores the write.
 
 from __future__ import annotations
 
+from typing import Final
+
 from kvclient.wire.values import NO_BASE_BALLOT, Ballot, Version, body_version
 from kvnode.core.marks import mark
-from kvnode.core.model.dedup import decode_txn_state, has_write_intent
+from kvnode.core.model.crdt import is_crdt, join
+from kvnode.core.model.dedup import decode_txn_state, has_write_intent, latest_intent, outcomes_in
 from kvnode.core.model.hlc import HybridClock
 from kvnode.core.model.record import KeyState, Record, entry_is_absent_based, entry_version
 from kvnode.core.model.version import (
@@ -18,11 +21,15 @@ from kvnode.core.model.version import (
     version_base_ballot,
     version_eventual,
     version_is_absent,
+    version_origin,
     version_strong,
     version_supersedes_nothing,
     version_timestamp,
 )
-from kvnode.core.paxos.register import Register
+from kvnode.core.paxos.register import Register, visible_body
+
+PAUSE_MS: Final = 500
+"""How long after the program's last strong write of a key the converted writes still contest it (R244)."""
 
 
 def placeholder_base(ballot: Ballot, placeholder: Record) -> Ballot:
@@ -98,13 +105,47 @@ def is_overtaken(version: Version, key_state: KeyState) -> bool:
     return version_base_ballot(key_state.committed.version) > version_base_ballot(version)
 
 
-def may_be_overtaken(key_state: KeyState) -> bool:
-    """Return whether an undecided proposal or transaction could hide even a version that is issued now (R224)."""
+def is_contested(key_state: KeyState, version: Version, now_ms: int) -> bool:
+    """Return whether a strong write that has reached this replica could hide an eventual write unseen (R224).
+
+    `version` is that of the eventual write, or empty if it has none yet.
+    """
+    if not (key_state.committed_ballot or key_state.accepted_ballot):
+        return False
+    # A transaction that only checks the key counts too, because its check must still hold when it commits.
+    if latest_intent(key_state) is not None or has_write_intent(key_state):
+        return True
+    if version and is_overtaken(version, key_state) and not _is_only_converted(key_state.committed, now_ms):
+        return True
+    return _proposes_change(key_state) and not _is_only_converted(key_state.accepted, now_ms)
+
+
+def _proposes_change(key_state: KeyState) -> bool:
     if not key_state.accepted_ballot:
-        return bool(key_state.committed_ballot) and has_write_intent(key_state)
+        return False
+    if is_crdt(key_state.accepted.body):
+        visible = visible_body(key_state)
+        return join(visible, key_state.accepted.body) != visible
     # A fold, a touch or an expiry keeps the base, so every later eventual write is above it.
     base = version_base_ballot(key_state.committed.version) or NO_BASE_BALLOT
-    return version_base_ballot(key_state.accepted.version) > base or has_write_intent(key_state)
+    return version_base_ballot(key_state.accepted.version) > base
+
+
+def _is_only_converted(record: Record, now_ms: int) -> bool:
+    """Return whether `record` comes from a converted write, and the program's own strong writes have paused (R244).
+
+    A converted write reads nothing, so an overlapping write that it hides has simply come before it.
+    """
+    # The table stores versions without their timestamps. Those of a CRDT have no ballot, and a fold changes the origin.
+    part = version_origin if is_crdt(record.body) else version_base_ballot
+    latest, is_latest_converted = part(record.version), False
+    for outcome, is_converted in outcomes_in(record.dedup_table):
+        if is_converted:
+            is_latest_converted = is_latest_converted or part(outcome.version) == latest
+        elif abs(now_ms - outcome.issued_ms) < PAUSE_MS:
+            # A write that waited for the converted one's commit could be hedged, and miss the program's next write.
+            return False
+    return is_latest_converted
 
 
 def may_be_hidden(key_state: KeyState, version: Version) -> bool:

@@ -25,7 +25,7 @@ from kvclient import Kv, Put
 
 sys.path.append(str(Path(__file__).parents[2]))  # last, so that only `scripts` comes from the clone
 
-from scripts.harness.promise_workload import PATTERNS, PromiseWorkload  # noqa: E402
+from scripts.harness.promise_workload import PATTERNS, PromiseWorkload
 
 OWN = kvclient.__version__
 assert kvnode.__version__ == OWN

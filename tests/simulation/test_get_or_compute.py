@@ -380,7 +380,7 @@ def test_a_mutant_is_caught(mutant, test, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.patches
-def test_no_result_survives_a_racing_delete_that_gets_no_turn(monkeypatch):
+def test_no_result_survives_a_racing_delete_that_is_not_converted(monkeypatch):
     """R205 does not depend on R224, which released clients lack."""
     mutants.overtaken_write_is_acknowledged(monkeypatch)
     test_no_result_survives_a_racing_delete("quorum", "new")

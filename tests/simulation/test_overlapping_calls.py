@@ -14,7 +14,7 @@ from simulation.small import CONFIG, inside, run, serving
 import kvclient
 from kvnode.config import StoreConfig
 from kvnode.testing.simulation.world import SimWorld
-from scripts.harness.simulator.mutants import turns
+from scripts.harness.simulator.mutants import conversion
 
 pytestmark = pytest.mark.slow
 
@@ -38,6 +38,7 @@ WRITES = {
     "put": lambda kv, key: kv.put(key, 0),
     "quorum delete": lambda kv, key: kv.delete(key, consistency="quorum"),
     "sent once": lambda kv, key: kv.put(key, 0, exactly_once=False),
+    "short timeout": lambda kv, key: kv.put(key, 0, timeout=0.09),
     "batch": lambda kv, key: kv.put_many({key: 0, "other": 0}, raise_errors=True),
     "prefix": lambda kv, key: kv.delete_prefix(key),
 }
@@ -123,7 +124,7 @@ async def value_after_a_lost_reply(world: SimWorld) -> object:
 def test_a_resend_is_no_second_write(monkeypatch: pytest.MonkeyPatch) -> None:
     world = serving()
     assert run(world, value_after_a_lost_reply(world)) == 11
-    turns.write_in_doubt_takes_offered_version(monkeypatch)
+    conversion.write_in_doubt_is_converted(monkeypatch)
     world = serving()
     assert run(world, value_after_a_lost_reply(world)) == 10
 
@@ -145,10 +146,10 @@ async def resets_lost_to_slow_rounds(world: SimWorld) -> int:
 
 
 @pytest.mark.patches
-def test_a_write_that_waits_for_its_turn_is_not_hedged(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reset_survives_a_round_that_outlasts_the_delay_of_a_hedge(monkeypatch: pytest.MonkeyPatch) -> None:
     world = serving()
     assert run(world, resets_lost_to_slow_rounds(world)) == 0
-    turns.waiting_write_is_hedged(monkeypatch)
+    conversion.overtaken_write_is_acknowledged(monkeypatch)
     world = serving()
     assert run(world, resets_lost_to_slow_rounds(world)) > 0
 
@@ -172,6 +173,6 @@ def test_a_write_that_waits_for_distant_replicas_keeps_its_coordinator(
 ) -> None:
     world, call = serving(), (WRITES | INCREMENTS)[name]
     assert run(world, coordinators_after_quick_puts(world, call)) == 1
-    turns.quick_writes_make_others_overdue(monkeypatch)
+    conversion.quick_writes_make_others_overdue(monkeypatch)
     world = serving()
     assert run(world, coordinators_after_quick_puts(world, call)) > 1

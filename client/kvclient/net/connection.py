@@ -74,8 +74,6 @@ class NodeConnection(FramedProtocol):
         super().__init__()
         self.address = address
         self.name = str(address)
-        self.version = 1
-        """The node's feature version; see `client_messages.VERSION`."""
         self.zone = ""
         """The zone of the node, as its cluster file names it."""
         self.on_contended: Callable[[bytes], None] | None = None
@@ -373,8 +371,6 @@ class NodeConnection(FramedProtocol):
                 self.ping()
             self.health.degraded = message.degraded
             self._on_change()
-        elif isinstance(message, m.Deferred):
-            self.requests.defer(message.number, message.wait_ms)
         elif isinstance(message, m.Contended):
             if self.on_contended is not None:
                 self.on_contended(message.name)
@@ -389,7 +385,7 @@ class NodeConnection(FramedProtocol):
             self.goodbye_code = message.code
             self.close(f"it closed the connection ({message.code}): {message.reason}")
             return False
-        else:
+        elif not isinstance(message, m.Deferred):
             self._reject(f"unexpected {type(message).__name__} message")
             return False
         return True
@@ -409,17 +405,17 @@ class NodeConnection(FramedProtocol):
     def on_timestamp(self, number: int, reply: m.TimestampReply) -> None:
         """Send the write that was waiting for this timestamp. If its caller has given up, the write is never sent.
 
-        If the write has been sent already, the timestamp is its reply: the offer of a new version (R224).
+        An empty timestamp refuses the write, and one that answers the write itself offers a new version (R224).
         """
         entry = self.requests.pending.get(number)
         if entry is None:
             return
-        write = entry.write
-        if write is None or entry.future.done():
+        write, stamp = entry.write, reply.stamp
+        if write is None or not stamp or entry.future.done():
             self.requests.resolve(number, reply)
             return
         entry.write, entry.is_adopted = None, False
-        write.number, write.stamp = number, stamp_replaceable(reply.stamp)
+        write.number, write.stamp = number, stamp_replaceable(stamp)
         if self._is_full:
             self._postpone(number, entry, write)
             return

@@ -134,8 +134,8 @@ class DirectPool:
                 if wait_for_reply:
                     connection.receive()  # a request that cannot be repeated must not meet a closed connection
                 reply = connection.wait(until_s) if connection.send(message) else UNSENT
-                if write is not None and isinstance(reply, m.TimestampReply):
-                    write.stamp = stamp_replaceable(reply.stamp)
+                if write is not None and isinstance(reply, m.TimestampReply) and (stamp := reply.stamp):
+                    write.stamp = stamp_replaceable(stamp)
                     write.timeout_ms = max(1, int((deadline_s - monotonic_s()) * 1000))
                     write.number = 1
                     message, write = write, None
@@ -193,8 +193,6 @@ class DirectPool:
         entry.waited_s = monotonic_s() - began_s
         entry.sent_s = began_s if entry.hedge in (READ, WRITE, LOCAL_WRITE) else 0.0
         number = _adopt(node.link, entry)
-        if connection.deferred_ms:
-            node.link.requests.defer(number, connection.deferred_ms)
 
         def on_readable() -> None:
             if (reply := connection.receive()) is not None:
@@ -204,8 +202,6 @@ class DirectPool:
                     node.link.on_timestamp(number, reply)
                 else:
                     node.link.requests.resolve(number, reply)
-            elif connection.deferred_ms:
-                node.link.requests.defer(number, connection.deferred_ms)
 
         if node.link.is_open:
             self._watched[connection] = node.link, entry.deadline_s
@@ -253,6 +249,7 @@ class DirectPool:
                 node.not_before_s = monotonic_s() + RETRY_S
                 return
             connection.allow_frames(link.reply_bytes_max)
+            connection.version = welcome.get("version", 1)
             node.connections.append(connection)
             node.not_before_s = 0.0
             node.give_back(connection, monotonic_s())

@@ -27,6 +27,7 @@ from kvclient.wire import codes, frames
 _RECEIVE_BYTES: Final = 64 * 1024
 _RECEIVES_MAX: Final = 256
 """Maximum socket reads in one `receive`. At `_RECEIVE_BYTES` each, they are enough to empty a socket's buffer."""
+_MIN_VERSION_CONVERTIBLE: Final = m.MIN_VERSION_CONVERTIBLE
 _REPLIES: Final = frozenset(m.CLIENT_REPLIES)
 
 
@@ -75,8 +76,8 @@ class DirectConnection(asyncio.Protocol):
         """Start connecting to the socket address `peer`. Raises OSError or ConfigError."""
         self.welcome: dict[str, Any] | None = None
         self.on_contended: Callable[[bytes], None] | None = None
-        self.deferred_ms = 0
-        """The wait that the node has announced for the current request with `Deferred`, or 0."""
+        self.version = 1
+        """The node's feature version; see `client_messages.VERSION`."""
         self.used_s = monotonic_s()
         self._outer = credentials.wrap_tls(self)
         self._decoder = frames.Decoder(WELCOME_BYTES_MAX, read_replies)
@@ -110,7 +111,8 @@ class DirectConnection(asyncio.Protocol):
 
     def send(self, message: m.Message) -> bool:
         """Send a message. Return False if it was not sent completely."""
-        packed = frames.pack(message)
+        is_current = self.version >= _MIN_VERSION_CONVERTIBLE
+        packed = frames.pack(message if is_current else m.for_version(message, self.version))
         self._transport.write(frames.join([packed], len(packed)))
         return not self._raw.is_broken
 
@@ -160,9 +162,7 @@ class DirectConnection(asyncio.Protocol):
         while (batch := decoder.next()) is not None:
             for message in batch:
                 if type(message) in _REPLIES:
-                    self._reply, self.deferred_ms = message, 0
-                elif isinstance(message, m.Deferred):
-                    self.deferred_ms = message.wait_ms
+                    self._reply = message
                 elif isinstance(message, m.Goodbye):
                     self._raw.close()
                     if self._reply is None and message.code in (codes.IDLE, codes.DRAINED):

@@ -29,7 +29,7 @@ class Pending:
         self.wait_for_reply = wait_for_reply
         self.write = write
         self.waited_s = 0.0
-        """Seconds for which the request has been pending, less an announced wait. The `HedgeTimer` updates it."""
+        """Seconds for which the request has been pending, less its transfer time. The `HedgeTimer` updates it."""
         self.sent_s = 0.0
         """The time at which the request was sent, or 0 if its latency is not being measured."""
         self.is_reported = False

@@ -64,13 +64,6 @@ class RequestTable:
         except asyncio.InvalidStateError:  # the caller has given up or failed over
             return
 
-    def defer(self, number: int, wait_ms: int) -> None:
-        """Postpone the hedge of a request that its node holds back on purpose, for up to `wait_ms` (R224)."""
-        entry = self.pending.get(number)
-        if entry is not None:
-            entry.waited_s = -wait_ms / 1000
-            entry.sent_s = 0.0  # the wait says nothing about the node's speed
-
     def withdraw(self, number: int) -> None:
         """Remove a request without a result, so that it can be added again later."""
         self._unweigh(number, self.pending.pop(number))

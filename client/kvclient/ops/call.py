@@ -27,6 +27,8 @@ from kvclient.state.series import Series
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import (
     ATOMIC,
+    CHECK_NONE,
+    CONVERTED_SEQUENCE,
     DELETE,
     MIN_VERSION_QUORUM_TIMESTAMP,
     PUT,
@@ -54,6 +56,8 @@ from kvclient.wire.values import (
 
 T = TypeVar("T")
 _STRONG: Final = ReadPlan(1, 0)
+CONVERTED_S_MIN: Final = 0.5
+"""A converted write gets at least this much of its remaining time, so that a short timeout does not undo the order."""
 
 
 def send(
@@ -93,16 +97,20 @@ def send_write(
         return send(context, link, message, deadline_s, size, TRANSACTION if message.action == ATOMIC else WRITE)
     hedge = WRITE if message.w > 1 else LOCAL_WRITE
     if type(message) is Write and not message.stamp:
-        stamp = _timestamp_request(link, message.name, message.timeout_ms, message.token, message.w)
+        stamp = _timestamp_request(
+            link, message.name, message.timeout_ms, message.token, message.w, message.is_convertible
+        )
         return send(context, link, stamp, deadline_s, size, hedge, False, message)
     return send(context, link, message, deadline_s, size, hedge)
 
 
-def _timestamp_request(link: NodeConnection, name: bytes, timeout_ms: int, token: Version, w: int) -> GetTimestamp:
+def _timestamp_request(
+    link: NodeConnection, name: bytes, timeout_ms: int, token: Version, w: int, is_convertible: int
+) -> GetTimestamp:
     # A write to a majority must exceed the versions of that majority, so the node needs W (R178).
     if w > 1 and link.version >= MIN_VERSION_QUORUM_TIMESTAMP:
-        return GetQuorumTimestamp(0, name, timeout_ms, token, w)
-    return GetTimestamp(0, name, timeout_ms, token)
+        return GetQuorumTimestamp(0, name, timeout_ms, token, w, is_convertible=is_convertible)
+    return GetTimestamp(0, name, timeout_ms, token, is_convertible=is_convertible)
 
 
 def can_get_timestamp(context: ClientContext, name: bytes, w: int) -> bool:
@@ -221,6 +229,8 @@ class StrongWrite(Call[T]):
         self.message: Mutate | None = None
         self.series: Series | None = None
         """The `Series` (generator of operation ids) that issued this write's id; None while it has no id."""
+        self.is_converted = False
+        """Whether this write stands for an eventual one that a node has refused (R224)."""
         self.issued_at_ms = 0
         self._sequence = self._restarts = 0
 
@@ -254,6 +264,8 @@ class StrongWrite(Call[T]):
             0, name, series.id, sequence, 1, series.first_incomplete(name), issued_at_ms, deadline_ms,
             change.action, change.check, change.etag, content, change.ttl_ms, change.w,
         )  # fmt: skip
+        if self.is_converted:
+            _mark_converted(message, left_ms)
         if self.named is not None:
             self.named(OperationId(series.id, sequence, issued_at_ms, deadline_ms))
         return send(self.context, link, message, self.deadline_s, len(content), TRANSACTION if is_atomic else WRITE)
@@ -329,6 +341,16 @@ class StrongWrite(Call[T]):
             context.cache.on_written(name, self.began_s, _STRONG, body)
 
 
+def _mark_converted(message: Mutate, left_ms: int) -> None:
+    # The nodes must tell it from the program's strong writes, or conversions would cause further ones forever (R244).
+    # It needs a series of its own, because its `first_incomplete` would complete every other operation of a series.
+    message.series = bytes([255 - byte for byte in message.series])
+    message.sequence += CONVERTED_SEQUENCE
+    message.first_incomplete += CONVERTED_SEQUENCE
+    # If it is not applied, the eventual write needs time too.
+    message.deadline_ms -= max(0, min(left_ms // 2, left_ms - int(CONVERTED_S_MIN * 1000)))
+
+
 class RawWrite(StrongWrite[Reply]):
     """A strong write whose result is the node's reply."""
 
@@ -386,7 +408,12 @@ class EventualWrite(Call[Item]):
         self.may_repeat = exactly_once and can_get_timestamp(context, name, w)
         self._token = token = context.seen.version_by_hash(self.hashed)
         self._timeout_ms = int(timeout_s * 1000) or 1
-        self.message = Write(0, name, w, self._timeout_ms, content, ttl_ms, token, b"")
+        self._is_convertible = 1 if w else 0  # w="any" must never depend on a quorum
+        self.message = Write(
+            0, name, w, self._timeout_ms, content, ttl_ms, token, b"", is_convertible=self._is_convertible
+        )
+        self.converted: Item | None = None
+        """The result of the strong write that has taken this write's place, if one has (R224)."""
 
     def start(self) -> Awaitable[Reply] | None:
         """Send the write, or the request for its timestamp."""
@@ -399,9 +426,15 @@ class EventualWrite(Call[Item]):
                 return None  # `write.run` checks the connection first (R196)
             return send_write(self.context, link, message, self.deadline_s, self.may_repeat)
         # This is what `send_write` does, without its slow reads of the message's fields.
-        stamp = _timestamp_request(link, self.name, self._timeout_ms, self._token, self._w)
+        stamp = _timestamp_request(link, self.name, self._timeout_ms, self._token, self._w, self._is_convertible)
         hedge = WRITE if self._w > 1 else LOCAL_WRITE
         return send(self.context, link, stamp, self.deadline_s, self.size, hedge, False, message)
+
+    def as_strong(self) -> StrongKeyWrite:
+        """Return the strong write that makes the same change, in the time that is left."""
+        action, left_s = PUT if self._content else DELETE, self.deadline_s - self.context.loop.time()
+        change = Mutation(self.name, action, CHECK_NONE, "", self._content, self._ttl_ms, self._w)
+        return StrongKeyWrite(self.context, self._seen, self._key, change, left_s, None)
 
     def is_answer(self, reply: Reply) -> bool:
         """Return whether the write was acknowledged."""
@@ -409,6 +442,8 @@ class EventualWrite(Call[Item]):
 
     def finish(self, reply: Reply) -> Item:
         """Update the cache, and return the item that was written."""
+        if self.converted is not None:
+            return self.converted
         applied = cast(Applied, reply)
         version, ttl_ms = Version(applied.payload), self._ttl_ms
         stamp_ms = version_stamp_ms(version)

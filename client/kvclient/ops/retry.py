@@ -12,8 +12,8 @@
 - **An operation that may have been applied** is retried with the same id until its outcome is definite or the deadline
   passes, regardless of rejections. It then raises OutcomeUnknown, never a definite failure. Retrying stops early if a
   node reports that the outcome can no longer be determined.
-- **An eventual write that a strong one has overtaken** is resent to the same node with the version that the node
-  offers, up to `OFFERS_MAX` times. It keeps its version if another attempt may have been stored (R224).
+- **An eventual write that meets a strong one** is refused, and is *converted*: sent as a strong write. If that is not
+  applied, it is sent once more as an eventual write. It keeps its version if another attempt may be stored (R224).
 - **A request that crashes nodes** must not spread. It is abandoned once `DEATHS_MAX` connections have broken without a
   GOODBYE while it was pending. After the first, the others are checked, because a firewall may reset them all (R195).
 
@@ -74,12 +74,11 @@ from kvclient.wire.client_messages import (
     Write,
 )
 from kvclient.wire.status import NO_QUORUM
-from kvclient.wire.values import Version, stamp_final, stamp_is_replaceable, stamp_replaceable
+from kvclient.wire.values import Version, stamp_final, stamp_is_replaceable
 
 REFUSALS_MAX = 2
 OVERLOADS_MAX = 5
 DEATHS_MAX = 2
-OFFERS_MAX = 3
 PAUSE_S = 0.1
 OVERLOAD_PAUSE_S = 0.01
 OVERLOAD_PAUSE_S_MAX = 1.0
@@ -435,10 +434,11 @@ class WriteRetryLoop:
     series: Series | None = None
     is_named: bool = False
     """Whether the caller supplied the operation id, and an earlier call may already have sent it."""
+    convert: Callable[[], Awaitable[Reply]] | None = None
+    """For an eventual write, runs the strong write that makes the same change, and returns its reply."""
     maybe_applied: bool = field(default=False, init=False)
     """Whether any attempt that has ended may have been applied."""
     answered_by: NodeConnection | None = field(default=None, init=False)
-    _offers: int = field(default=0, init=False)
 
     async def run(self, link: NodeConnection | None, reply: Reply, *expected: type[Kind]) -> Kind:
         """Retry until the reply has one of the `expected` types, and return it.
@@ -452,19 +452,16 @@ class WriteRetryLoop:
         failover = self._failover
         while not isinstance(reply, expected):
             offer = self._offered_stamp(reply)
-            if not (offer or isinstance(reply, Late)):
+            if offer is None and not isinstance(reply, Late):
                 self._classify_failure(reply, failover.note(link, reply))
             try:
                 if link is not None and isinstance(reply, Late):
                     link, sending = self._hedge(link, reply)
-                elif link is not None and offer:
-                    # A hedged attempt is probably being refused too, and only then may the version change.
-                    if won := await failover.race(failover.pause_for_earlier(), self._on_earlier):
-                        return cast(Kind, self._answered(*won))
-                    self._consider_offer(offer)
-                    sending = self._send(link)
                 else:
-                    chosen = await failover.race(self._next_link(reply), self._on_earlier)
+                    if link is not None and offer is not None:
+                        chosen = await self._on_refusal(link, offer)
+                    else:
+                        chosen = await failover.race(self._next_link(reply), self._on_earlier)
                     if isinstance(chosen, Won):
                         return cast(Kind, self._answered(*chosen))
                     link, sending = chosen, self._send(chosen, is_same_attempt=self._was_only_shed(reply))
@@ -513,22 +510,44 @@ class WriteRetryLoop:
                 await asyncio.sleep(min(PAUSE_S, self.deadline_s - self.context.loop.time()))
         return await self._failover.next()
 
-    def _offered_stamp(self, reply: Reply) -> bytes:
-        """Return the new stamp if `reply` refuses an overtaken eventual write, and otherwise empty bytes (R224)."""
-        is_replaceable = isinstance(self.message, Write) and stamp_is_replaceable(self.message.stamp)
-        return reply.stamp if is_replaceable and isinstance(reply, TimestampReply) else b""
+    def _offered_stamp(self, reply: Reply) -> bytes | None:
+        """Return the new stamp with which `reply` refuses an eventual write (R224), or None if it is no refusal.
 
-    def _consider_offer(self, offer: bytes) -> None:
-        """Choose the stamp for the next attempt of an overtaken write."""
-        self.message = message = copy(cast(Write, self.message))
-        self._offers += 1
-        if self._is_in_doubt:
-            # The strong write may have seen another attempt, and a new version would then apply the write again (R25).
-            message.stamp = stamp_final(message.stamp)
-        elif self._offers < OFFERS_MAX:
-            message.stamp = stamp_replaceable(offer)
-        else:
-            message.stamp = stamp_final(offer)  # other coordinators could overtake it forever
+        The stamp is empty if the node asks for a strong write.
+        """
+        message = self.message
+        if isinstance(message, Mutate) or not isinstance(reply, TimestampReply):
+            return None
+        is_replaceable = isinstance(message, Write) and stamp_is_replaceable(message.stamp)
+        return reply.stamp if (is_replaceable if reply.stamp else message.is_convertible) else None
+
+    async def _on_refusal(self, link: NodeConnection, offer: bytes) -> NodeConnection | Won:
+        """Complete an eventual write that `link` has refused, or prepare its next attempt and choose the node."""
+        failover = self._failover
+        # A hedged attempt is probably being refused too, and only then may the write change.
+        if won := await failover.race(failover.pause_for_earlier(), self._on_earlier):
+            return won
+        self.message = message = copy(cast("Write | Merge", self.message))
+        if isinstance(message, Write) and self._is_in_doubt:
+            # A strong write may have seen another attempt, and any other version would apply the write again (R25).
+            message.stamp, message.is_convertible = stamp_final(message.stamp), 0
+            return link
+        if isinstance(message, Write):
+            message.stamp = offer  # it is not replaceable, so the write takes only one offer
+        if offer:
+            return link
+        assert self.convert is not None
+        try:
+            reply = await self.convert()
+        except KvError as error:
+            if error.outcome != "not applied":
+                error.retryable = isinstance(message, Write)  # as for the eventual call
+                raise
+            if self.context.loop.time() >= self.deadline_s:
+                raise
+            message.is_convertible = 0
+            return link if link.is_usable else await failover.next()
+        return Won(self.context.router.pick(message.name) or link, reply)
 
     def _was_only_shed(self, reply: Reply) -> bool:
         """Return whether `reply` rejects a first attempt for overload, so that the retry is a first attempt too (R23).
@@ -587,8 +606,8 @@ class WriteRetryLoop:
         elif isinstance(reply, Applied | Committed):
             return True
         is_rejected = reply is UNSENT or (isinstance(reply, Failed) and reply.outcome == "not applied")
-        is_overtaken = isinstance(message, Write) and isinstance(reply, TimestampReply)
-        self.maybe_applied = self.maybe_applied or not (is_rejected or is_overtaken)
+        is_refused = isinstance(message, Write) and isinstance(reply, TimestampReply)
+        self.maybe_applied = self.maybe_applied or not (is_rejected or is_refused)
         self._failover.retry_until_deadline = self._is_in_doubt
         return False
 

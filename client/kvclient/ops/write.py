@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar, cast
 
 from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown, Overloaded
@@ -21,6 +22,7 @@ from kvclient.ops.mutation import parts_packed
 from kvclient.options import ReadPlan
 from kvclient.state.hot_keys import IN_FLIGHT_MAX, IN_FLIGHT_MIN
 from kvclient.wire.client_messages import (
+    CHECK_NONE,
     Applied,
     Committed,
     Conflict,
@@ -66,7 +68,8 @@ async def _retry(call: Call[Any], reply: Reply) -> Reply:
             if link is not None:
                 call.message = cast(Write, retry.copy_for_retry(call.message, context, deadline_s))
                 reply = await send_write(context, link, call.message, deadline_s, may_repeat=False)
-        again = retry.WriteRetryLoop(context, call.message, deadline_s, may_repeat=call.may_repeat)
+        convert = partial(_convert_write, call)
+        again = retry.WriteRetryLoop(context, call.message, deadline_s, may_repeat=call.may_repeat, convert=convert)
         applied = await again.run(link, reply, Applied)
         call.link = again.answered_by
         return applied
@@ -77,6 +80,22 @@ async def _retry(call: Call[Any], reply: Reply) -> Reply:
     if _is_excess(call, reply) or (call.message is None and context.is_hot(call.name)):
         return await _write_hot_key(call, reply, expected)
     return await _retry_strong(call, reply, expected)
+
+
+async def _convert_write(call: EventualWrite) -> Reply:
+    """Run a refused put or delete as a strong write, whose result becomes that of `call` (R224)."""
+    strong = call.as_strong()
+    strong.is_converted = True
+    call.converted = item = await run(strong)
+    return Applied(0, item.version, 0)
+
+
+async def _convert_merge(context: ClientContext, message: Merge, deadline_s: float) -> Reply:
+    """Run a refused CRDT operation as a strong write (R224)."""
+    change = Mutation(message.name, message.action, CHECK_NONE, "", message.content, message.ttl_ms, message.w)
+    strong = RawWrite(context, change, deadline_s - context.loop.time(), None)
+    strong.is_converted = True
+    return await run(strong)
 
 
 async def _run_named(call: StrongWrite[Any], expected: tuple[type[Any], ...]) -> Reply:
@@ -139,9 +158,9 @@ async def _retry_strong(call: StrongWrite[Any], reply: Reply, expected: tuple[ty
         message = call.message
         assert message is not None
         text = str(OperationId(message.series, message.sequence, message.issued_at_ms, message.deadline_ms))
-        again = retry.WriteRetryLoop(
-            context, message, deadline_s, may_repeat=True, operation_id=text, series=call.series
-        )
+        again = retry.WriteRetryLoop(context, message, deadline_s, may_repeat=True)
+        if not call.is_converted:  # an eventual call has no id to retry with, and `series` lacks the converted numbers
+            again.operation_id, again.series = text, call.series
         reply = cast(Reply, await again.run(call.link, reply, *expected))
         if call.is_answer(reply):
             return reply
@@ -242,7 +261,7 @@ async def _wait_for_first_call(context: ClientContext, operation: OperationId, d
             )
 
 
-async def merge(context: ClientContext, message: Merge, timeout_s: float) -> ItemReply | Conflict:
+async def merge(context: ClientContext, message: Merge, timeout_s: float) -> ItemReply | Applied | Conflict:
     """Run one eventual CRDT operation. It is never resent, so a lost reply raises OutcomeUnknown.
 
     If a counter changes frequently, its adds may be sent to any of its replicas. This is safe because adds commute.
@@ -258,8 +277,8 @@ async def merge(context: ClientContext, message: Merge, timeout_s: float) -> Ite
         reply = UNSENT if link is None else await send_write(context, link, message, deadline_s, may_repeat=False)
         if link is not None and type(reply) is ItemReply:
             link.confirmed_s = began_s
-        return await retry.WriteRetryLoop(context, message, deadline_s, may_repeat=False).run(
-            link, reply, ItemReply, Conflict
-        )
+        convert = partial(_convert_merge, context, message, deadline_s)
+        again = retry.WriteRetryLoop(context, message, deadline_s, may_repeat=False, convert=convert)
+        return await again.run(link, reply, ItemReply, Conflict)
     finally:  # the new value includes concurrent operations, so drop the cache entry
         context.cache.on_written(message.name, began_s, ReadPlan(0, message.w), b"")

@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping
 from typing import Annotated, Any, Final, Literal, Union, cast
 
 from msgspec import Meta, Struct, msgpack
+from msgspec.structs import astuple
 
 from kvclient.wire.integers import split_sum
 from kvclient.wire.values import Ballot, Version
@@ -59,8 +60,8 @@ MIN_VERSION_BESIDE: Final = 9
 """First version in which nodes accept PUT_BESIDE (R87)."""
 MIN_VERSION_STILL_ABSENT: Final = 9
 """First version in which nodes accept CHECK_STILL_ABSENT (R205)."""
-MIN_VERSION_DEFERRED: Final = 11
-"""First version in which clients accept `Deferred` (R224)."""
+MIN_VERSION_CONVERTIBLE: Final = 12
+"""First version in which nodes accept the field `is_convertible` (R224)."""
 MIN_VERSION_ID_AGE: Final = 11
 """First version in which nodes add the `ttl_ms` of an ATOMIC request to the TTLs of its steps (R217)."""
 MIN_VERSION_SPACE: Final = 6
@@ -184,11 +185,10 @@ class HealthUpdate(Message, tag=120):
 
 
 class Deferred(Message, tag=166):
-    """Reports that an eventual write waits for a strong one, and should not be hedged (R224). Its reply follows."""
+    """Reports that an eventual write waits for a strong one. Only nodes of 0.8 send it, and the client ignores it."""
 
     number: int
     wait_ms: int
-    """The longest time that the wait will take."""
 
 
 class Contended(Message, tag=165):
@@ -368,7 +368,25 @@ class Mutate(Message, tag=11):
     """Number of acknowledgements to wait for. A number below the accept quorum Q2 is raised to Q2 (R27)."""
 
 
-class Write(Message, tag=12):
+CONVERTED_SEQUENCE: Final = 1 << 48
+"""Added to the `sequence` and `first_incomplete` of a `Mutate` that stands for a refused eventual write (R244)."""
+
+
+class Convertible(Message, kw_only=True):
+    """Base class of the requests of an eventual write. Its field comes last on the wire, and older clients omit it."""
+
+    is_convertible: int = 0
+    """1 if the node may refuse the request with an empty `TimestampReply`. The client then writes strongly (R224)."""
+
+
+def for_version(message: Message, version: int) -> Any:
+    """Return `message`, or a tuple of its tag and the fields that a node with the feature version `version` accepts."""
+    if version < MIN_VERSION_CONVERTIBLE and isinstance(message, Convertible):
+        return (message.__struct_config__.tag, *astuple(message)[:-1])
+    return message
+
+
+class Write(Convertible, tag=12):
     """An eventual write. Reply: `Applied`.
 
     If the stamp is flagged as replaceable, the node may instead store nothing and offer another in a `TimestampReply`.
@@ -388,7 +406,7 @@ class Write(Message, tag=12):
     """The timestamp from `TimestampReply`, or empty to have the node assign one."""
 
 
-class GetTimestamp(Message, tag=13):
+class GetTimestamp(Convertible, tag=13):
     """Request an HLC timestamp for the `Write` that follows (R25). Reply: `TimestampReply`."""
 
     number: int
@@ -547,7 +565,7 @@ class ReadSnapshot(Message, tag=147):
     limit: int
 
 
-class Merge(Message, tag=18):
+class Merge(Convertible, tag=18):
     """An eventual operation on a CRDT, which is never resent. Reply: `ItemReply` or `Conflict`."""
 
     number: int
@@ -781,7 +799,10 @@ class TimestampReply(Message, tag=25):
 
     number: int
     stamp: bytes
-    """The flags (1 byte) and the version (44 bytes) that the eventual write will have."""
+    """The flags (1 byte) and the version (44 bytes) that the eventual write will have.
+
+    It is empty if the node has refused a `Convertible` request.
+    """
 
 
 class Committed(Message, tag=27):

@@ -20,10 +20,12 @@ Source: Lee et al., "Implementing Linearizability at Large Scale and Low Latency
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import ClassVar, Final
 
 from librt.strings import BytesWriter
 
+from kvclient.wire.client_messages import CONVERTED_SEQUENCE
 from kvclient.wire.values import BALLOT_BYTES, VERSION_BYTES, Version
 from kvnode.core.model.intents import (
     CommitRecord,
@@ -483,6 +485,16 @@ def decode_txn_state(encoded: bytes) -> TxnState:
         return TxnState(None, {})
     _, intent, commit_records = split_txn_state(encoded)
     return TxnState(intent, commit_records)
+
+
+def outcomes_in(encoded: bytes) -> Iterator[tuple[Completed, bool]]:
+    """Yield each outcome of an encoded table, and whether it is that of a converted eventual write (R244)."""
+    if has_txn_state(encoded):
+        encoded = split_txn_state(encoded)[0]
+    for at in range(0, len(encoded), ENTRY_BYTES):
+        if (result := encoded[at + _RESULT_AT]) != FORGOTTEN:
+            outcome = Completed(result, read_u64(encoded, at + _DEADLINE_AT), encoded[at + 33 : at + ENTRY_BYTES])
+            yield outcome, read_u64(encoded, at + 8) > CONVERTED_SEQUENCE
 
 
 def latest_intent(state: KeyState) -> Intent | None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, ClassVar, Final, Protocol
 
-from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT
+from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT, CONVERTED_SEQUENCE
 from kvclient.wire.integers import INTEGER_MAX
 from kvclient.wire.values import NO_BALLOT, Ballot, Version
 from kvnode.core.model.crdt import CrdtOp
@@ -177,6 +177,11 @@ class Operation:
     def has_supplied_id(self) -> bool:
         """Whether the application supplied this write's id. A client's own sequence numbers start at 1 (R23)."""
         return self.first_incomplete == 0
+
+    @property
+    def is_converted(self) -> bool:
+        """Whether this write stands for an eventual one that a node has refused (R244)."""
+        return self.first_incomplete > CONVERTED_SEQUENCE
 
     @property
     def is_first_try(self) -> bool:

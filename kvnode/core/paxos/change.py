@@ -191,6 +191,8 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
         result, op = _repeat(key, known), operation.steps[0].crdt_op
         if op is not None and known.result == dedup.ADDED:
             return Result(APPLIED, _counter_at(key, split_sum(known.version)[1], operation.created_at_ms))
+        if op is not None and result.kind == APPLIED and operation.is_converted:
+            return Result(APPLIED, key.body)
         if op is not None and result.kind == APPLIED and (op.action != PUT or _is_current(key, result.version)):
             return Result(APPLIED, merged_version(key, op))
         if known.result == dedup.APPLIED and operation.steps[0].check == CHECK_STILL_ABSENT:
@@ -301,7 +303,8 @@ def _execute(key: WorkingState, operation: Operation) -> Result:
     if outcome == dedup.REFUSED:
         return Result(CONFLICT, body=key.body)
     if steps[0].crdt_op is not None:
-        return Result(APPLIED, merged_version(key, steps[0].crdt_op))
+        # An eventual put returns the whole value, so a converted one must too.
+        return Result(APPLIED, key.body if operation.is_converted else merged_version(key, steps[0].crdt_op))
     if outcome != dedup.UNCHANGED and _keeps_expiry(operation):
         return _with_expiry(key, version)
     # If nothing changed, return the current version, so that the session cannot read an older value (R49).

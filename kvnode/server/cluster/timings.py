@@ -137,11 +137,6 @@ assert INTENT_GRACE_S * 2**INTENT_DOUBLINGS_MAX < INTENT_WAIT_S, "an abandoned i
 assert TXN_CHECK_S < TXN_DEGRADED_S < TXN_STEP_S / 2, "a query must be able to try a second replica"
 assert TXN_LAST_QUERY_MS < KEEP_AFTER_DEADLINE_MS, "the primary must still have the outcome"
 
-# -- turns of eventual writes (R224)
-
-HOLD_S_MAX: Final = 0.5
-"""How long eventual writes may hold back the queued strong writes of their key, however many of them take turns."""
-
 # -- changes of membership and store settings
 
 REPORT_S: Final = 2.0

@@ -63,7 +63,7 @@ _fields: Final = astuple
 Unpacking that tuple is faster than reading each attribute (decision 0006).
 """
 _GetFields = tuple[int, bytes, int, int, int, int]
-_WriteFields = tuple[int, bytes, int, int, bytes, int, Version, bytes]
+_WriteFields = tuple[int, bytes, int, int, bytes, int, Version, bytes, int]
 _MutateFields = tuple[int, bytes, bytes, int, int, int, int, int, int, int, str, bytes, int, int]
 
 
@@ -316,8 +316,6 @@ class Admission:
             return
         message = request.message
         request.is_restarting = False
-        # An abandoned turn would delay the key's strong writes (R224).
-        self._strong.release(self._peers.view.of(message.name).prefix + message.name, request)
         # A late strong write must still learn its outcome (R24), and a watch answers at its timeout.
         can_expire = not isinstance(message, m.Mutate | m.Watch)
         if not self.is_serving:  # a node that leaves could lose the reply to a forwarded write
@@ -421,6 +419,8 @@ class Admission:
             w = self._copies("w", w, placement)
         key = placement.prefix + name
         callback: Callback = request.reply_result
+        if first_incomplete > _CONVERTED_SEQUENCE:
+            callback = partial(self._eventual.conversion.reply, request, key, placement, w)
         if self._contention.clients:
             callback = self._contention.advising(request.link, key, callback)
         operation = Operation(steps, series, sequence, attempt, first_incomplete, issued_at_ms, deadline_ms, callback)
@@ -436,7 +436,9 @@ class Admission:
             raise SkewedRequest("the operation's issue time is over an hour ahead of this node; try another node")
 
     def _write(self, request: Request, placement: Placement, message: m.Write) -> None:
-        _number, name, w, timeout_ms, content, ttl_ms, token, stamp = cast(_WriteFields, _fields(message))
+        _number, name, w, timeout_ms, content, ttl_ms, token, stamp, _is_convertible = cast(
+            _WriteFields, _fields(message)
+        )
         if len(content) > WEIGHED_BYTES and not self._has_place(request, message):
             return
         request.open_writes = self._fence.admit(name)
@@ -598,7 +600,7 @@ class Admission:
         request.traffic = None  # the replica counts the request, even if it first began here (R134)
         for target in owners:
             request.may_have_effect = has_effect
-            rpc.send((target,), until_s, _forward, message)
+            rpc.send((target,), until_s, _forward, m.for_version(message, self._peers.nodes[target].version))
             _, reply = yield NEXT_REPLY
             if isinstance(reply, m.ForwardReply):
                 reply.answer.number = request.number
@@ -701,6 +703,7 @@ def _is_only_attempt(message: Any) -> bool:
 
 
 _MUTATE: Final = m.Mutate
+_CONVERTED_SEQUENCE: Final[int] = m.CONVERTED_SEQUENCE
 _WRITES: Final = frozenset((m.Mutate, m.Write, m.Merge))
 _EXPLAIN: Final = m.Explain
 _PLAIN_TYPE: Final = StoreConfig.type

@@ -41,6 +41,7 @@ from kvnode.server.coordinator.authorization import Authorizer
 from kvnode.server.coordinator.budget.gate import Budgets
 from kvnode.server.coordinator.client_updates import ClientUpdates
 from kvnode.server.coordinator.contention import Contention
+from kvnode.server.coordinator.eventual.conversion import Conversion
 from kvnode.server.coordinator.eventual.crdt import CrdtWrites
 from kvnode.server.coordinator.eventual.lww import Eventual
 from kvnode.server.coordinator.eventual.quorum_reads import QuorumReads
@@ -279,8 +280,9 @@ class Node:
         )
         unsynced = UnsyncedWrites(rpcs, registers, clock)
         self.replication = replication = Replication(rpcs, acceptor, hints, unsynced, runtime)
+        conversion = Conversion(rpcs, registers, strong, commits, limits.timeout_s)
         self.eventual = eventual = Eventual(
-            rpcs, registers, replication, unsynced, hlc, strong, recovery, hints, runtime, limits
+            rpcs, registers, replication, unsynced, hlc, strong, conversion, recovery, hints, runtime, limits
         )
         self.reads = QuorumReads(rpcs, registers, read_repair, strong, recovery, runtime)
         self.tombstones = Tombstones(acceptor, registers, view, self.generation, clock)
@@ -312,7 +314,7 @@ class Node:
 
         since = writer_id(identity.node_id, since or identity.incarnation)
         self.crdts = crdts = CrdtWrites(
-            rpcs, registers, disk, hlc, since, strong, recovery, self.reads.fanout, replication, runtime
+            rpcs, registers, disk, hlc, since, strong, conversion, recovery, self.reads.fanout, replication, runtime
         )
         backlog = Backlog(runtime, rpcs.errors, self._begin_request, strong, registers.loads)
         scans = Scans(rpcs, registers, recovery, backlog, runtime, limits, self.clients.send_ring, eventual)

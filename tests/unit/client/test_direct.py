@@ -16,7 +16,6 @@ import kvclient
 import kvclient.sync
 from kvclient.net import direct
 from kvclient.net.direct_connection import DirectConnection
-from kvclient.net.request_table import RequestTable
 from kvnode.core.model.version import version_successor
 from kvnode.server import messages as m
 
@@ -108,19 +107,14 @@ def test_an_overtaken_direct_write_takes_the_offered_version(served: Any, warm: 
     assert warm.put("k", 1).version == offered[1:]
 
 
-@pytest.mark.patches
-def test_the_loop_learns_that_a_direct_write_is_deferred(
-    served: Any, warm: kvclient.sync.Kv, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """R224. The node never replies, so the patch ends the call."""
-
-    def defer(table: RequestTable, number: int, wait_ms: int) -> None:
-        table.resolve(number, m.Failed(number, kvclient.InvalidRequest.code, "not applied", 1, f"{wait_ms} ms"))
-
-    monkeypatch.setattr(RequestTable, "defer", defer)
-    served.primary("k").rule = lambda message: m.Deferred(message.number, 700)
-    with pytest.raises(kvclient.InvalidRequest, match="700 ms"):
-        warm.put("k", 1, timeout=30)
+@pytest.mark.parametrize("refused", [m.GetTimestamp, m.Write])
+def test_a_refused_direct_write_is_sent_strongly(served: Any, warm: kvclient.sync.Kv, refused: type[m.Message]) -> None:
+    """R224."""
+    node = served.primary("k")
+    node.rule = lambda message: m.TimestampReply(message.number, b"") if type(message) is refused else None
+    warm.put("k", "converted")
+    assert node.kinds(m.Mutate)[-1].content == b'\1"converted"'
+    assert warm.get("k").value == "converted"
 
 
 def test_a_direct_request_is_hedged(served: Any, warm: kvclient.sync.Kv) -> None:

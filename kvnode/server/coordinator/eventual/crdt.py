@@ -36,9 +36,9 @@ from kvnode.core.paxos.register import visible_body
 from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import NEXT_REPLY, Inbox, Rpc, RpcTable, Steps
 from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.eventual.conversion import Conversion
 from kvnode.server.coordinator.eventual.read_fanout import EventualRead, ReadFanout
 from kvnode.server.coordinator.eventual.replication import Batch, PendingWrite, Replication
-from kvnode.server.coordinator.eventual.turns import Turns
 from kvnode.server.coordinator.request import Request, error_text
 from kvnode.server.coordinator.ring_change import guarded_rpc, is_from_other_ring
 from kvnode.server.coordinator.strong.recovery import Recovery
@@ -75,6 +75,7 @@ class CrdtWrites:
         hlc: HybridClock,
         since: int,
         strong: Strong,
+        conversion: Conversion,
         recovery: Recovery,
         fanout: ReadFanout,
         replication: Replication,
@@ -92,7 +93,7 @@ class CrdtWrites:
         self._hlc = hlc
         self._since = since
         self._strong = strong
-        self._turns = Turns(rpcs, registers, strong)
+        self._conversion = conversion
         self._recovery = recovery
         self._fanout = fanout
         self._replication = replication
@@ -139,14 +140,11 @@ class CrdtWrites:
         elif crdt_op.action == m.ADD and _is_existence_undecided(self._registers.get(key).latest):
             # A strong put or delete is acknowledged before its commit arrives, and decides whose TTL applies (R86).
             yield from self._recovery.until_learned(rpc, key, deadline_s)
+        # A strong put writes the old elements again, so a removal that overlapped it would remove none of them (R224).
+        if self._conversion.refuses(write, self._registers.get(key).latest):
+            return
         if has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, deadline_s)
-        # A strong put writes the old elements again, so a removal that overlapped it would remove none of them (R224).
-        # Such a put could also begin while the removal waits for other work.
-        may_overlap = self._work.is_full or self._turns.is_changing(key, self._registers.get(key).latest)
-        takes_turn = crdt_op.action != m.ADD and may_overlap
-        if takes_turn:
-            yield from self._turns.take(rpc, write)
         # An operation on an expired value would expire with it. Only a Paxos round ends that value on all replicas.
         if self._has_expired(key, found):
             mark("merge-finds-expired-value")
@@ -164,9 +162,8 @@ class CrdtWrites:
             if self._clock.monotonic_s() > deadline_s:
                 request.fail(codes.DEADLINE_EXCEEDED)
                 return
-        if takes_turn:
-            self._rpcs.pause(partial(self._turns.end, write), 0.0)  # `_apply` stores the result before it first waits
-        yield from self._apply(rpc, write, crdt_op, found)
+        if not self._conversion.refuses(write, self._registers.get(key).latest):  # again, after the waits
+            yield from self._apply(rpc, write, crdt_op, found)
 
     def _apply(self, rpc: Rpc, write: _CrdtWrite, crdt_op: CrdtOp, found: bytes) -> Steps:
         """Apply `crdt_op` to the join of the local state and `found`, and replicate the result."""

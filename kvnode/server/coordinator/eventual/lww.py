@@ -13,12 +13,12 @@ retry then has the same version, and so is the same write (R25). With `exactly_o
     ASSIGN_VERSION    picks a greater version, and returns it to the client
     -- the request with the value
     CONFIRM_VERSION   makes sure that the version's base is real               `_confirm_version`
-    TAKE_TURN         lets a running strong write of the key finish            `_take_turn`
     REPLICATE         sends the write to all N replicas, and waits for W       `replication`
 
 `Eventual._advance` runs these states from top to bottom. A request that does both parts keeps the version, and skips
 CONFIRM_VERSION. Nothing is stored before the last state, so until then a failure means "not applied", and a change of
-the ring starts the request again (see `ring_change`).
+the ring starts the request again (see `ring_change`). Until then, a write that meets a strong write is also refused
+(see `conversion`).
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import Inbox, Rpc, RpcTable, Steps, Waiting, sleep
 from kvnode.server.cluster.timings import undecided_wait_s
 from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.eventual.conversion import Conversion
 from kvnode.server.coordinator.eventual.replication import PendingWrite, Replication
-from kvnode.server.coordinator.eventual.turns import Turns
 from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.server.coordinator.eventual.version_queries import VersionQueries
 from kvnode.server.coordinator.hints.handoff import Hints
@@ -77,7 +77,6 @@ class State(Enum):
     QUERY_VERSIONS = auto()
     ASSIGN_VERSION = auto()
     CONFIRM_VERSION = auto()
-    TAKE_TURN = auto()
     REPLICATE = auto()
 
 
@@ -132,6 +131,7 @@ class Eventual:
         unsynced: UnsyncedWrites,
         hlc: HybridClock,
         strong: Strong,
+        conversion: Conversion,
         recovery: Recovery,
         hints: Hints,
         runtime: Runtime,
@@ -146,7 +146,7 @@ class Eventual:
         self.unsynced = unsynced
         self._hlc = hlc
         self._strong = strong
-        self._turns = Turns(rpcs, registers, strong)
+        self.conversion = conversion
         self._recovery = recovery
         self._hints = hints
         self._clock = runtime.clock
@@ -179,6 +179,9 @@ class Eventual:
         if not (write.request.is_open and self._can_reach(write)):
             return None
         register = self._registers.get(write.key)
+        # A strong write that has not seen this one would hide it, although both are acknowledged (R224).
+        if self.conversion.refuses(write, register.latest, write.version):
+            return None
 
         if write.state is State.CHECK_BASE:
             write.state = State.QUERY_VERSIONS
@@ -193,28 +196,27 @@ class Eventual:
                 return self.queries.submit(write, count)  # continues in `_on_versions`
 
         if write.state is State.ASSIGN_VERSION:
-            write.state = State.TAKE_TURN
+            write.state = State.REPLICATE
             version, is_absent = self._new_version(register, write.token)
             if write.only_needs_version:
                 return _reply_version(write.request, version, is_absent)
             write.assign(version, is_absent)
 
         if write.state is State.CONFIRM_VERSION:
-            write.state = State.TAKE_TURN
+            write.state = State.REPLICATE
             # The version has come through the client, and an invented base could outrank every future write (R7).
             if is_unconfirmed(write.version, register.latest):
                 mark("timestamp-unconfirmed")
                 return self._wait(write, self._confirm_version)
 
-        if write.state is State.TAKE_TURN:
-            write.state = State.REPLICATE
-            # A strong write that has not seen this one would hide it, although both are acknowledged (R224).
-            if self._needs_turn(write, register):
-                return self._wait(write, self._take_turn)
-
         assert write.state is State.REPLICATE
-        self._replication.submit(write)
-        return self._turns.end_reservation(write.key, write.version)
+        if is_overtaken(write.version, register.latest) and stamp_is_replaceable(write.stamp):
+            # The write would be hidden at once. Only its client knows whether another attempt has stored it, so the
+            # node can only offer a new version. That exceeds the old one, so no second query is needed (R224).
+            mark("overtaken-write-gets-offer")
+            version, is_absent = self._new_version(register, write.version)
+            return _reply_version(write.request, version, is_absent)
+        return self._replication.submit(write)
 
     def _wait(self, write: EventualWrite, steps: Callable[[Rpc, EventualWrite], Steps]) -> None:
         rpc = guarded_rpc(self._rpcs, write.request, write.placement)
@@ -238,7 +240,6 @@ class Eventual:
     def _await_base(self, rpc: Rpc, write: EventualWrite) -> Steps:
         """Resolve each doubt of `_is_clear` once. A busy key may never be clear, but its later writes only overlap."""
         key, request = write.key, write.request
-        self._turns.announce_wait(write)
         yield from self._until_decided(rpc, write)
         # The transaction's client may already know that it has committed (R56).
         if request.is_open and has_write_intent(self._registers.get(key).latest):
@@ -269,7 +270,9 @@ class Eventual:
             if now_s > write.deadline_s:
                 mark("write-expires-before-commit")
                 write.request.fail(codes.DEADLINE_EXCEEDED)
-            if not (write.request.is_open and self._can_reach(write)):
+            if not (write.request.is_open and self._can_reach(write)) or self.conversion.refuses(
+                write, register.latest
+            ):
                 return
 
     def _read_strongly(self, rpc: Rpc, write: EventualWrite) -> Waiting[Version]:
@@ -354,31 +357,6 @@ class Eventual:
             write.request.fail(
                 codes.INVALID_REQUEST, "invalid timestamp: it refers to a strong write that no replica has"
             )
-
-    # -- TAKE_TURN
-
-    def _needs_turn(self, write: EventualWrite, register: CachedRegister) -> bool:
-        is_at_risk = self._turns.is_needed(write.key, register.latest, write.version)
-        # A turn is of no use to a client that must keep its version.
-        return is_at_risk and (not write.stamp or stamp_is_replaceable(write.stamp))
-
-    def _take_turn(self, rpc: Rpc, write: EventualWrite) -> Steps:
-        yield from self._turns.take(rpc, write)
-        register = self._registers.get(write.key)
-        if is_overtaken(write.version, register.latest):
-            # The old version exceeds the client's token and the quorum's versions, so no second query is needed.
-            version, is_absent = self._new_version(register, write.version)
-            if write.stamp:
-                # Under two versions, a write could take effect twice. Only the client knows whether another attempt
-                # has stored the old one, so the request ends with an offer of the new one.
-                mark("overtaken-write-refused")
-                self._turns.reserve(write, refused=write.version, offered=version)
-                _reply_version(write.request, version, is_absent)
-            else:
-                mark("overtaken-write-gets-new-version")
-                write.assign(version, is_absent)
-        self._advance(write)
-        self._turns.end(write)
 
     # -- writes at a node that is not a replica
 

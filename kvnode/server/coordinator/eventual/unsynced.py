@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvclient.wire import codes
 from kvclient.wire.values import Version, body_version
@@ -187,7 +187,8 @@ class UnsyncedWrites:
 
     def _merge(self, rpc: Rpc, request: Request, key: bytes, target: int, merge: m.Merge) -> Steps:
         request.may_have_effect = True
-        rpc.send((target,), request.started_s + merge.timeout_ms / 1000, _forward, merge)
+        message = m.for_version(merge, self._peers.nodes[target].version)
+        rpc.send((target,), request.started_s + merge.timeout_ms / 1000, _forward, message)
         _, reply = yield NEXT_REPLY
         if isinstance(reply, m.ForwardReply):
             if isinstance(reply.answer, m.ItemReply):
@@ -211,5 +212,5 @@ def _relay(request: Request, reply: m.ForwardReply) -> None:
     request.reply(reply.answer)
 
 
-def _forward(number: int, epoch: int, request: m.Get | m.Merge) -> m.Forward:
+def _forward(number: int, epoch: int, request: Any) -> m.Forward:
     return m.Forward(number, request)

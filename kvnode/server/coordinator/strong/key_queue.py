@@ -60,7 +60,7 @@ class State(Enum):
     READING = "waits for the replies to a quorum read"
     VOTING = "waits for the replies to a Paxos round"
     PAUSED = "waits for a timer"
-    BLOCKED = "waits for the end of a transaction, whose intent blocks the queue, or of an eventual write's turn"
+    BLOCKED = "waits for the end of a transaction, whose intent blocks the queue"
     CLOSED = "is no longer the queue of its key"
 
 
@@ -116,9 +116,8 @@ class KeyQueue(KeyRpc):
     """The strong operations that wait for one key, and the batch that is currently running."""
 
     __slots__ = (
-        "attempts", "batch", "endings", "held_until_s", "holder", "key", "known", "late_reply", "placement",
-        "prewrites", "reading", "refusers", "rejection_code", "round", "seen", "setbacks", "since_s", "state", "strong",
-        "until_s", "waiting",
+        "attempts", "batch", "endings", "holder", "key", "known", "late_reply", "placement", "prewrites", "reading",
+        "refusers", "rejection_code", "round", "seen", "setbacks", "since_s", "state", "strong", "until_s", "waiting",
     )  # fmt: skip
 
     def __init__(self, strong: QueueOwner, key: bytes, placement: Placement) -> None:
@@ -157,8 +156,6 @@ class KeyQueue(KeyRpc):
         self.since_s = 0.0
         self.until_s = inf
         """Monotonic time at which the running round times out."""
-        self.held_until_s = inf
-        """Monotonic time at which the queued writes stop waiting for the turns of eventual writes (R224)."""
         self.attempts = 0
         """Number of consecutive failed rounds."""
         self.setbacks: tuple[Setback, ...] = ()
@@ -203,12 +200,12 @@ class KeyQueue(KeyRpc):
         self.state, self.until_s = State.PAUSED, inf
 
     def block(self) -> None:
-        """Wait until the transaction or turn that blocks the key ends, or an operation arrives that may run anyway."""
+        """Wait until the transaction that blocks the key ends, or an operation arrives that may run anyway."""
         assert self.state is State.SELECTING, self.state
         self.state = State.BLOCKED
 
     def unblock(self) -> None:
-        """Stop waiting for the transaction or turn that blocks the key. The caller must then schedule `start`."""
+        """Stop waiting for the transaction that blocks the key. The caller must then schedule `start`."""
         assert self.state is State.BLOCKED, self.state
         self.state = State.READY
 
@@ -383,12 +380,8 @@ class KeyQueue(KeyRpc):
         # If only a round has found the intent, reads could meet it again and repeat that round without a pause.
         may_read = not intent.body and self.holder is None
         if own is None and may_read:
-            self.take_reads()
-
-    def take_reads(self) -> None:
-        """Move the waiting reads that need only a quorum into `batch`, ahead of all other operations."""
-        self.batch = [each for each in self.waiting if _is_plain_read(each)]
-        self.waiting = [each for each in self.waiting if not _is_plain_read(each)]
+            self.batch = [each for each in self.waiting if _is_plain_read(each)]
+            self.waiting = [each for each in self.waiting if not _is_plain_read(each)]
 
     def has_older(self, intent: Intent) -> bool:
         """Return whether a transaction older than the owner of `intent` is waiting for the key.

@@ -52,7 +52,7 @@ from kvnode.server.cluster.batching import RequestKind
 from kvnode.server.cluster.no_reply import EXPIRED, NoReply
 from kvnode.server.cluster.promise_ceiling import Ceiling
 from kvnode.server.cluster.rpc import MOVED_S, Inbox, Rpc, RpcTable, Steps, Waiting
-from kvnode.server.cluster.timings import HOLD_S_MAX, INTENT_WAIT_S
+from kvnode.server.cluster.timings import INTENT_WAIT_S
 from kvnode.server.cluster.validation import committed_only, parse_promise
 from kvnode.server.cluster.view import RING_PREFIX, Placement
 from kvnode.server.coordinator.contention import Contention
@@ -162,7 +162,6 @@ class Strong(QueueOwner):
         self._window = RowWindow(rpcs, load_bytes_max(limits))
         self._on_blocked = on_blocked
         self._flush_eventual = flush_eventual
-        self._holds: dict[bytes, set[object]] = {}
         self.contention = contention
         self.piggybacked: dict[bytes, Operation] = {}
         """For each key, a cleanup operation that joins the key's next Paxos round instead of starting its own."""
@@ -202,7 +201,7 @@ class Strong(QueueOwner):
             operation.complete(Result(NOT_APPLIED, code=codes.OVERLOADED))
         else:
             queue.waiting.append(operation)
-            # A read need not wait for a turn, or for a transaction that only checks the key.
+            # A read need not wait for a transaction that only checks the key.
             if queue.state is State.BLOCKED and operation.is_read:
                 self._unblock(queue)
 
@@ -250,27 +249,12 @@ class Strong(QueueOwner):
         return is_long or queue.round is not None or bool(queue.prewrites) or not _are_reads(queue.waiting)
 
     def is_writing(self, key: bytes) -> bool:
-        """Return whether a round that may change `key` is running, or has failed and awaits its retry."""
+        """Return whether a write of `key` is in a round, or awaits its retry. Converted ones do not count (R244)."""
         queue = self._queues.get(key)
-        if queue is None:
+        if queue is None or (queue.round is None and not queue.attempts):
             return False
-        return queue.attempts > 0 or (queue.round is not None and not all(each.is_read for each in queue.batch))
-
-    def hold(self, key: bytes, holder: object) -> None:
-        """Start no further write of `key` until `release`, but delay each batch by at most `HOLD_S_MAX` (R224)."""
-        self._holds.setdefault(key, set()).add(holder)
-
-    def release(self, key: bytes, holder: object) -> None:
-        """End the hold of `holder` on `key`, if it has one."""
-        holders = self._holds.get(key) if self._holds else None
-        if holders is None:
-            return
-        holders.discard(holder)
-        if not holders:
-            del self._holds[key]
-            if (queue := self._queues.get(key)) is not None:
-                self._unblock(queue)
-                self.start_ready()
+        begun = [*queue.batch, *queue.waiting, *queue.prewrites.values()] if queue.attempts else queue.batch
+        return any(not (each.is_read or each.is_converted) for each in begun)
 
     def _unblock(self, queue: KeyQueue) -> None:
         if queue.state is State.BLOCKED:
@@ -534,25 +518,9 @@ class Strong(QueueOwner):
             return False
         if _has_ended(queue.waiting, self._batcher.now_ms()):
             queue.waiting = [op for op in queue.waiting if not self._end_if_late(queue, op)]
-        if self._holds and self._is_held(queue):
-            mark("queue-held-for-eventual-write")
-            queue.take_reads()  # the eventual write may be waiting for one of them
-            if not queue.batch:
-                queue.block()
-            return bool(queue.batch)
-        queue.held_until_s = inf
         queue.take_all()
         # the callback of an expired operation may have submitted more
         return bool(queue.batch) or self._take_batch(queue)
-
-    def _is_held(self, queue: KeyQueue) -> bool:
-        """Return whether the queue's writes must wait for an eventual write's turn (R224)."""
-        # A failed round may still be chosen, so the eventual write waits for its retry instead.
-        if queue.key not in self._holds or queue.attempts or queue.is_idle:
-            return False
-        now_s = self._batcher.now_s()
-        queue.held_until_s = min(queue.held_until_s, now_s + HOLD_S_MAX)
-        return now_s < queue.held_until_s
 
     def current_intent(self, queue: KeyQueue) -> Intent | None:
         """Return the transaction intent that locks the queue's key, as far as this node knows, or None."""
@@ -562,7 +530,7 @@ class Strong(QueueOwner):
 
     def _take_more(self, queue: KeyQueue) -> None:
         """Add newly queued operations to a batch of reads that is falling back to a Paxos round (R20)."""
-        if queue.waiting and queue.key not in self._holds and may_share_round(queue.batch[0], queue.waiting[0]):
+        if queue.waiting and may_share_round(queue.batch[0], queue.waiting[0]):
             count = min(BATCH_MAX - len(queue.batch), batch_size(queue.waiting))
             queue.batch, queue.waiting = queue.batch + queue.waiting[:count], queue.waiting[count:]
 
@@ -921,12 +889,6 @@ class Strong(QueueOwner):
                     if queue.state is State.BLOCKED and queue.is_idle:
                         self._close(queue)
                         continue
-                # A stream of eventual writes must not hold back the strong ones forever (R224).
-                if queue.state is State.BLOCKED and now_s >= queue.held_until_s:
-                    mark("hold-expires")
-                    queue.unblock()
-                    self._start(queue)
-                    continue
                 for operation in queue.batch + queue.endings:  # a status check may wait behind a silent round
                     # A retry may arrive long after its deadline, to learn the operation's outcome.
                     needs_outcome = operation.attempt > 1 and queue.attempts < _LATE_ROUNDS

@@ -9,7 +9,7 @@ from kvclient.ops import fill_lease
 from kvclient.store import computed
 from kvclient.wire.values import TOMBSTONE
 from kvnode.core.paxos.key_state import WorkingState
-from scripts.harness.simulator.mutants.turns import overtaken_write_is_acknowledged
+from scripts.harness.simulator.mutants.conversion import overtaken_write_is_acknowledged
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -19,7 +19,7 @@ def any_tombstone_counts_as_unchanged(patch: Patcher) -> None:
 
 def a_result_takes_the_version_of_its_round(patch: Patcher) -> None:
     patch.setattr(WorkingState, "fill", WorkingState.set)
-    overtaken_write_is_acknowledged(patch)  # at one coordinator, a turn would save the delete too (R224)
+    overtaken_write_is_acknowledged(patch)  # at one coordinator, a conversion would save the delete too (R224)
 
 
 def a_result_is_stored_during_a_purge(patch: Patcher) -> None:

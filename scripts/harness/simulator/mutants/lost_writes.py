@@ -17,13 +17,13 @@ from kvnode.core.paxos.proposer import Round
 from kvnode.server.coordinator.budget.gauge import Gauge
 from kvnode.server.coordinator.strong.tombstone_allowance import TombstoneAllowance
 from kvnode.server.repair.catch_up import CatchUp
-from scripts.harness.simulator.mutants.turns import overtaken_write_is_acknowledged
+from scripts.harness.simulator.mutants.conversion import overtaken_write_is_acknowledged
 from scripts.harness.simulator.patching import Patcher
 
 
 def housekeeping_takes_the_rounds_ballot(patch: Patcher) -> None:
     patch.setattr(WorkingState, "follow", WorkingState.set)
-    overtaken_write_is_acknowledged(patch)  # at one coordinator, a turn would save the write too (R224)
+    overtaken_write_is_acknowledged(patch)  # at one coordinator, a conversion would save the write too (R224)
 
 
 def eviction_takes_the_rounds_ballot(patch: Patcher) -> None:

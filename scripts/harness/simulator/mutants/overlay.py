@@ -15,7 +15,7 @@ from kvnode.core.paxos import proposer, quorum_read, register
 from kvnode.server.coordinator.eventual.lww import Eventual
 from kvnode.server.coordinator.strong.reads import AGAIN, ROUND
 from kvnode.server.coordinator.strong.rounds import Strong
-from scripts.harness.simulator.mutants.turns import overtaken_write_is_acknowledged
+from scripts.harness.simulator.mutants.conversion import overtaken_write_is_acknowledged
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -62,6 +62,7 @@ def eventual_write_builds_on_unchosen_proposal(patch: Patcher) -> None:
         return new_version(key_state, token, *rest)
 
     patch.setattr("kvnode.server.coordinator.eventual.lww.new_version", mutated)
+    overtaken_write_is_acknowledged(patch)  # the write would be converted instead
 
 
 def eventual_write_ignores_undecided_proposal(patch: Patcher) -> None:
@@ -70,7 +71,7 @@ def eventual_write_ignores_undecided_proposal(patch: Patcher) -> None:
 
     patch.setattr(Eventual, "_is_clear", mutated)
     patch.setattr(Eventual, "_until_decided", lambda eventual, rpc, write: iter(()))
-    overtaken_write_is_acknowledged(patch)  # a turn would wait for the proposal too
+    overtaken_write_is_acknowledged(patch)  # the write would be converted instead
 
 
 def wait_for_undecided_proposal_is_unbounded(patch: Patcher) -> None:

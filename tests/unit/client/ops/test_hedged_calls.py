@@ -9,7 +9,6 @@ import pytest
 
 import kvclient
 from kvclient.net import connection, hedging
-from kvclient.ops import retry
 from kvclient.wire.values import stamp_is_replaceable
 from kvnode.core.model.version import version_successor
 from kvnode.server import messages as m
@@ -274,19 +273,66 @@ def overtake(node: Any) -> None:
     node.rule = rule
 
 
-async def test_a_write_takes_a_limited_number_of_offered_versions(cluster: Any, kv: kvclient.Kv) -> None:
+def contest(node: Any, strong_reply: Any = lambda message: None) -> None:
+    """Make `node` refuse every convertible write, and answer strong writes with `strong_reply`."""
+
+    def rule(message: m.Message) -> m.Message | None:
+        if isinstance(message, m.Write) and message.is_convertible:
+            return m.TimestampReply(message.number, b"")
+        return strong_reply(message) if isinstance(message, m.Mutate) else None
+
+    node.rule = rule
+
+
+async def test_a_write_takes_only_one_offered_version(cluster: Any, kv: kvclient.Kv) -> None:
     overtake(cluster.primary("k"))
     await kv.put("k", 1)
-    assert len({write.stamp[1:] for write in cluster.primary("k").kinds(m.Write)}) == 1 + retry.OFFERS_MAX
+    assert len({write.stamp[1:] for write in cluster.primary("k").kinds(m.Write)}) == 2
 
 
+@pytest.mark.parametrize("refuse", [overtake, contest])
 @pytest.mark.parametrize("fate", ["HOLD", "DROP"])
 async def test_a_write_keeps_its_version_if_another_attempt_may_be_stored(
-    cluster: Any, hedger: kvclient.Kv, fate: str
+    cluster: Any, hedger: kvclient.Kv, fate: str, refuse: Any
 ) -> None:
     primary = cluster.primary("k")
     primary.rule = lambda message: getattr(primary, fate) if type(message) is m.Write else None
     for node in others(cluster):
-        overtake(node)
-    await hedger.put("k", 1)
+        refuse(node)
+    await hedger.put("k", "in doubt")
     assert len({write.stamp[1:] for write in cluster.requests(m.Write)}) == 1
+    assert not [each for each in cluster.requests(m.Mutate) if b"in doubt" in each.content]
+
+
+@pytest.mark.parametrize("exactly_once", [True, False])
+@pytest.mark.parametrize("error", [kvclient.Overloaded, kvclient.QuorumUnreachable, kvclient.DeadlineExceeded])
+async def test_a_converted_write_that_is_not_applied_becomes_eventual_again(
+    cluster: Any, kv: kvclient.Kv, error: type[kvclient.KvError], exactly_once: bool
+) -> None:
+    contest(cluster.primary("k"), lambda message: m.Failed(message.number, error.code, "not applied", 1, "no"))
+    await kv.put("k", 1, exactly_once=exactly_once)
+    assert [write.is_convertible for write in cluster.requests(m.Write)] == [1, 0]
+    assert (await kv.get("k")).value == 1
+
+
+async def test_a_converted_write_in_doubt_is_not_sent_again_and_has_no_id(cluster: Any, kv: kvclient.Kv) -> None:
+    contest(cluster.primary("k"), lambda message: m.Failed(message.number, "outcome-unknown", "unknown", 1, "lost"))
+    with pytest.raises(kvclient.OutcomeUnknown, match="read the key to check") as raised:
+        await kv.put("k", 1)
+    assert raised.value.operation_id == ""
+    assert len(cluster.requests(m.Write)) == 1
+
+
+@pytest.mark.parametrize(("timeout_s", "strong_ms"), [(0.4, 400), (0.8, 500), (10, 5000)])
+async def test_a_converted_write_leaves_time_for_an_eventual_one(
+    cluster: Any, kv: kvclient.Kv, timeout_s: float, strong_ms: int
+) -> None:
+    contest(cluster.primary("k"))
+    await kv.put("k", 1, timeout=timeout_s)
+    (strong,) = cluster.requests(m.Mutate)
+    assert strong_ms / 2 < strong.deadline_ms - strong.issued_at_ms <= strong_ms
+
+
+async def test_a_write_to_any_node_is_not_convertible(cluster: Any, kv: kvclient.Kv) -> None:
+    await kv.put("k", 1, w="any")
+    assert [each.is_convertible for each in (*cluster.requests(m.GetTimestamp), *cluster.requests(m.Write))] == [0, 0]

@@ -1,0 +1,95 @@
+"""Refuses an eventual write that meets a strong write, so that its client sends it as a strong write (R224).
+
+A strong write hides every eventual write with an older base, including one that its round did not see. A delete that
+got its version just before an `update` would thus be acknowledged and lost, although the `update` saw the old value.
+
+    GetTimestamp, Write or Merge arrives, and its key is *contested*
+      1. The node stores nothing, and replies with an empty `TimestampReply`.
+      2. The client sends the same change as a `Mutate`, which Paxos orders with the key's other strong writes.
+      3. If that is certainly not applied, the client sends the eventual write again, and the node must take it.
+
+`core.eventual_write` decides what contests a key, and `kvclient.ops.retry` decides whether a write may be converted.
+"""
+
+from __future__ import annotations
+
+from kvclient.wire.values import NO_VERSION, Version
+from kvnode.core.eventual_write import is_contested
+from kvnode.core.marks import mark
+from kvnode.core.model.operation import APPLIED, Result
+from kvnode.core.model.record import KeyState
+from kvnode.core.paxos.register import Digest
+from kvnode.core.read_quorum import must_include_strong_writes
+from kvnode.server import messages as m
+from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps
+from kvnode.server.cluster.view import Placement
+from kvnode.server.coordinator.eventual.replication import PendingWrite
+from kvnode.server.coordinator.request import Request
+from kvnode.server.coordinator.strong.commits import Commits
+from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.metrics import STATUS
+from kvnode.server.replica.register_cache import Registers
+
+
+class Conversion:
+    """Decides which eventual writes become strong ones, and keeps the meaning of their W."""
+
+    def __init__(self, rpcs: RpcTable, registers: Registers, strong: Strong, commits: Commits, wait_s: float) -> None:
+        """`wait_s` limits the wait for replicas to show a converted write."""
+        self._rpcs = rpcs
+        self._batcher = rpcs.batcher
+        self._registers = registers
+        self._strong = strong
+        self._commits = commits
+        self._wait_s = wait_s
+
+    def refuses(self, write: PendingWrite, key_state: KeyState, version: Version = NO_VERSION) -> bool:
+        """Refuse a convertible write if a strong write could hide it unseen, and return whether it was refused."""
+        if not (self._strong.is_writing(write.key) or is_contested(key_state, version, self._batcher.now_ms())):
+            return False
+        if not write.request.message.is_convertible:
+            return False
+        # Without a quorum the strong write would fail, and a default write must not depend on one.
+        if not write.placement.voters.can_complete_round(self._rpcs.peers.responsive):
+            mark("contested-write-lacks-quorum")
+            return False
+        mark("contested-write-refused")
+        write.request.kind = STATUS  # the `Mutate` that follows is counted instead
+        write.request.reply(m.TimestampReply(write.request.number, b""))
+        return True
+
+    def reply(self, request: Request, key: bytes, placement: Placement, w: int, result: Result) -> None:
+        """Reply to a converted write once a read of any R replicas, with W + R > N, would return it (R243)."""
+        voters = placement.voters
+        # The coordinator has committed the write, but the other replicas have only accepted it, and do not show it.
+        is_shown = w <= 1 or must_include_strong_writes(voters, voters.quorums.n - w + 1, placement.store.w)
+        if is_shown or result.kind != APPLIED:
+            request.reply_result(result)
+        else:
+            mark("converted-write-awaits-commits")
+            request.may_have_effect = True
+            rpc = self._rpcs.begin(request)
+            rpc.run(self._reply_when_shown(rpc, request, key, w, result))
+
+    def _reply_when_shown(self, rpc: Rpc, request: Request, key: bytes, w: int, result: Result) -> Steps:
+        placement, ballot = rpc.place(key), self._registers.get(key).latest.committed_ballot
+        self._commits.flush()  # each link delivers the commit ahead of the query
+        rpc.send(placement.others, self._batcher.now_s() + self._wait_s, m.ReadBatch, [(key,)])
+        shown = self._rpcs.peers.view.local_bit
+        for _ in placement.others:
+            index, reply = yield NEXT_REPLY
+            if isinstance(reply, m.BatchReply) and _has_committed(rpc, reply, ballot):
+                shown |= 1 << index
+            if placement.voters.includes_at_least(shown, w):
+                request.reply_result(result)
+                return
+        request.reply_unknown()  # the client retries with the same operation id
+
+
+def _has_committed(rpc: Rpc, reply: m.BatchReply, ballot: bytes) -> bool:
+    try:
+        (digest,) = reply.acks
+        return Digest(digest or b"").committed_ballot >= ballot
+    except ValueError as error:
+        rpc.protocol_error = m.MessageError(str(error))
+        return False

@@ -1,0 +1,67 @@
+"""Mutants that order an eventual write wrongly with a strong write that overlaps it (R224, R225, R243, R244)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvclient.net.hedging import WRITE
+from kvclient.ops.retry import WriteRetryLoop
+from kvnode.core import eventual_write
+from kvnode.server.coordinator.eventual import conversion, lww
+from kvnode.server.coordinator.eventual.conversion import Conversion
+from kvnode.server.coordinator.strong import rounds
+from scripts.harness.simulator.patching import Patcher
+
+
+def overtaken_write_is_acknowledged(patch: Patcher) -> None:
+    patch.setattr(Conversion, "refuses", lambda *arguments: False)
+    patch.setattr(lww, "is_overtaken", lambda *arguments: False)
+
+
+def check_does_not_contest_its_key(patch: Patcher) -> None:
+    patch.setattr(eventual_write, "latest_intent", lambda state: None)
+
+
+def proposal_does_not_contest_its_key(patch: Patcher) -> None:
+    patch.setattr(eventual_write, "_proposes_change", lambda state: False)
+
+
+def running_write_does_not_contest_its_key(patch: Patcher) -> None:
+    patch.setattr(rounds.Strong, "is_writing", lambda *arguments: False)
+
+
+def converted_writes_contest_their_key_forever(patch: Patcher) -> None:
+    patch.setattr(eventual_write, "_is_only_converted", lambda *arguments: False)
+
+
+def converted_write_is_acknowledged_before_it_is_shown(patch: Patcher) -> None:
+    patch.setattr(conversion, "must_include_strong_writes", lambda *arguments: True)
+
+
+def write_in_doubt_is_converted(patch: Patcher) -> None:
+    on_refusal = WriteRetryLoop._on_refusal
+
+    async def mutated(loop: Any, *arguments: Any) -> Any:
+        loop.maybe_applied = False
+        loop._failover.overdue.clear()
+        return await on_refusal(loop, *arguments)
+
+    patch.setattr(WriteRetryLoop, "_on_refusal", mutated)
+
+
+def quick_writes_make_others_overdue(patch: Patcher) -> None:
+    patch.setattr("kvclient.ops.call.LOCAL_WRITE", WRITE)
+
+
+def round_ignores_unsynced_entry(patch: Patcher) -> None:
+    patch.setattr(rounds, "_local_entry", lambda register: register.durable.overlay)
+
+
+def round_ignores_submitted_write(patch: Patcher) -> None:
+    create = rounds.Strong.__init__
+
+    def mutated(strong: Any, *arguments: Any) -> None:
+        create(strong, *arguments)
+        strong._flush_eventual = lambda: None
+
+    patch.setattr(rounds.Strong, "__init__", mutated)
