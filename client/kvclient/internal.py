@@ -36,7 +36,7 @@ from kvclient.ops.all_replicas import AllReplicas
 from kvclient.ops.batch import BYTES_IN_FLIGHT_MAX, IN_FLIGHT_MAX, each
 from kvclient.ops.glob import Glob
 from kvclient.options import MAX_AGE_S_MAX, Options, key_bytes, parse_settings, seconds, store_prefix
-from kvclient.store.prefixes import open_listing
+from kvclient.store.prefixes import open_listing, scan_span
 from kvclient.transaction import OPERATIONS_MAX, BoundedAdd, Operation
 from kvclient.units import parse_seconds
 
@@ -53,7 +53,7 @@ __all__ = [  # noqa: RUF022
     # Work on a whole cluster's data with bounded concurrency.
     "AllReplicas", "BYTES_IN_FLIGHT_MAX", "IN_FLIGHT_MAX", "Partitions", "each",
     # List keys by folder or by pattern.
-    "Glob", "folders", "open_listing",
+    "Glob", "folders", "open_listing", "scan_span",
     # Convert between items and their stored form.
     "item_content", "item_expires_ms", "item_from_body",
     # Write a key with an exact expiry time.

@@ -22,7 +22,7 @@ import base64
 import binascii
 import copy
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
@@ -31,7 +31,17 @@ from typing import NamedTuple, TypeVar
 import kvclient
 from kvclient import Consistency, Item, KvError, RawJson
 from kvclient.content import checked_json, encode
-from kvclient.internal import IN_FLIGHT_MAX, OPERATIONS_MAX, BoundedAdd, Glob, Partitions, each, folders, open_listing
+from kvclient.internal import (
+    IN_FLIGHT_MAX,
+    OPERATIONS_MAX,
+    BoundedAdd,
+    Glob,
+    Partitions,
+    each,
+    folders,
+    open_listing,
+    scan_span,
+)
 from kvnode.dapr import errors
 from kvnode.dapr.errors import Call, StateError
 from kvnode.dapr.options import Delete, Operation, Save, check_count, check_key, wants_siblings
@@ -279,8 +289,6 @@ class StateStore:
             before = min(before, last) if before else last
         elif token:
             after = max(after, last)
-        keys: list[str] = []
-        examined = 0
         try:
             glob = Glob(match) if match else None
             if (narrowed := glob.narrowed(prefix) if glob else prefix) is None:
@@ -293,19 +301,28 @@ class StateStore:
                 reverse=reverse,
                 page_keys=folders.PAGE_KEYS_MAX if glob else limit + 1,
             )
-            async with aclosing(entries):
-                async for entry in entries:
-                    key, examined = entry.key[len(self._prefix) :], examined + 1
-                    if self._is_hidden(key):  # not even a token may reveal it
-                        continue
-                    if glob is None or glob.matches(key):
-                        if len(keys) == limit:
-                            return keys, _encode_page_token(keys[-1])
-                        keys.append(key)
-                    if examined >= PAGE_EXAMINED_MAX:
-                        return keys, _encode_page_token(key)
+            with scan_span(self._store, self._prefix + narrowed, complete):
+                async with aclosing(entries):
+                    return await self._page(entries, glob, limit)
         except KvError as error:
             raise errors.failed(Call.LIST, self.name, prefix, error) from error
+
+    async def _page(
+        self, entries: AsyncIterator[kvclient.Entry], glob: Glob | None, limit: int
+    ) -> tuple[list[str], str]:
+        """Return the first visible `entries` that match `glob`, and the token for the rest."""
+        keys: list[str] = []
+        examined = 0
+        async for entry in entries:
+            key, examined = entry.key[len(self._prefix) :], examined + 1
+            if self._is_hidden(key):  # not even a token may reveal it
+                continue
+            if glob is None or glob.matches(key):
+                if len(keys) == limit:
+                    return keys, _encode_page_token(keys[-1])
+                keys.append(key)
+            if glob and examined >= PAGE_EXAMINED_MAX:
+                return keys, _encode_page_token(key)
         return keys, ""
 
     def _is_hidden(self, key: str) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -299,3 +300,8 @@ def open_listing(
         with_tokens=bool(internal) or store.type != "value",  # a CRDT store has no locks, so the key is the user's
         glob=None if match is None else Glob(match),
     )
+
+
+def scan_span(store: PrefixCalls[Any], prefix: str, complete: bool | None) -> AbstractContextManager[None]:
+    """Return a context manager that traces the use of an `open_listing` as one scan, if tracing is on."""
+    return store._span("scan", prefix, complete=complete)

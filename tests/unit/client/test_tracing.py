@@ -14,6 +14,8 @@ import kvclient
 import kvclient.sync
 from kvclient.testing import Simulation, Simulator
 from kvnode.config import local
+from kvnode.dapr.settings import DaprStore
+from kvnode.dapr.state import StateStore
 
 
 @pytest.fixture
@@ -36,6 +38,15 @@ async def test_the_span_of_a_batch_has_the_outcome_of_all_keys(cluster: Any, tra
         await kv.put_many({"k": 1, "": 2})
         await kv.put_many({"": 2})
     assert [span.attributes["kvnode.outcome"] for span in traced[1].get_finished_spans()] == ["partial", "not applied"]
+
+
+@pytest.mark.extras
+async def test_a_page_of_the_gateways_listing_makes_one_scan_span(cluster: Any, traced: Any) -> None:
+    async with kvclient.connect(cluster.nodes[0].address, tracing="keys") as kv:
+        await StateStore(kv, DaprStore("s", "users", "app||")).keys("a", complete=True)
+    (span,) = traced[1].get_finished_spans()
+    assert span.name == "scan users"
+    assert (span.attributes["kvnode.key"], span.attributes["kvnode.consistency"]) == ("app||a", "complete")
 
 
 @pytest.mark.extras
