@@ -212,7 +212,7 @@ class Config:
             (f"[stores.{format_value(name)}]", _store_keys(store, default)) for name, store in self.stores.items()
         ]
         tables += [("[gateway]", _used_keys(self.gateway)), ("[security]", _used_keys(self.security))]
-        tables += [("[metrics]", _used_keys(self.metrics)), ("[limits]", _used_keys(self.limits))]
+        tables += [("[metrics]", _used_keys(self.metrics)), ("[limits]", _limit_keys(self.limits))]
         tables += [(f"[users.{format_value(name)}]", vars(user)) for name, user in self.users.items()]
         return "\n\n".join(format_table(heading, keys) for heading, keys in tables if keys) + "\n"
 
@@ -565,6 +565,14 @@ def _is_same_value(one: object, other: object) -> bool:
 
 def _used_keys(settings: object) -> dict[str, Any]:
     return without_unused(type(settings), to_table(settings))
+
+
+def _limit_keys(limits: Limits) -> dict[str, Any]:
+    """Return the keys of [limits], without a default `outbox_bytes_max` that must follow `value_bytes_max`."""
+    keys = _used_keys(limits)
+    if limits.outbox_bytes_max == Limits.outbox_bytes_max < limits.frame_bytes_max:
+        del keys["outbox_bytes_max"]
+    return keys
 
 
 def _store_keys(store: StoreConfig, default: StoreConfig) -> dict[str, Any]:

@@ -16,7 +16,8 @@ INTRODUCTION = (
     " change the nodes. A node also applies edits of [stores.*], except replicas, q1 and q2, when it starts or reloads."
     " All other settings, including host and port, take effect when a node next starts. For a local cluster, that"
     " takes `kvnode down` and `kvnode up`.",
-    'A path may start with "~", the home directory, unless it already exists under that literal name.',
+    'A path may start with "~" or "$HOME" for the home directory, unless it already exists under that literal name.'
+    " Other variables are not expanded.",
     'A size is a number of bytes, or has a unit: "100MB" (kB, MB, GB, TB: powers of 1,000) or "512 MiB" (KiB, MiB, GiB,'
     " TiB: of 1,024). A duration is a number of seconds (milliseconds for a key that ends in _ms), or has units:"
     ' "500ms", "30s", "10m", "1h30m", "7d". There is no unit for months: "6M" means six minutes, with a warning.',

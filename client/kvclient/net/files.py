@@ -9,16 +9,19 @@ from __future__ import annotations
 import codecs
 import errno
 import json
+import logging
 import os
 import re
 import tomllib
 from contextlib import suppress
+from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
 from kvclient.errors import ConfigError
 
+_log = logging.getLogger("kvclient")
 FILE_BYTES_MAX = 1 << 20
 JSON_BYTES_MAX = 4 << 20
 """Size limit of a JSON state file. The largest such file lists an address for each pair of 256 nodes, about 2 MiB."""
@@ -152,17 +155,24 @@ def _empty_if_multiline(match: re.Match[str]) -> str:
 
 
 def resolve_path(folder: Path, text: str) -> Path:
-    """Return the path that `text` names in a cluster file in `folder`. A leading "~" is the home directory.
+    """Return the path that `text` names in a cluster file in `folder`. A leading "~" or $HOME is the home directory.
 
-    Raises ConfigError if the path starts with a variable such as $HOME. Taken literally, either would create a folder
-    whose name is dangerous in a shell. A literal path that exists stays in use, because an earlier release may have put
-    data there.
+    Taken literally, either would create a folder whose name is dangerous in a shell. A literal path that exists stays
+    in use, because an earlier release may have put data there. Raises ConfigError if the home directory is unknown.
     """
     literal = folder / text
     if not text.startswith(("~", "$")) or os.path.lexists(literal):
         return literal
-    expanded = os.path.expanduser(text)
-    if re.match(r"(?:~|\$\w+|\$\{\w+\})(?:/|$)", expanded):
-        cause = "the home directory is unknown" if text[0] == "~" else "variables are not expanded"
-        raise ConfigError(f'the path "{text:.200}" cannot be used, because {cause}; write it in full')
+    expanded = os.path.expanduser(re.sub(r"^\$(?:HOME|\{HOME\})(?=/|$)", "~", text))
+    first = expanded.partition("/")[0]
+    if first == "~":
+        raise ConfigError(f'the path "{text:.200}" needs a home directory, but there is none; write it in full')
+    # Other variables differ from shell to shell, so a node would lose sight of its data if they were expanded.
+    if first.startswith("$"):
+        _warn_of_variable(first, literal)
     return folder / expanded
+
+
+@lru_cache(maxsize=64)  # one command reads the file several times
+def _warn_of_variable(variable: str, literal: Path) -> None:
+    _log.warning("%s is not expanded, so the path %s is taken literally; write it in full", variable, literal)

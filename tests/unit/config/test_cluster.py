@@ -4,7 +4,7 @@ is expected.
 
 from __future__ import annotations
 
-from dataclasses import fields
+from dataclasses import fields, replace
 from pathlib import Path
 
 import pytest
@@ -313,10 +313,6 @@ def test_out_of_range_value_is_rejected_with_the_bounds(tmp_path: Path, text: st
             '[[nodes]] "n1" host = "127.0.0.1:7401" includes a port; remove the port, so that "127.0.0.1" remains, and'
             " set it with the key port",
         ),
-        (
-            GOOD.replace("[cluster]", '[cluster]\ndata_dir = "$HOME/data"'),
-            'the path "$HOME/data" cannot be used, because variables are not expanded; write it in full',
-        ),
         ("[cluster]\nname = 'c'\n", "the file defines 0 nodes; expected 1 to 256 [[nodes]] tables"),
         (
             GOOD.replace('"n1"', '"n 1"'),
@@ -449,3 +445,24 @@ def test_a_client_finds_the_ca_in_the_home_directory_too(tmp_path: Path, monkeyp
     file, users = tmp_path / "cluster.toml", '[security]\nclients = "users"\n'
     file.write_text(GOOD.replace("[cluster]", '[cluster]\ndata_dir = "~/kv"') + users)
     assert parse_seeds(file).ca == str(tmp_path / "home/kv/certs/ca.pem")
+
+
+@pytest.mark.parametrize("home", ["$HOME", "${HOME}"])
+def test_the_variable_home_means_the_same_as_a_tilde(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, home: str
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    config = load(tmp_path, GOOD.replace("[cluster]", f'[cluster]\ndata_dir = "{home}/kv"'))
+    assert config.data_dir == tmp_path / "home/kv"
+
+
+def test_another_variable_stays_literal_with_one_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    for _ in range(2):
+        config = load(tmp_path, GOOD.replace("[cluster]", '[cluster]\ndata_dir = "$HOMES/kv"'))
+    assert config.data_dir == tmp_path / "$HOMES/kv"
+    assert caplog.text.count("$HOMES is not expanded") == 1
+
+
+def test_the_default_outbox_also_follows_a_value_limit_that_is_set_in_python(tmp_path: Path) -> None:
+    text = replace(config.local(1), limits=Limits(value_bytes_max=16 << 20)).to_toml()
+    assert load(tmp_path, text).limits.outbox_bytes_max == 65 << 20
