@@ -40,6 +40,7 @@ _ESCAPE = re.compile(r"\\([\\nrt]|x[0-9a-f]{2})?")
 _ESCAPED = {"\\": "\\", "n": "\n", "r": "\r", "t": "\t"}
 _TSV_ESCAPE = re.compile(r"\\[Nnrt]")
 """Matches how PostgreSQL and MySQL write a null, a line break or a tab."""
+_TOTALS = frozenset(("Total", "TOTAL", "Grand Total"))
 _EXCEL_HINT = re.compile(r'"?sep=(.)"?[\r\n]')
 
 
@@ -90,8 +91,8 @@ class Header(NamedTuple):
     is_padded: bool = False
     """Whether a space follows each delimiter, as in a file typed by hand."""
     is_cut_off: bool = False
-    is_assumed: bool = False
-    """Whether the rows also fit another delimiter."""
+    doubts: tuple[str, ...] = ()
+    """Notices about other ways to read a table without a header."""
 
 
 def find_header(head: str, delimiters: str, columns: Columns) -> Header:
@@ -137,7 +138,23 @@ def find_header(head: str, delimiters: str, columns: Columns) -> Header:
     if len(tables) > 1 and first.delimiter != "\t":
         first = _choose_delimiter(head, tables, columns)
     numbers = [str(at + 1) for at in range(len(first.names))]
-    return _checked(Header(first.delimiter, numbers, 1 if hint else 0, is_assumed=first.is_assumed))
+    rows = list(_first_rows(head, first.delimiter, columns, skips_hint=bool(hint)))
+    doubts = (*first.doubts, *_doubts_about_rows(rows, columns))
+    return _checked(Header(first.delimiter, numbers, 1 if hint else 0, doubts=doubts))
+
+
+def _doubts_about_rows(rows: list[Header], columns: Columns) -> Iterator[str]:
+    """Yield a notice for each sign that the first `rows` of a table contain layout, which only a header would prove."""
+    first, *others = rows
+    if not others:
+        return
+    if all(row.is_padded for row in rows):
+        yield "a space follows each delimiter, and is kept; to remove such spaces, add a header that has them too"
+    if not any(first.names[1:]) and all(any(row.names[1:]) for row in others):
+        yield f"line {first.line} looks like a title, but is imported; remove it if it is one"
+    last = len(first.names)
+    if not columns.values and not any(any(row.names[last - 1 :]) for row in rows):
+        yield f"column {last} is empty in the first rows, but is imported; choose columns with --value-column"
 
 
 def _choose_delimiter(head: str, first_rows: list[Header], columns: Columns) -> Header:
@@ -146,18 +163,27 @@ def _choose_delimiter(head: str, first_rows: list[Header], columns: Columns) -> 
     Raises InvalidRequest if neither the following rows nor the user's options decide it.
     """
     named = {*columns.keys, *columns.values, columns.expiry or "1"}
-    fitting = {}
+    fitting, in_every_row = {}, []
     for first in first_rows:
         width = len(first.names)
         rows = _first_rows(head, first.delimiter, columns, skips_hint=False)
-        is_regular = all(len(row.names) == width for row in rows if not row.is_cut_off)
-        if is_regular and named <= {str(at + 1) for at in range(width)}:
+        widths = {len(row.names) for row in rows if not row.is_cut_off}
+        if 1 not in widths:
+            in_every_row.append(first.delimiter)
+        if widths <= {width} and named <= {str(at + 1) for at in range(width)}:
             fitting[first.delimiter] = first
-    if len(fitting) == 1:
-        return fitting.popitem()[1]
-    # cqlsh writes commas by default. Vertical bars are its users' usual other choice, so they remain a doubt.
+    # cqlsh writes commas by default. Vertical bars are its users' usual other choice, so they remain ambiguous.
     if columns.quoting == "cqlsh" and fitting.keys() == {",", ";"}:
-        return fitting[","]._replace(is_assumed=True)
+        del fitting[";"]
+    if len(fitting) == 1:
+        (chosen,) = fitting.values()
+        # The true delimiter may be the irregular one, for example if decimal commas are in rows of different lengths.
+        doubts = [
+            f"the rows also have {DELIMITERS[other]}; if those separate the cells, pass --delimiter {other!r}"
+            for other in in_every_row
+            if other != chosen.delimiter
+        ]
+        return chosen._replace(doubts=tuple(doubts))
     found = " and ".join(DELIMITERS[each.delimiter] for each in first_rows)
     raise InvalidRequest(
         f"line {first_rows[0].line} has {found}, so the delimiter is ambiguous; name it with --delimiter"
@@ -272,8 +298,8 @@ class TableReader:
         header = self._header
         if header.has_title:
             self._note(f"the lines above the header in line {header.line} are not imported")
-        if header.is_assumed:
-            self._note("the rows also have semicolons; if those separate the cells, pass --delimiter ';'")
+        for doubt in header.doubts:
+            self._note(doubt)
         if self._expiry is None and "expires_at" not in self._attributes:
             others = (name for at, name in enumerate(header.names) if at not in self._keys)
             if unused := expiry.notice_of_unused(others):
@@ -397,6 +423,8 @@ class TableReader:
             cell.strip("\ufeff ") == name for cell, name in zip(cells, names, strict=False)
         ):
             raise InvalidRequest("the row repeats the header; remove it")
+        if key in _TOTALS:
+            self._note(f"the row {as_json(key)} is imported too; remove it if it holds totals")
         if key != key.strip():
             self._note("some keys start or end with whitespace, which is kept")
         fields = {name: cells[at].strip() for name, at in self._attributes.items() if cells[at].strip()}

@@ -754,3 +754,29 @@ def test_a_mistyped_expiry_column_does_not_go_unnoticed():
 def test_the_expiry_column_does_not_turn_the_lines_of_an_export_into_records():
     with pytest.raises(InvalidRequest, match="also pass --key-column"):
         read(LINES, columns=Columns(expiry="expires_at"))
+
+
+@pytest.mark.parametrize(
+    ("table", "quoting", "notice"),
+    [
+        ("a;1,5\nb;2,5;x\n", None, "pass --delimiter ';'"),
+        ("a,x;y\nb,x;y\n", "cqlsh", "pass --delimiter ';'"),
+        ("a, 1, 2\nb, 3, 4\n", None, "a space follows each delimiter"),
+        ("Report,,\na,1,2\n", None, "line 1 looks like a title"),
+        ("a,1,\nb,2,\n", None, "column 3 is empty"),
+    ],
+)
+def test_a_doubtful_reading_of_a_table_without_a_header_causes_a_notice(table, quoting, notice):
+    (note,) = read(table, columns=Columns(has_header=False, quoting=quoting))[2]
+    assert notice in note
+
+
+@pytest.mark.parametrize("table", ["a,x;y\nb,z\n", "a,\nb,1\nc,\n", "a, 1\nb,2\n"])
+def test_a_clear_table_without_a_header_causes_no_notice(table):
+    assert read(table, columns=Columns(has_header=False))[2] == []
+
+
+def test_a_row_of_totals_is_imported_with_a_notice():
+    _, lines, notes = read("key,n\na,1\nb,2\nTotal,3\n")
+    assert len(lines) == 3
+    assert notes == ['the row "Total" is imported too; remove it if it holds totals']
