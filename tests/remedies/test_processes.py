@@ -262,8 +262,9 @@ def test_an_open_cluster_is_secured(project):
 
 
 @pytest.mark.remedy(
-    "a node cannot be renamed", "cannot change from", "settings that are not in effect", "omits members"
-)
+    "a node cannot be renamed", "cannot change from", "settings that are not in effect", "omits members",
+    "data_dir is not in effect",
+)  # fmt: skip
 def test_each_command_names_the_edits_that_it_has_not_applied(project):
     project.create(2, stores={"default": configuration.StoreConfig(replicas=1)})
     project.up()
@@ -281,7 +282,9 @@ def test_each_command_names_the_edits_that_it_has_not_applied(project):
     project.edit(nodes=before.nodes)
     for command in (["apply", "--yes"], ["reload"]):
         assert "([cluster] undeclared_stores): run `kvnode down" in project.run(*command).splitlines()[-1]
-    project.edit(undeclared_stores="allow")
+    project.edit(undeclared_stores="allow", data_dir=before.data_dir.with_name("elsewhere"))
+    assert "data_dir is not in effect" in project.run("apply", "--yes", code=4)
+    project.edit(data_dir=before.data_dir)
     project.reports("all is well")
 
 

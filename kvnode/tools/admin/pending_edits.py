@@ -17,6 +17,7 @@ from kvnode import config as configuration
 from kvnode.config import DEFAULT_STORE, Config, NodeConfig, store_tables
 from kvnode.config.cluster import canonical_address
 from kvnode.local import discovery, edits, plan, saved_config, statefile
+from kvnode.tools.admin import output
 from kvnode.tools.admin.file_differences import RELOAD_OBSTACLES, some
 from kvnode.util import shell
 
@@ -139,3 +140,24 @@ def of_cluster(
         if not is_guessed or {node.address for node in file.nodes} & {node.address for node in running.nodes}:
             return list(not_in_effect(path, with_options(file), running))
     return []
+
+
+def note_other_data_dir(config: Path | None, data_dir: Path | None) -> None:
+    """Print a notice if the cluster file's nodes run in a directory other than its `data_dir`.
+
+    Commands look for the cluster in `data_dir`. After an edit of it they find none, and so compare no edits.
+    """
+    path = config or plan.DEFAULT_CONFIG
+    if data_dir is not None or not path.is_file() or saved_config.is_saved_copy(path):
+        return
+    with suppress(ConfigError, statefile.LocalError):
+        file = configuration.load(path)
+        if statefile.is_supervised(file.data_dir):
+            return
+        directory = discovery.listening_on({(node.host, node.port) for node in file.nodes})
+        if directory and discovery.origin(directory) == path.resolve():
+            output.notice(
+                f"[cluster] data_dir is not in effect, because the cluster runs in {directory}: pass that as"
+                f" --data-dir, or run {statefile.down_command(directory)}, move the directory to {file.data_dir}"
+                " and start the cluster again"
+            )

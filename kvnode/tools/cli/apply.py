@@ -88,6 +88,8 @@ def _apply(cluster: ClusterOptions, **flags: bool) -> None:
             for pending in pending_edits.of_cluster(found.data_dir, cluster.config, cluster.data_dir):
                 if not (pending.is_shown_by_plan and has_read_edits) and pending.message != runner.refusal:
                     output.notice(pending.message)
+        elif found.data_dir:
+            pending_edits.note_other_data_dir(cluster.config, cluster.data_dir)
 
 
 COMMANDS = (plan, apply)

@@ -29,7 +29,11 @@ def _node_command(what: str, short_help: str, text: str, timeout_s: float = REQU
     @config_option
     @data_dir_option
     def run(names: tuple[str, ...], config: Path | None, data_dir: Path | None) -> None:
+        from kvnode.tools.admin import pending_edits
+
         directory = target.find_directory(config, data_dir)
+        if what == "restart":
+            pending_edits.note_other_data_dir(config, data_dir)
         request = partial(statefile.send_request, directory, timeout_s)
         known = [child.id for child in statefile.parse_children(request(do="status"))]
         for name in names:  # a mistyped name must not leave half of the fault injected
@@ -47,8 +51,6 @@ def _node_command(what: str, short_help: str, text: str, timeout_s: float = REQU
             else:
                 output.echo(f"{name}: {state.state}" + (f" (pid {state.pid})" if state.pid else ""))
         if what == "restart":
-            from kvnode.tools.admin import pending_edits
-
             for pending in pending_edits.of_cluster(directory, config, data_dir):
                 output.notice(pending.message)
         if failures:

@@ -121,6 +121,7 @@ def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
     from kvnode.tools.admin.budget_notices import warn_about_budgets
 
     directory = target.find_directory(config, data_dir)
+    pending_edits.note_other_data_dir(config, data_dir)
     file = plan.find_source(config, data_dir) or directory / statefile.CONFIG_FILE
     reply = statefile.send_request(directory, 10.0, do="reload", config=str(file.absolute()), node=node)
     output.line(
