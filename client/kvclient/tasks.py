@@ -11,7 +11,6 @@ program never closes.
 from __future__ import annotations
 
 import asyncio
-import gc
 import os
 import sys
 import threading
@@ -19,9 +18,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial, wraps
 from typing import Any, Final, ParamSpec, TypeVar
+from weakref import WeakSet
 
 _CLEANUP_S: Final = 1.0
 """How long a client stays open for the tasks that are still pending when their loop is closed."""
+_live_loops: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()
+"""The loops with a wrapped `close`. The garbage collector removes a loop before it calls any `__del__`."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -79,6 +81,7 @@ def at_loop_end(close: Hook) -> Callable[[], object]:
     """
     loop: Any = asyncio.get_running_loop()
     if not hasattr(loop, "_kvclient_hooks"):
+        _live_loops.add(loop)
         loop._kvclient_hooks = {}
         loop.close = partial(_close_loop, loop, loop._kvclient_hooks, loop.close)
     loop._kvclient_hooks[key := object()] = os.getpid(), close
@@ -88,8 +91,8 @@ def at_loop_end(close: Hook) -> Callable[[], object]:
 def _close_loop(loop: asyncio.AbstractEventLoop, hooks: dict[Any, tuple[int, Hook]], close: Callable[[], Any]) -> None:
     # A forked child must not release its parent's locks.
     own = [hook for process, hook in list(hooks.values()) if process == os.getpid()]
-    # The garbage collector also closes a loop, but may have closed its sockets first.
-    can_run = not (loop.is_running() or loop.is_closed() or gc.is_finalized(loop))
+    # A `__del__` may close a loop that is garbage, after the collector has closed its sockets and coroutines.
+    can_run = loop in _live_loops and not (loop.is_running() or loop.is_closed())
     try:
         if own and can_run and asyncio._get_running_loop() is None:
             _run_hooks(loop, own)

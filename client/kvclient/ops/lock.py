@@ -136,7 +136,8 @@ class Lease:
             error = task_failure(unexpected)
             raise
         finally:
-            if not self.taken.get_loop().is_closed():  # otherwise this task is being garbage collected
+            loop = self.taken.get_loop()
+            if asyncio._get_running_loop() is loop and not loop.is_closed():  # else it is being garbage collected
                 await self._end(error)
 
     async def _end(self, error: KvError) -> None:

@@ -14,6 +14,7 @@ from unit.client.every_call import CALLS, KEYS, both, hold
 
 import kvclient
 import kvclient.sync
+from kvclient import tasks
 from kvnode import config
 from kvnode.testing.simulated import Simulator
 
@@ -280,7 +281,7 @@ def test_a_refused_close_of_a_running_loop_leaves_the_client_open(served, new_lo
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-@pytest.mark.parametrize("end", ["closed by a forked child", "garbage collected"])
+@pytest.mark.parametrize("end", ["closed by a forked child", "garbage collected", "collected after its tasks"])
 def test_a_loop_that_cannot_run_again_drops_an_open_client_quietly(served, end, caplog, monkeypatch):
     gc.collect()
     caplog.clear()
@@ -291,8 +292,30 @@ def test_a_loop_that_cannot_run_again_drops_an_open_client_quietly(served, end, 
         with monkeypatch.context() as patch:
             patch.setattr(os, "getpid", lambda: 0)
             loop.close()
+    elif end == "collected after its tasks":
+        [task.get_coro().close() for task in held[0]._pool._tasks]
     del held, loop
     gc.collect()
     assert remaining_keys(served) == {"lock", "alive"}
     assert [each for each in unraisable if not isinstance(each.exc_value, ResourceWarning)] == []
     assert caplog.messages == []
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_a_loop_that_is_collected_with_the_object_that_closes_it_does_not_run_again(served, monkeypatch):
+    """The collector may have finalized the client's coroutines first, and closing the client would then hang."""
+    runs = []
+
+    class Owner:
+        def __del__(self):
+            self.loop.close()
+
+    monkeypatch.setattr(tasks, "_run_hooks", lambda loop, hooks: runs.append(len(hooks)))
+    gc.collect()
+    owner = Owner()
+    owner.cycle, owner.loop = owner, asyncio.new_event_loop()
+    owner.kv = owner.loop.run_until_complete(kvclient.connect(served.nodes[0].address, timeout=30))
+    del owner
+    gc.collect()
+    assert runs == []
