@@ -333,10 +333,16 @@ def _begin_part(call: Call, key: str, part: Part) -> Operation:
 async def _atomically(call: Call) -> None:
     async def replace_first(tx: kvclient.Transaction) -> dict[str, Item | None]:
         items = await tx.get_many(call.step.keys)
-        tx.put(call.key, call.value)
+        if deletes:
+            tx.delete(call.key)
+        else:
+            tx.put(call.key, call.value)
         return items
 
-    call.begin("update", call.key, call.step.value)
+    if deletes := call.step.parts == ("delete",):
+        call.begin("delete", call.key, ttl_ms=0)
+    else:
+        call.begin("update", call.key, call.step.value)
     for key in call.step.keys[1:]:
         call.begin("read", key)
     for key, item in (await call.send(replace_first)).items():

@@ -78,7 +78,10 @@ class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     expect: int | None = None
     """Makes a write of the first key conditional on the ETag of this value, or with 0 on the key's absence."""
     parts: tuple[Part, ...] = ()
-    """What a transaction does with each key. "swap" is a conditional put, and "take" a conditional delete."""
+    """What a transaction does with each key. "swap" is a conditional put, and "take" a conditional delete.
+
+    `atomically` reads its keys and puts the first, or deletes it if this is just "delete".
+    """
     ttl: int | Literal["keep"] | None = None
     exactly_once: bool = True
     complete: bool = False
