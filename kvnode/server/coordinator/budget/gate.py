@@ -39,6 +39,7 @@ from kvnode.server.storage.engine import Engine
 
 _WAIT_S: Final = 1.0
 _FETCH_S: Final = 0.5
+"""How long a transaction on a full store may take to learn the sizes of its keys on other nodes."""
 _RECENCY_BYTES_MAX: Final = 48 << 20
 """Total memory for the LRU lists of all stores that evict, divided equally among those stores.
 
@@ -166,7 +167,7 @@ class Budgets:
         """Return whether the stores' size limits let a request run now.
 
         If the result is False, the request has been rejected, or it will be passed to the callback `resume` after a
-        wait that ends by `until_s`. Raises BadField or BadName.
+        wait. A wait for room ends by `until_s`. Raises BadField or BadName.
         """
         self._follow_settings()
         message = request.message
