@@ -336,13 +336,11 @@ def begin_replace(epoch: Epoch, name: str, candidate: Candidate, *, is_dead: boo
     return begin_change(epoch, ring, {new.id: candidate.address}, dead)
 
 
-def begin_apply(
-    epoch: Epoch, target: RingRecord, waiting: Mapping[str, Candidate], *, may_spread: bool = True
-) -> Epoch:
+def begin_apply(epoch: Epoch, target: RingRecord, waiting: Mapping[str, Candidate]) -> Epoch:
     """Return the joint epoch that applies a cluster file's zones, weights, replica counts, quorums and new nodes.
 
-    Members that the file omits are kept; only `begin_leave` removes a node. With `may_spread`, the new ring also
-    spreads the replicas over the hosts that the nodes run on (R124).
+    Members that the file omits are kept; only `begin_leave` removes a node. The new ring also spreads the replicas
+    over the hosts that the nodes run on (R124).
     """
     if target.partitions != epoch.ring.partitions:
         raise ChangeRejected(
@@ -365,8 +363,7 @@ def begin_apply(
         nodes.append(_with_unique_place(epoch, candidate.node)._replace(zone=zone, weight=weight))
     ring = RingRecord(epoch.ring.partitions, tuple(nodes), target.stores)
     addresses = {candidate.node.id: candidate.address for candidate in joining}
-    if may_spread:
-        ring = spread_over_hosts(ring, {**epoch.addresses, **addresses})
+    ring = spread_over_hosts(ring, {**epoch.addresses, **addresses})
     if ring == epoch.ring:
         raise NothingToChange(f"ring {epoch.number} already matches the cluster file")
     return begin_change(epoch, ring, addresses)

@@ -81,7 +81,7 @@ async def test_the_first_labels_wait_for_a_node_that_is_down(world):
         await world.stop(3)
         await asyncio.sleep(1)
         reply = await change(kv, "apply")
-        assert "start or upgrade n4 first" in reply["refused"]
+        assert "needs every node; start n4" in reply["refused"]
         assert reply["is_unchanged"], "`kvnode apply` must still change the store settings"
 
 

@@ -94,7 +94,6 @@ class Reconfiguration:
             "bytes": self._streaming.stored_bytes,
             "promised": bytes(self._streaming.promised),
             "waiting": [[each.node.to_list(), list(each.address), silent_s] for each, silent_s in candidates],
-            "read_hosts": [each.node.node_id for each, _ in candidates],  # release 0.5 admits only these
             "other_types": [
                 each.node.node_id for each, _ in candidates if self._identities.keeps_other_types(each.types)
             ],
@@ -164,17 +163,19 @@ class Reconfiguration:
         epoch = self.bind(epoch, reports)
         waiting = {name: candidate for name, (candidate, _) in self._waiting(reports).items()}
         if change.what == "apply":
-            joint = self._begin_apply(epoch, _parse_ring(change.ring), waiting)
+            target = _parse_ring(change.ring)
+            joint = membership.begin_apply(epoch, target, waiting)
+            only_adds_hosts = not (epoch.ring.has_hosts or epoch.ring.difference(target))
+            if only_adds_hosts and (down := [node.id for node in epoch.live_nodes if node.id not in up]):
+                # The file does not ask for this change, so it must not keep the store settings from being applied.
+                raise NothingToChange(f"spreading the replicas over hosts needs every node; start {' and '.join(down)}")
             _check_cleaned_up(epoch, reports)  # after `NothingToChange`, because store settings alone need not wait
         else:
             if not is_gone:  # the others may be waiting for that very node
                 _check_cleaned_up(epoch, reports)
             joint = self._change_nodes(_declare_others_dead(epoch, change, up), change, waiting, is_up=is_up)
             assert joint.next is not None
-            if epoch.ring.has_hosts or not self._unready_for_hosts(joint):
-                joint = joint._replace(
-                    next=placement.carry_hosts(epoch.ring, joint.next, epoch.addresses, joint.addresses)
-                )
+            joint = joint._replace(next=placement.carry_hosts(epoch.ring, joint.next, epoch.addresses, joint.addresses))
         # `kvnode apply` previews the ring before it changes the store types, so they may still differ then.
         if change.what != "apply" or not change.options & m.CHANGE_DRY_RUN:
             _check_store_types(joint, reports)
@@ -241,29 +242,6 @@ class Reconfiguration:
                 raise _no_candidate_error(by)
             return membership.begin_replace(epoch, change.node, waiting[by], is_dead=not is_up, accepts_loss=loses)
         raise ChangeRejected(f"unknown membership change {change.what!r}")
-
-    def _begin_apply(self, epoch: Epoch, target: RingRecord, waiting: dict[str, Candidate]) -> Epoch:
-        """Return the epoch that starts a membership change to the ring `target`, which comes from a cluster file.
-
-        The epoch contains both the old and the new ring. If the old ring ignores hosts, the new ring spreads replicas
-        over hosts only if every node's release supports that (R124).
-        """
-        unready = [] if epoch.ring.has_hosts else self._unready_for_hosts(epoch)
-        if unready and not epoch.ring.difference(target) and not placement.is_spread(epoch.ring, epoch.addresses):
-            raise NothingToChange(  # so that the file's store settings can still be applied
-                f"spreading the replicas over hosts needs release 0.4 or later on every node; start or upgrade"
-                f" {' and '.join(unready)} first"
-            )
-        return membership.begin_apply(epoch, target, waiting, may_spread=not unready)
-
-    def _unready_for_hosts(self, epoch: Epoch) -> list[str]:
-        """Return the names of the members that are neither connected nor declared dead.
-
-        Their release is unknown, so it may be too old to spread replicas over hosts.
-        """
-        alive = {node.id for node in epoch.ring.nodes if node.node_id not in epoch.dead}
-        peers = [self._peers.nodes[index] for index in self._view.others if self._view.names[index] in alive]
-        return [peer.name for peer in peers if peer.link is None]
 
     def _addresses(self, epoch: Epoch) -> dict[str, tuple[str, int]]:
         """Return the node addresses in `epoch`, updated with the address that this node currently announces."""
@@ -462,7 +440,7 @@ def _check_store_types(joint: Epoch, reports: Reports) -> None:
     The members would reject that node, and the unfinished change would block changes of the store settings.
     """
     assert joint.next is not None
-    differing = [node_id for report in reports.values() for node_id in report.get("other_types", ())]
+    differing = [node_id for report in reports.values() for node_id in report["other_types"]]
     for node in joint.next.nodes:
         if node.node_id in differing:
             raise ChangeRejected(describe_other_types(node.id))
@@ -493,7 +471,7 @@ def _checked(stats: dict[str, Any]) -> dict[str, Any]:
         raise m.MessageError("progress report has missing or invalid counters or node ids")
     if type(promised := stats.get("promised")) is not bytes or (promised and not is_ballot(promised)):
         raise m.MessageError("progress report has no valid ballot")
-    candidates = (stats.get("waiting"), stats.get("other_types", []))
+    candidates = (stats.get("waiting"), stats.get("other_types"))
     if any(type(each) is not list for each in candidates):
         raise m.MessageError("progress report has no list of waiting nodes")
     return stats

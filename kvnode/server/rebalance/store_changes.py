@@ -77,7 +77,7 @@ class Report(NamedTuple):
     tables: Tables
     """The node's own store settings; empty if it uses those that the cluster has decided."""
     only_tokens: list[str]
-    """The stores in `holds` whose only data is the fencing token counter (R81). Release 0.5 reports none."""
+    """The stores in `holds` whose only data is the fencing token counter (R81)."""
 
 
 Reports = dict[str, Report]
@@ -277,7 +277,7 @@ class StoreChanges:
         """
         if not epoch.stores.tables and (outdated := self._outdated(m.MIN_VERSION_STORES)):
             raise NoRecordYet(
-                "the cluster can decide store settings only when every node runs release 0.4 or later; upgrade and"
+                "the cluster can decide store settings only after every node has connected once;"
                 f" start {' and '.join(outdated)} first"
             )
         self._reconfiguration.check_majority("a change of store settings")
@@ -445,7 +445,6 @@ def _query(number: int, epoch: int, stores: list[str]) -> m.StoreQuery:
 def _parse_report(stats: dict[str, Any]) -> Report:
     """Parse a peer's reply to `StoreQuery`. Raises ValueError if it is malformed."""
     kinds = {"epoch": int, "ids": dict, "is_drained": bool, "holds": list, "tables": dict, "only_tokens": list}
-    stats = {"only_tokens": [], **stats}
     if any(type(stats.get(field)) is not kind for field, kind in kinds.items()):
         raise ValueError("report on the store settings has missing or invalid fields")
     tables = store_tables.with_defaults(store_record.tables_from_plain(stats["tables"]))

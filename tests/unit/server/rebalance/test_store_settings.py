@@ -534,7 +534,7 @@ async def test_while_an_old_node_is_down_nothing_is_recorded_and_a_restart_takes
     await restart(world, 0, MINUTE)
     assert in_use(world, "s", "ttl")[:2] == [60, None]
     async with client(world) as kv:
-        assert "upgrade and start n3 first" in (await apply(kv, MINUTE)).refused
+        assert "has connected once; start n3 first" in (await apply(kv, MINUTE)).refused
     assert [host.node.view.epoch for host in world.hosts] == [1] * 3
 
 
