@@ -109,7 +109,7 @@ def test_a_start_that_fails_leaves_a_format_that_older_releases_open(
         assert ("cannot listen" if cause == "port" else "no valid peer addresses") in start_alone(cluster)
         identity = json.loads((cluster.directory / "n1" / data_dir.IDENTITY_FILE).read_text())
         assert identity["clean"]
-        assert identity["format"] not in data_dir._CLOSED_FORMATS
+        assert identity.get("base_format", identity["format"]) not in data_dir._CLOSED_FORMATS
         assert not list(cluster.directory.glob("n1/rows/*.wal"))
 
 
