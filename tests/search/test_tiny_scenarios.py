@@ -18,6 +18,7 @@ from scripts.harness.search.script import Script, Start, Step, format_script, pa
 from scripts.harness.simulator.patching import Patcher
 
 NOT_ON_VALUES = {
+    "ls": "is a series of scans",
     "explain": "reports the replicas' states",
     "lock": "is checked by lock_check.py",
     "watch": "is checked by watchers.py",

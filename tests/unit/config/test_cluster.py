@@ -187,7 +187,7 @@ def test_local_cluster_beyond_the_last_port_is_rejected() -> None:
         (GOOD.replace("port", "prt"), '[[nodes]] number 1: unknown key "prt"; did you mean "port"?'),
         (
             "[cluster]\nname = 'c'\nzzz = 1\n",
-            '[cluster]: unknown key "zzz"; valid keys: name, partitions, data_dir, undeclared_stores',
+            '[cluster]: unknown key "zzz"; valid keys: name, partitions, data_dir, undeclared_stores, storage_engine',
         ),
     ],
 )

@@ -52,6 +52,7 @@ class KeyGroup:
             "exists": lambda: store.exists(key),
             "explain": lambda: store.explain(key),
             "scan": lambda: self._read_all(store.scan(prefix)),
+            "ls": lambda: _count(store.ls(prefix)),
             "count": lambda: store.count(prefix),
             "touch": lambda: store.touch(key, 600),
             "update": lambda: store.update(key, lambda _: value),
@@ -129,3 +130,7 @@ async def large_calls(ctx: FaultContext) -> None:
     ctx.log("large calls: " + ", ".join(f"{count} {outcome}" for outcome, count in outcomes.most_common()))
     if ctx.is_alone and not outcomes["ok"]:
         raise AssertionError("no large call succeeded on a healthy cluster")
+
+
+async def _count(entries: AsyncIterator[object]) -> int:
+    return len([entry async for entry in entries])

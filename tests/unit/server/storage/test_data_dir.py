@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from skips import needs_rocksdb
 
 from kvnode.server.storage.data_dir import DataDirectory, _write
 from kvnode.server.storage.errors import DamagedRow, StorageError
@@ -119,6 +120,7 @@ def test_a_directory_of_another_format_is_refused(start: Opener) -> None:
         start()
 
 
+@needs_rocksdb
 def test_a_membership_change_locks_out_older_releases(start: Opener) -> None:
     """R39: they would use the ring from the cluster file."""
     for epoch, form in ((1, 2), (2, 3), (3, 3)):
@@ -128,6 +130,7 @@ def test_a_membership_change_locks_out_older_releases(start: Opener) -> None:
         assert identity(start.path)["format"] == form
 
 
+@needs_rocksdb
 def test_host_labels_lock_out_older_releases_for_good(start: Opener) -> None:
     """R124: they would look for keys on other nodes."""
     for ring in ({"epoch": 1, "nodes": [{"host": "db1"}]}, {"epoch": 3, "nodes": [{}]}):
@@ -144,6 +147,7 @@ def test_since_is_the_first_start_after_the_last_crash(start: Opener) -> None:
 
 
 @pytest.mark.parametrize(("epoch", "in_use", "closed"), [(1, 4, 2), (2, 5, 3)])
+@needs_rocksdb
 def test_older_releases_are_locked_out_until_a_clean_stop(start: Opener, epoch: int, in_use: int, closed: int) -> None:
     """R93: they would ignore the rows in the write-ahead log."""
     directory = start()
@@ -158,6 +162,7 @@ def test_older_releases_are_locked_out_until_a_clean_stop(start: Opener, epoch: 
     assert identity(start.path)["format"] == closed
 
 
+@needs_rocksdb
 def test_a_format_1_directory_opens_as_if_after_a_crash(start: Opener) -> None:
     """R85: releases that wrote format 1 did not maintain `since`."""
     start.run_once()
