@@ -110,8 +110,6 @@ def is_contested(key_state: KeyState, version: Version, now_ms: int) -> bool:
 
     `version` is that of the eventual write, or empty if it has none yet.
     """
-    if not (key_state.committed_ballot or key_state.accepted_ballot):
-        return False
     # A transaction that only checks the key counts too, because its check must still hold when it commits.
     if latest_intent(key_state) is not None or has_write_intent(key_state):
         return True

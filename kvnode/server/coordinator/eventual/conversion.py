@@ -45,7 +45,9 @@ class Conversion:
 
     def refuses(self, write: PendingWrite, key_state: KeyState, version: Version = NO_VERSION) -> bool:
         """Refuse a convertible write if a strong write could hide it unseen, and return whether it was refused."""
-        if not (self._strong.is_writing(write.key) or is_contested(key_state, version, self._batcher.now_ms())):
+        has_record = len(key_state.committed_ballot) + len(key_state.accepted_ballot) > 0  # most keys have none
+        is_at_risk = has_record and is_contested(key_state, version, self._batcher.now_ms())
+        if not (is_at_risk or self._strong.is_writing(write.key)):
             return False
         if not write.request.message.is_convertible:
             return False
