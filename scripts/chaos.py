@@ -31,10 +31,11 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is import
 
 from kvnode.testing.checker.history import Recorder
 from kvnode.testing.checker.operation import describe
+from kvnode.testing.history import client_stats
 from kvnode.tools.admin import output
 from kvnode.util import files
 from kvnode.util.sanitize import sanitize_line
-from scripts.harness.chaos import client_stats, cluster, convergence, disks, perseus, report, run, schedule, verdict
+from scripts.harness.chaos import cluster, convergence, disks, perseus, report, run, schedule, verdict
 from scripts.harness.chaos.nemeses.registry import NEMESES
 
 HEADERS = ("fault", "ok", "failed", "unknown", "p50 ms", "p99 ms", "longest gap s", "longest strong gap s")

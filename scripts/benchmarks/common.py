@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvnode import is_compiled
 from kvnode.tools.admin import output
-from scripts.harness.quantiles import quantile
+from kvnode.util.quantiles import quantile
 
 if TYPE_CHECKING:  # `bench.py compare` must run without psutil
     import psutil  # type: ignore[import-untyped]

@@ -38,11 +38,11 @@ from kvnode import config as configuration
 from kvnode.config import StoreConfig
 from kvnode.tools.admin import probe
 from kvnode.tools.lab import merkle_cost
+from kvnode.util.quantiles import quantile
 from scripts.benchmarks.cluster import BenchCluster, running
 from scripts.benchmarks.command import Report, number, options, some_of
 from scripts.benchmarks.common import cpu_s, quantile_ms
 from scripts.benchmarks.load import OpenLoop, fill
-from scripts.harness.quantiles import quantile
 
 MEASURES = ("return", "stale", "idle", "difference")
 STRONG_PER_S = 400

@@ -29,9 +29,10 @@ from kvnode.testing.checker.guarantees import violations
 from kvnode.testing.checker.operation import Operation
 from kvnode.testing.checker.report import Finding
 from kvnode.testing.checker.rules import CLOCK_ERROR_S, WRONG_CLOCK_ERROR_S, Setup
+from kvnode.testing.history import client_stats
 from scripts.harness.aimed_workload import store_of
 from scripts.harness.availability import SETTLE_S
-from scripts.harness.chaos import client_stats, promise_check
+from scripts.harness.chaos import promise_check
 from scripts.harness.chaos.cluster import CACHE, GC_GRACE_S, REPLICAS_MAX
 from scripts.harness.chaos.convergence import KeyReplicas
 from scripts.harness.chaos.nemeses.base import MAJORITY_SERVES, NO_FAILURES, NO_STRONG_FAILURES

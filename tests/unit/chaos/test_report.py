@@ -14,9 +14,9 @@ from kvnode.local import daemon, statefile
 from kvnode.local.child import Child
 from kvnode.testing.checker.operation import Mode, Operation
 from kvnode.testing.checker.report import CheckerResult, Report
+from kvnode.testing.history.client_stats import SECOND_NS
 from scripts import chaos
 from scripts.harness.chaos import cluster, report, schedule, verdict
-from scripts.harness.chaos.client_stats import SECOND_NS
 from scripts.harness.chaos.cluster import LostDisk, NodeExit
 from scripts.harness.chaos.convergence import Convergence, KeyReplicas, ReplicaState
 from scripts.harness.chaos.cpu_pressure import Cpu

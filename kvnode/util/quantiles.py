@@ -1,4 +1,4 @@
-"""Quantiles of measured values, for the harnesses and the benchmarks."""
+"""Quantiles of measured values."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 from kvnode.testing.checker.operation import Operation
-from scripts.harness.quantiles import quantile
+from kvnode.util.quantiles import quantile
 
 SECOND_NS = 1_000_000_000
 

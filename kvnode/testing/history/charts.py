@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from html import escape
 from typing import Final, NamedTuple
 
-from scripts.harness.chaos.client_stats import Second
+from kvnode.testing.history.client_stats import Second
 
 WIDTH: Final = 1000
 AVAILABILITY_HEIGHT: Final = 120
