@@ -50,6 +50,7 @@ COMMANDS = {
     "storage": ("checkpoints", "Measure the pauses of the event loop during checkpoints."),
     "scaling": ("cluster_size", "Measure the overhead that grows with the cluster."),
     "history": ("history_check", "Time the check of a recorded history."),
+    "recording": ("history_recording", "Measure a recorded client, and the check of eight processes."),
     "parts": ("cpu_profile", "Profile the CPU time of puts and gets with perf."),
     "versions": ("two_versions", "Compare two installed versions."),
 }

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterable, Sequen
 from math import inf
 from typing import Any, Literal, NoReturn, TypeVar, Unpack, cast, overload
 
-from kvclient import runtime
+from kvclient import recording, runtime
 from kvclient.crdt_store import MergedSiblingsStore, MergingStore
 from kvclient.errors import InvalidRequest, NotConnected
 from kvclient.handle import AsyncOnly, StoreHandle, store_name
@@ -209,6 +209,8 @@ class Connecting(AsyncOnly):
         self._cache_bytes_max = cache_bytes_max
         self._client: Kv | None = None
         self._keep_trying = True
+        self._observer: Callable[[Kv], None] | None = None
+        """Gets each new client, if `kvnode.History` records this one."""
 
     def once(self) -> Connecting:
         """Fail as soon as every address has failed once, instead of retrying until `connect_timeout`.
@@ -253,6 +255,9 @@ class Connecting(AsyncOnly):
                 raise InvalidRequest("the URL names a store of CRDTs: remove it from the URL, and use kv.store(name)")
             kv = Kv(pool, self._options, self._store)
             kv._context.cache.bytes_max = self._cache_bytes_max
+            recording.join(kv, pool.table.addresses)
+            if self._observer is not None:
+                self._observer(kv)
             return kv
         except BaseException:
             await pool.close()

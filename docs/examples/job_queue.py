@@ -146,7 +146,7 @@ async def wait(seconds: float) -> None:
 
 
 async def main() -> None:
-    async with kvclient.connect("127.0.0.1:7401") as kv:
+    async with kvclient.connect() as kv:  # KVNODE_URL, or else 127.0.0.1:7401
         jobs = kv.store("jobs", consistency="strong")
         if len(sys.argv) == 3:
             await submit(jobs, sys.argv[1], float(sys.argv[2]))

@@ -23,7 +23,7 @@ async def is_allowed(requests: kvclient.Store, user: str, limit: int = 100, wind
 
 
 async def main() -> None:
-    async with kvclient.connect("127.0.0.1:7401") as kv:
+    async with kvclient.connect() as kv:  # KVNODE_URL, or else 127.0.0.1:7401
         requests = kv.store("requests")
         await requests.delete("ada", consistency="strong")  # reset the count of an earlier run
         results = await asyncio.gather(*(is_allowed(requests, "ada", limit=5) for _ in range(8)))

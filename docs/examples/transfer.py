@@ -37,7 +37,7 @@ async def transfer(kv: kvclient.Kv, name: str, sender: str, to: str, cents: int)
 
 
 async def main() -> None:
-    async with kvclient.connect("127.0.0.1:7401") as kv:
+    async with kvclient.connect() as kv:  # KVNODE_URL, or else 127.0.0.1:7401
         accounts = kv.store("accounts")
         await accounts.transact({"ada": kvclient.Put(100), "bob": kvclient.Put(100)})
         name = str(uuid.uuid4())

@@ -49,7 +49,7 @@ def order(product: str, amount: int) -> Callable[[Any], Any]:
 
 
 async def main() -> None:
-    async with kvclient.connect("127.0.0.1:7401") as kv:
+    async with kvclient.connect() as kv:  # KVNODE_URL, or else 127.0.0.1:7401
         logins = kv.store("logins", consistency="strong")  # a logout takes effect on every server at once
         cookie = await log_in(logins, "ada")
         await asyncio.gather(change(logins, cookie, order("tea", 2)), change(logins, cookie, order("milk", 1)))

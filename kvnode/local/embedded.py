@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -19,6 +19,7 @@ from kvclient.errors import ConfigError
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.local import daemon, plan, saved_config, statefile
+from kvnode.local.chaos import Chaos
 from kvnode.local.fault_log import FaultLog
 from kvnode.local.faults import Faults
 from kvnode.local.process_faults import ProcessFaults
@@ -63,7 +64,7 @@ class LocalCluster:
         self._replication = Replication(replicas, w, r)
         self._file = None if config is None else Path(config).absolute()
         self._options = ["--hold-repair"] if hold_repair else []
-        self._faults: Faults | None = None
+        self._faults: ProcessFaults | None = None
         self._fault_log: FaultLog | None = None
         self._given = None if directory is None else Path(directory).absolute()
         self._running: ExitStack | None = None
@@ -75,6 +76,26 @@ class LocalCluster:
     @property
     def faults(self) -> Faults:
         """The `Faults` of the running cluster: `kill`, `restart`, `pause`, `resume`, `partition`, `slow` and `heal`."""
+        return self._running_faults()
+
+    def chaos(self, *, seed: int = 0, kinds: Iterable[str] | None = None) -> Chaos:
+        """Inject random faults for the duration of a `with` or `async with` block.
+
+        Faults can affect every node and outlast a call's timeout, so the program will see errors.
+
+        Args:
+            seed: The same seed gives the same faults, in the same order and with the same pauses between them.
+            kinds: Some of "kill", "pause" and "partition". None means all that the cluster can have.
+
+        Returns:
+            A context manager that, on exit, removes all faults and waits for the cluster to recover.
+
+        Raises:
+            ValueError: A kind is unknown, or is impossible with this number of nodes.
+        """
+        return Chaos(self._running_faults(), seed, kinds)
+
+    def _running_faults(self) -> ProcessFaults:
         if self._faults is None:
             raise LocalError("this cluster is not running: use its faults inside the `with` block, or after `start`")
         return self._faults

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from kvnode.local import statefile
@@ -32,18 +33,19 @@ class ProcessFaults(Faults):
         super().__init__(nodes, log)
         self._request = request
         self._why_no_proxies = why_no_proxies
+        self.can_partition = len(nodes) > 1 and not why_no_proxies
 
     def heal(self) -> None:
         """Remove all faults. Raises LocalError, with the node's last log lines, if a node fails to restart."""
         if not self._why_no_proxies:
             self._request(do="heal")
+            self._log.end("", "partition", "slow")
         states = running_nodes(self._request)
         for node, state in states.items():
             if state == "paused":
                 self.resume(node)
-        for node in self._nodes:
-            if node not in states:
-                self.restart(node)
+        with ThreadPoolExecutor(len(self._nodes)) as threads:  # one by one, the last node would stay down for long
+            list(threads.map(self.restart, [node for node in self._nodes if node not in states]))
         self._log.end_all()
 
     def _act(self, action: Action, node: str) -> None:

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -19,6 +20,7 @@ import uvloop
 import kvclient
 from kvnode.config import Config
 from kvnode.local import daemon, plan, statefile
+from kvnode.local.chaos import Chaos
 from kvnode.local.fault_log import FaultLog
 from kvnode.local.faults import Faults
 from kvnode.local.process_faults import ProcessFaults, running_nodes
@@ -42,6 +44,26 @@ class Cluster:
     """The node names: "n1", "n2", and so on."""
     directory: Path
     """The directory with the nodes' data and logs, to pass to `kvnode --data-dir`."""
+    _processes: Processes | None = field(default=None, repr=False, compare=False)
+
+    def chaos(self, *, seed: int = 0, kinds: Iterable[str] | None = None) -> Chaos:
+        """Inject random faults for the duration of a `with` or `async with` block.
+
+        Faults can affect every node and outlast a call's timeout, so the program will see errors.
+
+        Args:
+            seed: The same seed gives the same faults, in the same order and with the same pauses between them.
+            kinds: Some of "kill", "pause" and "partition". None means all that the cluster can have.
+
+        Returns:
+            A context manager that, on exit, removes all faults and waits for the cluster to recover.
+
+        Raises:
+            ValueError: A kind is unknown, or is impossible with this number of nodes.
+        """
+        if self._processes is None:
+            raise ValueError("this Cluster does not control its nodes: use the one from the fixture `kv_cluster`")
+        return Chaos(RealFaults(self._processes), seed, kinds)
 
 
 class Processes:
@@ -72,7 +94,7 @@ class Processes:
             self._running.callback(RealFaults(self).kill, *self.nodes)  # a graceful drain would only waste time
             self.is_reusable = True
         self.fault_log = FaultLog(node.address for node in self._config.nodes)
-        return Cluster(self._address, self.nodes, self._config.data_dir)
+        return Cluster(self._address, self.nodes, self._config.data_dir, self)
 
     def close(self) -> None:
         """Stop all processes."""

@@ -15,6 +15,7 @@ from itertools import permutations
 from typing import Any
 
 from kvnode.config import Config
+from kvnode.local.chaos import Inject, draw_s, partitioning, schedule
 from kvnode.local.fault_log import FaultLog
 from kvnode.local.faults import Action, Faults
 from kvnode.local.partition import Pair, describe
@@ -279,7 +280,7 @@ class Simulation:
 
     async def _inject_random_faults(self) -> None:
         faults, rng = self.faults, self._rng
-        kinds: list[Callable[..., None]] = [
+        kinds: list[Inject] = [
             faults.kill,
             faults.pause,
             faults.cut_power,
@@ -288,21 +289,13 @@ class Simulation:
             faults.disconnect,
             faults.hold_answers,
             faults.reset_connections,
-            lambda *nodes: faults.slow(*nodes, delay=self._draw_s(0.01, 3)),
+            lambda *nodes: faults.slow(*nodes, delay=draw_s(rng, 0.01, 3)),
             lambda node, *_: faults.skew_clock(node, offset=rng.uniform(-2, 2)),
         ]
         if len(self.nodes) > 1:
-            kinds.append(lambda *nodes: faults.partition("/".join(nodes), one_way=rng.random() < 0.25))
-        while True:
-            await asyncio.sleep(self._draw_s(*CALM_S))
-            for kind in rng.sample(kinds, rng.randint(1, 2)):
-                kind(*rng.sample(self.nodes, rng.randint(1, len(self.nodes))))
-            await asyncio.sleep(self._draw_s(*FAULT_S))
-            faults.heal()
-
-    def _draw_s(self, least_s: float, most_s: float) -> float:
-        """Draw a duration from a log-uniform distribution."""
-        return float(least_s * (most_s / least_s) ** self._rng.random())
+            kinds.append(partitioning(faults, rng))
+        for pause_s in schedule(faults, rng, kinds, CALM_S, FAULT_S):
+            await asyncio.sleep(pause_s)
 
 
 Scenario = Callable[[Simulation], Coroutine[Any, Any, object]]

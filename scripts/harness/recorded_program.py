@@ -113,6 +113,17 @@ class Calls:
 
         await self._store.atomically(move)
 
+    async def _snapshot(self) -> None:
+        await self._store.snapshot([self._key, self._other])
+
+    async def _transfer(self) -> None:
+        await self._store.transact({key: kvclient.Put(random.randrange(1000)) for key in (self._key, self._other)})
+
+    async def _lock(self) -> None:
+        async with self._store.lock(f"locks/{self._other}", ttl=2, wait=3) as lease:
+            await asyncio.sleep(random.choice((0, 0.1, 3)))
+            await self._store.transact(self._key, kvclient.Put(lease.token), lease=lease)
+
 
 KINDS: Final = tuple(name[1:] for name in vars(Calls) if name[0] == "_" and name[1] != "_")
 

@@ -53,6 +53,7 @@ RUNS = {
     ),
     "budgets": ("--nodes 3 --profiles mixed --requests 100", ""),
     "history": ("--calls 100 --keys 2", ""),
+    "recording": ("--calls 400 --keys 20", ""),
     "cache": ("--mb 1 --seconds 2", ""),
     "snapshot": ("wait --keys 20 --rounds 1", ""),
     "memory": (f"{LOAD} --memory-keys 50", ""),
@@ -104,7 +105,8 @@ def test_a_brief_run_prints_its_table(command):
     done = subprocess.run(
         [sys.executable, "-c", program, command, *arguments.split()], cwd=ROOT, capture_output=True, text=True
     )
-    may_miss_a_target = command in ("fairness", "budgets", "cache", "steady-state") and "Traceback" not in done.stderr
+    may_miss_a_target = command in ("fairness", "budgets", "cache", "steady-state", "recording")
+    may_miss_a_target &= "Traceback" not in done.stderr
     assert done.returncode in (0, may_miss_a_target), done.stderr
     *_, last = rows = done.stdout.splitlines() or [""]
     assert any(character.isdigit() for row in (*rows[1:], last) for character in row), done.stderr

@@ -19,7 +19,7 @@ from processes import PROGRAM
 
 import kvclient.sync
 from kvclient import runtime
-from kvnode.tools.cli import lock_watchdog
+from kvnode.tools.admin import watchdog
 
 Start = Callable[..., subprocess.Popen[str]]
 
@@ -134,7 +134,7 @@ def test_the_command_keeps_the_c_locale_that_python_replaces(shared_cluster: Any
 @pytest.mark.patches
 def test_the_watchdog_counts_a_suspend_as_the_lease_does(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "clock_gettime", lambda clock: 1000.0 + clock)
-    assert lock_watchdog.now_s() == runtime.now_s() >= 1000
+    assert watchdog.now_s() == runtime.now_s() >= 1000
 
 
 @pytest.mark.slow

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import re
+import os
 import runpy
 import subprocess
 import sys
@@ -27,11 +27,10 @@ LONG_RUNNING = {"job_queue", "leader"}
 
 
 def start(cluster: Any, name: str, *arguments: str) -> subprocess.Popen[str]:
-    """Start an example with only its cluster address changed."""
-    program, count = re.subn("127.0.0.1:7401", ",".join(cluster.addresses), (EXAMPLES / f"{name}.py").read_text())
-    assert count == 1
-    command = [sys.executable, "-c", program, *arguments]
-    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    """Start an example, unchanged."""
+    command = [sys.executable, str(EXAMPLES / f"{name}.py"), *arguments]
+    environment = {**os.environ, "KVNODE_URL": f"kvnode://{','.join(cluster.addresses)}"}
+    return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
 @contextmanager

@@ -60,7 +60,7 @@ def test_no_request_fails_nobody_is_logged_out_and_nothing_is_oversold(cluster: 
     logins: Counter[int] = Counter()
     with (
         kvclient.sync.connect(cluster.addresses, consistency="strong") as kv,
-        gunicorn(SHOP, "--log-level=warning", "wsgi", SHOP_KVNODE=url_of(cluster)) as site,
+        gunicorn(SHOP, "--log-level=warning", "wsgi", KVNODE_URL=url_of(cluster)) as site,
     ):
         kv.put_many({"stock/cup": CUPS, "stock/teapot": 0}, raise_errors=True)
         customers = [Customer(site, f"customer{number}") for number in range(5)]

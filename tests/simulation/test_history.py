@@ -106,7 +106,7 @@ def test_a_counter_that_repeats_its_values_needs_no_extra_budget(monkeypatch):
     async def program(sim, kv, other, history):
         await asyncio.gather(*(work(kv) for _ in range(4)))
 
-    monkeypatch.setattr("kvnode.testing.history.history.check_history", partial(check_history, steps_max=0))
+    monkeypatch.setattr("kvnode.testing.history.check.check_history", partial(check_history, steps_max=0))
     report_of(program).assert_passed()
 
 
@@ -159,9 +159,11 @@ def test_a_stale_read_is_reported_with_its_calls_faults_and_remedy():
         await kv.get("tea")
 
     report = report_of(program, local(3))
-    assert [re.sub(r"\d\.\d{3} s", "T", text) for text in report.stale_reads] == [
-        "Key 'tea': Client 1's get (r=1) returned 1 at T, although client 2's put of 2 (w=1) was acknowledged at T."
-        " Faults: n2 down from T to T, n3 down from T to T, n1 down from T on."
+    assert [
+        re.sub(r"\d\.\d{3} s", "T", re.sub(r"\S*test_history.py:\d+", "LINE", text)) for text in report.stale_reads
+    ] == [
+        "Key 'tea': Client 1's get (r=1, LINE) returned 1 at T, although client 2's put of 2 (w=1, LINE) was"
+        " acknowledged at T. Faults: n2 down from T to T, n3 down from T to T, n1 down from T on."
         ' To prevent it, use w=2 and r=2, or consistency="quorum".'
     ]
     report.assert_passed()
@@ -219,17 +221,21 @@ def test_what_cannot_be_checked_is_named_and_does_not_pass():
         await other.put("shared", 2)
         await kv.get("shared")
         await kv.store("counters").incr("views")
-        async with kv.lock("leader", ttl=5):
+        async with kv.keep_alive("leader", 1, ttl=5):
             await kv.count()
-        await kv.snapshot(["a", "b"])
 
     report = report_of(program)
-    names = ("2 calls on 1 key ('shared')", "1 call on 1 key ('views' in", "'leader'", "count()", "atomicity")
+    names = ("2 calls on 1 key ('shared')", "1 call on 1 key ('views' in", "'leader'", "count()")
     assert [name for name, text in zip(names, report.unchecked, strict=True) if name not in text] == []
     assert report.verdict == "incomplete"
     report.assert_passed(allow_unchecked=True)
+    report.assert_passed(allow_unchecked=["unrecorded", "crdts", "keep_alive", "listings"])
     with pytest.raises(AssertionError, match="Incomplete"):
         report.assert_passed()
+    with pytest.raises(AssertionError, match=r"\[unrecorded\]"):
+        report.assert_passed(allow_unchecked=["crdts", "keep_alive", "listings"])
+    with pytest.raises(ValueError, match="there is no reason 'scans'; the reasons are listings"):
+        report.assert_passed(allow_unchecked=["scans"])
 
 
 @pytest.mark.parametrize(("level", "listed"), [("strong", "unchecked"), ("eventual", "stale_reads")])
@@ -259,7 +265,7 @@ def test_an_empty_history_does_not_pass():
 
 def test_a_full_history_says_so():
     report = report_of(count_to_ten, calls_max=4)
-    assert report.unchecked == ["6 calls: the history was full after 4 calls; raise calls_max."]
+    assert report.unchecked[0] == "6 calls: the history was full after 4 calls; raise calls_max."
     assert report.verdict == "incomplete"
 
 
@@ -274,7 +280,7 @@ def test_a_busy_key_is_checked_in_segments(monkeypatch, writes):
     async def program(sim, kv, other, history):
         await asyncio.gather(*(work(kv) for _ in range(3)))
 
-    monkeypatch.setattr("kvnode.testing.history.history.KEY_CALLS_MAX", 20)
+    monkeypatch.setattr("kvnode.testing.history.check.KEY_CALLS_MAX", 20)
     report_of(program).assert_passed()
 
 
@@ -288,7 +294,7 @@ def test_a_value_keeps_its_ttl_across_cuts(monkeypatch, ttl, verdict):
         await other.delete("a")
         await kv.get("a", consistency="strong")
 
-    monkeypatch.setattr("kvnode.testing.history.history.KEY_CALLS_MAX", 10)
+    monkeypatch.setattr("kvnode.testing.history.check.KEY_CALLS_MAX", 10)
     assert report_of(program).verdict == verdict
 
 
@@ -298,7 +304,7 @@ def test_no_cut_hides_an_extra_increment(monkeypatch, at):
         for number in range(25):
             await (other if number == at else kv).incr("n")
 
-    monkeypatch.setattr("kvnode.testing.history.history.KEY_CALLS_MAX", 10)
+    monkeypatch.setattr("kvnode.testing.history.check.KEY_CALLS_MAX", 10)
     assert report_of(program).verdict == "unknown"
 
 

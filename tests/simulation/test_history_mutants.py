@@ -2,6 +2,9 @@
 
 import asyncio
 import os
+import random
+from contextlib import suppress
+from itertools import product
 
 import pytest
 
@@ -10,6 +13,7 @@ import kvnode
 from kvnode.config import local
 from kvnode.testing.simulated import Simulator
 from scripts.harness.recorded_program import Program
+from scripts.harness.simulator.mutants import transactions
 from scripts.harness.simulator.mutants.registry import BY_NAME
 from scripts.harness.simulator.patching import Patcher
 
@@ -100,7 +104,66 @@ async def interrupt_slow_syncs_of_quorum_writes(sim, kv, other):
     await interrupt_slow_syncs(sim, kv, other, "quorum")
 
 
+async def transact_with_one_false_condition(sim, kv, other):
+    for value, (slow, taken) in enumerate(product(sim.nodes, KEYS), 1):
+        sim.faults.slow(slow, delay=0.05)  # the refusal arrives after the other keys' replies
+        with suppress(kvclient.KvError):
+            puts = {key: kvclient.Put(value, create=key == taken) for key in KEYS}
+            await kv.transact({"primary": kvclient.Check(None), **puts})
+        await each(other.get)
+
+
+async def skew_writes(sim, kv, other):
+    """Each transaction writes a key that the other only checks. Its first key chooses its coordinator."""
+
+    async def change(client, first, checked, written):
+        items = await client.get_many([first, checked])
+        steps = {key: kvclient.Check(item.etag) for key, item in items.items()}
+        await client.transact({**steps, written: kvclient.Put(random.randrange(10**6))})
+
+    sim.faults.slow(*sim.nodes, delay=0.01)
+    for _ in range(10):
+        a, b, *others = random.sample(KEYS, 4)
+        await asyncio.gather(change(kv, others[0], a, b), change(other, others[1], b, a), return_exceptions=True)
+        await asyncio.sleep(0.2)
+
+
+async def read_after_a_commit(sim, kv, other):
+    for value, node in enumerate(sim.nodes, 1):
+        sim.faults.slow(*sim.nodes, delay=0.01)
+        await kv.transact(dict.fromkeys(KEYS, kvclient.Put(value)))
+        sim.faults.kill(node)  # one of them is the coordinator, which has not yet told the other keys
+        await each(other.get)
+        sim.faults.heal()
+        await asyncio.sleep(2)
+
+
+async def delete_the_token_counter(sim, kv, other):
+    for client in (kv, other):
+        async with client.lock("leader", ttl=5):
+            await client.delete("lock-tokens")
+
+
+async def delay_a_renewal_and_die(sim, kv, other):
+    async def lead():
+        async with kvclient.connect(sim.address) as own, own.lock("leader", ttl=6):
+            await asyncio.sleep(1.9)
+            sim.faults.hold_answers(*sim.nodes)
+            await asyncio.sleep(1.8)
+            sim.faults.heal()
+            await asyncio.sleep(60)
+
+    await sim.crash(lead(), after=5)
+    async with other.lock("leader", ttl=6):
+        await asyncio.sleep(1)
+
+
 SCHEDULES = {
+    "commit_after_first_prewrite": transact_with_one_false_condition,
+    "check_only_key_is_not_locked": skew_writes,
+    "strong_reads_ignore_intents": read_after_a_commit,
+    "token_counter_can_be_deleted": delete_the_token_counter,
+    "lease_is_timed_from_the_reply": delay_a_renewal_and_die,
     "accept_quorum_is_one": lose_the_only_acceptor,
     "reply_before_sync": interrupt_slow_syncs,
     "entries_are_acknowledged_before_sync": interrupt_slow_syncs_of_quorum_writes,
@@ -124,11 +187,9 @@ SCHEDULES = {
 
 
 def report_of(schedule, seed=0):
-    history = kvnode.History()
-
     async def scenario(sim):
         connecting = kvclient.connect(sim.address, consistency="strong")
-        async with history.record(await connecting) as kv, history.record(await connecting) as other:
+        async with await connecting as kv, await connecting as other:
             await each(kv.put, 0)
             await asyncio.sleep(0.1)
             await schedule(sim, kv, other)
@@ -136,7 +197,8 @@ def report_of(schedule, seed=0):
             await asyncio.sleep(1)
             await each(other.get)
 
-    Simulator(local(3))(scenario, seeds=[seed])
+    with kvnode.History() as history:
+        Simulator(local(3))(scenario, seeds=[seed])
     return history.check()
 
 
@@ -145,7 +207,7 @@ def report_of(schedule, seed=0):
 @pytest.mark.parametrize("mutant", SCHEDULES)
 def test_a_mutant_is_reported_as_a_violation(mutant):
     with Patcher() as patch:
-        BY_NAME[mutant].apply(patch)
+        (BY_NAME[mutant].apply if mutant in BY_NAME else getattr(transactions, mutant))(patch)
         report = report_of(SCHEDULES[mutant])
     assert report.verdict == "violated"
     with pytest.raises(AssertionError, match="These calls break the promise"):

@@ -18,6 +18,8 @@ from contextvars import copy_context
 from functools import cache, partial
 from typing import Any, Final, ParamSpec, TypeVar
 
+from kvclient import recording
+
 THREADS_MAX: Final = 256
 """The number of async calls that run at once. Further calls wait for a thread."""
 
@@ -27,7 +29,7 @@ T = TypeVar("T")
 
 async def to_thread(function: Callable[P, T], /, *arguments: P.args, **options: P.kwargs) -> T:
     """Run a blocking function in the backends' pool of threads."""
-    context = copy_context()
+    context = (recording.copy_context or copy_context)()
     work = partial(function, *arguments, **options)
     return await asyncio.wrap_future(_workers(os.getpid()).submit(lambda: context.run(work)))
 

@@ -259,6 +259,8 @@ class TxnRetryLoop:
 
         They are a consistent snapshot.
         """
+        self.written: dict[Any, Item | None] = {}
+        """The items that the commit has made, by the labels of their keys, for `kvnode.History`."""
         self._conflicts = 0
         self._self_conflicts = 0
         self._last_conflict: EtagMismatch | None = None
@@ -348,9 +350,9 @@ class TxnRetryLoop:
             raise self._deadline_error() from self._last_conflict
         try:
             if self._lease is None:
-                await transact.run(self._context, self._seen, parts, left_s, since_s=self._began_s)
+                self.written = await transact.run(self._context, self._seen, parts, left_s, since_s=self._began_s)
             else:
-                await self._lease.run(parts, left_s, None, self._began_s)
+                self.written = await self._lease.run(parts, left_s, None, self._began_s)
         except EtagMismatch as lost:
             self._last_conflict, self._conflicts, self._took_s = lost, self._conflicts + 1, left_s - self._left_s()
             name = next(part.name for part in parts if part.label == lost.key)

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import warnings
 from collections import deque
-from collections.abc import AsyncIterator, Generator
+from collections.abc import AsyncIterator, Callable, Generator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, NamedTuple
 
@@ -108,6 +108,8 @@ class Lease:
         """Copies of the values that the key may have. There are several if the program mutates its `value`."""
         self._stalls = stalls
         self._timer = RenewalTimer(stalls)
+        self._observer: Callable[[], None] = lambda: None
+        """Called after each renewal, and before the key is released, for `kvnode.History`."""
         self.taken: asyncio.Future[KvError | None] = asyncio.get_running_loop().create_future()
         """Internal: a future that resolves to None when the lock is acquired, or to the error if acquiring it fails."""
 
@@ -142,6 +144,7 @@ class Lease:
     async def _end(self, error: KvError) -> None:
         is_held = self.lost.remaining_s > 0
         self.lost.notify()
+        self._observer()
         if is_held:
             with suppress(KvError):  # the key will expire instead
                 await self._delete()
@@ -212,11 +215,13 @@ class Lease:
             if runtime.slept_s() - self._slept_s > SLEEP_S:
                 _log.warning("%s, because this machine was suspended", self._describe_loss())
                 self.lost.notify()
+                self._observer()
                 while not self._timer.is_stopped and self.lost.remaining_s > 0:
                     await self._timer.is_stopped_within(self.lost.remaining_s)
                 return
             try:
                 await self._write(max(0.001, min(self.lost.at_s - runtime.now_s(), self._timeout_s)))
+                self._observer()
                 pause_s = self._ttl_s / 3
             except EtagMismatch as mismatch:
                 pause_s = 0.0

@@ -2,7 +2,7 @@
 
 import os
 
-KVNODE = os.environ.get("SHOP_KVNODE", "kvnode://127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403")
+KVNODE = os.environ.get("KVNODE_URL", "kvnode://127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403")
 
 CACHES = {
     "default": {"BACKEND": "kvclient.integrations.django.KvnodeCache", "LOCATION": f"{KVNODE}/cache"},

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from typing import Final, NamedTuple
 
-from kvclient.wire.values import parse_etag
+from kvclient.wire.values import Version, parse_etag
 from kvnode.testing.checker.keyed import ABSENT, KeyHistory, returned_ns, value_after
 from kvnode.testing.checker.operation import ANY_ETAG, Operation, Value
 from kvnode.testing.checker.rules import (
@@ -126,10 +126,16 @@ class Events(list[Event]):
         return int("".join("1" if holds(event) else "0" for event in reversed(self)), 2)
 
     @cached_property
+    def by_version(self) -> dict[Version, int]:
+        """The writes whose version is known, in that order."""
+        written = ((parse_etag(self[at].operation.saw_etag or ""), at) for at in members(self.writes))
+        return dict(sorted((version, at) for version, at in written if version))
+
+    @cached_property
     def likely_sources(self) -> dict[int, int]:
         """For some reads, the write that the versions suggest. The search tries it first, but does not trust it."""
-        written = {parse_etag(self[at].operation.saw_etag or ""): at for at in members(self.writes)}
-        versions, likely = sorted(filter(None, written)), {}
+        written = self.by_version
+        versions, likely = list(written), {}
         for read in members(self.acknowledged & ~self.writes):
             operation = self[read].operation
             if version := parse_etag(operation.saw_etag or ""):

@@ -15,6 +15,7 @@ from kvnode.testing.checker.rules import RULES, ExtraRule, Rule, Setup
 STEPS_MAX: Final = 200_000
 """The search budget of one key: a few seconds. A correct history needs about one step for each read."""
 EVIDENCE_MAX: Final = 100
+_STEPS_PER_EVENT: Final = 20
 
 
 def violations(operations: Iterable[Operation], setup: Setup) -> Iterator[Finding]:
@@ -42,12 +43,22 @@ class KeyCheck:
 
     def run(self, steps_max: int = STEPS_MAX) -> Finding | Verdict:
         """Return a finding if the history is wrong, and otherwise the verdict of the search."""
+        if self._follows_versions():
+            return Verdict.EXPLAINED
         verdict = self._search(self.rules, 0, steps_max)
         return self._explain(steps_max) if verdict is Verdict.CONTRADICTED else verdict
 
     def has_order(self) -> bool:
         """Return whether the search finds an order within its budget."""
-        return self._search(self.rules, 0, STEPS_MAX) is Verdict.EXPLAINED
+        return self._follows_versions() or self._search(self.rules, 0, STEPS_MAX) is Verdict.EXPLAINED
+
+    def _follows_versions(self) -> bool:
+        """Return whether an order exists that agrees with the versions. If none is found, that proves nothing."""
+        events = self._events
+        if not events.setup.tries_versions_first:
+            return False
+        ordering = Ordering(events, self.rules)
+        return ordering.search(_STEPS_PER_EVENT * len(events), events.by_version.values()) is Verdict.EXPLAINED
 
     def _search(self, rules: Sequence[Rule | ExtraRule], ignored: int, steps_max: int) -> Verdict:
         ordering = Ordering(self._events, rules, ignored)

@@ -13,9 +13,9 @@ therefore cannot replace a later write. For the same reason, a `touch` is a read
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
-from itertools import chain
+from itertools import chain, pairwise
 from typing import Any, Final
 
 from kvnode.testing.checker.events import ANYTHING, PRESENT, Events, amount, before_incr, members
@@ -81,9 +81,9 @@ class Ordering:
         """The work so far. Trying a source is one step, or more if it reorders many events."""
         return self._tries + self._changes // _CHANGES_PER_STEP
 
-    def search(self, steps_max: int) -> Verdict:
-        """Search for an order, in about `steps_max` steps at most."""
-        if not self._apply_rules():
+    def search(self, steps_max: int, assumed: Iterable[int] = ()) -> Verdict:
+        """Search for an order, in about `steps_max` steps at most. It must have the writes `assumed` in that order."""
+        if not (self._apply_rules() and all(self._order([edge]) for edge in pairwise(assumed))):
             return Verdict.CONTRADICTED
         choices: list[Iterator[bool]] = []
         while self._sets[_OPEN]:

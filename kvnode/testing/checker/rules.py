@@ -130,6 +130,8 @@ class Setup:
     may_evict: Callable[[Operation, Operation], bool] | None = None
     """In a store that evicts, returns whether a write may have been evicted by the end of a read."""
     extra_rules: tuple[Rule | ExtraRule, ...] = ()
+    tries_versions_first: bool = False
+    """Whether the search first assumes that the writes are in the order of their versions, which is much faster."""
 
     def access(self, operation: Operation, *, is_write: bool) -> Access:
         """Return the read or the write of `operation`."""

@@ -25,7 +25,7 @@ _OWN_LANES_MAX: Final = 4
 _STEP: Final = 28
 _LANE: Final = 34
 _BAR: Final = 24
-_LEFT: Final = 64
+_LEFT: Final = 92
 _TOP: Final = 12
 _GLYPH: Final = 6.8
 _FADE: Final = (
@@ -114,13 +114,13 @@ def verdicts(checkers: Iterable[CheckerResult]) -> str:
     return f"<table>{HEADINGS}{''.join(map(_verdict_row, checkers))}</table>"
 
 
-def document(title: str, parts: Iterable[str]) -> str:
-    """Return a page with the text `title` and the HTML `parts`."""
+def document(title: str, parts: Iterable[str], style: str = "") -> str:
+    """Return a page with the text `title`, the HTML `parts` and further CSS."""
     body = "\n".join([f"<h1>{escape(title)}</h1>", *parts])
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width, initial-scale=1">'
-        f"<title>{escape(title)}</title>\n<style>{STYLE}</style></head>\n<body>\n{body}\n"
+        f"<title>{escape(title)}</title>\n<style>{STYLE}{style}</style></head>\n<body>\n{body}\n"
         f'<div id="tip"></div>\n<script>{SCRIPT}</script>\n</body></html>\n'
     )
 
@@ -151,8 +151,39 @@ def _keys(count: int) -> str:
     return f"{count:,} key" + "s" * (count != 1)
 
 
+class Labels:
+    """The words of a timeline. These are the checker's own; a history replaces them with those of the client."""
+
+    def bar(self, operation: Operation) -> str:
+        """Return the text in an operation's bar."""
+        return _label(operation)
+
+    def tip(self, operation: Operation) -> str:
+        """Return an operation's tooltip."""
+        return _tip(operation)
+
+    def caller(self, operation: Operation) -> str:
+        """Return a short name for an operation's lane."""
+        return f"p{operation.process}"
+
+    def time(self, elapsed_ns: int) -> str:
+        """Return a label of the time axis."""
+        return _ms(elapsed_ns)
+
+    def table(self, evidence: Sequence[Operation], zero_ns: int | None) -> str:
+        """Return the HTML table below a timeline."""
+        return _table(evidence, zero_ns)
+
+
+_LABELS: Final = Labels()
+
+
 def figures(
-    finding: Finding, operations: Iterable[Operation], faults: Sequence[Fault] = (), zero_ns: int | None = None
+    finding: Finding,
+    operations: Iterable[Operation],
+    faults: Sequence[Fault] = (),
+    zero_ns: int | None = None,
+    labels: Labels = _LABELS,
 ) -> str:
     """Return the HTML for one finding: its timeline, a second one with surrounding operations, and a table.
 
@@ -162,12 +193,12 @@ def figures(
     """
     evidence = sorted(finding.evidence, key=lambda operation: operation.call_ns)
     around = _around(evidence, operations)
-    text = f'<div class="timeline">{render_svg(evidence, evidence, faults, zero_ns)}</div>'
+    text = f'<div class="timeline">{render_svg(evidence, evidence, faults, zero_ns, labels)}</div>'
     if len(around) > len(evidence):
         others = len(around) - len(evidence)
         text += f"<details><summary>with {others} surrounding operation{'s' * (others > 1)} on this key</summary>"
-        text += f'<div class="timeline">{render_svg(around, evidence, faults, zero_ns)}</div></details>'
-    return text + _table(evidence, zero_ns)
+        text += f'<div class="timeline">{render_svg(around, evidence, faults, zero_ns, labels)}</div></details>'
+    return text + labels.table(evidence, zero_ns)
 
 
 def _around(evidence: Sequence[Operation], operations: Iterable[Operation]) -> list[Operation]:
@@ -202,38 +233,41 @@ def render_svg(
     evidence: Sequence[Operation],
     faults: Sequence[Fault] = (),
     zero_ns: int | None = None,
+    labels: Labels = _LABELS,
 ) -> str:
     """Return an SVG timeline of `operations`. Those that are not in `evidence` are drawn faintly."""
-    bars, places = _laid_out(operations, faults)
+    bars, places = _laid_out(operations, faults, labels)
     lanes = 1 + max(bar.lane for bar in bars)
     width = round(max(bar.right for bar in bars)) + 3 * _STEP
     height = _TOP + _LANE * (lanes + len(faults)) + 24
     known = {operation.index for operation in evidence}
     last = max((operation for operation in evidence if operation.return_ns), key=returned_ns, default=None)
-    drawn = [_lane_text(bars, lane, width) for lane in range(lanes)]
+    drawn = [_lane_text(bars, lane, width, labels) for lane in range(lanes)]
     for bar in bars:
         kind = _kind(bar.operation) + (" open" if bar.is_open else "")
         kind += "" if bar.operation.index in known else " aside"
         kind += " last" if last is not None and bar.operation.index == last.index else ""
-        drawn.append(_bar_text(bar, kind))
+        drawn.append(_bar_text(bar, kind, labels))
     drawn += [_fault_text(fault, lane, places, width) for lane, fault in enumerate(faults, lanes)]
-    drawn += _scale(places, height, min(places) if zero_ns is None else zero_ns)
+    drawn += _scale(places, height, min(places) if zero_ns is None else zero_ns, labels)
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}"'
         f' role="img" aria-label="{len(operations)} operations on a timeline">{_FADE}{"".join(drawn)}</svg>'
     )
 
 
-def _laid_out(operations: Sequence[Operation], faults: Sequence[Fault]) -> tuple[list[_Bar], dict[int, float]]:
+def _laid_out(
+    operations: Sequence[Operation], faults: Sequence[Fault], labels: Labels
+) -> tuple[list[_Bar], dict[int, float]]:
     """Return a bar for each operation and the x coordinate of each time."""
-    places = _placed(operations, faults)
+    places = _placed(operations, faults, labels)
     end = max(places.values()) + _STEP
     free: list[float] = []
     owner: dict[int, int] = {}
     bars: list[_Bar] = []
     for operation in operations:
         left, is_open = places[operation.call_ns], operation.return_ns is None
-        right = max(end, left + _width(operation)) if is_open else places[_end_ns(operation)]
+        right = max(end, left + _width(operation, labels)) if is_open else places[_end_ns(operation)]
         lane = owner.get(operation.process, -1)
         if lane < 0 or free[lane] > left:
             vacant = (number for number, until in enumerate(free) if until <= left)
@@ -246,7 +280,7 @@ def _laid_out(operations: Sequence[Operation], faults: Sequence[Fault]) -> tuple
     return bars, places
 
 
-def _placed(operations: Sequence[Operation], faults: Sequence[Fault]) -> dict[int, float]:
+def _placed(operations: Sequence[Operation], faults: Sequence[Fault], labels: Labels) -> dict[int, float]:
     """Return the x coordinate of each time, in order and spaced so that every bar fits its label."""
     ends: dict[int, list[Operation]] = {}
     for operation in operations:
@@ -260,14 +294,14 @@ def _placed(operations: Sequence[Operation], faults: Sequence[Fault]) -> dict[in
     for moment in sorted(ends):
         for operation in ends[moment]:
             if operation.return_ns is not None:
-                at = max(at, places.get(operation.call_ns, at) + _width(operation))
+                at = max(at, places.get(operation.call_ns, at) + _width(operation, labels))
         places[moment] = at
         at += _STEP
     return places
 
 
-def _width(operation: Operation) -> float:
-    return 14 + _GLYPH * len(_label(operation))
+def _width(operation: Operation, labels: Labels) -> float:
+    return 14 + _GLYPH * len(labels.bar(operation))
 
 
 def _label(operation: Operation) -> str:
@@ -285,12 +319,12 @@ def _kind(operation: Operation) -> str:
     return kind if operation.is_strong else f"{kind} eventual"
 
 
-def _bar_text(bar: _Bar, kind: str) -> str:
+def _bar_text(bar: _Bar, kind: str, labels: Labels) -> str:
     top = _TOP + _LANE * bar.lane + (_LANE - _BAR) / 2
     return (
-        f'<g class="operation {kind}" data-tip="{escape(_tip(bar.operation))}">'
+        f'<g class="operation {kind}" data-tip="{escape(labels.tip(bar.operation))}">'
         f'<rect class="bar" x="{bar.left:g}" y="{top:g}" width="{bar.right - bar.left:g}" height="{_BAR}" rx="4"/>'
-        f'<text class="say" x="{bar.left + 6:g}" y="{top + 16:g}">{escape(_label(bar.operation))}</text></g>'
+        f'<text class="say" x="{bar.left + 6:g}" y="{top + 16:g}">{escape(labels.bar(bar.operation))}</text></g>'
     )
 
 
@@ -307,21 +341,22 @@ def _fault_text(fault: Fault, lane: int, places: Mapping[int, float], width: flo
     )
 
 
-def _lane_text(bars: Sequence[_Bar], lane: int, width: float) -> str:
+def _lane_text(bars: Sequence[_Bar], lane: int, width: float, labels: Labels) -> str:
     y = _TOP + _LANE * (lane + 0.5)
-    processes = list(dict.fromkeys(bar.operation.process for bar in bars if bar.lane == lane))
-    who = ",".join(f"p{process}" for process in processes[:2]) + ("\u2026" if len(processes) > 2 else "")
+    callers = list(dict.fromkeys(labels.caller(bar.operation) for bar in bars if bar.lane == lane))
+    shown = 2 if len("".join(callers[:2])) < _LEFT / _GLYPH else 1
+    who = ",".join(callers[:shown]) + ("\u2026" if len(callers) > shown else "")
     return (
         f'<line class="lane" x1="0" y1="{y + _LANE / 2:g}" x2="{width}" y2="{y + _LANE / 2:g}"/>'
         f'<text class="who" x="4" y="{y + 4:g}">{who}</text>'
     )
 
 
-def _scale(places: Mapping[int, float], height: float, first: int) -> list[str]:
+def _scale(places: Mapping[int, float], height: float, first: int, labels: Labels) -> list[str]:
     """Return as many time-axis labels as fit, in milliseconds since the time `first`."""
     until, texts = 0.0, []
     for moment, x in places.items():
-        text = _ms(moment - first)
+        text = labels.time(moment - first)
         if x >= until:
             texts.append(f'<text class="when" x="{x:g}" y="{height - 8:g}">{text}</text>')
             until = x + _GLYPH * len(text) + 12

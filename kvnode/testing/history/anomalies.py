@@ -19,8 +19,9 @@ from kvnode.testing.checker.events import amount
 from kvnode.testing.checker.keyed import ABSENT, NEVER_NS, returned_ns, value_after
 from kvnode.testing.checker.operation import KEEP_TTL, Value
 from kvnode.testing.checker.rules import Setup
-from kvnode.testing.history.log import Call
-from kvnode.testing.history.origins import has_exact_version, plain, shows_state
+from kvnode.testing.history.merge import Call
+from kvnode.testing.history.origins import has_exact_version, shows_state
+from kvnode.testing.history.values import plain
 
 _PRESENT: Final = "(any value)"
 _SUM: Final = "(any integer)"
@@ -37,7 +38,7 @@ class Kind(Enum):
     OUTRANKED = auto()
     """A write that had ended before it has the greater version."""
     OVERWRITTEN = auto()
-    """A caller read an older state, and then put a value without a condition."""
+    """A caller read an older state, and then changed the key without a condition."""
 
 
 class Anomaly(NamedTuple):
@@ -160,22 +161,53 @@ class Anomalies:
                 yield Anomaly(Kind.OUTRANKED, write, winner)
 
     def _overwritten(self, missing: dict[Call, Anomaly]) -> Iterator[Anomaly]:
-        """Yield the writes that came between a caller's get and its put."""
+        """Yield the writes that came between a caller's read and its unconditional change."""
         ordered = sorted(self._writes, key=lambda call: (call.wrote, has_exact_version(call)))
         replaced = {later: earlier for earlier, later in pairwise(ordered) if earlier.wrote}
-        previous: dict[int, Call] = {}
-        for put in self._calls:
-            get, previous[put.operation.process] = previous.get(put.operation.process), put
-            lost = replaced.get(put)
-            if not (get and lost and get.method == "get" and get.operation.is_ok and put.operation.f == "write"):
+        for read, change in _reads_and_changes(self._calls):
+            lost = replaced.get(change)
+            if lost is None or (_value(lost) is ABSENT and _value(change) is ABSENT):
                 continue
-            if get.found:
-                is_unseen = lost.wrote > get.found and plain(_value(lost)) != plain(get.operation.saw)
-            else:  # the write may have expired before the get
-                removal = self._source([ABSENT], _ended(get))
-                is_unseen = _value(lost) is not ABSENT and (removal is None or _ended(removal) < _began(lost))
-            if is_unseen and _began(lost) < _ended(put) and (_ended(lost) > _began(get) or get in missing):
-                yield Anomaly(Kind.OVERWRITTEN, lost, put, get)
+            may_follow = _ended(lost) > _began(read) or read in missing
+            if may_follow and _began(lost) < _ended(change) and self._is_unseen(lost, read):
+                yield Anomaly(Kind.OVERWRITTEN, lost, change, read)
+
+    def _is_unseen(self, write: Call, read: Call) -> bool:
+        """Return whether `read` would have returned something else after `write`."""
+        if read.found:
+            return write.wrote > read.found and plain(_value(write)) != plain(read.operation.saw)
+        if read.operation.f == "exists" and read.operation.saw:
+            return _value(write) is ABSENT
+        removal = self._source([ABSENT], _ended(read))  # the write may have expired before the read
+        return _value(write) is not ABSENT and (removal is None or _ended(removal) < _began(write))
+
+
+def _reads_and_changes(calls: Sequence[Call]) -> Iterator[tuple[Call, Call]]:
+    """Yield each unconditional change with the read that was its caller's previous call on the key and client.
+
+    A task shares its calls with the tasks that wait for it, but not with the other tasks of its `gather` or group.
+    """
+    # For each caller, the last call through each task or group that it has waited for, in order. Its own is under 0.
+    latest: dict[tuple[str, int], dict[int, Call]] = defaultdict(dict)
+    for call in calls:
+        operation = call.operation
+        if not operation.is_ok or operation.f == "touch":  # a retry of a failed write still rests on the read
+            continue
+        client = operation.client.partition(".")[0]  # it gets a suffix whenever it has forgotten the key
+        path = [((client, caller), via) for via, caller in pairwise((0, *call.callers)) if caller > 0]
+        if operation.f in ("write", "delete") and not operation.is_checked:
+            earlier = (
+                each
+                for caller, via in path
+                for other, each in reversed(latest[caller].items())
+                if not via or other != via
+            )
+            read = next(earlier, None)
+            if read is not None and read.operation.is_read and _ended(read) < _began(call):
+                yield read, call
+        for caller, via in path:
+            latest[caller].pop(via, None)
+            latest[caller][via] = call
 
 
 def _sources(calls: Sequence[Call], setup: Setup) -> Iterator[tuple[Value, float, Call]]:

@@ -9,15 +9,15 @@ values known. docs/development/formats.md describes the operations.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from asyncio import CancelledError
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial, wraps
 from inspect import iscoroutinefunction, signature
 from math import ceil
 from typing import Any, Final
 
-from kvclient import EtagMismatch, Item, KvError, Store
+from kvclient import EtagMismatch, Item, KvError, Lease, Store
 from kvclient.internal import item_from_body
 from kvclient.ops.mutation import Mutation
 from kvclient.ops.transact import KeySteps
@@ -25,15 +25,20 @@ from kvclient.ops.update import Update
 from kvclient.options import SESSION_READ, parse_max_age_s
 from kvclient.wire.client_messages import ADD, CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, DELETE, KEEP, PUT_KEEP_TTL
 from kvnode.testing.checker.operation import ANY_ETAG, KEEP_TTL, Function
-from kvnode.testing.history.log import short_value
+from kvnode.testing.history import callers
 from kvnode.testing.history.origins import ANY_TTL_MS
 from kvnode.testing.history.recorder import CRDTS, Pending, Recorder
+from kvnode.testing.history.records import Reason
+from kvnode.testing.history.values import short_value
 
 Run = Callable[[], Awaitable[Any]]
 """Makes the call that a wrapper has intercepted."""
 Arguments = Mapping[str, Any]
 
 _PUTS: Final[dict[int, Function]] = {CHECK_NONE: "write", CHECK_ETAG: "cas", CHECK_ABSENT: "create"}
+_NAMED_UPDATE: Final = Reason("operation_ids", "the result of an update with operation_id= is not checked")
+_STEPS: Final = Reason("steps", "a transaction with Add or several steps on one key is not checked")
+_KEEP_ALIVE: Final = Reason("keep_alive", "the keys of keep_alive are not checked")
 
 
 class Wrappers:
@@ -76,7 +81,7 @@ def _ending(pending: Pending, run: Run, end: Callable[[Any], None]) -> Run:
     """Return a function that makes a call on one key, and passes its result to `end`."""
 
     async def work() -> Any:
-        with pending.running():
+        with pending:
             result = await run()
         end(result)
         return result
@@ -107,7 +112,7 @@ def _read(recorder: Recorder, store: Store, method: str, given: Arguments, run: 
         level |= {"mode": "eventual", "copies": 0 if max_age_ms else plan.r}
     elif max_age_ms or plan == SESSION_READ:
         level |= {"mode": "eventual", "max_age_ms": max_age_ms}
-    pending = recorder.begin(method, "read" if method == "get" else "exists", name, None, given.get("caller"), **level)
+    pending = recorder.begin(method, "read" if method == "get" else "exists", name, None, given.get("origin"), **level)
     if method == "exists":
         return _ending(pending, run, lambda exists: pending.end(saw=int(exists)))
     return _ending(pending, run, lambda item: pending.end(found=item))
@@ -117,7 +122,10 @@ def _write(recorder: Recorder, store: Store, method: str, given: Arguments, run:
     defaults = store._defaults
     name, plan = defaults.row_name(given["key"]), defaults.write_plan(given)
     f = _PUTS[plan.check] if method == "put" else "delete"
-    fields: dict[str, Any] = {"etag": given.get("etag"), "session": _session(recorder, store, given)}
+    etag = given.get("etag")
+    if not isinstance(etag, str | None):  # the call refuses it
+        return run
+    fields: dict[str, Any] = {"etag": etag, "session": _session(recorder, store, given)}
     if method == "put" and store.type == "value":
         fields["value"] = short_value(defaults.encode(given["value"]))
         fields["ttl_ms"] = _ttl_ms(*defaults.put_ttl(given.get("ttl")))
@@ -125,14 +133,14 @@ def _write(recorder: Recorder, store: Store, method: str, given: Arguments, run:
         fields |= {"mode": "eventual", "copies": plan.w}
     elif (f == "create" or fields["etag"]) and 1 < defaults.settings.w <= plan.checked_w:
         fields["copies"] = defaults.settings.w  # of the strong writes, only conditions promise this to readers (R215)
-    pending = recorder.begin(method, f, name, given.get("operation_id"), given.get("caller"), **fields)
+    pending = recorder.begin(method, f, name, given.get("operation_id"), given.get("origin"), **fields)
     return _ending(pending, run, lambda item: pending.end(wrote=item))
 
 
 def _batch(recorder: Recorder, store: Store, method: str, given: Arguments, run: partial[Any]) -> Run:
     """Record each key of a batch as a call that begins when it is sent, and ends with the batch."""
     single, keys = given["method"], given["keys"]
-    options = {**given["options"], "caller": asyncio.current_task()}  # later keys are sent from callbacks
+    options = {**given["options"], "origin": callers.origin()}  # later keys are sent from callbacks
     endings: dict[str, Run] = {}
     results: dict[str, Any] = {}
 
@@ -160,15 +168,19 @@ def _batch(recorder: Recorder, store: Store, method: str, given: Arguments, run:
 def _increment(recorder: Recorder, store: Store, method: str, given: Arguments, run: Run) -> Run:
     name, amount = store._defaults.row_name(given["key"]), given.get("amount")
     if store.type != "value":
-        if method != "incr":  # which calls `add`
-            recorder.exclude(method, name, CRDTS)
-        return run
+        return run if method == "incr" else _unchecked(recorder, method, name, run)  # `incr` calls `add`
     if method == "remove" or type(amount) is not int:  # the call refuses these
         return run
     etag = None if given.get("create", True) else ANY_ETAG
     ttl_ms, _ = store._defaults.put_ttl(given.get("ttl"))
     pending = recorder.begin(method, "incr", name, given.get("operation_id"), value=amount, etag=etag, ttl_ms=ttl_ms)
     return _ending(pending, run, lambda item: pending.end(wrote=item, saw=item.value))
+
+
+def _unchecked(recorder: Recorder, method: str, name: bytes, run: Run) -> Run:
+    """Record a change of a CRDT, of which only the errors and the duration matter."""
+    pending = recorder.begin(method, "write", name, excluded=CRDTS)
+    return _ending(pending, run, lambda _: pending.end())
 
 
 def _touch(recorder: Recorder, store: Store, method: str, given: Arguments, run: Run) -> Run:
@@ -187,19 +199,21 @@ def _update(recorder: Recorder, store: Store, method: str, given: Arguments, run
     defaults = store._defaults
     name, ttl_ms = defaults.row_name(given["key"]), _ttl_ms(*defaults.put_ttl(given["ttl"]))
     if store.type != "value":
-        recorder.exclude(method, name, CRDTS)
-        return run
+        return _unchecked(recorder, method, name, run)
     if given["operation_id"] is None or defaults.to_json is not None:
         return run
+
+    origin = callers.origin()
 
     def function(old: object) -> object:
         new = given["function"](old)
         with suppress(KvError):  # the update refuses such a result too
             # The reply does not say which run of which attempt was stored, so the outcome of each stays unknown.
-            recorder.begin(method, "update", name, value=short_value(defaults.encode(new)), ttl_ms=ttl_ms)
+            value = short_value(defaults.encode(new))
+            recorder.begin(method, "update", name, origin=origin, value=value, ttl_ms=ttl_ms, is_extra=True)
         return new
 
-    recorder.log.skip("the result of an update with operation_id= is not checked")
+    recorder.log.skip(_NAMED_UPDATE)
     return partial(run.func, **{**given, "function": function})
 
 
@@ -217,10 +231,10 @@ async def _queued_update(recorder: Recorder, update: Update, run: Run) -> Item:
     vars(update)["apply"] = apply_and_record
     try:
         item: Item = await run()
-    except Exception as error:
+    except (Exception, CancelledError) as error:
         if error is update.raised:
-            pending.discard(type(error).__name__)
-        elif isinstance(error, KvError):
+            pending.discard()
+        else:
             pending.fail(error)
         raise
     pending.end(wrote=item, **replaced)
@@ -237,8 +251,8 @@ def _compute(recorder: Recorder, store: Store, method: str, given: Arguments, ru
         fill, call_ns = lease.fill, recorder.log.faults.now_ns()
 
         async def fill_and_record(key: str, create: Mutation, timeout_s: float) -> Any:
-            fields: dict[str, Any] = {"value": short_value(create.content), "ttl_ms": create.ttl_ms, "call_ns": call_ns}
-            with recorder.begin("get_or_compute", "compute", create.name, **fields).running() as pending:
+            fields: dict[str, Any] = {"value": short_value(create.content), "ttl_ms": create.ttl_ms}
+            with recorder.begin("get_or_compute", "compute", create.name, call_ns=call_ns, **fields) as pending:
                 item = await fill(key, create, timeout_s)
             if item is None:
                 pending.discard()
@@ -262,10 +276,7 @@ def _transact(recorder: Recorder, store: Store, method: str, given: Arguments, r
             result = await run()
         items = result if isinstance(key, Mapping) else {key: result}
         for part, pending in begun.items():
-            if part.last_write is None:
-                pending.end(saw=int(part.steps[0][1] == CHECK_ETAG))
-            else:
-                pending.end(wrote=items[part.label])
+            _end_part(part, pending, items)
         return result
 
     return work
@@ -274,10 +285,10 @@ def _transact(recorder: Recorder, store: Store, method: str, given: Arguments, r
 def _atomically(recorder: Recorder, store: Store, method: str, given: Arguments, run: Callable[[], Any]) -> Any:
     """Record each read of `atomically` or `snapshot` as a strong get, and each commit as a `transact`."""
     loop = run()
-    fetch, commit = loop._fetch, loop.commit
+    fetch, commit, began_ns = loop._fetch, loop.commit, recorder.log.faults.now_ns()
 
     async def fetch_and_record(name: bytes) -> Any:
-        with recorder.begin("tx.get", "read", name).running() as pending:
+        with recorder.begin("tx.get", "read", name) as pending:
             body = await fetch(name)
         pending.end(found=item_from_body("", body))
         return body
@@ -285,20 +296,35 @@ def _atomically(recorder: Recorder, store: Store, method: str, given: Arguments,
     async def commit_and_record() -> Any:
         parts = [touched.sent for touched in loop._run.values() if touched.is_checked or touched.part.steps]
         if all(part.last_write is None for part in parts):  # such a commit only repeats its reads
-            if len(parts) > 1:
-                recorder.log.skip(_SEVERAL_KEYS)
-            return await commit()
+            is_consistent = await commit()
+            if is_consistent and len(parts) > 1:
+                _snapshot(recorder, {part.name: loop._run[part.name].body for part in parts}, began_ns)
+            return is_consistent
         with _transaction(recorder, "atomically", parts, given.get("lease")) as begun:
             is_committed = await commit()
         for part, pending in begun.items():
             if not is_committed:
                 pending.discard()
             else:
-                pending.end(saw=None if part.last_write else int(part.steps[0][1] == CHECK_ETAG))
+                _end_part(part, pending, loop.written)
         return is_committed
 
     loop._fetch, loop.commit = fetch_and_record, commit_and_record
     return lambda: loop
+
+
+def _snapshot(recorder: Recorder, bodies: Mapping[bytes, bytes], began_ns: int) -> None:
+    """Record that the keys had these values at one moment since `began_ns`."""
+    fields: dict[str, Any] = {"call_ns": began_ns, "transaction": recorder.new_transaction(), "is_extra": True}
+    for name, body in bodies.items():
+        recorder.begin("snapshot", "read", name, **fields).end(found=item_from_body("", body))
+
+
+def _end_part(part: KeySteps, pending: Pending, items: Mapping[Any, Item | None]) -> None:
+    if part.last_write is None:
+        pending.end(saw=int(part.steps[0][1] == CHECK_ETAG))
+    else:
+        pending.end(wrote=items[part.label])
 
 
 @contextmanager
@@ -306,12 +332,15 @@ def _transaction(
     recorder: Recorder, method: str, parts: Sequence[KeySteps], lease: object, operation_id: object = None
 ) -> Iterator[dict[KeySteps, Pending]]:
     """A context manager that begins one operation for each key of a transaction, and records the block's error."""
-    if len(parts) > 1:
-        recorder.log.skip(_SEVERAL_KEYS)
+    shared: dict[str, Any] = {"origin": callers.origin()}
+    if len(parts) > 1 or lease is not None:  # the lock is a key of the transaction too
+        shared |= {"transaction": recorder.new_transaction(), "may_be_intent": True}
+    if isinstance(lease, Lease):
+        shared["lease"] = f"{lease._store.name}\0{lease._key}", lease.token
     begun: dict[KeySteps, Pending] = {}
     for part in parts:
         if len(part.steps) != 1 or part.steps[0][0] == ADD:
-            recorder.exclude(method, part.name, "a transaction with Add or several steps on one key is not checked")
+            begun[part] = recorder.begin(method, "write", part.name, excluded=_STEPS, **shared)
             continue
         action, check, etag, content, ttl_ms = part.steps[0]
         f = "exists" if action == KEEP else "delete" if action == DELETE else _PUTS[check]
@@ -320,12 +349,11 @@ def _transaction(
             "value": short_value(content),
             "etag": etag if check == CHECK_ETAG else None,
             "ttl_ms": ttl_ms,
-            "may_be_intent": len(parts) > 1 or lease is not None,  # the lock is a key of the transaction too
         }
-        begun[part] = recorder.begin(method, f, part.name, operation_id, **fields)
+        begun[part] = recorder.begin(method, f, part.name, operation_id, **shared, **fields)
     try:
         yield begun
-    except KvError as error:
+    except (KvError, CancelledError) as error:
         for part, pending in begun.items():
             if isinstance(error, EtagMismatch) and error.key == part.label:
                 pending.end(found=error.current, result=False)
@@ -334,13 +362,37 @@ def _transaction(
         raise
 
 
-def _lease(recorder: Recorder, store: Store, method: str, given: Arguments, run: Run) -> Run:
-    recorder.exclude(method, store._defaults.row_name(given["key"]), "locks and keep_alive are not checked")
+def _lock(recorder: Recorder, store: Store, method: str, given: Arguments, run: Callable[[], Any]) -> Any:
+    """Record the time for which a lock is held. The writes of its key are recorded like any others."""
+    name, origin = store._defaults.row_name(given["key"]), callers.origin()
+
+    @asynccontextmanager
+    async def holding() -> AsyncIterator[Lease]:
+        asked_ns = recorder.log.faults.now_ns()
+        async with AsyncExitStack() as stack:
+            outer = callers.inherited.get()
+            callers.inherited.set(origin._replace(is_lock=True))  # the task that renews the lease gets a copy
+            try:
+                lease = await stack.enter_async_context(run())
+            finally:
+                callers.inherited.set(outer)
+            if (hold := recorder.hold(name, lease, origin, asked_ns)) is not None:
+                stack.callback(recorder.leave, hold)
+            yield lease
+
+    return holding
+
+
+def _keep_alive(recorder: Recorder, store: Store, method: str, given: Arguments, run: Run) -> Run:
+    recorder.begin(method, "write", store._defaults.row_name(given["key"]), excluded=_KEEP_ALIVE, is_extra=True)
     return run
 
 
 def _listing(recorder: Recorder, store: Store, method: str, given: Arguments, run: Run) -> Run:
-    recorder.log.skip(f"what {method}() finds is not checked")
+    origin = callers.inherited.get()
+    if origin is None or not origin.is_lock:  # a lock's own watch only tells it when to try again
+        text = f"what {method}() finds is not checked"
+        recorder.log.skip(Reason("watches" if method.startswith("watch") else "listings", text))
     return run
 
 
@@ -350,13 +402,13 @@ def _defaults(method: str) -> dict[str, Any]:
     return {each.name: each.default for each in parameters}
 
 
-_SEVERAL_KEYS: Final = "each key of a transaction is checked, but not the atomicity across keys"
 TRANSLATIONS: Final[dict[str, Callable[..., Any]]] = {
     **dict.fromkeys(("get", "exists"), _read),
     **dict.fromkeys(("put", "delete"), _write),
     **dict.fromkeys(("incr", "add", "remove"), _increment),
-    **dict.fromkeys(("_lock", "keep_alive"), _lease),
     **dict.fromkeys(("scan", "count", "delete_prefix", "watch", "watch_prefix"), _listing),
+    "_lock": _lock,
+    "keep_alive": _keep_alive,
     "touch": _touch,
     "pop": _pop,
     "update": _update,

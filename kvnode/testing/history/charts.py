@@ -1,6 +1,6 @@
-"""Per-second charts of operation outcomes and latency, as inline SVG.
+"""Charts of the outcomes and latency of calls over time, as inline SVG. A column stands for `step_s` seconds.
 
-Colours come from CSS classes in the style sheet of `report`, so the charts work in both light and dark mode.
+Colours come from CSS classes in the page's style sheet, so the charts work in both light and dark mode.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from html import escape
+from itertools import count
 from typing import Final, NamedTuple
 
 from kvnode.testing.history.client_stats import Second
@@ -27,19 +28,21 @@ class Band(NamedTuple):
     label: str
 
 
-def availability(seconds: Sequence[Second], bands: Iterable[Band] = (), *, height: int = AVAILABILITY_HEIGHT) -> str:
+def availability(
+    seconds: Sequence[Second], bands: Iterable[Band] = (), *, height: int = AVAILABILITY_HEIGHT, step_s: float = 1
+) -> str:
     """Return a stacked bar chart of operation outcomes per second, with successes at the bottom."""
     top = max((second.ok + second.failed + second.unknown for second in seconds), default=0) or 1
     step = WIDTH / max(1, len(seconds))
-    parts = _bands(bands, step, height)
+    parts = _bands(bands, step / step_s, height)
     for number, second in enumerate(seconds):
-        parts.append(_bar(number, second, step, height, top))
-    parts.append(_axis(len(seconds), step, height))
-    parts.append(f'<text class="tick" x="2" y="10">{top} ops/s</text>')
+        parts.append(_bar(number, second, step, height, top, step_s))
+    parts.append(_axis(len(seconds) * step_s, step / step_s, height))
+    parts.append(f'<text class="tick" x="2" y="10">{top / step_s:,.0f} calls/s</text>')
     return _svg("availability: operations by outcome, second by second", height + 14, parts)
 
 
-def _bar(number: int, second: Second, step: float, height: int, top: int) -> str:
+def _bar(number: int, second: Second, step: float, height: int, top: int, step_s: float) -> str:
     x, y = number * step, float(height)
     counts = (
         ("strong", second.strong),
@@ -47,12 +50,12 @@ def _bar(number: int, second: Second, step: float, height: int, top: int) -> str
         ("failed", second.failed),
         ("unknown", second.unknown),
     )
-    message = f"second {number}: " + ", ".join(f"{count} {name}" for name, count in counts)
+    message = f"second {number * step_s:g}: " + ", ".join(f"{calls} {name}" for name, calls in counts)
     rectangles = []
-    for name, count in counts:
-        tall = count / top * (height - 12)
+    for name, calls in counts:
+        tall = calls / top * (height - 12)
         y -= tall
-        if count:
+        if calls:
             rectangles.append(
                 f'<rect class="{name}" x="{x:.1f}" y="{y:.1f}" width="{max(step - 0.5, 0.5):.1f}" height="{tall:.1f}"/>'
             )
@@ -68,10 +71,12 @@ def _hover(x: float, step: float, height: int) -> str:
     return f'<rect class="hover" x="{x:.1f}" y="0" width="{step:.1f}" height="{height}"/>'
 
 
-def latency(seconds: Sequence[Second], bands: Iterable[Band] = (), *, height: int = LATENCY_HEIGHT) -> str:
+def latency(
+    seconds: Sequence[Second], bands: Iterable[Band] = (), *, height: int = LATENCY_HEIGHT, step_s: float = 1
+) -> str:
     """Return a chart of the p99 latency of each second, on a logarithmic scale."""
     step = WIDTH / max(1, len(seconds))
-    parts = _bands(bands, step, height, is_named=False)
+    parts = _bands(bands, step / step_s, height, is_named=False)
     for ms in (10.0, 100.0, 1000.0):
         y = _latency_y(ms, height)
         parts.append(f'<line class="grid" x1="0" x2="{WIDTH}" y1="{y:.1f}" y2="{y:.1f}"/>')
@@ -79,7 +84,7 @@ def latency(seconds: Sequence[Second], bands: Iterable[Band] = (), *, height: in
     for number, second in enumerate(seconds):
         if second.p99_ms is not None:
             x, y = number * step, _latency_y(second.p99_ms, height)
-            title = f"<title>second {number}: p99 {second.p99_ms:.1f} ms</title>"
+            title = f"<title>second {number * step_s:g}: p99 {second.p99_ms:.1f} ms</title>"
             dot = f'<line class="p99" x1="{x:.1f}" x2="{x + step:.1f}" y1="{y:.1f}" y2="{y:.1f}"/>'
             parts.append(f"<g>{title}{_hover(x, step, height)}{dot}</g>")
     return _svg("latency: 99th percentile, second by second", height, parts)
@@ -102,11 +107,17 @@ def _bands(bands: Iterable[Band], step: float, height: int, *, is_named: bool = 
     return parts
 
 
-def _axis(seconds: int, step: float, height: int) -> str:
-    every = next(each for each in (1, 2, 5, 10, 30, 60, 120, 300, 600, 3600) if seconds / each <= 20 or each == 3600)
-    ticks = (
-        f'<text class="tick" x="{at * step:.1f}" y="{height + 11}">{at} s</text>' for at in range(0, seconds, every)
-    )
+def round_step_s(seconds: float, steps_max: int) -> float:
+    """Return the shortest round duration that divides `seconds` into at most `steps_max` steps."""
+    steps = (digit * 10.0**power for power in count(-2) for digit in (1, 2, 5))
+    return next(step for step in steps if seconds / step <= steps_max)
+
+
+def _axis(seconds: float, step: float, height: int) -> str:
+    every = round_step_s(seconds, 20)
+    # A label in the last 3% would be cut off.
+    moments = (number * every for number in range(math.ceil(seconds * 0.97 / every)))
+    ticks = (f'<text class="tick" x="{at * step:.1f}" y="{height + 11}">{at:g} s</text>' for at in moments)
     return f'<line class="axis" x1="0" x2="{WIDTH}" y1="{height}" y2="{height}"/>' + "".join(ticks)
 
 

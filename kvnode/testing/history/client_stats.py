@@ -93,14 +93,14 @@ def whole(operations: Sequence[Operation], begin_ns: int, hold_ns: int, go_ns: i
     )
 
 
-def by_second(operations: Iterable[Operation], begin_ns: int, end_ns: int) -> list[Second]:
-    """Return statistics for each second from `begin_ns` to `end_ns`. The last entry may cover less than a second."""
-    seconds = [Second() for _ in range(begin_ns, end_ns, SECOND_NS)]
+def by_second(operations: Iterable[Operation], begin_ns: int, end_ns: int, step_ns: int = SECOND_NS) -> list[Second]:
+    """Return statistics for each second, or other step, from `begin_ns` to `end_ns`. The last one may be shorter."""
+    seconds = [Second() for _ in range(begin_ns, end_ns, step_ns)]
     took: list[list[float]] = [[] for _ in seconds]
     for operation in within(operations, begin_ns, end_ns):
-        number = (moment_ns(operation) - begin_ns) // SECOND_NS
+        number = (moment_ns(operation) - begin_ns) // step_ns
         second = seconds[number]
-        for waited in seconds[max(0, operation.call_ns - begin_ns) // SECOND_NS : number + 1]:
+        for waited in seconds[max(0, operation.call_ns - begin_ns) // step_ns : number + 1]:
             waited.has_requests = True
         if operation.status == "fail":
             second.failed += 1

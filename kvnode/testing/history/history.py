@@ -1,32 +1,30 @@
-"""`kvnode.History`: records clients, and runs the stages of a check."""
+"""`kvnode.History`: starts and ends a recording, and has it checked."""
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
-from math import inf
-from typing import Final, TypeVar
+import os
+from collections.abc import Iterable
+from typing import Self, TypeVar
 
-from kvnode.local.fault_log import FaultLog
-from kvnode.testing.checker.check import check_history
-from kvnode.testing.checker.rules import Setup
-from kvnode.testing.history import clients, origins, segments
-from kvnode.testing.history.anomalies import Anomalies, Kind
-from kvnode.testing.history.log import Call, Key, Log
-from kvnode.testing.history.report import HistoryReport, Results
-from kvnode.testing.history.wording import Wording, counted, listed
+from kvclient import recording
+from kvnode.local import fault_log
+from kvnode.testing.history import connections
+from kvnode.testing.history.check import check
+from kvnode.testing.history.log import Log
+from kvnode.testing.history.merge import Recording, merged
+from kvnode.testing.history.records import Reason
+from kvnode.testing.history.report import HistoryReport
 
 Client = TypeVar("Client")
-
-KEY_CALLS_MAX: Final = 10_000
-"""The number of calls in one search. Its time and memory grow with their square."""
 
 
 class History:
     """Records the calls of clients and the faults of their cluster, and checks what the calls returned.
 
-    Use one for each cluster, test or simulated seed, and record every client that writes the keys in question.
+    `with kvnode.History() as history:` records every client that connects during the block: in any thread, in a
+    framework's backend, and in the processes that the block starts. The first client chooses the cluster. Use `record`
+    for a client that has connected earlier, or without a block. Use one history for each cluster, test or simulated
+    seed, and record every client that writes the keys in question.
 
     Args:
         calls_max: The number of calls to record, each of which takes about 700 bytes. Later calls still work, and
@@ -37,88 +35,79 @@ class History:
         if type(calls_max) is not int or calls_max < 1:
             raise ValueError(f"calls_max must be an integer of 1 or more, not {calls_max!r:.80}")
         self._log = Log(calls_max)
+        self._has_block = False
+        self._ended: Recording | None = None
+
+    def __enter__(self) -> Self:
+        if self._has_block:
+            raise ValueError("a History has only one `with` block: create another for this one")
+        directory = self._log.share().directory
+        self._has_block = True
+        connections.logs[os.getpid(), directory] = self._log
+        _set_directories([*_directories(), str(directory)])
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        log = self._log
+        if log.process != os.getpid():  # a forked child leaves the block too
+            return
+        journal = log.share()
+        _set_directories([each for each in _directories() if each != str(journal.directory)])
+        del connections.logs[os.getpid(), journal.directory]
+        try:
+            self._ended = self._merged()
+        finally:
+            log.stop(Reason("stopped", "the `with` block has ended"))
+            log.records.clear()
+            journal.delete()
 
     def record(self, client: Client) -> Client:
-        """Record all further calls of a client in this process, on all of its threads, stores and sessions.
+        """Record all further calls of a client, on all of its threads, stores and sessions, and in forked children.
 
         If another `History` has recorded the client, that one stops recording.
 
         Args:
-            client: An asyncio or blocking client, or one of its stores. A lazy blocking client connects now.
+            client: An asyncio or blocking client, one of its stores, or a framework's backend, such as a Django cache.
+                A lazy blocking client connects now.
 
         Returns:
             `client` itself.
 
         Raises:
             TypeError: `client` is not a client.
-            ValueError: This history has recorded a client of another cluster.
+            ValueError: This history has recorded a client of another cluster, or its `with` block has ended.
         """
-        clients.attach(client, self._log)
+        if self._ended is not None:
+            raise ValueError("the `with` block of this History has ended: record the client inside it")
+        connections.attach(client, self._log)
         return client
 
-    def check(self) -> HistoryReport:
+    def check(self, *, exempt: Iterable[str] = ()) -> HistoryReport:
         """Check the calls so far. It needs no cluster, and the recording goes on.
+
+        Args:
+            exempt: Stores, such as "cache", and prefixes with their store, such as "default/page:", whose stale reads,
+                lost updates and unfenced writes are not listed. Their guarantees are still checked.
 
         Returns:
             The report. A violation raises no exception until you call its `assert_passed`.
         """
+        found = self._ended or self._merged()
+        return HistoryReport(check(found, self._log.faults, [exempt] if isinstance(exempt, str) else list(exempt)))
+
+    def _merged(self) -> Recording:
         log = self._log
-        calls: dict[str, list[Call]] = {}
-        setups: dict[str, Setup] = {}
-        excluded: dict[str, list[Key]] = defaultdict(list)
-        for key in log.copy_keys():
-            try:
-                setups[key.name] = _setup(key, log.faults)
-                calls[key.name] = origins.prepared(key, log.zero_ns)
-            except origins.UncheckableError as error:
-                excluded[str(error)].append(key)
-
-        operations = [call.operation for each in calls.values() for call in origins.first_calls(each, KEY_CALLS_MAX)]
-        checked = check_history(operations, setups.__getitem__)
-        unknown = {name: "too many of its calls overlap or have unknown outcomes" for _, name in checked.unknown}
-        for name, each in calls.items():
-            if len(each) > KEY_CALLS_MAX and not segments.is_explained(each, setups[name], KEY_CALLS_MAX):
-                unknown.setdefault(name, f"no order was found for its calls after the first {KEY_CALLS_MAX:,}")
-
-        wording = Wording(list(log.faults.faults), log.zero_ns)
-        violations = [
-            wording.violation(finding, checker.promise, calls[finding.key])
-            for checker in checked.checkers
-            for finding in checker.findings
-        ]
-        violated = {finding.key for finding in violations}  # no setting would have prevented their anomalies
-        anomalies = [
-            each for name in calls if name not in violated for each in Anomalies(calls[name], setups[name]).find()
-        ]
-        anomalies.sort(key=lambda each: each.by.operation.call_ns)
-        worded = [(each.kind, wording.anomaly(each, setups[each.by.operation.key])) for each in anomalies]
-        results = Results(
-            calls,
-            checked.checkers,
-            violations,
-            stale_reads=[finding for kind, finding in worded if kind is Kind.STALE],
-            lost_updates=[finding for kind, finding in worded if kind is not Kind.STALE],
-            unknown={name: f"{why}; spread the calls over more keys" for name, why in unknown.items()},
-            unchecked=list(_unchecked(log, excluded)),
-        )
-        return HistoryReport(results, wording)
+        if not log.clients and log.journal:  # all clients are in other processes
+            log.faults = fault_log.find(log.journal.addresses()) or log.faults
+        return merged(log)
 
 
-def _setup(key: Key, faults: FaultLog) -> Setup:
-    """Return what a key's store promises under the cluster's faults. Raises UncheckableError."""
-    if key.why_unchecked:
-        raise origins.UncheckableError(key.why_unchecked)
-    if "power" in faults.kinds and not key.is_durable:
-        raise origins.UncheckableError('a store with durability = "os" promises nothing after a power cut')
-    clock_error_s = inf if "clock" in faults.kinds else key.setup.clock_error_s
-    return replace(key.setup, clock_error_s=clock_error_s, extra_rules=(origins.REPLACES_EARLIER,))
+def _directories() -> list[str]:
+    return list(filter(None, os.environ.get(recording.VARIABLE, "").split(os.pathsep)))
 
 
-def _unchecked(log: Log, excluded: Mapping[str, Sequence[Key]]) -> Iterator[str]:
-    for why, keys in excluded.items():
-        calls = counted(sum(len(key.calls) for key in keys), "call")
-        yield f"{calls} on {counted(len(keys), 'key')} ({listed([key.name for key in keys])}): {why}."
-    for why, count in log.skipped.copy().items():
-        yield f"{counted(count, 'call')}: {why}."
-    if not log.calls and not log.skipped:
-        yield "No call was recorded: pass each client to record() before its calls."
+def _set_directories(directories: list[str]) -> None:
+    if directories:
+        os.environ[recording.VARIABLE] = os.pathsep.join(directories)
+    else:
+        os.environ.pop(recording.VARIABLE, None)

@@ -1,116 +1,146 @@
-"""The recorded calls of a history, by key. Any thread may add to it.
+"""The records that one process makes for one history. Any thread may add to them.
 
-A call's outcome is unknown until it has ended, so a cancelled call or a killed program needs no entry. When the log is
-full, it stops: the calls in flight stay unknown, because they may see a write that is no longer recorded.
+A call's outcome is unknown until it has ended, so a cancelled call or a killed program needs no further record.
 """
 
 from __future__ import annotations
 
+import os
+from _thread import RLock
 from collections import Counter
-from dataclasses import dataclass, field, replace
-from hashlib import blake2b
-from threading import RLock
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Final
 
-from kvclient.content import is_json
-from kvclient.wire.integers import parse_integer
+from kvclient import recording
+from kvnode.local import fault_log
 from kvnode.local.fault_log import FaultLog
-from kvnode.testing.checker.operation import Operation, Value
-from kvnode.testing.checker.rules import Setup
+from kvnode.testing.history.journal import Journal
+from kvnode.testing.history.records import Entry, Hold, OtherCluster, Reason, Record, Skip, Stop, full
 
-VALUE_CHARS_MAX: Final = 40
-
-
-def short_value(content: bytes) -> Value:
-    """Return a name of bounded size for a stored value: the integer, the text, or its beginning and a hash."""
-    if not content:
-        return None
-    if (number := parse_integer(content)) is not None:
-        return number
-    head = content[1 : VALUE_CHARS_MAX + 2]
-    text = head.decode(errors="backslashreplace") if is_json(content) else repr(head)
-    if len(head) <= VALUE_CHARS_MAX:
-        return text
-    return f"{text[: VALUE_CHARS_MAX // 2]}...{blake2b(content, digest_size=8).hexdigest()}"
-
-
-@dataclass(slots=True, eq=False)
-class Call:
-    """One call on one key: the checker's view of it, and what the other stages need besides."""
-
-    operation: Operation
-    method: str
-    found: bytes = b""
-    """The version of the value that the call found, if it is known."""
-    wrote: bytes = b""
-    """The version that an acknowledged write got. Without `operation.saw_etag`, it is only an upper bound."""
-
-
-@dataclass(slots=True)
-class Key:
-    """The calls on one key, in the order in which they began."""
-
-    name: str
-    setup: Setup
-    is_durable: bool
-    """Whether its store promises that writes survive a power cut."""
-    calls: list[Call] = field(default_factory=list)
-    has_expiry: bool = False
-    why_unchecked: str = ""
+OTHER_CLUSTERS_MAX: Final = 100
 
 
 class Log:
-    """The calls of all clients of one history."""
+    """Keeps the records of the history's own process in memory."""
 
     def __init__(self, calls_max: int) -> None:
-        self._calls_max = calls_max
+        self.calls_max = calls_max
+        self.process = os.getpid()
         self._cluster: object = None
-        self.lock = RLock()
+        self._addresses: Sequence[str] = ()
+        self.lock = RLock()  # the native one, because gevent's cannot be shared with a blocking client's thread
         self.faults = FaultLog()
-        self.zero_ns = 0
-        self.keys: dict[bytes, Key] = {}
-        self.named: dict[tuple[bytes, str], Call] = {}
+        self.zero_ns = self.faults.now_ns()
+        self.journal: Journal | None = None
+        self.records: list[Entry | Hold] = []
+        self.named: dict[tuple[str, str], Entry] = {}
         """The calls that may be retried, by key and operation id."""
-        self.calls = self.clients = self.callers = 0
-        self.skipped: Counter[str] = Counter()
-        """The number of calls that are not in `keys`, by the reason."""
-        self.why_stopped = ""
+        self.calls = self.clients = self.transactions = 0
+        self.skipped: Counter[Reason] = Counter()
+        self.other_clusters: set[str] = set()
+        self.stopped: Stop | None = None
+        self.is_auditing = False
+        """Whether further calls are the final reads of `kvnode chaos`, rather than the program's."""
 
-    def add_client(self, cluster: str, faults: FaultLog | None) -> str:
+    def add_client(self, cluster: str, addresses: Sequence[str]) -> str:
         """Return the name of a further client. Raises ValueError if it belongs to another cluster than the first."""
+        faults = self._find_faults(addresses)
         with self.lock:
             if self._cluster is None:
-                self._cluster, self.faults = faults or cluster, faults or self.faults
-                self.zero_ns = self.faults.now_ns()
+                self._cluster, self._addresses = faults or cluster, addresses
+                self._claim()
+                self.faults = faults or self.faults
+                if self.journal is None or self.journal.is_empty:
+                    self.zero_ns = self.faults.now_ns()
             elif self._cluster != (faults or cluster):
                 raise ValueError("this History has recorded another cluster: create one for each cluster, test or seed")
+            if self.is_auditing:
+                return "kvnode chaos"
             self.clients += 1
             return f"client {self.clients}"
 
+    def _find_faults(self, addresses: Sequence[str]) -> FaultLog | None:
+        return fault_log.find(addresses)
+
+    def _claim(self) -> None:
+        if self.journal is not None and self._addresses:
+            self.journal.claim(self._addresses)
+
+    def share(self) -> Journal:
+        """Return the journal for the records of other processes."""
+        with self.lock:
+            if self.journal is None:
+                self.journal = Journal.create(self.calls_max)
+                self._claim()
+            return self.journal
+
     def has_room(self) -> bool:
         """Return whether a further call is recorded. If it is not, count it."""
-        if self.calls >= self._calls_max:
-            self.stop(f"the history was full after {self._calls_max:,} calls; raise calls_max")
-        if self.why_stopped:
-            self.skip(self.why_stopped)
-        return not self.why_stopped
+        if self.calls >= self.calls_max:
+            self.stop(full(self.calls_max))
+        if self.stopped:
+            self.skip(self.stopped.reason)
+        return not self.stopped
 
-    def stop(self, why: str) -> None:
-        """Record nothing more."""
-        self.why_stopped = self.why_stopped or why
+    def add(self, record: Entry | Hold) -> None:
+        """Keep a new record."""
+        self.calls += 1
+        self.records.append(record)
 
-    def skip(self, why: str) -> None:
+    def save(self, record: Record) -> None:
+        """Publish a change of a record, which in memory needs no work."""
+
+    def stop(self, reason: Reason) -> None:
+        """Record no further calls."""
+        with self.lock:
+            self.stopped = self.stopped or Stop(self.faults.now_ns(), reason)
+
+    def skip(self, reason: Reason) -> None:
         """Count a call that cannot be checked."""
         with self.lock:
-            self.skipped[why] += 1
+            self.skipped[reason] += 1
+            self.save(Skip(reason))
 
-    def amend(self, call: Call, **fields: Any) -> None:
-        """Change the operation of a call that has not ended."""
+    def add_other_cluster(self, addresses: str) -> None:
+        """Note that the program has connected to another cluster."""
         with self.lock:
-            if not self.why_stopped and call.operation.status == "info":
-                call.operation = replace(call.operation, **fields)
+            if addresses not in self.other_clusters and len(self.other_clusters) < OTHER_CLUSTERS_MAX:
+                self.other_clusters.add(addresses)
+                self.save(OtherCluster(addresses))
 
-    def copy_keys(self) -> list[Key]:
-        """Return the keys as they are at this instant, while other threads may go on."""
+
+class WorkerLog(Log):
+    """Writes the records of any other process to the history's journal."""
+
+    journal: Journal
+
+    def __init__(self, journal: Journal) -> None:
+        super().__init__(journal.calls_max)
+        self.journal = journal
+
+    def _find_faults(self, addresses: Sequence[str]) -> None:
+        """Find none. After a fork, the log of faults is an outdated copy whose lock may be held."""
+
+    def add(self, record: Entry | Hold) -> None:
+        """Write a new record."""
+        self.calls += 1
+        self.save(record)
+
+    def save(self, record: Record) -> None:
+        """Write a record as it is now."""
+        if not self.stopped and not self._write(record):
+            self.stop(full(self.calls_max))
+
+    def stop(self, reason: Reason) -> None:
+        """Record no further calls, and tell the history from when."""
         with self.lock:
-            return [replace(key, calls=list(map(replace, key.calls))) for key in self.keys.values()]
+            if not self.stopped:
+                self.stopped = Stop(self.faults.now_ns(), reason)
+                self._write(self.stopped)
+
+    def _write(self, record: Record) -> bool:
+        try:
+            return self.journal.append(record)
+        except (OSError, UnicodeError):  # the program's call must not fail for this
+            recording.leave_note(self.journal.directory, ())  # an empty file fits on a full disk
+            return False

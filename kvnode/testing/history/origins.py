@@ -10,7 +10,6 @@ the key cannot be checked.
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -21,7 +20,8 @@ from kvnode.testing.checker.events import amount
 from kvnode.testing.checker.keyed import ABSENT, NEVER_NS, returned_ns, value_after
 from kvnode.testing.checker.operation import ANY_ETAG, KEEP_TTL, Operation, Value
 from kvnode.testing.checker.rules import Rule
-from kvnode.testing.history.log import Call, Key
+from kvnode.testing.history.merge import Call, Key
+from kvnode.testing.history.records import Reason
 
 ANY_TTL_MS: Final = 1
 """Stands for an unknown TTL. The checker allows an expiry at any time after a TTL."""
@@ -29,7 +29,10 @@ EARLIER_VALUES_MAX: Final = 100
 """A key that shows more values before its first recorded write has a writer that is not recorded."""
 _EARLIER: Final = "before the recording"
 _UNSEEN: Final = "(some value)"
-_FOREIGN: Final = "a change came from no recorded call; record every client that writes the key"
+FOREIGN: Final = Reason("unrecorded", "a change came from no recorded call; record every client that writes the key")
+_AMBIGUOUS: Final = Reason(
+    "unrecorded", "a value is from a failed write or from before the recording; write the key first"
+)
 REPLACES_EARLIER: Final = Rule(
     "earlier",
     "A write replaces what the key held before the recording.",
@@ -38,7 +41,11 @@ REPLACES_EARLIER: Final = Rule(
 
 
 class UncheckableError(Exception):
-    """A key cannot be checked. The message says why."""
+    """A key cannot be checked."""
+
+    def __init__(self, reason: Reason) -> None:
+        super().__init__(reason.text)
+        self.reason = reason
 
 
 def prepared(key: Key, zero_ns: int) -> list[Call]:
@@ -87,11 +94,6 @@ def first_calls(calls: Sequence[Call], count: int) -> Sequence[Call]:
     return first
 
 
-def plain(value: Value) -> str:
-    """Return a value as text, without the number of its write."""
-    return "nothing" if value is ABSENT else re.sub(r" #\d+$", "", str(value))
-
-
 def has_exact_version(call: Call) -> bool:
     """Return whether `call` is a write whose reply had its version."""
     return bool(call.wrote and call.operation.saw_etag)
@@ -107,10 +109,10 @@ def _require_rest(key: Key, calls: Sequence[Call]) -> None:
     operations = [call.operation for call in calls]
     began_ns = min((each.call_ns for each in operations if not each.is_read), default=NEVER_NS)
     states = {each.saw for each in operations if each.is_strong and shows_state(each) and returned_ns(each) < began_ns}
-    if key.has_expiry or key.setup.may_evict:
+    if key.has_expiry or key.settings.evicts:
         states.discard(ABSENT)
     if len(states) > 1:
-        raise UncheckableError(_FOREIGN)
+        raise UncheckableError(FOREIGN)
 
 
 def _forget_foreign_etags(calls: Sequence[Call]) -> None:
@@ -157,14 +159,12 @@ def _seen_values(calls: Sequence[Call], writers: dict[tuple[Value, bytes], Call]
         is_certain = returned_ns(call.operation) < began_ns
         if is_certain or not versions or call.found < versions[0]:
             if failed_ns.get(value, NEVER_NS) < returned_ns(call.operation) and value not in applied:
-                raise UncheckableError(
-                    "a value is from a failed write or from before the recording; write the key first"
-                )
+                raise UncheckableError(_AMBIGUOUS)
             earlier[value] = call.found < lowest
         elif value not in tried and not (has_sums and isinstance(value, int)):
-            raise UncheckableError(_FOREIGN)
+            raise UncheckableError(FOREIGN)
     if len(earlier) > EARLIER_VALUES_MAX:
-        raise UncheckableError(_FOREIGN)
+        raise UncheckableError(FOREIGN)
     return earlier
 
 

@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
-from pathlib import Path
+import stat
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from textwrap import fill
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from kvnode.testing.checker import timeline
-from kvnode.testing.checker.report import CheckerResult, Finding
 from kvnode.testing.checker.timeline import escape
-from kvnode.testing.history.log import Call
-from kvnode.testing.history.wording import NAMED_MAX, Wording, counted
+from kvnode.testing.history import costs, page
+from kvnode.testing.history.check import Results
+from kvnode.testing.history.records import REASON_NAMES
+from kvnode.testing.history.wording import Finding, counted
 from kvnode.util.sanitize import sanitize
 
 PRINTED_MAX: Final = 5
-DRAWN_MAX: Final = 50
-"""The number of findings of each kind on the page."""
+FAULTS_PRINTED_MAX: Final = 30
 _HEADLINES: Final = {
     "passed": "kvnode kept the promise of each call's level",
     "violated": "kvnode broke a promise, unless a client that is not recorded has changed these keys",
@@ -27,38 +27,25 @@ _HEADLINES: Final = {
 }
 
 
-@dataclass(frozen=True)
-class Results:
-    """What a check has found."""
-
-    calls: Mapping[str, Sequence[Call]]
-    """The calls of each key that could be checked."""
-    checkers: Sequence[CheckerResult]
-    violations: Sequence[Finding]
-    stale_reads: Sequence[Finding]
-    lost_updates: Sequence[Finding]
-    unknown: Mapping[str, str]
-    """The keys that exhausted a budget, each with the remedy."""
-    unchecked: list[str]
-
-
 class HistoryReport:
     """The result of `History.check`. Print it, or call `assert_passed`. It is true only if the verdict is "passed".
 
     Its lists hold one description for each finding. Their wording may change between releases.
     """
 
-    def __init__(self, results: Results, wording: Wording) -> None:
-        self._results, self._wording = results, wording
+    def __init__(self, results: Results) -> None:
+        self._results = results
         self.violations: list[str] = list(map(_sentence, results.violations))
         """The broken promises. Each is a bug in kvnode, provided that every writer of its key was recorded."""
         self.stale_reads: list[str] = list(map(_sentence, results.stale_reads))
         """The reads that returned an outdated value, as their level allows."""
         self.lost_updates: list[str] = list(map(_sentence, results.lost_updates))
         """The acknowledged writes that were lost to a call that had not seen them, as their level allows."""
+        self.unfenced_writes: list[str] = list(map(_sentence, results.unfenced_writes))
+        """For each holder that went on writing after it had lost its lock, the first such write."""
         self.unknown: list[str] = [f"Key {key}: {why}." for key, why in results.unknown.items()]
         """The keys whose check ran out of budget."""
-        self.unchecked: list[str] = results.unchecked
+        self.unchecked: list[str] = [sanitize(reason.text) for reason in results.unchecked]
         """The calls and keys that could not be checked, grouped by the reason."""
 
     @property
@@ -70,24 +57,28 @@ class HistoryReport:
             return "unknown"
         return "incomplete" if self.unchecked else "passed"
 
-    def assert_passed(self, *, allow_anomalies: bool = True, allow_unchecked: bool = False) -> None:
+    def assert_passed(self, *, allow_anomalies: bool = True, allow_unchecked: bool | Iterable[str] = False) -> None:
         """Fail a test or a script unless the verdict is "passed".
 
         Args:
-            allow_anomalies: False also fails if there is a stale read or a lost update.
-            allow_unchecked: True also accepts the verdict "incomplete".
+            allow_anomalies: False also fails if there is a stale read, a lost update or an unfenced write.
+            allow_unchecked: True also accepts the verdict "incomplete". Names of reasons, such as `["listings"]`,
+                accept it only for those reasons. The printed report has each name in brackets.
 
         Raises:
             AssertionError: The history does not meet these requirements. The message contains the report.
+            ValueError: `allow_unchecked` has a name that no reason has.
         """
         __tracebackhide__ = True
-        if not (self or (allow_unchecked and self.verdict == "incomplete")):
+        if self._refused_reasons(allow_unchecked) or self.violations or self.unknown:
             raise AssertionError(str(self))
-        if not allow_anomalies and (self.stale_reads or self.lost_updates):
+        if not allow_anomalies and self._has_anomalies:
             raise AssertionError(f"the history has {self._anomalies()}\n{self}")
 
     def write_html(self, path: str | os.PathLike[str]) -> None:
-        """Write a self-contained page with a timeline for each of the first 50 findings of each kind.
+        """Write a self-contained page: a chart, each fault's cost, and timelines of up to 50 findings of each kind.
+
+        The page holds keys and values, so only its owner can read the file.
 
         Args:
             path: The file to create or replace.
@@ -95,7 +86,11 @@ class HistoryReport:
         Raises:
             OSError: The file cannot be written.
         """
-        Path(path).write_text(timeline.document("kvnode history", self._html()), encoding="utf-8")
+        text = self._page()
+        with open(path, "w", encoding="utf-8", opener=partial(os.open, mode=0o600)) as file:
+            if stat.S_ISREG(os.fstat(file.fileno()).st_mode):  # it may have existed, but a device keeps its mode
+                os.fchmod(file.fileno(), 0o600)
+            file.write(text)
 
     def __bool__(self) -> bool:
         return self.verdict == "passed"
@@ -104,55 +99,112 @@ class HistoryReport:
         return f"<HistoryReport: {self.verdict}, with {self._anomalies()}>"
 
     def __str__(self) -> str:
-        lines = list(self._summary())
+        lines = self._summary()
+        if self._results.faults:
+            lines += ["", *_columns([costs.HEADINGS, *self._fault_rows()])]
+        return "\n".join([*lines, *self._sections()])
+
+    def _refused_reasons(self, allowed: bool | Iterable[str]) -> list[str]:
+        """Return the names of this report's reasons that `allowed` does not accept. Raises ValueError."""
+        if isinstance(allowed, str):
+            allowed = [allowed]
+        names = set(allowed) if isinstance(allowed, Iterable) else set(REASON_NAMES if allowed else ())
+        if wrong := names.difference(REASON_NAMES):
+            raise ValueError(f"there is no reason {wrong.pop()!r:.80}; the reasons are {', '.join(REASON_NAMES)}")
+        return list(dict.fromkeys(reason.name for reason in self._results.unchecked if reason.name not in names))
+
+    @property
+    def _has_anomalies(self) -> bool:
+        return bool(self.stale_reads or self.lost_updates or self.unfenced_writes)
+
+    def _anomalies(self) -> str:
+        text = f"{counted(len(self.stale_reads), 'stale read')} and {counted(len(self.lost_updates), 'lost update')}"
+        return f"{text}, and {counted(len(self.unfenced_writes), 'unfenced write')}" if self.unfenced_writes else text
+
+    def _summary(self) -> list[str]:
+        """Return the first lines. What the program has lost comes before a verdict that only concerns kvnode."""
+        keys = [calls for key, calls in self._results.calls.items() if key not in self._results.unknown]
+        made = [[call.entry for call in calls if call.entry and not call.entry.is_extra] for calls in keys]
+        failures = sum(
+            entry.status == "info" or bool(entry.error) for each in made for entry in each if entry.status != "ok"
+        )
+        errors = f"; {failures:,} failed or had no answer" if failures else ""
+        verdict = f"{self.verdict.capitalize()}: {_HEADLINES[self.verdict]}."
+        checked = f"Checked {counted(sum(map(len, made)), 'call')} on {counted(len(keys), 'key')}{errors}."
+        anomalies = f"The chosen levels let through {self._anomalies()}."
+        if self._has_anomalies and not self.violations:
+            return [anomalies, verdict, checked]
+        return [verdict, checked, anomalies]
+
+    def _fault_rows(self) -> list[Sequence[str]]:
+        """Return the rows of the printed table. Of many faults, it keeps those that cost the most."""
+        faults = self._results.faults
+        ranked = sorted(faults, key=lambda row: (row.errors.total(), row.longest_wait_s), reverse=True)
+        printed = sorted(ranked[:FAULTS_PRINTED_MAX], key=lambda row: row.began_s or 0)
+        rows: list[Sequence[str]] = [row.cells() for row in (self._results.healthy, *printed)]
+        if len(printed) < len(faults):
+            rows.append([f"and {len(faults) - len(printed):,} more", *[""] * (len(costs.HEADINGS) - 1)])
+        return rows
+
+    def _named_reasons(self) -> list[str]:
+        return [f"{text} [{each.name}]" for text, each in zip(self.unchecked, self._results.unchecked, strict=True)]
+
+    def _sections(self) -> Iterator[str]:
         sections = {
             "Violations": self.violations,
             "Stale reads": self.stale_reads,
             "Lost updates": self.lost_updates,
+            "Unfenced writes": self.unfenced_writes,
             "Unknown": self.unknown,
-            "Unchecked": self.unchecked,
+            "Unchecked": self._named_reasons(),
         }
         for title, texts in sections.items():
-            shown = texts if texts is self.unchecked else texts[:PRINTED_MAX]  # there are only a few reasons
+            shown = texts if title == "Unchecked" else texts[:PRINTED_MAX]  # there are only a few reasons
             if shown:
-                lines += ["", f"{title}:", *map(_bullet, shown)]
+                yield from ("", f"{title}:", *map(_bullet, shown))
             if len(shown) < len(texts):
-                lines.append(f"- and {len(texts) - len(shown):,} more")
-        return "\n".join(lines)
+                yield f"- and {len(texts) - len(shown):,} more"
 
-    def _anomalies(self) -> str:
-        return f"{counted(len(self.stale_reads), 'stale read')} and {counted(len(self.lost_updates), 'lost update')}"
+    def _as_json(self) -> dict[str, Any]:
+        results = self._results
+        return {
+            "verdict": self.verdict,
+            "calls": sum(not entry.is_extra for entry in results.recording.entries),
+            "healthy": results.healthy.as_json(),
+            "faults": [row.as_json() for row in results.faults],
+            "violations": self.violations,
+            "stale_reads": self.stale_reads,
+            "lost_updates": self.lost_updates,
+            "unfenced_writes": self.unfenced_writes,
+            "unknown": self.unknown,
+            "unchecked": [{"reason": name, "text": text} for name, text in results.unchecked],
+        }
 
-    def _summary(self) -> tuple[str, str, str]:
-        keys = [calls for key, calls in self._results.calls.items() if key not in self._results.unknown]
-        outcomes = [call.operation.is_ok for calls in keys for call in calls if call.method]
-        errors = f"; {outcomes.count(False):,} failed or had no answer" if not all(outcomes) else ""
-        return (
-            f"{self.verdict.capitalize()}: {_HEADLINES[self.verdict]}.",
-            f"Checked {counted(len(outcomes), 'call')} on {counted(len(keys), 'key')}{errors}.",
-            f"The chosen levels let through {self._anomalies()}.",
-        )
+    def _page(self, problem: str = "") -> str:
+        """Return the page. `problem` is why the run has failed, if the history itself does not show that."""
+        return timeline.document("kvnode history", self._html(problem), page.STYLE)
 
-    def _html(self) -> Iterator[str]:
-        results, (headline, *summary) = self._results, self._summary()
-        style = {"passed": "holds", "violated": "violated"}.get(self.verdict, "unknown")
-        yield f'<p class="{style}">{escape(headline)}</p><p>{escape(" ".join(summary))}</p>'
-        for title, texts in (("Unknown", self.unknown), ("Unchecked", self.unchecked)):
+    def _html(self, problem: str) -> Iterator[str]:
+        results, (headline, *summary) = self._results, [*filter(None, [problem]), *self._summary()]
+        is_clean = self and not self._has_anomalies and not problem
+        style = "holds" if is_clean else "violated" if self.violations else "unknown"
+        yield f'<p class="headline {style}">{escape(headline)}</p><p>{escape(" ".join(summary))}</p>'
+        yield from page.overview(results)
+        for title, texts in (("Unknown", self.unknown), ("Unchecked", self._named_reasons())):
             if texts:
                 yield f"<h2>{title}</h2><ul>{''.join(f'<li>{escape(text)}' for text in texts)}</ul>"
-        groups = results.violations, results.stale_reads, results.lost_updates
-        for findings in groups:
-            for number, finding in enumerate(findings[:DRAWN_MAX], 1):
-                yield f"<h2>{finding.checker} {number} of {len(findings):,}: key {escape(finding.key)}</h2>"
-                yield f"<p>{escape(finding.message)}</p>"
-                others = (call.operation for call in results.calls[finding.key] if call.method)
-                faults = self._wording.faults_during(finding.evidence)[-NAMED_MAX:]
-                yield timeline.figures(finding, others, faults, self._wording.zero_ns)
-        if any(groups):
+        groups = {
+            "Violation": results.violations,
+            "Stale read": results.stale_reads,
+            "Lost update": results.lost_updates,
+            "Unfenced write": results.unfenced_writes,
+        }
+        for title, findings in groups.items():
+            yield from page.findings(title, findings, results)
+        if any(groups.values()):
             yield timeline.LEGEND
-        yield "<h2>Promises</h2>"
-        # The rules share one search, so none of them is known to hold on a key that ran out of budget.
-        yield timeline.verdicts(replace(each, unknown=list(results.unknown)) for each in results.checkers if each.keys)
+        yield f"<h2>Promises</h2>{page.promises(results)}"
+        yield '<p class="faint">This page holds keys and values of the program. Check them before you share it.</p>'
 
 
 def _sentence(finding: Finding) -> str:
@@ -160,4 +212,11 @@ def _sentence(finding: Finding) -> str:
 
 
 def _bullet(text: str) -> str:
-    return fill(text, 100, initial_indent="- ", subsequent_indent="  ", break_on_hyphens=False)
+    return fill(text, 100, initial_indent="- ", subsequent_indent="  ", break_on_hyphens=False, break_long_words=False)
+
+
+def _columns(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+    """Align the cells of a table, of which all but the first and the last are numbers."""
+    first, *widths, _ = (max(map(len, column)) for column in zip(*rows, strict=True))
+    for name, *numbers, last in rows:
+        yield "  ".join([name.ljust(first), *map(str.rjust, numbers, widths), last]).rstrip()

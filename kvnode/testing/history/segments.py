@@ -19,7 +19,7 @@ from kvnode.testing.checker.guarantees import KeyCheck
 from kvnode.testing.checker.keyed import NEVER_NS, KeyHistory, by_key, etag_value, returned_ns
 from kvnode.testing.checker.operation import Operation
 from kvnode.testing.checker.rules import Rule, Setup
-from kvnode.testing.history.log import Call
+from kvnode.testing.history.merge import Call
 
 _CUTS_MAX: Final = 3
 """The number of cuts that are tried for each segment."""

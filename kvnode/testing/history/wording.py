@@ -2,19 +2,32 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
-from typing import Final
+from contextlib import suppress
+from typing import Final, NamedTuple
 
 from kvnode.local.fault_log import FAULTS_MAX, Fault
 from kvnode.testing.checker.operation import Operation
-from kvnode.testing.checker.report import Finding
 from kvnode.testing.checker.rules import Setup
+from kvnode.testing.history import locks
 from kvnode.testing.history.anomalies import Anomaly, Kind
-from kvnode.testing.history.log import Call
-from kvnode.testing.history.origins import plain, shows_state
+from kvnode.testing.history.merge import Call
+from kvnode.testing.history.origins import shows_state
+from kvnode.testing.history.values import readable
 
 NAMED_MAX: Final = 5
-"""The number of calls, faults or keys that one sentence names."""
+"""The number of faults or keys that one sentence names."""
+CALLS_NAMED_MAX: Final = 8
+_LOCK_METHODS: Final = (locks.HOLD, locks.ACQUIRE)
+
+
+class Finding(NamedTuple):
+    """A violation or an anomaly, with the calls that show it."""
+
+    key: str
+    message: str
+    calls: Sequence[Call]
 
 
 def counted(count: int, noun: str) -> str:
@@ -22,30 +35,31 @@ def counted(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
-def listed(texts: Sequence[str], separator: str = ", ") -> str:
+def listed(texts: Sequence[str], separator: str = ", ", most: int = NAMED_MAX) -> str:
     """Join the first few of `texts`, and count the others."""
-    more = f" and {len(texts) - NAMED_MAX:,} more" if len(texts) > NAMED_MAX else ""
-    return separator.join(texts[:NAMED_MAX]) + more
+    more = f" and {len(texts) - most:,} more" if len(texts) > most else ""
+    return separator.join(texts[:most]) + more
 
 
 class Wording:
     """Writes the sentences of one report. Times count from `zero_ns`."""
 
     def __init__(self, faults: Sequence[Fault], zero_ns: int) -> None:
-        self._faults, self.zero_ns = faults, zero_ns
+        self.faults, self.zero_ns = faults, zero_ns
 
     def faults_during(self, operations: Sequence[Operation]) -> list[Fault]:
         """Return the faults between the first and the last of `operations`."""
         began_ns = min(each.call_ns for each in operations)
         ended_ns = max(each.return_ns or each.call_ns for each in operations)
-        return [fault for fault in self._faults if fault.began_ns < ended_ns and fault.ended_ns > began_ns]
+        return [fault for fault in self.faults if fault.began_ns < ended_ns and fault.ended_ns > began_ns]
 
-    def violation(self, finding: Finding, promise: str, calls: Sequence[Call]) -> Finding:
-        """Reword a finding of the checker about the key that has `calls`."""
-        indexes = {operation.index for operation in finding.evidence}
-        story = listed([self._event(call) for call in calls if call.operation.index in indexes], "; ")
-        text = f'These calls break the promise "{promise[:-1]}": {story}. {self._faults_text(finding.evidence)}'
-        return Finding("Violation", finding.key, text, finding.evidence)
+    def violation(self, promise: str, calls: Sequence[Call]) -> Finding:
+        """Describe calls that together break a promise."""
+        evidence = [call.operation for call in calls]
+        has_several_keys = len({operation.key for operation in evidence}) > 1
+        story = listed([self._event(call, with_key=has_several_keys) for call in calls], "; ", CALLS_NAMED_MAX)
+        text = f'These calls break the promise "{promise[:-1]}": {story}. {self._faults_text(evidence)}'
+        return Finding(evidence[0].key, text, calls)
 
     def anomaly(self, anomaly: Anomaly, setup: Setup) -> Finding:
         """Describe a stale read or a lost update."""
@@ -61,36 +75,66 @@ class Wording:
             story = f"{self._event(missed)}, but was overwritten unseen: {self._event(basis)}, and {self._event(by)}"
         faults = self._faults_text([missed.operation, by.operation])
         text = f"{story[0].upper()}{story[1:]}. {faults} To prevent it, {_remedy(anomaly, setup)}."
-        evidence = [call.operation for call in (missed, by, basis) if call is not None and call.method]
-        return Finding("Stale read" if kind is Kind.STALE else "Lost update", by.operation.key, text, evidence)
+        return Finding(by.operation.key, text, [call for call in (missed, by, basis) if call and call.method])
 
-    def _event(self, call: Call) -> str:
-        """Return a clause such as "client 1's put of 4 (w=1) was acknowledged at 0.120 s"."""
-        operation = call.operation
+    def unfenced_write(self, lease: Call, write: Call) -> Finding:
+        """Describe a write that began after its caller had lost a lock."""
+        story = f"{self._event(write)}, although {self._event(lease, with_key=True)}, and then lost it"
+        faults = self._faults_text([lease.operation, write.operation])
+        remedy = "To prevent it, write with transact() or atomically(), and pass lease=."
+        return Finding(write.operation.key, f"{story[0].upper()}{story[1:]}. {faults} {remedy}", [lease, write])
+
+    def _event(self, call: Call, *, with_key: bool = False) -> str:
+        """Return a clause such as "client 1's put of 4 (w=1, shop.py:12) was acknowledged at 0.120 s"."""
+        operation, client = call.operation, call.operation.client or "a client"
         if not call.method:
-            return f"the key held {plain(operation.value)} before the recording"
-        value = "" if operation.value is None else f" of {plain(operation.value)}"
-        subject = f"{operation.client or 'a client'}'s {call.method}{value} ({_level(operation)})"
-        return f"{subject} {_outcome(operation)} at {self._time(operation.return_ns or operation.call_ns)}"
+            return f"the key held {readable(operation.value)} before the recording"
+        began, ended = self.time(operation.call_ns), self.time(operation.return_ns or operation.call_ns)
+        if call.method in _LOCK_METHODS:
+            lock = f"the lock {operation.key}" if with_key else "the lock"
+            details = ", ".join(filter(None, (f"token {operation.value}", line_of(call))))
+            if call.method == locks.ACQUIRE:
+                return f"{client} acquired {lock} ({details}) at {ended}"
+            return f"{client} held {lock} ({details}) from {began} to {ended}"
+        key = f" on {operation.key}" if with_key else ""
+        details = ", ".join(filter(None, (level(operation), line_of(call))))
+        return f"{client}'s {request(call)}{key} ({details}) {outcome(call)} at {ended}"
 
     def _faults_text(self, operations: Sequence[Operation]) -> str:
         texts = [
-            f"{fault.text} from {self._time(fault.began_ns)}"
-            + (f" to {self._time(fault.ended_ns)}" if isinstance(fault.ended_ns, int) else " on")
+            f"{fault.text} from {self.time(fault.began_ns)}"
+            + (f" to {self.time(fault.ended_ns)}" if isinstance(fault.ended_ns, int) else " on")
             for fault in self.faults_during(operations)
         ]
-        kept = f" (only the last {FAULTS_MAX:,} are kept)" if len(self._faults) == FAULTS_MAX else ""
+        kept = f" (only the last {FAULTS_MAX:,} are kept)" if len(self.faults) == FAULTS_MAX else ""
         return f"Faults{kept}: {listed(texts) or 'none recorded'}."
 
-    def _time(self, at_ns: int) -> str:
+    def time(self, at_ns: int) -> str:
+        """Return a moment as the seconds since the start of the recording."""
         return f"{(at_ns - self.zero_ns) / 1e9:z.3f} s"
+
+
+def line_of(call: Call) -> str:
+    """Return the file and line of a call, relative to the current directory if the file lies below it."""
+    with suppress(OSError):
+        return call.site.removeprefix(os.getcwd().rstrip(os.sep) + os.sep)
+    return call.site
+
+
+def request(call: Call) -> str:
+    """Return text such as "put of 4"."""
+    value = call.operation.value
+    if call.method in _LOCK_METHODS:
+        return f"lock with token {value}"
+    return call.method if value is None or call.operation.is_read else f"{call.method} of {readable(value)}"
 
 
 def _is_cached(operation: Operation) -> bool:
     return operation.is_read and (operation.max_age_ms > 0 or operation.copies == 0)
 
 
-def _level(operation: Operation) -> str:
+def level(operation: Operation) -> str:
+    """Return the consistency level of a call."""
     if operation.is_strong:
         return "strong"
     if _is_cached(operation):
@@ -100,16 +144,22 @@ def _level(operation: Operation) -> str:
     return f"r={operation.copies}" if operation.is_read else f"w={operation.copies or 'any'}"
 
 
-def _outcome(operation: Operation) -> str:
+def outcome(call: Call) -> str:
+    """Return what a call returned, as words that " at" and a time can follow."""
+    operation = call.operation
+    if operation.is_ok and call.entry and call.entry.status == "info":
+        return "had no reply, but its transaction was seen"
     if not operation.is_ok:
         return "was reported as not applied" if operation.status == "fail" else "has an unknown outcome, and began"
     if not operation.result:
-        return f"was refused, having found {plain(operation.saw)},"
+        return f"was refused, having found {readable(operation.saw)},"
     if operation.f == "exists":
         return "found the key" if operation.saw else "found nothing"
     if operation.f == "update":
-        return f"replaced {plain(operation.saw)}"
-    return f"returned {plain(operation.saw)}" if shows_state(operation) or operation.f == "incr" else "was acknowledged"
+        return f"replaced {readable(operation.saw)}"
+    return (
+        f"returned {readable(operation.saw)}" if shows_state(operation) or operation.f == "incr" else "was acknowledged"
+    )
 
 
 def _remedy(anomaly: Anomaly, setup: Setup) -> str:
@@ -117,7 +167,7 @@ def _remedy(anomaly: Anomaly, setup: Setup) -> str:
     missed, by = anomaly.missed.operation, anomaly.by.operation
     majority = setup.replicas // 2 + 1
     if anomaly.kind is Kind.OVERWRITTEN:
-        return "change the key only with update(), or with puts that have etag="
+        return "change the key only with update(), or with a condition such as etag= or create=True"
     if by.max_age_ms and not by.session and missed.is_strong:
         return "pass max_age=0"
     is_minority = not missed.is_strong and (missed.copies or 0) < majority

@@ -32,6 +32,7 @@ from kvnode.local.statefile import LocalError
 from kvnode.tools.admin import error_text, output, target
 from kvnode.tools.cli import apply, bulk, faults, gateway, reads, ring, security, termination, writes
 from kvnode.tools.cli.base import Command
+from kvnode.tools.cli.chaos import chaos
 from kvnode.tools.cli.compact import compact
 from kvnode.tools.cli.hot import hot
 from kvnode.tools.cli.init import NodeCount, init, replication_options
@@ -76,7 +77,7 @@ SECTIONS = {
     ),
     "Stores": ("stores", "export", "import", "backup", "restore", "salvage"),
     "Security": ("certs", "token", "reload"),
-    "Fault injection": ("kill", "pause", "resume", "restart", "partition", "heal"),
+    "Fault injection": ("kill", "pause", "resume", "restart", "partition", "heal", "chaos"),
     "Learning": ("lab", "help"),
     "Server processes": ("node", "gateway", "component"),
 }
@@ -178,7 +179,7 @@ def cli() -> None:
 for _commands in (reads, writes, bulk, ring, apply, faults, gateway, security):
     for _command in _commands.COMMANDS:
         cli.add_command(_command)
-for _command in (transact, lock, status, usage, hot, init, repair, compact, salvage, lab):
+for _command in (transact, lock, status, usage, hot, init, repair, compact, salvage, lab, chaos):
     cli.add_command(_command)
 
 

@@ -82,7 +82,7 @@ def lock(
     COMMAND receives a fencing token in KVNODE_LOCK_TOKEN. The token is greater than that of every earlier holder, so
     other systems can use it to reject writes from a stale holder.
     """
-    from kvnode.tools.cli.lock_watchdog import restore_locale
+    from kvnode.tools.admin.watchdog import restore_locale
 
     restore_locale()
     holder = value or f"{socket.gethostname()}:{os.getpid()}"
@@ -133,7 +133,7 @@ class _Signals:
     """
 
     def __init__(self) -> None:
-        from kvnode.tools.cli.lock_watchdog import FORWARDED
+        from kvnode.tools.admin.watchdog import FORWARDED
 
         self.received = 0
         self.pipe: int | None = None
@@ -160,7 +160,7 @@ async def _run(
     signals: _Signals,
 ) -> int:
     """Run the command under a watchdog until its process tree has ended, and return the exit code."""
-    from kvnode.tools.cli import lock_watchdog
+    from kvnode.tools.admin import watchdog as lock_watchdog
 
     def deadline_s() -> float:
         return lease.lost.at_s - min(MARGIN_S_MAX, ttl_s / 10)

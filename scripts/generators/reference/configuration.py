@@ -27,6 +27,7 @@ VARIABLES = {
     "KVNODE_STAY_AFTER_LEAVE": "Nodes: with 1, the process stays idle and ready after `kvnode leave`, until stopped.",
     "KVNODE_LOCK_TOKEN": "Set by `kvnode lock` for its command: the fencing token of the lease.",
     "KVNODE_LOCKS_HELD": "Set by `kvnode lock` for its command, so that a nested call can detect a deadlock.",
+    "KVNODE_RECORDING": "Set by `kvnode chaos` and `kvnode.History`: the directory in which clients record calls.",
     "KVNODE_CLOCK_OFFSET_MS": "Nodes, for tests: milliseconds to add to the wall clock.",
     "KVNODE_HOLD_REPAIR": "Nodes, for tests: 1 holds background repair. `kvnode up --hold-repair` sets it.",
     "KVNODE_FAULTS": "Nodes, for tests: a directory of files that inject clock and disk faults.",

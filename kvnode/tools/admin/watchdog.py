@@ -7,6 +7,8 @@
 
 The watchdog needs no help to meet a deadline, so `kvnode lock` may be killed or stopped at any time. Deadlines are
 `now_s` values. The script uses only the standard library, so that it starts quickly.
+
+`kvnode chaos` runs its program in the same way, but without a deadline.
 """
 
 from __future__ import annotations
@@ -87,6 +89,8 @@ class Job(NamedTuple):
     warning_s: float
     """Seconds before the lock's deadline at which the watchdog sends SIGTERM to the command's processes."""
     signal_mask: list[int]
+    has_lock: bool = True
+    """Whether stopping the command means that its lock is lost."""
 
 
 class ProcessTree:
@@ -206,12 +210,13 @@ class _Watchdog:
         self._wait_until_empty(GRACE_S, 0)
         survivors = tree.kill()
         # Report last, because a write to stderr can block.
-        if code is None:
+        if code is None and self._job.has_lock:
             _notice(f"lost the lock; terminated {command[0]}")
-        elif terminated:
+        elif code is not None and terminated:
             _notice(f"terminated the processes that {command[0]} left running ({terminated})")
         if survivors:
-            _notice(f"could not kill {survivors} of the processes of {command[0]}; they now run without the lock")
+            danger = "; they now run without the lock" if self._job.has_lock else ""
+            _notice(f"could not kill {survivors} of the processes of {command[0]}{danger}")
         return LOST if code is None else code
 
     def _lease_left_s(self) -> float:

@@ -1,0 +1,97 @@
+"""Random faults from a seed: the schedule that real and simulated clusters share, and its thread for real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final
+
+from kvnode.local.faults import Faults
+from kvnode.local.process_faults import ProcessFaults
+
+KINDS: Final = ("kill", "pause", "partition")
+"""The faults that `Chaos` can inject."""
+CALM_S: Final = (1.0, 3.0)
+"""Shortest and longest pause between the faults of real nodes, in seconds. It leaves healthy calls to compare with."""
+FAULT_S: Final = (0.5, 8.0)
+"""Shortest and longest duration of a fault of real nodes, in seconds. The long ones outlast the default timeout."""
+RECOVERY_S: Final = 1.0
+"""How long `Chaos` waits after its faults end, so that clients reconnect."""
+
+Inject = Callable[..., None]
+"""Injects one kind of fault into the nodes that it is called with."""
+
+
+def draw_s(rng: random.Random, least_s: float, most_s: float) -> float:
+    """Draw a duration from a log-uniform distribution."""
+    return float(least_s * (most_s / least_s) ** rng.random())
+
+
+def partitioning(faults: Faults, rng: random.Random) -> Inject:
+    """Return a fault that cuts each of its nodes off from all others, sometimes in only one direction."""
+    return lambda *nodes: faults.partition("/".join(nodes), one_way=rng.random() < 0.25)
+
+
+def schedule(
+    faults: Faults,
+    rng: random.Random,
+    kinds: Sequence[Inject],
+    calm_s: tuple[float, float],
+    fault_s: tuple[float, float],
+) -> Iterator[float]:
+    """Alternate forever between calm and one or two kinds of fault. The caller sleeps for each yielded duration."""
+    nodes = faults._nodes
+    while True:
+        yield draw_s(rng, *calm_s)
+        for kind in rng.sample(kinds, rng.randint(1, min(2, len(kinds)))):
+            kind(*rng.sample(nodes, rng.randint(1, len(nodes))))
+        yield draw_s(rng, *fault_s)
+        faults.heal()
+
+
+class Chaos:
+    """A context manager, for `with` or `async with`, that injects random faults into real nodes from a thread."""
+
+    def __init__(self, faults: ProcessFaults, seed: int, kinds: Iterable[str] | None) -> None:
+        """Raises ValueError if a kind is unknown, or impossible in this cluster."""
+        possible = [kind for kind in KINDS if faults.can_partition or kind != "partition"]
+        chosen = possible if kinds is None else [kinds] if isinstance(kinds, str) else list(kinds)
+        wrong = [kind for kind in chosen if kind not in possible]
+        if wrong or not chosen:
+            problem = f"this cluster cannot have the fault {wrong[0]!r:.80}" if wrong else "no fault is chosen"
+            raise ValueError(f"{problem}; choose from {', '.join(possible)}")
+        rng = random.Random(seed)
+        injectors = {"kill": faults.kill, "pause": faults.pause, "partition": partitioning(faults, rng)}
+        self._faults = faults
+        self._pauses = schedule(faults, rng, [injectors[kind] for kind in KINDS if kind in chosen], CALM_S, FAULT_S)
+        self._ending = threading.Event()
+        self._thread = threading.Thread(target=self._inject, name="kvnode-chaos", daemon=True)
+        self._error: Exception | None = None
+
+    def _inject(self) -> None:
+        try:
+            for pause_s in self._pauses:
+                if self._ending.wait(pause_s):
+                    return
+        except Exception as error:  # such as a node that does not restart
+            self._error = error
+
+    def __enter__(self) -> None:
+        self._thread.start()
+
+    def __exit__(self, *_: object) -> None:
+        self._ending.set()
+        self._thread.join()
+        self._faults.heal()
+        if self._error is not None:
+            raise self._error
+        time.sleep(RECOVERY_S)
+
+    async def __aenter__(self) -> None:
+        self.__enter__()
+
+    async def __aexit__(self, *_: object) -> None:
+        await asyncio.to_thread(self.__exit__)

@@ -1,0 +1,138 @@
+"""Finds the thread or task that makes a call, and the program's line.
+
+`asyncio.gather` and its relatives run a call in a task of its own, whose stack does not reach the program. That task's
+callbacks lead to the task that waits for it, so a read and a write can be paired across them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import sysconfig
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from contextvars import Context, ContextVar, copy_context
+from functools import lru_cache, partial
+from inspect import CO_COROUTINE
+from itertools import count
+from types import FrameType
+from typing import Any, Final
+from weakref import WeakKeyDictionary, ref
+
+import kvclient
+from kvnode.testing.history.records import Origin
+
+WAITERS_MAX: Final = 16
+_WAITERS: Final = (asyncio.Future, asyncio.TaskGroup)
+_OURS: Final = (os.path.dirname(kvclient.__file__) + os.sep, os.path.dirname(__file__) + os.sep, "<frozen ")
+_STANDARD: Final = os.path.dirname(threading.__file__) + os.sep
+_SCRIPTS: Final = sysconfig.get_path("scripts") + os.sep
+
+inherited: Final[ContextVar[Origin | None]] = ContextVar("origin of the recorded call", default=None)
+"""The origin of the calls that the client makes on the program's behalf, in its own threads and tasks."""
+_numbers: Final[WeakKeyDictionary[object, int]] = WeakKeyDictionary()
+_waiters: Final[WeakKeyDictionary[object, list[tuple[int, ref[Any]]]]] = WeakKeyDictionary()
+_counter: Final = count(1)
+
+
+def origin() -> Origin:
+    """Return the origin of the call that is being made."""
+    given = inherited.get()
+    if given is not None and given.is_lock:
+        return given
+    task = asyncio.current_task() if asyncio._get_running_loop() else None
+    if task is None:
+        site, callers = _site(_running(sys._getframe(1), None)), [_number(threading.current_thread())]
+    else:
+        last = getattr(task.get_coro(), "cr_frame", None)
+        frames = _running(sys._getframe(1), last)
+        if last is None:  # a compiled coroutine has no frame that would mark the event loop's
+            frames = (frame for frame in frames if frame.f_code.co_flags & CO_COROUTINE)
+        site, callers = _site(frames), [_number(task)]
+        for number, reference in _waiting_for(task):
+            callers.append(number)
+            if not site and isinstance(waiter := reference(), asyncio.Task):
+                site = _site(_suspended(waiter))
+    return given if given is not None and not site else Origin(tuple(callers), site)
+
+
+def context_with_origin() -> Context:
+    """Return a copy of this context, for a call that another thread is about to take over."""
+    context = copy_context()
+    context.run(inherited.set, origin())
+    return context
+
+
+def _number(caller: object) -> int:
+    return _numbers.get(caller) or _numbers.setdefault(caller, next(_counter))
+
+
+def _waiting_for(task: asyncio.Task[Any]) -> list[tuple[int, ref[Any]]]:
+    """Return the groups and tasks that wait for `task` at its first call, innermost first, each with its number."""
+    if (chain := _waiters.get(task)) is None:
+        chain = _waiters[task] = []
+        waiter = _waiter(task)
+        while waiter is not None and len(chain) < WAITERS_MAX:
+            number = _number(waiter)
+            chain.append((number if isinstance(waiter, asyncio.Task) else -number, ref(waiter)))
+            waiter = _waiter(waiter)
+    return chain
+
+
+def _waiter(awaited: object) -> object:
+    """Return the task, task group or future that waits for `awaited`, or None. asyncio has no public way to ask."""
+    if isinstance(awaited, asyncio.TaskGroup):
+        return getattr(awaited, "_parent_task", None)
+    for callback, _ in getattr(awaited, "_callbacks", None) or ():
+        found = [each for each in _referents(callback) if isinstance(each, _WAITERS) and each is not awaited]
+        if found:  # a callback may know the waiting task too, but only its future shows which tasks run side by side
+            return min(found, key=lambda each: isinstance(each, asyncio.Task))
+    return None
+
+
+def _referents(callback: object) -> Iterator[object]:
+    yield getattr(callback, "__self__", None)
+    if isinstance(callback, partial):
+        yield from callback.args
+    for cell in getattr(callback, "__closure__", None) or ():
+        with suppress(ValueError):  # the variable has no value yet
+            yield cell.cell_contents
+
+
+def _running(frame: FrameType | None, last: FrameType | None) -> Iterator[FrameType]:
+    """Yield the frames from `frame` outwards. Those beyond a task's `last` one only run the event loop."""
+    while frame is not None:
+        yield frame
+        frame = None if frame is last else frame.f_back
+
+
+def _suspended(task: asyncio.Task[Any]) -> Iterator[FrameType]:
+    frames: list[FrameType] = []
+    awaited: Any = task.get_coro()
+    while (frame := getattr(awaited, "cr_frame", None)) is not None:
+        frames.append(frame)
+        awaited = awaited.cr_await
+    return reversed(frames)
+
+
+def _site(frames: Iterator[FrameType]) -> str:
+    """Return the innermost line of the program, or else that of an installed package, such as a framework."""
+    fallback = ""
+    for frame in frames:
+        file, is_installed = _source(frame.f_code.co_filename)
+        if file and not is_installed:
+            return f"{file}:{frame.f_lineno}"
+        if file and not fallback:
+            fallback = f"{file}:{frame.f_lineno}"
+    return fallback
+
+
+@lru_cache(maxsize=4096)
+def _source(path: str) -> tuple[str, bool]:
+    """Return a file's name, or nothing for the client and the standard library, and whether pip has installed it."""
+    is_installed = f"-packages{os.sep}" in path or path.startswith(_SCRIPTS)
+    if path.startswith(_OURS) or (path.startswith(_STANDARD) and not is_installed):
+        return "", False
+    return path.encode(errors="replace").decode(), is_installed

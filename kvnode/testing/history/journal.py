@@ -1,0 +1,107 @@
+"""The private directory through which other processes send their records to a history.
+
+    settings.json   the release and the limit of the history
+    cluster         the addresses of its cluster, from the first client of any process
+    records         one line for each record, and another whenever it changes
+
+A line is appended with one unbuffered write, before the request is sent and after the reply has arrived. A process that
+is killed therefore leaves its calls in progress with unknown outcomes. The kill can also cut a line short, so each
+line begins with a line break. All processes of a machine share the monotonic clock.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+import weakref
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from kvclient import recording
+from kvnode import __version__
+from kvnode.testing.history.records import Record
+
+BYTES_PER_CALL: Final = 2000
+"""The file's limit for each call of `calls_max`. The two lines of a call usually take a quarter of this."""
+_BYTES_MIN: Final = 1 << 20
+
+_encode: Final = msgspec.json.Encoder().encode
+_decode: Final = msgspec.json.Decoder(tuple[str, Record]).decode
+
+
+class Journal:
+    """A recording's directory, as any process sees it."""
+
+    def __init__(self, directory: Path) -> None:
+        """Open an existing directory. Raises OSError, or ValueError if another release has made it."""
+        self.directory = directory
+        version, self.calls_max = msgspec.json.decode((directory / "settings.json").read_bytes(), type=tuple[str, int])
+        if version != __version__:
+            raise ValueError(f"it has kvnode {__version__}, but the history has {version}")
+        self._writer = os.urandom(6).hex()  # unlike a process id, this is never reused
+        self._file = os.open(directory / "records", os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW)
+        weakref.finalize(self, os.close, self._file).atexit = False  # the program's exit hooks may still make calls
+
+    @classmethod
+    def create(cls, calls_max: int) -> Journal:
+        """Make a directory, which is deleted at the latest when this process exits."""
+        directory = Path(tempfile.mkdtemp(prefix="kvnode-history-")).absolute()
+        (directory / "settings.json").write_bytes(_encode((__version__, calls_max)))
+        (directory / "records").touch(0o600)
+        journal = cls(directory)
+        weakref.finalize(journal, _delete, directory, os.getpid())
+        return journal
+
+    def delete(self) -> None:
+        """Delete the directory."""
+        _delete(self.directory, os.getpid())
+
+    def claim(self, addresses: Sequence[str]) -> bool:
+        """Return whether `addresses` belong to the recorded cluster. The first caller chooses that cluster."""
+        if not self.addresses() and self.directory.exists():
+            with tempfile.NamedTemporaryFile(dir=self.directory) as draft, suppress(FileExistsError):
+                draft.write(",".join(addresses).encode())
+                draft.flush()
+                os.link(draft.name, self.directory / "cluster")
+        return not set(addresses).isdisjoint(self.addresses())
+
+    def addresses(self) -> list[str]:
+        """Return the addresses of the recorded cluster, if it is chosen."""
+        try:
+            return (self.directory / "cluster").read_text().split(",")
+        except FileNotFoundError:
+            return []
+
+    def append(self, record: Record) -> bool:
+        """Write a record, and return whether there is room for more. Raises OSError or UnicodeError."""
+        line = b"\n" + _encode((self._writer, record))
+        if os.write(self._file, line) < len(line):
+            raise OSError("the disk is full")
+        return os.lseek(self._file, 0, os.SEEK_CUR) < _BYTES_MIN + BYTES_PER_CALL * self.calls_max
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no process has written a record."""
+        return not os.fstat(self._file).st_size
+
+    def records(self) -> Iterator[tuple[str, Record]]:
+        """Yield each record so far, with a name for the process that wrote it."""
+        with (self.directory / "records").open("rb") as lines:
+            for line in lines:
+                with suppress(msgspec.DecodeError, UnicodeError):
+                    yield _decode(line)
+
+    def notes(self) -> list[list[str]]:
+        """Return the addresses that each unrecorded client has noted. A note that is cut short has none."""
+        texts = (path.read_text() for path in self.directory.glob(f"{recording.UNRECORDED}*"))
+        return [text.split(",") if text else [] for text in texts]
+
+
+def _delete(directory: Path, owner: int) -> None:
+    if os.getpid() == owner:  # a forked child inherits the finalizer
+        shutil.rmtree(directory, ignore_errors=True)

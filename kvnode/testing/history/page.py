@@ -1,0 +1,153 @@
+"""The parts of a report's page: the chart, the cost of each fault, and the timeline of each finding."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import Final
+
+from kvnode.testing.checker import report as checker
+from kvnode.testing.checker import timeline
+from kvnode.testing.checker.operation import Operation
+from kvnode.testing.checker.timeline import escape
+from kvnode.testing.history import charts, client_stats, costs, wording
+from kvnode.testing.history.check import Results
+from kvnode.testing.history.merge import Call, call_of
+from kvnode.testing.history.values import readable
+from kvnode.testing.history.wording import NAMED_MAX, Finding
+
+DRAWN_MAX: Final = 50
+"""The number of findings of each kind on the page."""
+COLUMNS_MAX: Final = 150
+_BAR_CHARS_MAX: Final = 60
+STYLE: Final = """
+figure { margin: 8px 0 0; } figure svg { width: 100%; height: auto; display: block; }
+figure .strong, figure .eventual { fill: var(--read); } figure .failed { fill: var(--bad); }
+figure .unknown { fill: var(--weak); } figure .outage { fill: none; }
+figure .band { fill: var(--unsure); fill-opacity: .18; } figure .hover { fill: transparent; }
+figure .axis, figure .grid { stroke: var(--line); } figure .p99 { stroke: var(--ink); stroke-width: 2.5; }
+figure .tick { fill: var(--faint); font-size: 11px; paint-order: stroke; stroke: var(--ground); stroke-width: 3px; }
+.key { display: inline-block; width: 11px; height: 11px; margin: 0 5px 0 14px; border-radius: 2px; }
+.key:first-child { margin-left: 0; } .headline { font-size: 18px; font-weight: 600; } .wide { overflow-x: auto; }
+td.number { white-space: nowrap; }
+"""
+_KEYS: Final = (
+    ("var(--read)", "succeeded"),
+    ("var(--bad)", "not applied"),
+    ("var(--weak)", "outcome unknown"),
+    ("var(--unsure); opacity: .3", "fault"),
+)
+
+
+def figures(results: Results) -> tuple[str, str]:
+    """Return the SVG charts of the calls' outcomes and of their latency."""
+    recording = results.recording
+    end_ns = costs.last_event_ns(recording, results.wording.faults)
+    step_s = charts.round_step_s((end_ns - recording.zero_ns) / 1e9, COLUMNS_MAX)
+    operations = [
+        # An error counts where the program got it, also if the outcome is unknown.
+        replace(call.operation, return_ns=entry.ended_ns) if entry.status == "info" else call.operation
+        for entry in recording.entries
+        if not entry.is_extra and (entry.error or entry.status != "fail")
+        for call in [call_of(entry, "")]
+    ]
+    steps = client_stats.by_second(operations, recording.zero_ns, end_ns, round(step_s * 1e9))
+    bands = _bands(results.faults)
+    return charts.availability(steps, bands, step_s=step_s), charts.latency(steps, bands, step_s=step_s, height=90)
+
+
+def _bands(faults: Sequence[costs.Cost]) -> list[charts.Band]:
+    """Return one band for each time with faults, so that faults that overlap are not shaded twice."""
+    bands: list[charts.Band] = []
+    for fault in faults:
+        began_s = fault.began_s or 0
+        band = charts.Band(began_s, began_s + fault.duration_s, fault.fault or "")
+        if bands and began_s <= bands[-1].end_s:
+            last = bands.pop()
+            band = charts.Band(last.begin_s, max(last.end_s, band.end_s), f"{last.label}, {band.label}")
+        bands.append(band)
+    return bands
+
+
+def overview(results: Results) -> Iterator[str]:
+    """Yield the chart and the table of faults."""
+    outcomes, latency = figures(results)
+    keys = "".join(f'<span class="key" style="background: {colour}"></span>{text}' for colour, text in _KEYS)
+    yield f'<figure>{outcomes}</figure><p class="faint">{keys}</p>'
+    yield f'<figure>{latency}</figure><p class="faint">99th percentile of the latency of successful calls</p>'
+    yield "<h2>What each fault cost</h2>"
+    yield _table(costs.HEADINGS, [row.cells() for row in (results.healthy, *results.faults)], numbers=range(1, 6))
+
+
+def findings(title: str, found: Sequence[Finding], results: Results) -> Iterator[str]:
+    """Yield the description and the timeline of the first findings of one kind."""
+    for number, finding in enumerate(found[:DRAWN_MAX], 1):
+        yield f"<h2>{title} {number} of {len(found):,}: key {escape(finding.key)}</h2>"
+        yield f"<p>{escape(finding.message)}</p>"
+        others = [call for call in results.calls.get(finding.key, ()) if call.method]
+        evidence = [call.operation for call in finding.calls]
+        yield timeline.figures(
+            checker.Finding(title, finding.key, finding.message, evidence),
+            (call.operation for call in others),
+            results.wording.faults_during(evidence)[-NAMED_MAX:],
+            results.wording.zero_ns,
+            _Labels([*others, *finding.calls], results.wording),
+        )
+
+
+def promises(results: Results) -> str:
+    """Return the table with the verdict on each guarantee."""
+    # The rules share one search, so none of them is known to hold on a key that ran out of budget.
+    checkers = (replace(each, unknown=list({*each.unknown, *results.unknown})) for each in results.checkers)
+    return timeline.verdicts(each for each in checkers if each.keys)
+
+
+def _table(headings: Sequence[str], rows: Iterable[Sequence[str]], numbers: range) -> str:
+    def line(tag: str, cells: Sequence[str]) -> str:
+        kinds = (' class="number"' if column in numbers else "" for column in range(len(cells)))
+        return "<tr>" + "".join(f"<{tag}{kind}>{escape(cell)}" for kind, cell in zip(kinds, cells, strict=True))
+
+    return f'<div class="wide"><table>{line("th", headings)}{"".join(line("td", row) for row in rows)}</table></div>'
+
+
+class _Labels(timeline.Labels):
+    """Labels a timeline with the names and units of the report's text."""
+
+    def __init__(self, calls: Iterable[Call], words: wording.Wording) -> None:
+        self._calls = {call.operation.index: call for call in calls}
+        self._words = words
+
+    def _text(self, operation: Operation) -> str:
+        call = self._calls[operation.index]
+        if not call.method:
+            return f"{readable(operation.value)} before the recording"
+        outcome = wording.outcome(call).removesuffix(", and began").rstrip(",")
+        return wording.request(call) + ("" if outcome == "was acknowledged" else f" {outcome}")
+
+    def bar(self, operation: Operation) -> str:
+        text = self._text(operation)
+        return text if len(text) <= _BAR_CHARS_MAX else f"{text[:_BAR_CHARS_MAX]}..."
+
+    def tip(self, operation: Operation) -> str:
+        return ", ".join(filter(None, self._cells(operation)))
+
+    def caller(self, operation: Operation) -> str:
+        return operation.client if self._calls[operation.index].method else ""
+
+    def time(self, elapsed_ns: int) -> str:
+        return self._words.time(self._words.zero_ns + elapsed_ns)
+
+    def table(self, evidence: Sequence[Operation], zero_ns: int | None) -> str:
+        headings = ("client", "key", "call", "level", "began", "ended", "line")
+        return _table(headings, map(self._cells, evidence), numbers=range(4, 6))
+
+    def _cells(self, operation: Operation) -> tuple[str, ...]:
+        return (
+            self.caller(operation),
+            operation.key,
+            self._text(operation),
+            wording.level(operation),
+            self._words.time(operation.call_ns),
+            "never" if operation.return_ns is None else self._words.time(operation.return_ns),
+            wording.line_of(self._calls[operation.index]),
+        )

@@ -1,0 +1,46 @@
+"""Runs the program under test below the watchdog of `kvnode lock`, which ends its whole process tree.
+
+The watchdog does so as soon as its pipe is closed, so no process survives even if this one is killed.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from math import inf
+
+from kvnode.tools.admin import watchdog
+
+
+class Program:
+    """One run of a command."""
+
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str], umask: int, stdout: int | None) -> None:
+        """Start the command."""
+        alive_out, self._alive = os.pipe()
+        signals_out, self._signals = os.pipe()
+        for descriptor in (alive_out, signals_out):
+            os.set_inheritable(descriptor, True)
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, watchdog.BLOCKED)
+        try:
+            job = watchdog.Job(alive_out, signals_out, inf, 0, sorted(mask), has_lock=False)
+            line = [sys.executable, "-I", "-S", watchdog.__file__, json.dumps(job), *command]
+            self._watchdog = subprocess.Popen(line, env=environment, close_fds=False, umask=umask, stdout=stdout)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+            os.close(alive_out)
+            os.close(signals_out)
+
+    def exit_code(self) -> int | None:
+        """Return the command's exit code, or None while it runs."""
+        return self._watchdog.poll()
+
+    def stop(self) -> None:
+        """Send SIGTERM to the processes that still run, SIGKILL after a few seconds, and wait until all have ended."""
+        os.close(self._alive)
+        self._watchdog.wait()
+        os.close(self._signals)

@@ -1,0 +1,250 @@
+"""`kvnode chaos`: test any program under faults, and report what each fault cost it."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import signal
+import sys
+import threading
+from collections.abc import Sequence
+from contextlib import ExitStack
+from math import inf
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvnode import config as configuration
+from kvnode.local.chaos import KINDS
+from kvnode.local.replication import Replication
+from kvnode.tools.admin import output
+from kvnode.tools.cli.base import command
+from kvnode.tools.cli.init import replication_options
+from kvnode.tools.cli.options import Duration, json_option
+from kvnode.util import destination
+
+if TYPE_CHECKING:
+    from kvnode.testing.history.report import HistoryReport
+    from kvnode.tools.chaos.run import Outcome
+
+PROGRAM_FAILED, VIOLATED, ANOMALIES, INCONCLUSIVE = 6, 7, 8, 9
+"""The exit codes. They follow those that all commands share."""
+NODES = 3
+WORKLOAD_S = 12.0
+REPEAT_S = 30.0
+
+
+def _split(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> list[str]:
+    return [name.strip() for value in values for name in value.split(",")]
+
+
+@command(short_help="Test a program under random faults.", context_settings={"allow_interspersed_args": False})
+@click.argument("program", nargs=-1, metavar="[-- PROGRAM [ARGUMENT]...]")
+@click.option(
+    "--nodes",
+    type=click.IntRange(1, configuration.NODES_MAX),
+    metavar="N",
+    help="Number of nodes. Default: as in --config, or 3, but at least --replicas.",
+)
+@replication_options
+@click.option(
+    "--config",
+    type=click.Path(path_type=Path),
+    help="A cluster file with the stores and limits. Its addresses and directories are not used.",
+)
+@click.option("--seed", type=int, help="The same seed gives the same schedule of faults. Default: a random one.")
+@click.option(
+    "--faults",
+    "kinds",
+    metavar="KIND,...",
+    multiple=True,
+    callback=_split,
+    help=f"The kinds of fault. Default: {', '.join(KINDS)}.",
+)
+@click.option(
+    "--duration",
+    type=Duration(),
+    metavar="SECONDS",
+    help="Send SIGTERM to the program this long after its first call, which is no failure. Default: never, or 30 with"
+    " --repeat, or 12 without a program.",
+)
+@click.option("--repeat", is_flag=True, help="Start the program again whenever it ends, until the duration is over.")
+@click.option("--fail-on-anomalies", is_flag=True, help="Also fail for stale reads, lost updates and unfenced writes.")
+@click.option(
+    "--exempt",
+    metavar="STORE[/PREFIX]",
+    multiple=True,
+    help="List no anomalies for this store or prefix, such as a cache's; may be repeated.",
+)
+@click.option(
+    "--allow-unchecked",
+    metavar="REASON,...",
+    multiple=True,
+    callback=_split,
+    help="Accept calls that are unchecked for these reasons, such as listings, watches or crdts.",
+)
+@click.option(
+    "--calls-max",
+    type=click.IntRange(1),
+    default=200_000,
+    show_default=True,
+    metavar="N",
+    help="The number of calls to record.",
+)
+@click.option(
+    "--report",
+    "page",
+    type=click.Path(dir_okay=False, path_type=Path),
+    default="kvnode-chaos.html",
+    show_default=True,
+    help="Where to write the report's page.",
+)
+@json_option
+def chaos(
+    program: tuple[str, ...],
+    nodes: int | None,
+    replication: Replication,
+    config: Path | None,
+    seed: int | None,
+    kinds: list[str],
+    duration: float | None,
+    repeat: bool,
+    fail_on_anomalies: bool,
+    exempt: tuple[str, ...],
+    allow_unchecked: list[str],
+    calls_max: int,
+    page: Path,
+    as_json: bool,
+) -> None:
+    """Run PROGRAM on a temporary cluster whose nodes are killed, paused and partitioned, and check its calls.
+
+    The program finds the cluster in KVNODE_URL, and the clients of all its processes are recorded. The faults begin
+    with its first call. The report shows what each fault cost, and any stale read, lost update or broken guarantee
+    with its line. Without PROGRAM, a small built-in workload runs. Ctrl-C ends the run early, and still reports.
+
+    \b
+    Example:
+      kvnode chaos -w 2 -r 2 --seed 7 -- python shop.py
+
+    The exit code is the first that applies: 7 if kvnode violated a guarantee; 6 if the program failed; 8 for anomalies
+    with --fail-on-anomalies; 9 if the run proved nothing, because no call met a fault or not everything was checked.
+    """
+    from kvnode.local.embedded import LocalCluster
+    from kvnode.testing.history.records import REASON_NAMES
+    from kvnode.tools.admin.watchdog import restore_locale
+    from kvnode.tools.chaos import run
+
+    _require_known("--faults", kinds, KINDS)
+    _require_known("--allow-unchecked", allow_unchecked, REASON_NAMES)
+    if duration is not None and not duration > 0:
+        raise click.UsageError(f"--duration must be more than 0 seconds, not {duration:g}")
+    if program and shutil.which(program[0]) is None:
+        raise click.UsageError(f"cannot run {program[0]}: it is not an executable file, nor a command in PATH")
+    if as_json and destination.is_stdout(page):
+        raise click.UsageError("--json needs stdout for itself; give --report a file")
+    restore_locale()
+    if nodes is None and config is None:
+        nodes = max(NODES, replication.replicas or 0)
+    cluster = LocalCluster(nodes, config=config, replicas=replication.replicas, w=replication.w, r=replication.r)
+    umask = click.get_current_context().obj
+    plan = run.Plan(
+        command=program or (sys.executable, "-P", "-m", "kvnode.tools.chaos.workload"),
+        seed=secrets.randbelow(10_000) if seed is None else seed,
+        kinds=kinds or None,
+        duration_s=duration or (WORKLOAD_S if not program else REPEAT_S if repeat else inf),
+        repeats=repeat,
+        calls_max=calls_max,
+        exempt=exempt,
+        umask=-1 if umask is None else umask,
+        owns_stdout=as_json or destination.is_stdout(page),
+    )
+    interrupted = threading.Event()
+    with ExitStack() as stack:
+        file = stack.enter_context(destination.writing(page, "chaos"))  # a bad path fails before the run
+        _catch_signals(interrupted, stack)
+        outcome = run.run(cluster, plan, interrupted, output.notice)
+        code, problem = _judge(outcome, allow_unchecked, fail_on_anomalies=fail_on_anomalies)
+        file.write(outcome.report._page(problem if code in (PROGRAM_FAILED, INCONCLUSIVE) else "").encode())
+    if as_json:
+        output.echo(output.as_json(_as_json(outcome, plan.seed, page, code, problem)))
+    else:
+        _print(outcome.report, is_clean=not code, err=destination.is_stdout(page))
+    output.notice(f"wrote the report to {page}; --seed {plan.seed} repeats these faults")
+    if problem:
+        output.notice(problem[0].lower() + problem[1:].removesuffix("."))
+    sys.exit(code)
+
+
+def _require_known(option: str, names: Sequence[str], known: Sequence[str]) -> None:
+    for name in names:
+        if name not in known:
+            raise click.UsageError(f"{option} does not take {name!r:.80}; choose from {', '.join(known)}")
+
+
+def _catch_signals(interrupted: threading.Event, stack: ExitStack) -> None:
+    """Let the first signal end the run with a report. A second Ctrl-C ends it without one."""
+
+    def interrupt(number: int, frame: object) -> None:
+        if interrupted.is_set() and number == signal.SIGINT:
+            raise KeyboardInterrupt
+        interrupted.set()
+
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) != signal.SIG_IGN:  # as under `nohup`
+            stack.callback(signal.signal, number, signal.signal(number, interrupt))
+
+
+def _judge(outcome: Outcome, allow_unchecked: Sequence[str], *, fail_on_anomalies: bool) -> tuple[int, str]:
+    """Return the exit code, and a sentence with its cause."""
+    report, runs = outcome.report, outcome.exit_codes
+    if report.violations:
+        return VIOLATED, "The calls violate a guarantee of kvnode; please report that with the page."
+    if codes := [code for code in runs if code]:
+        share = f" in {runs.total() - runs[0]:,} of {runs.total():,} runs" if runs.total() > 1 else ""
+        return PROGRAM_FAILED, f"The program failed{share}, with exit code {', '.join(map(str, codes))}."
+    if fail_on_anomalies and report._has_anomalies:
+        return ANOMALIES, f"The history has {report._anomalies()}."
+    reasons = report._refused_reasons(allow_unchecked)
+    if not any(fault.calls for fault in report._results.faults):
+        if report._results.healthy.calls:
+            return (
+                INCONCLUSIVE,
+                "The run proved nothing, because no call met a fault: use --repeat, or a longer --duration.",
+            )
+        return (
+            INCONCLUSIVE,
+            "The run proved nothing, because no call was recorded: let the program connect to KVNODE_URL.",
+        )
+    if report.unknown:
+        return (
+            INCONCLUSIVE,
+            "The check ran out of budget: spread the calls over more keys, or use a shorter --duration.",
+        )
+    if reasons:
+        return INCONCLUSIVE, f"Not everything was checked: to accept that, pass --allow-unchecked {','.join(reasons)}."
+    return 0, ""
+
+
+def _as_json(outcome: Outcome, seed: int, page: Path, code: int, problem: str) -> dict[str, Any]:
+    runs = [{"exit_code": exit_code, "runs": count} for exit_code, count in outcome.exit_codes.items()]
+    run = {"exit_code": code, "problem": problem or None, "seed": seed, "page": str(page), "program": runs}
+    return run | outcome.report._as_json()
+
+
+def _print(report: HistoryReport, *, is_clean: bool, err: bool) -> None:
+    from kvnode.testing.history.costs import HEADINGS
+
+    if err or not output.is_terminal(sys.stdout):
+        output.echo(str(report), err=err)
+        return
+    headline, *summary = report._summary()
+    if not os.environ.get("NO_COLOR"):
+        colour = (
+            "red" if report.violations else "green" if is_clean and report and not report._has_anomalies else "yellow"
+        )
+        headline = output.SafeText(click.style(headline, fg=colour, bold=True))
+    output.echo(output.paragraphs([headline, *summary, "", output.table(HEADINGS, report._fault_rows())]))
+    for line in report._sections():
+        output.echo(line)

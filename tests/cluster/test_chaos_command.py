@@ -1,0 +1,100 @@
+"""`kvnode chaos` on real nodes. Most runs have one node, and a seed whose first fault comes early."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+
+import pytest
+from processes import PROGRAM, ROOT, kvnode
+
+pytestmark = pytest.mark.slow
+
+QUICK = ("--nodes", "1", "--faults", "pause", "--seed", "31")
+RACE = """
+import os, time, kvclient.sync
+print("to stdout")
+assert not {"KVNODE_TOKEN", "KVNODE_ZONE"} & set(os.environ)
+ada, bob = kvclient.sync.connect(timeout=30), kvclient.sync.connect(timeout=30)
+ada.put("stock", 10)
+while True:
+    stock = ada.get("stock").value
+    bob.incr("stock", 5)
+    ada.put("stock", stock - 1)
+    time.sleep(0.05)
+"""
+
+
+def chaos(directory, *arguments):
+    done = kvnode("chaos", "--json", *arguments, cwd=directory)
+    assert done.stdout, done.stderr
+    report = json.loads(done.stdout)
+    assert report["exit_code"] == done.returncode
+    return report
+
+
+def test_an_endless_program_is_stopped_and_its_race_is_reported_with_its_line(tmp_path, monkeypatch):
+    monkeypatch.setenv("KVNODE_TOKEN", "of another cluster")
+    monkeypatch.setenv("KVNODE_ZONE", "east")
+    (tmp_path / "shop.py").write_text(RACE)
+    report = chaos(tmp_path, *QUICK, "--duration", "5", "--fail-on-anomalies", "--", sys.executable, "shop.py")
+    assert (report["exit_code"], report["verdict"], report["program"]) == (8, "passed", [])
+    assert re.findall(r"shop.py:(\d+)", report["lost_updates"][0]) == ["9", "8", "10"]
+    assert report["faults"][0]["fault"] == "n1 paused"
+    assert report["faults"][0]["longest_wait_s"] > 0
+    assert (tmp_path / "kvnode-chaos.html").stat().st_mode & 0o777 == 0o600
+    assert sorted(os.listdir(tmp_path)) == ["kvnode-chaos.html", "shop.py"]
+
+
+def test_the_built_in_workload_passes(tmp_path):
+    report = chaos(tmp_path, "--seed", "31", "--duration", "5", "-w", "2", "-r", "2")
+    assert (report["exit_code"], report["verdict"], report["stale_reads"]) == (0, "passed", [])
+
+
+def test_a_short_program_is_repeated(tmp_path):
+    report = chaos(tmp_path, *QUICK, "--repeat", "--duration", "2", "--", "true")
+    assert report["exit_code"] == 9  # it has made no call
+    assert report["program"][0]["runs"] > 1
+
+
+def test_a_failed_program_has_its_own_exit_code(tmp_path):
+    report = chaos(tmp_path, *QUICK, "--", "sh", "-c", "exit 3")
+    assert (report["exit_code"], report["problem"]) == (6, "The program failed, with exit code 3.")
+
+
+def test_a_program_that_ends_before_the_first_fault_proves_nothing(tmp_path):
+    program = (sys.executable, str(ROOT / "docs/examples/transfer.py"))
+    report = chaos(tmp_path, "--nodes", "1", "--seed", "2", "--", *program)  # its first fault is due after 2.9 s
+    assert (report["exit_code"], report["verdict"]) == (9, "passed")
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_no_process_outlives_the_command(tmp_path, number):
+    program = ("sh", "-c", "sleep 600 & echo $!; wait")
+    command = [sys.executable, "-c", PROGRAM, "chaos", *QUICK, "--", *program]
+    environment = {**os.environ, "TMPDIR": str(tmp_path)}
+    with subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True) as process:
+        child = int(process.stdout.readline())
+        process.send_signal(number)
+        output = process.stdout.read()  # the pipe ends with the last process that has it
+    assert output.startswith("Incomplete") == (number == signal.SIGINT)
+    with pytest.raises(ProcessLookupError):
+        os.kill(child, 0)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (("--faults", "flood"), "choose from kill, pause, partition"),
+        (("--allow-unchecked", "scans"), "choose from listings"),
+        (("--duration", "0"), "more than 0 seconds"),
+        (("--", "./missing"), "cannot run ./missing"),
+        (("--report", "missing/page.html"), "cannot write missing/page.html"),
+    ],
+)
+def test_wrong_options_are_refused(tmp_path, arguments, message):
+    done = kvnode("chaos", *arguments, cwd=tmp_path)
+    assert done.returncode == 2
+    assert message in done.stderr

@@ -1,0 +1,338 @@
+"""What `kvnode.History` says about whole programs: their races, transactions and locks, and the cost of faults."""
+
+import asyncio
+import inspect
+import pickle
+import re
+from contextlib import suppress
+
+import pytest
+
+import kvclient
+import kvnode
+from kvnode.config import local
+from kvnode.testing.checker.ordering import Ordering
+from kvnode.testing.simulated import Simulator
+
+
+def history_of(program, nodes=1, *, lazy=False):
+    """Run `program(sim, ada, bob)` with two strongly consistent clients."""
+
+    async def scenario(sim):
+        async with (
+            kvclient.connect(sim.address, consistency="strong", timeout=1, lazy=lazy) as ada,
+            kvclient.connect(sim.address, consistency="strong", timeout=1, lazy=lazy) as bob,
+        ):
+            await program(sim, ada, bob)
+
+    with kvnode.History() as history:
+        Simulator(local(nodes))(scenario, seeds=1)
+    return history
+
+
+def lines_in(text):
+    """Return the source of the lines of this file that `text` names."""
+    source = inspect.getsource(inspect.getmodule(lines_in)).splitlines()
+    return [source[int(number) - 1].strip() for number in re.findall(r"test_history_programs.py:(\d+)", text)]
+
+
+# -- lost updates
+
+
+async def gathered_get(kv, meanwhile):
+    await asyncio.gather(kv.get("cart"), kv.get("prices"))
+    await meanwhile()
+    await kv.put("cart", "late")
+
+
+async def gathered_get_and_put(kv, meanwhile):
+    await asyncio.gather(kv.get("cart"), kv.get("prices"))
+    await meanwhile()
+    await asyncio.gather(kv.put("cart", "late"), kv.incr("changes"))
+
+
+async def get_with_a_timeout_and_put_in_a_group(kv, meanwhile):
+    await asyncio.wait_for(kv.get("cart"), 5)
+    await meanwhile()
+    async with asyncio.TaskGroup() as group:
+        group.create_task(kv.put("cart", "late"))
+
+
+async def snapshot_and_transact(kv, meanwhile):
+    await kv.snapshot(["cart", "prices"])
+    await meanwhile()
+    await kv.transact("cart", kvclient.Put("late"))
+
+
+async def exists_and_put(kv, meanwhile):
+    await kv.delete("cart")
+    await kv.exists("cart")
+    await meanwhile()
+    await kv.put("cart", "late")
+
+
+async def get_and_delete(kv, meanwhile):
+    await kv.get("cart")
+    await meanwhile()
+    await kv.delete("cart")
+
+
+def racing(race, **options):
+    async def program(sim, ada, bob):
+        await ada.put("cart", "first")
+        await race(ada, lambda: asyncio.create_task(bob.update("cart", lambda _: "lost")))
+
+    return history_of(program, **options)
+
+
+@pytest.mark.parametrize(
+    "race",
+    [
+        gathered_get,
+        gathered_get_and_put,
+        get_with_a_timeout_and_put_in_a_group,
+        snapshot_and_transact,
+        exists_and_put,
+        get_and_delete,
+    ],
+)
+def test_any_read_and_a_later_unconditional_change_lose_the_write_between(race):
+    [text] = racing(race).check().lost_updates
+    assert 'update of "lost"' in text
+
+
+@pytest.mark.parametrize("lazy", [False, True])
+def test_a_finding_names_the_lines_of_its_calls_also_across_gather(lazy):
+    [text] = racing(gathered_get_and_put, lazy=lazy).check().lost_updates
+    assert lines_in(text)[-2:] == [
+        'await asyncio.gather(kv.get("cart"), kv.get("prices"))',
+        'await asyncio.gather(kv.put("cart", "late"), kv.incr("changes"))',
+    ]
+
+
+def test_a_write_is_not_paired_with_the_read_of_another_task():
+    async def program(sim, ada, bob):
+        async def write_blindly():
+            await asyncio.sleep(0.1)
+            await bob.put("cart", 1)
+            await asyncio.sleep(0.1)
+
+        async def write_later():
+            await asyncio.sleep(0.2)
+            await ada.put("cart", 2)
+
+        await asyncio.gather(ada.get("cart"), write_blindly(), write_later())
+
+    assert history_of(program).check().lost_updates == []
+
+
+def test_a_store_or_a_prefix_can_be_exempt():
+    history = racing(get_and_delete)
+    exemptions = ("default", "default/ca", "default/carts", "def", "cart")
+    assert [len(history.check(exempt=[each]).lost_updates) for each in exemptions] == [0, 0, 1, 1, 1]
+
+
+def test_a_page_with_lost_updates_is_private_and_does_not_begin_with_passed(tmp_path):
+    report, path = racing(get_and_delete).check(), tmp_path / "page.html"
+    path.touch(0o644)
+    report.write_html(path)
+    assert str(report).startswith("The chosen levels let through 0 stale reads and 1 lost update.\nPassed")
+    assert '<p class="headline unknown">The chosen levels' in path.read_text()
+    assert path.stat().st_mode & 0o777 == 0o600
+
+
+class Trap:
+    def __reduce__(self):
+        return pytest.fail, ("it was unpickled",)
+
+
+def test_a_pickle_is_described_without_being_loaded():
+    async def program(sim, ada, bob):
+        await ada.get("cart")
+        await bob.put("cart", pickle.dumps({"tea": 2, "trap": Trap()}))
+        await ada.put("cart", b"\x80\x04 is no pickle")
+
+    [text] = history_of(program).check().lost_updates
+    assert "put of a pickle with 'tea', 2, 'trap'" in text
+
+
+# -- evidence
+
+
+def test_a_history_in_which_every_call_failed_does_not_pass():
+    async def program(sim, ada, bob):
+        sim.faults.kill("n1")
+        with suppress(kvclient.KvError):
+            await ada.get("stock")
+
+    report = history_of(program).check()
+    assert report.verdict == "incomplete"
+    report.assert_passed(allow_unchecked=["no_evidence"])
+
+
+def test_a_burst_of_increments_takes_a_few_steps_for_each(monkeypatch):
+    async def program(sim, ada, bob):
+        await asyncio.gather(*(kv.incr("orders") for kv in [ada, bob] * 50))
+        await ada.get("orders")
+
+    changes, change = [], Ordering._set
+    monkeypatch.setattr(Ordering, "_set", lambda *arguments: changes.append(change(*arguments)))
+    history_of(program).check().assert_passed()
+    assert len(changes) < 20 * 100
+
+
+def test_a_contradiction_is_no_violation_if_a_writer_is_not_recorded():
+    history = kvnode.History()
+
+    async def scenario(sim):
+        async with kvclient.connect(sim.address, consistency="strong") as kv, kvclient.connect(sim.address) as other:
+            await history.record(kv).put_many({"job": 1, "log": 1})
+            await other.pop("job")
+            await other.put("log", 2)
+            await kv.get_many(["job", "log"])
+
+    Simulator(local(1))(scenario, seeds=1)
+    report = history.check()
+    assert report.verdict == "incomplete"
+    assert "The calls on 'job' contradict a guarantee" in report.unchecked[-1]
+
+
+def test_a_block_names_another_cluster_and_leaves_it_unrecorded():
+    async def scenario(sim):
+        async with kvclient.connect(sim.address) as kv:
+            await kv.incr("n")
+
+    with kvnode.History() as history:
+        Simulator(local(1))(scenario, seeds=2)
+    report = history.check()
+    assert "Checked 1 call on 1 key." in str(report)
+    assert "another cluster, which is not recorded: n1.simulation.invalid" in report.unchecked[0]
+
+
+# -- transactions and locks
+
+
+async def transfer(kv):
+    async def move(tx):
+        ada, bob = await tx.get("ada"), await tx.get("bob")
+        tx.put("ada", (ada.value if ada else 100) - 10)
+        tx.put("bob", (bob.value if bob else 0) + 10)
+
+    await kv.atomically(move)
+    await kv.snapshot(["ada", "bob"])
+
+
+async def job(kv):
+    async with kv.lock("runner", ttl=5) as lease:
+        await asyncio.sleep(3)
+        await kv.transact("report", kvclient.Put(lease.token), lease=lease)
+
+
+@pytest.mark.parametrize("work", [transfer, job])
+def test_transactions_and_locks_pass(work):
+    history = history_of(lambda sim, ada, bob: asyncio.gather(work(ada), work(bob)))
+    history.check().assert_passed(allow_anomalies=False)
+
+
+async def copy(tx):
+    tx.put("done", (await tx.get("todo")).value)
+    tx.delete("todo")
+
+
+@pytest.mark.parametrize("order", [("todo", "done"), ("done", "todo")])
+def test_a_snapshot_that_finds_a_moved_value_twice_or_never_is_a_violation(monkeypatch, order):
+    """Each read alone is correct, because the faulty snapshot overlaps the whole transaction."""
+
+    async def program(sim, ada, bob):
+        async def read_across_the_move(tx):
+            await tx.get(order[0])
+            await bob.atomically(copy)
+            await tx.get(order[1])
+
+        await ada.put("todo", "mail")
+        await ada.atomically(read_across_the_move)
+
+    monkeypatch.setattr("kvclient.ops.atomically.TxnRetryLoop._validate_reads", lambda _: asyncio.sleep(0, True))
+    [text] = history_of(program).check().violations
+    assert "Transactions and snapshots are atomic" in text
+
+
+@pytest.mark.parametrize(("is_atomic", "verdict"), [(True, "passed"), (False, "violated")])
+def test_a_transaction_without_a_reply_is_applied_to_all_keys_or_to_none(monkeypatch, is_atomic, verdict):
+    run = kvclient.ops.transact.run
+
+    async def lose_the_reply(context, seen, parts, *rest, **options):
+        await run(context, seen, parts if is_atomic else parts[:1], *rest, **options)
+        raise kvclient.OutcomeUnknown("the reply was lost")
+
+    async def program(sim, ada, bob):
+        await ada.put_many({"a": 1, "b": 1})
+        with suppress(kvclient.OutcomeUnknown):
+            await ada.transact({"a": kvclient.Put(2), "b": kvclient.Put(2)})
+        await bob.get("a")
+        await bob.get("b")
+
+    monkeypatch.setattr("kvclient.ops.transact.run", lose_the_reply)
+    assert history_of(program).check().verdict == verdict
+
+
+def test_a_commit_under_a_lease_that_has_a_successor_is_a_violation(monkeypatch):
+    async def program(sim, ada, bob):
+        async with ada.lock("runner", ttl=5) as lease:
+            pass
+        async with bob.lock("runner", ttl=5):
+            await ada.transact("report", kvclient.Put(1), lease=lease)
+
+    monkeypatch.setattr("kvclient.store.transactions.TransactionCalls._condition", lambda *_: None)
+    [text] = history_of(program).check().violations
+    assert "client 2 acquired the lock 'runner' (token 2" in text
+
+
+def test_breaking_a_lock_is_no_violation():
+    async def program(sim, ada, bob):
+        async with ada.lock("runner", ttl=5):
+            await bob.delete("runner")
+            async with bob.lock("runner", ttl=5):
+                await asyncio.sleep(0.1)
+
+    history_of(program).check().assert_passed()
+
+
+def test_a_holder_that_writes_after_losing_its_lock_is_listed():
+    async def program(sim, ada, bob):
+        async with ada.lock("runner", ttl=1):
+            await ada.put("report", "in time")
+            sim.faults.pause("n1")
+            await asyncio.sleep(1.5)
+            sim.faults.heal()
+            await ada.put("report", "too late")
+        await ada.put("report", "outside")
+
+    report = history_of(program).check()
+    [text] = report.unfenced_writes
+    assert lines_in(text) == ['await ada.put("report", "too late")', 'async with ada.lock("runner", ttl=1):']
+    report.assert_passed()
+    with pytest.raises(AssertionError, match="1 unfenced write"):
+        report.assert_passed(allow_anomalies=False)
+
+
+# -- the cost of faults
+
+
+def test_each_fault_has_a_row_beside_the_healthy_time():
+    async def program(sim, ada, bob):
+        await ada.put("stock", 1)
+        sim.faults.hold_answers("n1")
+        await asyncio.gather(ada.get("stock"), bob.incr("stock"), return_exceptions=True)
+        sim.faults.heal()
+        sim.faults.slow("n1", delay=1)
+        sim.faults.heal()
+
+    headings, *rows = (re.split(r"  +", line) for line in str(history_of(program).check()).splitlines()[4:8])
+    assert headings == ["fault", "from", "for", "calls", "unknown outcomes", "longest wait", "errors"]
+    assert [(row[0], row[-4], row[-3], row[-1]) for row in rows] == [
+        ("no fault", "1", "0", "none"),
+        ("n1 unable to reply", "2", "1", "1 DeadlineExceeded, 1 OutcomeUnknown"),
+        ("n1 slowed by 1 s", "0", "0", "none"),
+    ]
+    assert 1 <= float(rows[1][-2].removesuffix(" s")) < 2

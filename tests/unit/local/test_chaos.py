@@ -1,0 +1,29 @@
+"""The schedule of `LocalCluster.chaos`, on a supervisor that only records its requests."""
+
+from itertools import islice
+
+import pytest
+
+from kvnode.local.chaos import Chaos
+from kvnode.local.process_faults import ProcessFaults
+
+
+def faults_of(seed, kinds=None, nodes=("n1", "n2", "n3")):
+    faults = ProcessFaults(nodes, lambda **_: {"nodes": [], "gateway": None})
+    pauses = list(islice(Chaos(faults, seed, kinds)._pauses, 40))
+    return pauses, [fault.text for fault in faults._log.faults]
+
+
+def test_the_same_seed_gives_the_same_schedule():
+    assert faults_of(7) == faults_of(7, ["partition", "kill", "pause"]) != faults_of(8)
+
+
+def test_a_kind_that_is_left_out_does_not_occur():
+    assert any("partition" in text for text in faults_of(7)[1])
+    assert not any("partition" in text for text in faults_of(7, ["kill", "pause"])[1])
+
+
+@pytest.mark.parametrize("kinds", [["partition"], ["flood"], []])
+def test_an_impossible_choice_is_refused(kinds):
+    with pytest.raises(ValueError, match=r"choose from kill, pause$"):
+        faults_of(7, kinds, nodes=["n1"])
