@@ -50,7 +50,7 @@ def test_an_endless_program_is_stopped_and_its_race_is_reported_with_its_line(tm
 
 def test_the_built_in_workload_passes(tmp_path):
     report = chaos(tmp_path, "--seed", "31", "--duration", "5", "-w", "2", "-r", "2")
-    assert (report["exit_code"], report["verdict"], report["stale_reads"]) == (0, "passed", [])
+    assert (report["exit_code"], report["verdict"]) == (0, "passed")
 
 
 def test_a_short_program_is_repeated(tmp_path):

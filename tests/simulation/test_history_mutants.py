@@ -205,11 +205,13 @@ def report_of(schedule, seed=0):
 @pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize("mutant", SCHEDULES)
-def test_a_mutant_is_reported_as_a_violation(mutant):
+def test_a_mutant_is_reported_as_a_violation(mutant, tmp_path):
     with Patcher() as patch:
         (BY_NAME[mutant].apply if mutant in BY_NAME else getattr(transactions, mutant))(patch)
         report = report_of(SCHEDULES[mutant])
     assert report.verdict == "violated"
+    report.write_html(tmp_path / "page.html")
+    assert "Violation 1 of" in (tmp_path / "page.html").read_text()
     with pytest.raises(AssertionError, match="These calls break the promise"):
         report.assert_passed(allow_unchecked=True)
 

@@ -170,6 +170,7 @@ def test_a_history_in_which_every_call_failed_does_not_pass():
     report.assert_passed(allow_unchecked=["no_evidence"])
 
 
+@pytest.mark.slow
 def test_a_burst_of_increments_takes_a_few_steps_for_each(monkeypatch):
     async def program(sim, ada, bob):
         await asyncio.gather(*(kv.incr("orders") for kv in [ada, bob] * 50))
@@ -257,6 +258,7 @@ def test_a_snapshot_that_finds_a_moved_value_twice_or_never_is_a_violation(monke
     assert "Transactions and snapshots are atomic" in text
 
 
+@pytest.mark.patches
 @pytest.mark.parametrize(("is_atomic", "verdict"), [(True, "passed"), (False, "violated")])
 def test_a_transaction_without_a_reply_is_applied_to_all_keys_or_to_none(monkeypatch, is_atomic, verdict):
     run = kvclient.ops.transact.run

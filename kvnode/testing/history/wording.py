@@ -126,7 +126,10 @@ def request(call: Call) -> str:
     value = call.operation.value
     if call.method in _LOCK_METHODS:
         return f"lock with token {value}"
-    return call.method if value is None or call.operation.is_read else f"{call.method} of {readable(value)}"
+    name = call.method
+    if name in ("transact", "atomically"):
+        name = "transactional " + {"delete": "delete", "exists": "check"}.get(call.operation.f, "put")
+    return name if value is None or call.operation.is_read else f"{name} of {readable(value)}"
 
 
 def _is_cached(operation: Operation) -> bool:
