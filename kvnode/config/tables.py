@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import re
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -46,6 +47,15 @@ def is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return host.lower() == "localhost"
+
+
+def check_bare_host(setting: str, host: str, port_key: str) -> None:
+    """Raise ConfigError if `host`, the value of `setting`, ends with a port, which belongs in the key `port_key`."""
+    if found := re.fullmatch(r"(?:\w+://)?(?:\[(?P<ipv6>.+)\]|(?P<name>[^:]+)):\d+/?", host):
+        raise ConfigError(
+            f'{setting} = "{host}" includes a port; remove the port, so that "{found["ipv6"] or found["name"]}"'
+            f" remains, and set it with the key {port_key}"
+        )
 
 
 SPARE_CONNECTIONS = 16
@@ -87,7 +97,9 @@ class Limits:
     key_queue_max: int = integer(1024, 1, 65536)
     """Maximum number of operations queued for one key."""
     outbox_bytes_max: int = integer(64 * MIB, MIB, 4 * GIB, "bytes")
-    """Maximum unsent bytes per connection to a node (a quarter of this for a client)."""
+    """Maximum unsent bytes per connection to a node (a quarter of this for a client). If it is not set, it is at least
+    4 * value_bytes_max + 1 MiB.
+    """
     clients_bytes_max: int = integer(128 * MIB, MIB, TIB, "bytes")
     """Maximum bytes of unsent replies and incomplete frames buffered for all clients together."""
     registers_max: int = integer(65536, 64, 1 << 24)
@@ -97,7 +109,7 @@ class Limits:
     cached_promises_max: int = integer(65536, 0, 1 << 24)
     """Maximum number of keys with a cached Paxos promise, which lets the next write skip the prepare phase."""
     block_cache_bytes: int = integer(0, 0, TIB, "bytes")
-    """Bytes of RocksDB block cache, in addition to the operating system's page cache."""
+    """Bytes of the database's cache, in addition to the operating system's page cache."""
     write_buffer_bytes: int = integer(32 * MIB, MIB, GIB, "bytes")
     """Bytes of recent writes that are kept in memory and in the write-ahead log."""
     files_open_max: int = integer(512, 16, 65536)
@@ -381,6 +393,7 @@ class GatewayConfig:
         Raises:
             ConfigError: The gateway is reachable from other machines and no token is set.
         """
+        check_bare_host("[gateway] host", self.host, "http_port")  # such a host would be taken for a public one
         token = os.environ.get(TOKEN_VARIABLE) or token_in_file(f"{TOKEN_VARIABLE}_FILE")
         if not token and not is_loopback(self.host):
             raise ConfigError(
@@ -416,6 +429,10 @@ class ClusterTable:
     undeclared_stores: str = choice("allow", "refuse", since=6)
     """With "allow", a store without a [stores.NAME] table has the default settings. With "refuse", its requests are
     rejected.
+    """
+    storage_engine: str = choice("auto", "rocksdb", "sqlite", since=12)
+    """The database of new data directories; "auto" means RocksDB if the package rocksdict is installed, and otherwise
+    SQLite. An existing directory keeps its engine.
     """
 
 

@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from skips import HAS_ROCKSDB
 
 from kvnode import is_compiled
 from scripts import bench
@@ -41,6 +42,7 @@ RUNS = {
         "membership.WORKERS = 1; membership.FIND_S = membership.WARM_S = membership.CALM_S = 0.3",
     ),
     "listings": ("50 --seconds 0.5 --concurrency 2", "listings.ROUNDS = 1"),
+    "folders": ("--folder-keys 5 --repeat 1", ""),
     "degraded-soak": ("0.5", "degraded_soak._IDLE_S = 0.1"),
     "ablation": ("--seconds 0.5 --seeds 1", "ablation.WARM_UP_S = 0.05"),
     "prefix-watch": (f"{LOAD} --repeat 1", "prefix_watch._SAMPLES = prefix_watch.WATCHES = 3"),
@@ -63,6 +65,7 @@ RUNS = {
     "restarts": ("--keys 40 --puts 5 --rounds 1", "restarts.FEW_KEYS, restarts.GET_S = 20, 0.2"),
     "live-page": ("--seconds 1 --pages 2", "live_page.WORKERS, live_page.STATUS_REQUESTS = 2, 20"),
     "storage": ("--keys 200 --rounds 2", ""),
+    "engines": ("--levels strong --workloads A --records 200 --rounds 1 --turn 0.2", ""),
     "scaling": ("3", "cluster_size.SECONDS, cluster_size.RINGS = 0.2, cluster_size.RINGS[:1]"),
     "versions": (f"{sys.executable} {sys.executable} --rounds 1 --seconds 0.5 --keys 20", ""),
 }
@@ -96,6 +99,8 @@ def test_a_brief_run_prints_its_table(command):
         pytest.skip("needs perf and a compiled build")
     if command == "ablation" and is_compiled():
         pytest.skip("needs the pure Python build")
+    if command == "engines" and not HAS_ROCKSDB:
+        pytest.skip("needs RocksDB, and rocksdict is not installed")
     if command in ("django", "backends"):
         pytest.importorskip("redis", reason="needs .ci/requirements.lock")
     if command == "django" and not shutil.which("redis-server"):

@@ -26,10 +26,11 @@ from kvclient.content import encode
 from kvclient.item import item_content
 from kvnode.config import local
 from kvnode.local.plan import free_ports, on_free_ports
-from kvnode.server.storage.log_files import LogFolder
-from kvnode.server.storage.log_format import NO_CHECKPOINT
-from kvnode.server.storage.log_recovery import salvage
-from kvnode.server.storage.offline import Damage, read_stopped
+from kvnode.server.storage.database import Damage
+from kvnode.server.storage.log.files import LogFolder
+from kvnode.server.storage.log.records import NO_CHECKPOINT
+from kvnode.server.storage.log.recovery import salvage
+from kvnode.server.storage.offline import read_stopped
 from kvnode.tools.bulk import jsonl
 from kvnode.tools.bulk.salvage import salvage as salvage_directories
 from scripts.benchmarks.large_files import write_backup
@@ -234,7 +235,7 @@ def test_release_0_4_cannot_found_a_restored_cluster(install_release: Callable[[
         founders = [start(name, "--restore", "backup") for name in ("n1", "n2", "n3")]
         assert [logs(node, " serves on ") for node in founders] == [" serves on "] * 3
         foreign = start("n4", env=released)
-        assert logs(foreign, " serves on ", "older than 0.7") == "older than 0.7"
+        assert logs(foreign, " serves on ", "older than 0.8") == "older than 0.8"
 
         founders[0].kill()
         founders[0].wait()

@@ -186,11 +186,18 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
 
     A transaction's write to its primary key also goes through this function.
     """
+    # This comes first, because the rejection of a late retry would add a row too (R110).
+    if not (operation.may_add_row or key.body or operation.was_proposed):
+        # A final result saves the client its backoff, which would delay a batch's deletes of stored keys. The result
+        # of a retry says nothing about the earlier attempts, so it needs no record (R21).
+        return Result(NOT_APPLIED, code=codes.OVERLOADED, is_final=operation.is_first_try)
     known = key.dedup_table.find(operation.series, operation.sequence)
     if known is not None and known.result != dedup.FENCED:
         result, op = _repeat(key, known), operation.steps[0].crdt_op
         if op is not None and known.result == dedup.ADDED:
             return Result(APPLIED, _counter_at(key, split_sum(known.version)[1], operation.created_at_ms))
+        if op is not None and result.kind == APPLIED and operation.is_converted:
+            return Result(APPLIED, key.body)
         if op is not None and result.kind == APPLIED and (op.action != PUT or _is_current(key, result.version)):
             return Result(APPLIED, merged_version(key, op))
         if known.result == dedup.APPLIED and operation.steps[0].check == CHECK_STILL_ABSENT:
@@ -292,16 +299,13 @@ def _counter_at(key: WorkingState, total: int, created_at_ms: int) -> bytes:
 
 def _execute(key: WorkingState, operation: Operation) -> Result:
     steps = operation.steps
-    if not (operation.may_add_row or key.body or operation.was_proposed):
-        # A final result saves the client its backoff, which would delay a batch's deletes of stored keys. The result
-        # of a retry says nothing about the earlier attempts, so it needs no record (R21).
-        return Result(NOT_APPLIED, code=codes.OVERLOADED, is_final=operation.is_first_try)
     outcome, version = key.edit(steps, operation.created_at_ms)
     _remember(key, operation, outcome, version)
     if outcome == dedup.REFUSED:
         return Result(CONFLICT, body=key.body)
     if steps[0].crdt_op is not None:
-        return Result(APPLIED, merged_version(key, steps[0].crdt_op))
+        # An eventual put returns the whole value, so a converted one must too.
+        return Result(APPLIED, key.body if operation.is_converted else merged_version(key, steps[0].crdt_op))
     if outcome != dedup.UNCHANGED and _keeps_expiry(operation):
         return _with_expiry(key, version)
     # If nothing changed, return the current version, so that the session cannot read an older value (R49).

@@ -19,9 +19,9 @@ from kvclient.errors import ConfigError
 from kvclient.net.files import read_json
 from kvnode.server.runtime import RealClock
 from kvnode.server.storage.database import Database
-from kvnode.server.storage.log_format import Rows
-from kvnode.server.storage.log_writer import LogWriter
-from kvnode.server.storage.rocksdb import RocksEngine
+from kvnode.server.storage.disk import DiskEngine
+from kvnode.server.storage.log.records import Rows
+from kvnode.server.storage.log.writer import LogWriter
 
 POLL_S = 0.02
 SYNC_DELAY_S_MAX = 60.0
@@ -48,7 +48,7 @@ class Faults:
     is_full: bool = False
     """Whether the disk appears full: its free space is below the minimum that a node needs to accept writes."""
     is_flush_stalled: bool = False
-    """Whether RocksDB's flushes do not finish, so that checkpoints of the write-ahead log fall behind."""
+    """Whether the database's flushes do not finish, so that checkpoints of the write-ahead log fall behind."""
 
 
 HEALTHY = Faults()
@@ -93,8 +93,8 @@ def _format(value: object) -> str:
     return f"{json.dumps(value):.60}"
 
 
-class FaultyEngine(RocksEngine):
-    """A RocksDB engine that applies the disk faults in its `faults` attribute."""
+class FaultyEngine(DiskEngine):
+    """An engine that applies the disk faults in its `faults` attribute."""
 
     faults = HEALTHY
 
@@ -139,7 +139,7 @@ class FaultyLog:
 
 
 class FaultyDatabase:
-    """A wrapper of RocksDB that stalls its flushes."""
+    """A wrapper of the database that stalls its flushes."""
 
     def __init__(self, database: Database, engine: FaultyEngine) -> None:
         self._database = database
@@ -167,7 +167,7 @@ class FaultInjector:
         self.poll()
 
     def open_engine(self, *where: Any, **options: Any) -> FaultyEngine:
-        """Open a storage engine that this injector controls. Takes the arguments of `RocksEngine.open`."""
+        """Open a storage engine that this injector controls. Takes the arguments of `DiskEngine.open`."""
         self.engine = FaultyEngine.open(*where, **options)
         self.engine.apply(load(self._path))
         return self.engine

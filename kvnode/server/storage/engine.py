@@ -48,6 +48,8 @@ class Footprint(NamedTuple):
     """Free space that one compaction may need."""
     steps: int = 1
     """Number of key ranges into which a manual compaction of all rows should be split, so that each is short."""
+    is_journal_full: bool = False
+    """Whether open snapshots have made SQLite's journal grow past its limit, so that they must be closed."""
     backlog_bytes_max: int = BACKLOG_BYTES_MAX
     """Maximum bytes of writes that may be queued for the disk.
 
@@ -70,6 +72,9 @@ class RowReader(Protocol):
 
 class Engine(Protocol):
     """A node's storage engine. All methods must be called from the event loop's thread."""
+
+    name: str
+    """The database that holds the rows, as the setting `storage_engine` names it."""
 
     groups: GroupCommitter
     """The queue of pending writes, which batches them into group commits.
@@ -113,10 +118,10 @@ class Engine(Protocol):
     def remove_meta(self, name: str, *, sync: bool, callback: Callable[[], None] | None) -> None:
         """Queue the removal of the metadata value `name`, if it exists, for the next group commit."""
 
-    def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
-        """Lazily yield the metadata names that start with `prefix` and their values, in byte order.
+    def scan_meta(self, prefix: str, after: str = "") -> Generator[tuple[str, bytes], None, None]:
+        """Lazily yield the metadata names that start with `prefix` and follow `after`, and their values, in order.
 
-        Close the generator if you do not exhaust it.
+        Close the generator if you do not exhaust it. Keep no scan open for long, because it keeps disk space in use.
         """
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, KeyState], None, None]:

@@ -1,6 +1,6 @@
 """An in-memory storage engine with simulated crashes, for tests and simulation.
 
-It is the reference implementation, and the RocksDB engine must behave the same way. A *group* is a batch of rows that
+It is the reference implementation, and the on-disk engine must behave the same way. A *group* is a batch of rows that
 is written together. Its completion is scheduled with the injected `call_soon`. A `MemoryDisk` outlives its engine, so
 that a node can restart on it.
 
@@ -79,6 +79,8 @@ class MemoryDisk:
 class MemoryEngine:
     """A storage engine on a `MemoryDisk`. See `kvnode.server.storage.engine.Engine` for the interface."""
 
+    name = "memory"
+
     def __init__(
         self,
         call_soon: Callable[[Callback], object],
@@ -135,10 +137,9 @@ class MemoryEngine:
         """Return whether there is a row with start <= key < end."""
         return bisect_left(self.disk.keys, start) < bisect_left(self.disk.keys, end)
 
-    def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
-        """Yield the metadata names that start with `prefix` and their values, from a snapshot taken at the call."""
-        start = row_codec.meta_key(prefix)
-        found = self._snapshot(start, start + b"\xff")  # Names are UTF-8, which never contains this byte.
+    def scan_meta(self, prefix: str, after: str = "") -> Generator[tuple[str, bytes], None, None]:
+        """Yield metadata names and their values as `Engine.scan_meta` does, from a snapshot taken at the call."""
+        found = self._snapshot(*row_codec.meta_range(prefix, after))
         return ((row_codec.meta_name(key), row_codec.decode_meta(key, row)) for key, row in found)
 
     def snapshot(self) -> Snapshot:

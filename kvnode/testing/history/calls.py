@@ -406,7 +406,7 @@ TRANSLATIONS: Final[dict[str, Callable[..., Any]]] = {
     **dict.fromkeys(("get", "exists"), _read),
     **dict.fromkeys(("put", "delete"), _write),
     **dict.fromkeys(("incr", "add", "remove"), _increment),
-    **dict.fromkeys(("scan", "count", "delete_prefix", "watch", "watch_prefix"), _listing),
+    **dict.fromkeys(("scan", "ls", "count", "delete_prefix", "watch", "watch_prefix"), _listing),
     "_lock": _lock,
     "keep_alive": _keep_alive,
     "touch": _touch,

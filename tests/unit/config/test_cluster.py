@@ -4,12 +4,13 @@ is expected.
 
 from __future__ import annotations
 
-from dataclasses import fields
+from dataclasses import fields, replace
 from pathlib import Path
 
 import pytest
 
 from kvclient.errors import ConfigError
+from kvclient.net.addresses import parse_seeds
 from kvnode import config
 from kvnode.config import Config, GatewayConfig, Limits, StoreConfig
 from kvnode.config.schema import table_fields
@@ -307,6 +308,11 @@ def test_out_of_range_value_is_rejected_with_the_bounds(tmp_path: Path, text: st
             GOOD.replace("7402", "7401").replace('"127.0.0.1"', '"localhost"', 1),
             "n1 and n2 have the same address 127.0.0.1:7401; nodes on one host need different ports",
         ),
+        (
+            GOOD.replace('"127.0.0.1"', '"127.0.0.1:7401"', 1),
+            '[[nodes]] "n1" host = "127.0.0.1:7401" includes a port; remove the port, so that "127.0.0.1" remains, and'
+            " set it with the key port",
+        ),
         ("[cluster]\nname = 'c'\n", "the file defines 0 nodes; expected 1 to 256 [[nodes]] tables"),
         (
             GOOD.replace('"n1"', '"n 1"'),
@@ -339,7 +345,7 @@ def test_out_of_range_value_is_rejected_with_the_bounds(tmp_path: Path, text: st
             "[limits] timeout_s = 10.0 is more than timeout_s_max = 5.0; raise timeout_s_max",
         ),
         (
-            GOOD + "[limits]\nvalue_bytes_max = 16777216\n",
+            GOOD + "[limits]\nvalue_bytes_max = 16777216\noutbox_bytes_max = 67108864\n",
             "[limits] frame_bytes_max = 68157440 (4 * value_bytes_max + 1 MiB) is more than outbox_bytes_max = 67108864"
             "; raise outbox_bytes_max",
         ),
@@ -412,3 +418,51 @@ def test_conflicting_gateway_settings_are_rejected(tmp_path: Path, text: str, ex
 def test_an_error_quotes_a_store_name_that_has_a_line_feed(tmp_path: Path, setting: str) -> None:
     text = (ROOT / "cluster.toml").read_text("utf-8") + f'[stores."a\\nb"]\n{setting}\n'
     assert refusal(tmp_path, text).startswith(r'[stores."a\nb"]')
+
+
+@pytest.mark.parametrize(("value_mib", "outbox_mib"), [(15, 64), (16, 65), (64, 257)])
+def test_the_default_outbox_follows_the_largest_value(tmp_path: Path, value_mib: int, outbox_mib: int) -> None:
+    limits = load(tmp_path, GOOD + f'[limits]\nvalue_bytes_max = "{value_mib} MiB"\n').limits
+    assert limits.outbox_bytes_max == outbox_mib << 20
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_a_tilde_is_the_home_directory_unless_the_literal_path_exists(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exists: bool
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    expected = tmp_path / ("~" if exists else "home") / "kv"
+    if exists:
+        expected.mkdir(parents=True)
+    tables = '[security]\ncerts = "~/kv"\nkey = "~/{id}.key"\n[gateway]\nresources_path = "~/kv"\n'
+    config = load(tmp_path, GOOD.replace("[cluster]", '[cluster]\ndata_dir = "~/kv"') + tables)
+    assert {config.data_dir, config.ca.parent, Path(config.gateway.resources_path)} == {expected}
+    assert config.pair("n1")[1] == tmp_path / "home/n1.key"
+
+
+def test_a_client_finds_the_ca_in_the_home_directory_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    file, users = tmp_path / "cluster.toml", '[security]\nclients = "users"\n'
+    file.write_text(GOOD.replace("[cluster]", '[cluster]\ndata_dir = "~/kv"') + users)
+    assert parse_seeds(file).ca == str(tmp_path / "home/kv/certs/ca.pem")
+
+
+@pytest.mark.parametrize("home", ["$HOME", "${HOME}"])
+def test_the_variable_home_means_the_same_as_a_tilde(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, home: str
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    config = load(tmp_path, GOOD.replace("[cluster]", f'[cluster]\ndata_dir = "{home}/kv"'))
+    assert config.data_dir == tmp_path / "home/kv"
+
+
+def test_another_variable_stays_literal_with_one_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    for _ in range(2):
+        config = load(tmp_path, GOOD.replace("[cluster]", '[cluster]\ndata_dir = "$HOMES/kv"'))
+    assert config.data_dir == tmp_path / "$HOMES/kv"
+    assert caplog.text.count("$HOMES is not expanded") == 1
+
+
+def test_the_default_outbox_also_follows_a_value_limit_that_is_set_in_python(tmp_path: Path) -> None:
+    text = replace(config.local(1), limits=Limits(value_bytes_max=16 << 20)).to_toml()
+    assert load(tmp_path, text).limits.outbox_bytes_max == 65 << 20

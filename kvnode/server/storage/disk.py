@@ -1,11 +1,11 @@
-"""The on-disk storage engine: the node's own write-ahead log in front of RocksDB (R45-R48, R93, R94).
+"""The on-disk storage engine: the node's own write-ahead log in front of a database (R45-R48, R93, R94).
 
 Invariants:
 - Reads run on the event loop's thread, because they normally touch only memory and the page cache. Syncs of the log and
-  flushes of RocksDB run on two other threads.
+  flushes of the database run on two other threads.
 - Results return to the loop through `call_soon_threadsafe`, so all callbacks and `fatal` run there.
 - A failed write or sync is never retried, because a second fsync may report success for data that is lost.
-- After `close`, RocksDB holds all rows and the log's files are gone.
+- After `close`, the database holds all rows and the log's files are gone.
 """
 
 from __future__ import annotations
@@ -21,19 +21,17 @@ from weakref import WeakSet
 
 from kvnode.config import Limits
 from kvnode.core.model.record import KeyState
-from kvnode.server.storage import row_codec, row_delta
-from kvnode.server.storage.data_dir import LastRun
-from kvnode.server.storage.database import Database
+from kvnode.server.storage import backends, row_codec, row_delta
+from kvnode.server.storage.database import Backend, Database, LastRun, Recovery
 from kvnode.server.storage.engine import Footprint
 from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.group_commit import Callback
-from kvnode.server.storage.log_format import Checkpoint
-from kvnode.server.storage.log_writer import LogWriter
+from kvnode.server.storage.log.records import Checkpoint
+from kvnode.server.storage.log.writer import LogWriter
 from kvnode.server.storage.logged_rows import LoggedRows, SaveProgress, open_log
 from kvnode.server.storage.sizes import fit_to_disk
 from kvnode.server.storage.snapshot import Snapshot
 from kvnode.server.storage.space import SpaceMonitor
-from kvnode.server.storage.start_check import Recovery, check_rows
 from kvnode.server.storage.worker import Worker
 
 _SEGMENT_BYTES_MAX = 64 << 20
@@ -49,26 +47,28 @@ Scan = Generator[tuple[bytes, KeyState], None, None]
 
 
 def segment_bytes(limits: Limits) -> int:
-    """Return the size of each of the two write-ahead log files: half of RocksDB's write buffer, up to a limit.
+    """Return the size of each of the two write-ahead log files: half of the write buffer, up to a limit.
 
     Under load, a log file may grow to 1.5 times this size. Its rows then still fit into one write buffer.
     """
     return min(limits.write_buffer_bytes // 2, _SEGMENT_BYTES_MAX)
 
 
-class RocksEngine:
-    """A storage engine on a RocksDB database. See `kvnode.server.storage.engine.Engine` for the interface."""
+class DiskEngine:
+    """A storage engine on a database. See `kvnode.server.storage.engine.Engine` for the interface."""
 
     def __init__(
         self,
         log: LogWriter,
         database: Database,
+        name: str,
         path: Path,
         limits: Limits,
         fatal: Callable[[BaseException], None],
         loop: asyncio.AbstractEventLoop,
         save_progress: SaveProgress,
     ) -> None:
+        self.name = name
         self.path = path
         self._database = database
         self._fatal = fatal
@@ -76,7 +76,7 @@ class RocksEngine:
         self._syncer, self._flusher = Worker("kvnode-sync", loop), Worker("kvnode-flush", loop)
         self._rows = LoggedRows(log, database, loop, self._syncer, self._flusher, self._on_failure, save_progress)
         self.groups = groups = self._rows.groups
-        self.space = SpaceMonitor(path, limits, groups, database.rdict)
+        self.space = SpaceMonitor(path, limits, groups, database)
         self._rows.before_append = self.space.check
         self.load, self.put, self.remove = self._rows.load, groups.put, groups.remove
         self.put_meta, self.remove_meta = groups.put_meta, groups.remove_meta
@@ -96,6 +96,7 @@ class RocksEngine:
         fatal: Callable[[BaseException], None],
         loop: asyncio.AbstractEventLoop,
         *,
+        backend: Backend | None = None,
         recovery: Recovery | None = None,
         save_progress: SaveProgress = lambda checkpoint: None,
     ) -> Self:
@@ -103,28 +104,31 @@ class RocksEngine:
 
         `fatal` is called at most once, on the loop, when a write or sync fails; the process must then exit.
 
-        `recovery` is the result of the start-up check, `check_rows`. If it is None, this method runs that check,
+        `backend` defaults to that of the files in `path`, and for a new database to the setting "auto".
+
+        `recovery` is the result of the start-up check, `backend.check`. If it is None, this method runs that check,
         without any information about the node's previous run.
 
         Raises DamagedRow, naming the file, if the data is corrupt, and StorageError for other failures.
         """
-        recovery = recovery or check_rows(path, limits, LastRun())
+        backend = backend or backends.load(backends.of_files(path), path)
+        recovery = recovery or backend.check(path, limits, LastRun())
         try:
             limits = fit_to_disk(limits, path)
-            recovery.prepare_database()
+            recovery.repair()
         except OSError as error:
             raise StorageError(f"the database in {path} cannot be opened: {error}") from error
-        database = Database(path, limits)
+        database = backend.open(path, limits)
         start = Checkpoint(recovery.checkpoint.cycle + 1, secrets.randbits(64), 1)
         try:
             log = open_log(recovery.log, database, recovery.rows, start, segment_bytes(limits), save_progress)
-        except Exception as error:  # rocksdict raises the base class `Exception`.
+        except Exception as error:
             with contextlib.suppress(Exception):
                 database.close()
             if isinstance(error, StorageError):
                 raise
             raise StorageError(f"the write-ahead log in {path} cannot be opened: {error}") from error
-        return cls(log, database, path, limits, fatal, loop, save_progress)
+        return cls(log, database, backend.name, path, limits, fatal, loop, save_progress)
 
     @property
     def syncs(self) -> int:
@@ -163,13 +167,12 @@ class RocksEngine:
         """
         return self._track(self._rows.scan(start, min(end, row_codec.META_PREFIX), reverse, row_codec.decode))
 
-    def scan_meta(self, prefix: str) -> Generator[tuple[str, bytes], None, None]:
+    def scan_meta(self, prefix: str, after: str = "") -> Generator[tuple[str, bytes], None, None]:
         """Lazily yield the metadata names that start with `prefix` and their values, in byte order.
 
         Close the generator if you do not exhaust it.
         """
-        start = row_codec.meta_key(prefix)
-        end = start + b"\xfe"  # Names are UTF-8, which never contains this byte. The name index starts with it.
+        start, end = row_codec.meta_range(prefix, after)
         return self._track(_named(self._rows.scan(start, end, False, row_codec.decode_meta)))
 
     def snapshot(self) -> Snapshot:
@@ -179,7 +182,7 @@ class RocksEngine:
         return snapshot
 
     def checkpoint(self, callback: Callback) -> None:
-        """Call `callback` once all rows that were submitted so far are in RocksDB's table files."""
+        """Call `callback` once all rows that were submitted so far are in the database's files."""
         self._rows.checkpoint(callback)
 
     def footprint(self) -> Footprint:
@@ -187,11 +190,20 @@ class RocksEngine:
         return self.space.footprint()
 
     def compact(self, start: bytes, end: bytes, callback: Callback, *, all_blobs: bool = False) -> None:
-        """Rewrite the table files that hold the keys from `start` to `end` on a thread, then call `callback`."""
+        """Compact the keys from `start` to `end` on a thread, then call `callback`."""
+
+        def finish() -> None:
+            try:
+                if not self._closed:
+                    self._database.write([])  # On a quiet node, the next checkpoint would report damage much later.
+            except StorageError as error:
+                self.groups.failed(error)
+            else:
+                callback()
 
         def report() -> None:
             with contextlib.suppress(RuntimeError):  # The loop is already closed.
-                self._loop.call_soon_threadsafe(callback)
+                self._loop.call_soon_threadsafe(finish)
 
         self.space.compact(start, end, all_blobs, report)
 
@@ -222,7 +234,7 @@ class RocksEngine:
         return tracked
 
     async def close(self) -> None:
-        """Complete pending writes, move all rows to RocksDB, and close it. After a failure, only close it."""
+        """Complete pending writes, move all rows to the database, and close it. After a failure, only close it."""
         if self._closed:
             return
         self._closed = True
