@@ -11,9 +11,10 @@ import shutil
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+from weakref import WeakValueDictionary
 
 import uvloop
 
@@ -32,6 +33,8 @@ DELETES_MAX = 500
 """Number of keys per store that are deleted in one pass."""
 PASSES_MAX = 10
 """Maximum passes of deleting all keys between tests. If keys remain after that, a new cluster is cheaper."""
+_by_directory: Final[WeakValueDictionary[Path, Processes]] = WeakValueDictionary()
+"""The processes of each `Cluster`. A field would keep tests from pickling the cluster for a worker."""
 
 
 @dataclass(frozen=True)
@@ -44,7 +47,6 @@ class Cluster:
     """The node names: "n1", "n2", and so on."""
     directory: Path
     """The directory with the nodes' data and logs, to pass to `kvnode --data-dir`."""
-    _processes: Processes | None = field(default=None, repr=False, compare=False)
 
     def chaos(self, *, seed: int = 0, kinds: Iterable[str] | None = None) -> Chaos:
         """Inject random faults for the duration of a `with` or `async with` block.
@@ -61,9 +63,9 @@ class Cluster:
         Raises:
             ValueError: A kind is unknown, or is impossible with this number of nodes.
         """
-        if self._processes is None:
+        if (processes := _by_directory.get(self.directory)) is None:
             raise ValueError("this Cluster does not control its nodes: use the one from the fixture `kv_cluster`")
-        return Chaos(RealFaults(self._processes), seed, kinds)
+        return Chaos(RealFaults(processes), seed, kinds)
 
 
 class Processes:
@@ -94,7 +96,8 @@ class Processes:
             self._running.callback(RealFaults(self).kill, *self.nodes)  # a graceful drain would only waste time
             self.is_reusable = True
         self.fault_log = FaultLog(node.address for node in self._config.nodes)
-        return Cluster(self._address, self.nodes, self._config.data_dir, self)
+        _by_directory[self._config.data_dir] = self
+        return Cluster(self._address, self.nodes, self._config.data_dir)
 
     def close(self) -> None:
         """Stop all processes."""

@@ -3,9 +3,13 @@
 import asyncio
 import multiprocessing
 import os
+import pickle
 import subprocess
 import sys
+import time
 import warnings
+from contextlib import closing
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -13,6 +17,8 @@ import pytest
 import kvclient.sync
 import kvnode
 from kvclient.integrations._workers import to_thread
+from kvnode.config import local
+from kvnode.testing.real import Processes
 
 pytestmark = pytest.mark.slow
 FORK = multiprocessing.get_context("fork")
@@ -65,7 +71,7 @@ def test_the_race_of_forked_workers_is_reported_with_its_lines(url):
 
 def test_a_killed_process_leaves_its_call_with_an_unknown_outcome(url):
     # The process dies when the reply has arrived, but before the recorder learns of it.
-    die = "import os, kvclient.ops.results as results\nresults.item_applied = lambda *_: os.kill(os.getpid(), 9)"
+    die = "import os, kvnode.testing.history.recorder as r\nr.Pending.end = lambda *_, **__: os.kill(os.getpid(), 9)"
     with kvnode.History() as history, kvclient.sync.connect(url) as kv:
         kv.put("orders", 1)
         assert python(url, f"{die}\nkv.incr('orders')").returncode == -9
@@ -103,6 +109,31 @@ def test_the_limit_holds_for_all_processes_together(url):
     assert "Checked 10 calls" in str(report)
     report.assert_passed(allow_unchecked=["stopped"])
     assert report.verdict == "incomplete"
+
+
+def test_the_fixtures_cluster_has_chaos_and_is_still_plain_data(tmp_path):
+    with closing(Processes(local(1), tmp_path)) as processes:
+        cluster = processes.fresh()
+        assert list(asdict(pickle.loads(pickle.dumps(cluster)))) == ["address", "nodes", "directory"]
+        with kvnode.History() as history, kvclient.sync.connect(cluster.address, timeout=30) as kv:
+            with cluster.chaos(seed=31, kinds=["pause"]):
+                while not processes.fault_log.faults:
+                    kv.incr("visits")
+                    time.sleep(0.05)
+            kv.get("visits")
+    history.check().assert_passed()
+    assert "n1 paused" in str(history.check())
+
+
+def test_closing_the_generators_does_not_release_a_recorded_lock(url):
+    async def main():
+        async with kvclient.connect(url) as kv, kv.lock("leader", ttl=60):
+            await asyncio.get_running_loop().shutdown_asyncgens()
+            assert await kv.exists("leader")
+
+    with kvnode.History() as history:
+        asyncio.run(main())
+    history.check().assert_passed()
 
 
 def test_the_recording_is_private_and_is_deleted_after_the_block(url):

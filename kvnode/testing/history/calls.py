@@ -11,13 +11,13 @@ from __future__ import annotations
 
 from asyncio import CancelledError
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial, wraps
 from inspect import iscoroutinefunction, signature
 from math import ceil
 from typing import Any, Final
 
-from kvclient import EtagMismatch, Item, KvError, Lease, Store
+from kvclient import EtagMismatch, Item, KvError, Lease, Store, tasks
 from kvclient.internal import item_from_body
 from kvclient.ops.mutation import Mutation
 from kvclient.ops.transact import KeySteps
@@ -366,7 +366,7 @@ def _lock(recorder: Recorder, store: Store, method: str, given: Arguments, run: 
     """Record the time for which a lock is held. The writes of its key are recorded like any others."""
     name, origin = store._defaults.row_name(given["key"]), callers.origin()
 
-    @asynccontextmanager
+    @tasks.context_manager
     async def holding() -> AsyncIterator[Lease]:
         asked_ns = recorder.log.faults.now_ns()
         async with AsyncExitStack() as stack:
