@@ -10,6 +10,8 @@ import sys
 import pytest
 from processes import PROGRAM, ROOT, kvnode
 
+from kvnode.tools.chaos.program import Program
+
 pytestmark = pytest.mark.slow
 
 QUICK = ("--nodes", "1", "--faults", "pause", "--seed", "31")
@@ -57,6 +59,11 @@ def test_a_short_program_is_repeated(tmp_path):
     report = chaos(tmp_path, *QUICK, "--repeat", "--duration", "2", "--", "true")
     assert report["exit_code"] == 9  # it has made no call
     assert report["program"][0]["runs"] > 1
+
+
+def test_a_program_that_is_stopped_before_it_has_started_gets_no_message_about_a_lock(capfd):
+    Program(["true"], os.environ, -1, None).stop()
+    assert capfd.readouterr().err == ""
 
 
 def test_a_failed_program_has_its_own_exit_code(tmp_path):

@@ -141,6 +141,22 @@ def test_a_page_with_lost_updates_is_private_and_does_not_begin_with_passed(tmp_
     assert path.stat().st_mode & 0o777 == 0o600
 
 
+def test_keys_and_values_stay_text(tmp_path):
+    key, value = "<u>\x1b[2J\u202e", '"><u>\u202e'
+
+    async def program(sim, ada, bob):
+        await ada.get(key)
+        await bob.put(key, value)
+        await ada.put(key, pickle.dumps(value))
+
+    report = history_of(program).check()
+    report.write_html(tmp_path / "page.html")
+    page = (tmp_path / "page.html").read_text()
+    assert "&lt;u&gt;" in page
+    assert not re.search("<u>|[\x1b\u202e]", page)
+    assert not re.search("[\x1b\u202e]", str(report))
+
+
 class Trap:
     def __reduce__(self):
         return pytest.fail, ("it was unpickled",)

@@ -184,7 +184,8 @@ class _Watchdog:
         """Run the command, end any processes that it leaves behind, and return the exit code for `kvnode lock`."""
         self._wait(0)
         if self._lease_left_s() <= 0:
-            _notice(f"lost the lock before {command[0]} could start; increase --ttl")
+            if self._job.has_lock:
+                _notice(f"lost the lock before {command[0]} could start; increase --ttl")
             return LOST
         tree = self._tree
         if not (process := os.fork()):

@@ -90,7 +90,7 @@ def _supervise(
         try:
             while program.exit_code() is None and time.monotonic() < until_s and not interrupted.is_set():
                 if not has_begun and (has_begun := has_called()):
-                    until_s = time.monotonic() + plan.duration_s  # a slow start must not use up the time
+                    until_s = time.monotonic() + plan.duration_s  # the program's start does not count
                     begin_faults()
                 time.sleep(POLL_S)
             # Ctrl-C also reaches the program, whose reaction to it is no failure.
