@@ -8,17 +8,20 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+from weakref import WeakValueDictionary
 
 import uvloop
 
 import kvclient
 from kvnode.config import Config
 from kvnode.local import daemon, plan, statefile
+from kvnode.local.chaos import Chaos
 from kvnode.local.fault_log import FaultLog
 from kvnode.local.faults import Faults
 from kvnode.local.process_faults import ProcessFaults, running_nodes
@@ -30,6 +33,8 @@ DELETES_MAX = 500
 """Number of keys per store that are deleted in one pass."""
 PASSES_MAX = 10
 """Maximum passes of deleting all keys between tests. If keys remain after that, a new cluster is cheaper."""
+_by_directory: Final[WeakValueDictionary[Path, Processes]] = WeakValueDictionary()
+"""The processes of each `Cluster`. A field would keep tests from pickling the cluster for a worker."""
 
 
 @dataclass(frozen=True)
@@ -42,6 +47,25 @@ class Cluster:
     """The node names: "n1", "n2", and so on."""
     directory: Path
     """The directory with the nodes' data and logs, to pass to `kvnode --data-dir`."""
+
+    def chaos(self, *, seed: int = 0, kinds: Iterable[str] | None = None) -> Chaos:
+        """Inject random faults for the duration of a `with` or `async with` block.
+
+        Faults can affect every node and outlast a call's timeout, so the program will see errors.
+
+        Args:
+            seed: The same seed gives the same faults, in the same order and with the same pauses between them.
+            kinds: Some of "kill", "pause" and "partition". None means all that the cluster can have.
+
+        Returns:
+            A context manager that, on exit, removes all faults and waits for the cluster to recover.
+
+        Raises:
+            ValueError: A kind is unknown, or is impossible with this number of nodes.
+        """
+        if (processes := _by_directory.get(self.directory)) is None:
+            raise ValueError("this Cluster does not control its nodes: use the one from the fixture `kv_cluster`")
+        return Chaos(RealFaults(processes), seed, kinds)
 
 
 class Processes:
@@ -72,6 +96,7 @@ class Processes:
             self._running.callback(RealFaults(self).kill, *self.nodes)  # a graceful drain would only waste time
             self.is_reusable = True
         self.fault_log = FaultLog(node.address for node in self._config.nodes)
+        _by_directory[self._config.data_dir] = self
         return Cluster(self._address, self.nodes, self._config.data_dir)
 
     def close(self) -> None:
