@@ -193,16 +193,7 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
         return Result(NOT_APPLIED, code=codes.OVERLOADED, is_final=operation.is_first_try)
     known = key.dedup_table.find(operation.series, operation.sequence)
     if known is not None and known.result != dedup.FENCED:
-        result, op = _repeat(key, known), operation.steps[0].crdt_op
-        if op is not None and known.result == dedup.ADDED:
-            return Result(APPLIED, _counter_at(key, split_sum(known.version)[1], operation.created_at_ms))
-        if op is not None and result.kind == APPLIED and operation.is_converted:
-            return Result(APPLIED, key.body)
-        if op is not None and result.kind == APPLIED and (op.action != PUT or _is_current(key, result.version)):
-            return Result(APPLIED, merged_version(key, op))
-        if known.result == dedup.APPLIED and operation.steps[0].check == CHECK_STILL_ABSENT:
-            result = Result(APPLIED, filled_version(operation.steps[0], operation.created_at_ms, known.version))
-        return _with_expiry(key, result.payload) if result.kind == APPLIED and _keeps_expiry(operation) else result
+        return _answer_retry(key, operation, known)
     if key.dedup_table.is_acknowledged(operation.series, operation.sequence):
         mark("operation-already-completed")
         return Result(UNKNOWN, code=codes.ALREADY_COMPLETED)
@@ -224,6 +215,20 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
         key.must_accept = key.must_accept or not operation.is_first_try
         return Result(NOT_APPLIED, code=codes.OVERLOADED)
     return _execute(key, operation)
+
+
+def _answer_retry(key: WorkingState, operation: Operation, known: dedup.Completed) -> Result:
+    """Return the result of an operation whose outcome is already `known`, in the form that its call expects."""
+    result, op = _repeat(key, known), operation.steps[0].crdt_op
+    if op is not None and known.result == dedup.ADDED:
+        return Result(APPLIED, _counter_at(key, split_sum(known.version)[1], operation.created_at_ms))
+    if op is not None and result.kind == APPLIED and operation.is_converted:
+        return Result(APPLIED, key.body)
+    if op is not None and result.kind == APPLIED and (op.action != PUT or _is_current(key, result.version)):
+        return Result(APPLIED, merged_version(key, op))
+    if known.result == dedup.APPLIED and operation.steps[0].check == CHECK_STILL_ABSENT:
+        result = Result(APPLIED, filled_version(operation.steps[0], operation.created_at_ms, known.version))
+    return _with_expiry(key, result.payload) if result.kind == APPLIED and _keeps_expiry(operation) else result
 
 
 def _repeat(key: WorkingState, known: Completed) -> Result:

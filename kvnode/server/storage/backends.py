@@ -17,6 +17,7 @@ from kvnode.server.storage.errors import StorageError
 ROCKSDB: Final = "rocksdb"
 SQLITE: Final = "sqlite"
 AUTO: Final = "auto"
+SQLITE_FILE: Final = sqlite.DATABASE
 
 
 def choose(setting: str) -> str:
@@ -33,7 +34,7 @@ def choose(setting: str) -> str:
 
 def of_files(rows: Path) -> str:
     """Return the engine that has written the files in `rows`, or the default one if there are none."""
-    if any(rows.glob(f"{sqlite.DATABASE}*")):
+    if any(rows.glob(f"{SQLITE_FILE}*")):
         return SQLITE
     has_other_files = any(file.suffix != ".wal" for file in rows.glob("*"))
     return ROCKSDB if has_other_files else choose(AUTO)
@@ -41,7 +42,7 @@ def of_files(rows: Path) -> str:
 
 def has_database(rows: Path) -> bool:
     """Return whether the directory `rows` holds a database of either engine, or what damage has left of one."""
-    return any(any(rows.glob(pattern)) for pattern in ("CURRENT", "*.sst", f"{sqlite.DATABASE}*"))
+    return any(any(rows.glob(pattern)) for pattern in ("CURRENT", "*.sst", f"{SQLITE_FILE}*"))
 
 
 def load(name: str, directory: Path | None = None) -> Backend:

@@ -32,7 +32,7 @@ from typing import IO, Any
 from crc32c import crc32c
 
 from kvclient.net.files import read_json
-from kvnode.server.storage import backends, sectors, sqlite
+from kvnode.server.storage import backends, sectors
 from kvnode.server.storage.database import Backend, LastRun
 from kvnode.server.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
 from kvnode.server.storage.log.records import NO_CHECKPOINT, Checkpoint
@@ -466,7 +466,7 @@ def _check_owner(path: Path, found: DirectoryIdentity, cluster: str, node: str) 
             " of its own"
         )
     if found.has_rows and not any((path / "rows").iterdir()):
-        place = path / "rows" / sqlite.DATABASE if found.engine == backends.SQLITE else path
+        place = path / "rows" / backends.SQLITE_FILE if found.engine == backends.SQLITE else path
         raise StorageError(
             f'the data of node "{node}" is missing from {place}, and the node cannot rejoin empty under its old'
             f" identity; {REPLACE_NODE_ADVICE}"
