@@ -3,7 +3,7 @@
 
 \b
     scripts/search.py --scenarios 30000 --jobs 2   draw scenarios with a fresh seed
-    scripts/search.py --enumerated all             also play every enumerated scenario
+    scripts/search.py --enumerated 5000            also play enumerated scenarios
     scripts/search.py --seed 1                     repeat a search exactly
     scripts/search.py --seed 1 --parts 12-         resume it with the same options
     scripts/search.py FILE... [--trace]            play scripts
@@ -21,11 +21,14 @@ import os
 import re
 import secrets
 import sys
+import textwrap
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
-from itertools import chain, zip_longest
+from itertools import chain, islice, zip_longest
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 
@@ -37,18 +40,28 @@ else:
     sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "client"))
 
 from kvnode import is_compiled
-from scripts.harness.search.enumeration import FAMILIES, enumerate_scripts
+from scripts.harness.search.enumeration import NAMES, enumerate_scripts
 from scripts.harness.search.parts import Part, by_start, in_order
-from scripts.harness.search.runner import EXCEPTION, Runner
+from scripts.harness.search.runner import EXCEPTION, EXPECTED, Runner
 from scripts.harness.search.script import Script, parse
+from scripts.harness.simulator.marks import product_marks
 from scripts.harness.simulator.mutants import find_mutant
+
+
+class Found(NamedTuple):
+    """What a search has found."""
+
+    checks: list[str]
+    """The failed checks, except the expected ones."""
+    expected: Counter[str]
+    marks: set[str]
 
 
 @click.command(help=__doc__, context_settings={"help_option_names": ["-h", "--help"]})
 @click.argument("files", nargs=-1, type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option("--scenarios", type=click.IntRange(0), default=1000, show_default=True, help="How many to draw.")
 @click.option("--enumerated", metavar="COUNT|all", help="How many to enumerate. By default none, or all with --family.")
-@click.option("--family", "families", multiple=True, type=click.Choice(list(FAMILIES)), help="Enumerate only these.")
+@click.option("--family", "families", multiple=True, type=click.Choice(NAMES), help="Enumerate only these.")
 @click.option("--seed", type=int, help="The first seed. By default, a random one.")
 @click.option("--parts", "span", default="1-", metavar="FIRST-[LAST]", help="Play only these parts of the search.")
 @click.option("--jobs", type=click.IntRange(1), default=1, help="How many parts or mutants to run at once.")
@@ -86,7 +99,7 @@ def main(
     if files:
         checks = [(name, check) for name in names for check in play(name, files, shrink=bool(shrink), trace=trace)]
     else:
-        scripts = select(enumerated or ("all" if families else "0"), families)
+        scripts = select(enumerated or ("all" if families else "0"), families, first)
         if not (scenarios or scripts):
             raise click.UsageError("there is nothing to play: raise --scenarios, or pass --enumerated")
         parts = numbered((in_order if mutants else by_start)(scripts, first, scenarios), span)
@@ -97,18 +110,29 @@ def main(
         gc.freeze()
         with multiprocessing.get_context("fork").Pool(jobs, maxtasksperchild=1) as pool:
             found = pool.starmap(partial(search, failures=failures, shrink=shrink is not False), tasks, 1)
-        checks = [(task[0], check) for task, each in zip(tasks, found, strict=True) for check in each]
+        checks = [(task[0], check) for task, each in zip(tasks, found, strict=True) for check in each.checks]
         click.echo(f"In all, {len(checks)} scenarios failed, in {cpu_s():.0f} CPU s")
+        for check, count in sum((each.expected for each in found), Counter[str]()).items():
+            click.echo(f'Besides, {count} failed the check "{check}", as expected')
+        if not mutants:
+            list_unreached({mark for each in found for mark in each.marks})
     if survivors := sorted(set(mutants) - {name for name, check in checks if check != EXCEPTION}):
         sys.exit(f"not caught: {', '.join(survivors)}")
     sys.exit(bool(checks) and not mutants)
 
 
-def select(count: str, families: tuple[str, ...]) -> list[Script]:
+def select(count: str, families: tuple[str, ...], seed: int) -> list[Script]:
     """Return the first `count` enumerated scripts."""
     if count != "all" and not count.isdecimal():
         raise click.UsageError(f'--enumerated takes a number or "all", not {count!r}')
-    return [] if count == "0" else enumerate_scripts(families or FAMILIES)[: None if count == "all" else int(count)]
+    return list(islice(enumerate_scripts(seed, families or NAMES), None if count == "all" else int(count)))
+
+
+def list_unreached(reached: set[str]) -> None:
+    """Print the marks that no scenario has reached. A mistake in those branches cannot have been found."""
+    unreached = sorted(product_marks().keys() - reached)
+    text = f"{len(unreached)} of {len(product_marks())} marks were never reached: {', '.join(unreached)}"
+    click.echo(textwrap.fill(text, 120, break_on_hyphens=False))
 
 
 def numbered(parts: list[Part], span: str) -> list[Part]:
@@ -132,22 +156,26 @@ def play(mutant: str, files: tuple[Path, ...], *, shrink: bool, trace: bool) -> 
                 yield outcome.check
 
 
-def search(mutant: str, parts: list[Part], *, failures: int, shrink: bool) -> list[str]:
-    """Play `parts` until one has a wrong result, and return the failed checks."""
-    checks: list[str] = []
+def search(mutant: str, parts: list[Part], *, failures: int, shrink: bool) -> Found:
+    """Play `parts` until one has a wrong result."""
+    found = Found([], Counter(), set())
     for part in parts:
-        checks += search_part(mutant, part, failures=failures, shrink=shrink)
-        if set(checks) - {EXCEPTION}:
+        search_part(mutant, part, found, failures=failures, shrink=shrink)
+        if set(found.checks) - {EXCEPTION}:
             break
-    return checks
+    return found
 
 
-def search_part(mutant: str, part: Part, *, failures: int, shrink: bool) -> list[str]:
-    """Play one part. Print its failures, and return the failed checks."""
+def search_part(mutant: str, part: Part, found: Found, *, failures: int, shrink: bool) -> None:
+    """Play one part. Print its failures, and add them to `found`."""
     label, began_s, checks, count = f"{mutant} {part.title}".lstrip(), cpu_s(), list[str](), 0
     with closing(Runner(mutant)) as runner:
-        turns = zip_longest(runner.run_all(part.scripts), runner.search(part.seed, part.draws))
+        turns = zip_longest(runner.run_all(part.scripts), runner.search(part.seed, part.draws, part.openings))
         for count, outcome in enumerate(filter(None, chain.from_iterable(turns)), 1):
+            found.marks.update(outcome.marks)
+            if outcome.check in EXPECTED:
+                found.expected[outcome.check] += 1
+                continue
             # An exception does not catch a mutant, so the search shows the first one and goes on.
             is_side_effect = mutant and outcome.check == EXCEPTION
             if not outcome.failure or (is_side_effect and EXCEPTION in checks):
@@ -161,7 +189,7 @@ def search_part(mutant: str, part: Part, *, failures: int, shrink: bool) -> list
     left = len(part.scripts) + part.draws - count
     unplayed = f"; {left:,} were not played" if left else ""
     click.echo(f"{label}: {len(checks)} of {count:,} scenarios failed, in {cpu_s() - began_s:.0f} CPU s{unplayed}")
-    return checks
+    found.checks.extend(checks)
 
 
 def cpu_s() -> float:

@@ -1,4 +1,4 @@
-"""The search's own checks: the rules of CRDTs, and the attempts of one operation id."""
+"""The search's own checks: the rules of CRDTs, the attempts of one operation id, and the rule of one order."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ from dataclasses import replace
 
 import pytest
 
+from kvnode.server import messages as m
 from kvnode.testing.checker.guarantees import first_violation
 from kvnode.testing.checker.keyed import by_key
 from kvnode.testing.checker.operation import Operation
 from kvnode.testing.checker.rules import Setup
 from scripts.harness.search.attempts import join_attempts
 from scripts.harness.search.crdt_rules import CrdtCheck
+from scripts.harness.search.one_order import Arrival, as_one_order
 from scripts.harness.simulator.violation import Violation
 
 
@@ -50,6 +52,11 @@ def test_a_set_ends_with_the_elements_that_no_call_has_removed(second, allowed) 
     assert {value for value in values if allows("set", [call("incr", 1), second], saw=value)} == allowed
 
 
+def test_a_set_has_an_element_that_was_added_again_after_its_removal() -> None:
+    writes = call("incr", 1), call("delete", 1), call("incr", 1)
+    assert [value for value in (None, 1, "1+1") if allows("set", writes, saw=value)] == [1]
+
+
 def test_a_counter_counts_an_unknown_add_at_most_once() -> None:
     writes = call("incr", 1), call("incr", 3, status="info")
     assert [total for total in range(9) if allows("counter", writes, saw=total)] == [1, 4]
@@ -70,3 +77,30 @@ def test_two_attempts_take_effect_only_once() -> None:
     first, other, retry, read = history = in_sequence(*(call("write", n) for n in (1, 2, 1)), call("read", saw=1))
     assert first_violation(history, Setup()) is None
     assert first_violation([*join_attempts([first, retry], has_one_sum=True), other, read], Setup()) is not None
+
+
+@pytest.mark.parametrize(
+    ("other", "is_allowed"),
+    [
+        (Arrival("counter", "n1", m.Mutate, 25), False),
+        (Arrival("n2", "n1", m.Accept, 15), False),
+        (Arrival("n2", "n1", m.Accept, 25), True),
+        (Arrival("operator", "n2", m.Write, 25), True),
+    ],
+    ids=["same node", "proposal has arrived", "proposal is on its way", "put was hedged"],
+)
+def test_an_increment_may_hide_an_overlapping_put_only_after_a_race(other, is_allowed) -> None:
+    history = [
+        replace(each, index=at)
+        for at, each in enumerate(
+            [
+                call("write", 100, "strong", call_ns=0, return_ns=1),
+                call("write", 0, client="operator", call_ns=10, return_ns=30),
+                call("incr", 1, "strong", saw=101, client="counter", call_ns=10, return_ns=30),
+                call("read", mode="strong", saw=101, is_final=True, call_ns=40, return_ns=41),
+            ]
+        )
+    ]
+    assert first_violation(history, Setup()) is None
+    ordered = as_one_order(history, [Arrival("operator", "n1", m.Write, 20), other], ["n1", "n2"])
+    assert (first_violation(ordered, Setup()) is None) == is_allowed

@@ -9,6 +9,7 @@ from contextlib import closing
 import pytest
 
 import kvclient
+from kvnode.server.coordinator.eventual.replication import Replication
 from scripts.harness.search.calls import CALLS
 from scripts.harness.search.cluster import Cluster
 from scripts.harness.search.holds import Holds
@@ -19,7 +20,6 @@ from scripts.harness.simulator.patching import Patcher
 
 NOT_ON_VALUES = {
     "explain": "reports the replicas' states",
-    "lock": "is checked by lock_check.py",
     "watch": "is checked by watchers.py",
     "watch_prefix": "is checked by prefix_watchers.py",
 }
@@ -88,6 +88,42 @@ def test_a_listing_may_miss_a_write_only_if_it_warns(runner, monkeypatch, call) 
     assert not runner.run(script).failure
     monkeypatch.setattr("kvclient.ops.scan.warn_incomplete", lambda *arguments: None)
     assert runner.run(script).check == "quorum"
+
+
+@pytest.mark.slow
+@pytest.mark.patches
+@pytest.mark.parametrize(
+    ("mutant", "steps", "check"),
+    [
+        ("accept_quorum_is_one", "put a value=1 by=only-n1 level=strong hold=n1>n2,n1>n3", "is not chosen"),
+        ("entries_are_acknowledged_before_sync", "delete a by=only-n1 hold=disk-n1,n1>n2,n1>n3", "is not durable"),
+        ("merkle_tree_misses_commits", "put a value=1 by=only-n1 level=strong", "does not match"),
+        ("survivors_do_not_compare", "put a value=1 by=only-n1 hold=n1>n2\nkill n1", "visibility"),
+    ],
+)
+def test_a_mistake_that_no_call_reveals_fails_a_check_of_the_rows(runner, mutant, steps, check) -> None:
+    script = parse(f"start value\n{steps}")
+    assert not runner.run(script).failure
+    with closing(Runner(mutant)) as mutated:
+        assert check in mutated.run(script).check
+
+
+@pytest.mark.slow
+@pytest.mark.patches
+def test_a_healthy_cluster_must_serve_its_calls(monkeypatch) -> None:
+    monkeypatch.setattr(Replication, "_acknowledge", lambda *arguments: None)
+    with closing(Runner()) as runner:
+        assert runner.run(parse("start value\nput a value=1 by=only-n1")).check == "availability"
+
+
+@pytest.mark.slow
+def test_a_lock_passes_to_a_second_holder_whose_write_the_first_cannot_replace(runner) -> None:
+    outcome = runner.run(
+        parse("""start value
+        lock a value=100 by=only-n1 us=20000 hold=only-n1>n1:Mutate:4
+        lock a value=300 by=only-n2 ms=3000""")
+    )
+    assert (outcome.failure, outcome.results) == ("", {0: "not applied", 1: "ok"})
 
 
 @pytest.mark.slow

@@ -237,11 +237,11 @@ class SimEngine(MemoryEngine):
         """Crash the engine and return whether any written data was lost.
 
         The first `keep_unsynced` write batches since the last sync survive; None keeps all. If a sync is in progress,
-        it completes with probability 0.5, in which case all batches survive.
+        it completes with probability 0.5, in which case all batches survive. A stalled sync never completes.
         """
         disk = self.disk
         disk.on_change = None
-        if self._group is not None and self._group.sync and disk.rng.random() < 0.5:
+        if self._group is not None and self._group.sync and disk.rng.random() < 0.5 and not disk.is_stalled:
             disk.sync()
         self._group = None
         written = len(disk.unsynced)

@@ -37,6 +37,8 @@ _ONLY_ON_VALUES: Final = ("create", "min", "max", "least")
 @cache
 def parameters(method: str) -> tuple[str, ...]:
     """Return the public parameters of a method, in any type of store."""
+    if method == "lock":
+        return ()  # all calls take the same lock, with the same arguments
     signatures = [signature(getattr(kind, method)) for kind in (kvclient.Store, kvclient.MergingStore)]
     names = dict.fromkeys(name for each in signatures for name in each.parameters)
     return tuple(name for name in names if name not in ("self", "options"))

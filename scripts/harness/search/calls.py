@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from contextvars import ContextVar
@@ -12,14 +13,19 @@ from kvclient import Item, KvError
 from kvclient.transaction import Operation
 from kvnode.testing.checker.history import Recorder
 from kvnode.testing.checker.operation import ANY_ETAG, KEEP_TTL, Function, Value
+from kvnode.testing.checker.operation import Operation as Recorded
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from scripts.harness.search.arguments import BOUND, MAX_AGE_S, parameters, split_arguments
 from scripts.harness.search.cluster import Cluster
 from scripts.harness.search.script import STORE_TYPES, Part, Step, StoreType
 from scripts.harness.search.values import recorded, stored
+from scripts.harness.simulator.lock_check import LockChecker
 from scripts.harness.simulator.violation import fail_check
 
+FENCED: Final = "fenced"
+"""The `req` of a write under the lock."""
 _LONG_TTL_S: Final = 3600
+_LOCK: Final = "lock"
 _LISTING: Final[ContextVar[Call]] = ContextVar("listing")
 """The running task's listing, if that may continue with fewer replicas."""
 
@@ -35,10 +41,16 @@ class Call:
     """One call in progress, which is one operation of the history for each of its keys."""
 
     def __init__(
-        self, step: Step, cluster: Cluster, client: kvclient.Session, session: str, recorder: Recorder
+        self,
+        step: Step,
+        cluster: Cluster,
+        client: kvclient.Session,
+        session: str,
+        recorder: Recorder,
+        locks: LockChecker,
     ) -> None:
         self.step, self.key, self._session, self._recorder = step, step.keys[0], session, recorder
-        self._start, self.type = cluster.start, cluster.start.type
+        self._cluster, self._start, self.type, self._locks = cluster, cluster.start, cluster.start.type, locks
         self.value = stored(self.type, step.value)
         defaults, self._arguments = split_arguments(step)
         self._client, self._store = client, client.store(cluster.store, **defaults)
@@ -50,6 +62,8 @@ class Call:
         self.indexes: list[int] = []
         """The call's operations in the history."""
         self.has_ended = False
+        self.outage: KvError | None = None
+        """An error of the call or of one of its keys that says that the cluster could not serve it."""
         self.has_warned = False
         """Whether a listing has told its caller that it may miss writes (R215)."""
         self._open: dict[str, list[int]] = {key: [] for key in step.keys}
@@ -57,7 +71,12 @@ class Call:
 
     def is_secondary(self, key: str) -> bool:
         """Return whether the call is a transaction whose primary, its least key, may be another key than `key`."""
-        return self.step.name in TRANSACTIONS and (key > min(self.step.keys) or "lease" in self.step.also)
+        return self.step.name in TRANSACTIONS and (key > min(self.step.keys) or self.is_fenced)
+
+    @property
+    def is_fenced(self) -> bool:
+        """Whether the call takes the lock, and writes with its lease."""
+        return self.step.name == "lock" or "lease" in self.step.also
 
     def retry(self, earlier: Call) -> None:
         """Make this call another attempt of `earlier`, with the same id and conditions."""
@@ -68,9 +87,10 @@ class Call:
         """Make the call and record its outcome. Raises the errors that no fault explains."""
         try:
             async with AsyncExitStack() as stack:
-                if "lease" in self.step.also:
-                    lock = self._client.lock("lock", ttl=10, wait=1)
-                    self._arguments["lease"] = await stack.enter_async_context(lock)
+                if self.is_fenced:
+                    lock = self._client.lock(_LOCK, ttl=1, wait=3, value=self.step.by)
+                    self._arguments["lease"] = lease = await stack.enter_async_context(lock)
+                    self._locks.enter(_LOCK, self.step.by, lease)
                 await CALLS[self.step.name].make(self)
         except KvError as error:
             for key in filter(self._open.get, self._open):
@@ -83,7 +103,8 @@ class Call:
         """Call the step's method with these arguments and the step's optional ones."""
         if self.operation_id:
             keywords["operation_id"] = self.operation_id
-        return getattr(self._store, self.step.name)(*arguments, **self._arguments | keywords)
+        method = "transact" if self.step.name == "lock" else self.step.name
+        return getattr(self._store, method)(*arguments, **self._arguments | keywords)
 
     def _expected(self, key: str) -> tuple[Value, str | None]:
         """Return the value that the step expects, by default the last one seen, and its ETag; or None twice."""
@@ -141,10 +162,14 @@ class Call:
         """Record the item that an operation read or wrote, or its error."""
         if isinstance(result, kvclient.InvalidRequest) or type(result) is KvError:  # the latter wraps a client's bug
             raise result
+        if isinstance(result, KvError) and result.retryable:
+            self.outage = result
         is_partial = not CALLS[self.step.name].reports_outcome or "raise_errors" in self.step.also
         if not isinstance(result, KvError):
             index = self._open[key].pop()
             is_read = self._recorder.operations[index].is_read
+            if result is not None and self.type == "value":
+                self._check_rows(self._recorder.operations[index], result)
             self._recorder.ok(index, *_value_and_etag(result), expires_ns=expiry_ns(result) if is_read else None)
         elif isinstance(result, kvclient.OperationRefused) or (
             isinstance(result, kvclient.EtagMismatch) and result.key == key
@@ -154,6 +179,16 @@ class Call:
             self._recorder.info(self._open[key].pop(), type(result).__name__)
         else:
             self.discard(key)
+
+    def _check_rows(self, operation: Recorded, item: Item) -> None:
+        """Check that the disks allow the item that a get or a put has returned."""
+        oracle, key = self._cluster.oracle, self._cluster.row_keys[operation.key]
+        if self.step.name in ("get", "get_many"):
+            oracle.check_read(key, item.version, is_strong=operation.is_strong or None)
+        elif self.step.name in ("put", "put_many") and operation.is_strong:
+            oracle.check_strong_write(key, item.version)
+        elif self.step.name in ("put", "put_many") and operation.copies is not None:
+            oracle.check_eventual_write(key, item.version, operation.copies)
 
     def end_with(self, key: str, saw: Value, etag: str | None = None, *, result: bool = True) -> None:
         """Record a result, as `Recorder.ok` does."""
@@ -370,6 +405,12 @@ async def _keep_alive(call: Call) -> None:
         call.begin("pop", call.key)  # the block does not report the outcome of its delete
 
 
+async def _lock(call: Call) -> None:
+    await asyncio.sleep(0.01)  # another client may ask for the lock meanwhile
+    call.begin("write", call.key, call.step.value, req=FENCED)
+    call.end(call.key, (await call.send({call.key: kvclient.Put(call.value)}))[call.key])
+
+
 class Kind(NamedTuple):
     """A row of the table of calls."""
 
@@ -406,10 +447,11 @@ CALLS: Final = {
     "atomically": Kind(_atomically, 2, ("value",), keys=2),
     "get_or_compute": Kind(_get_or_compute, 5, ("value", "ttl"), reports_outcome=False, types=("value",)),
     "keep_alive": Kind(_keep_alive, 1, ("value",), types=("value",)),
+    "lock": Kind(_lock, 2, ("value",), types=("value",)),
 }
 """Every method of `kvclient.Store` that reads or writes values, by its name."""
 KEEPS_TTL: Final = ("put", "put_many", "update", "transact")
 """The calls that accept `ttl="keep"` on plain values."""
-TRANSACTIONS: Final = ("transact", "atomically")
+TRANSACTIONS: Final = ("transact", "atomically", "lock")
 LISTINGS: Final = ("scan", "count", "delete_prefix")
 """The calls in which the client itself contacts the replicas, so that it must reach several nodes."""

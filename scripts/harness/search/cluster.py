@@ -8,16 +8,21 @@ from pathlib import Path
 from typing import Final
 
 import kvclient
+from kvclient.net.hedging import CHECK_S, SAMPLES_MIN
+from kvnode import is_compiled
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig
 from kvnode.core.model.record import KeyState
 from kvnode.server.cluster.timings import TICK_S
-from kvnode.testing.simulation.clocks import SimTimers
+from kvnode.testing.simulation.clocks import WALL_EPOCH_MS, SimTimers
 from kvnode.testing.simulation.loop import STEP_S
 from kvnode.testing.simulation.network import SOCKET_BYTES
 from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.search.script import Start
 from scripts.harness.search.values import stored
+from scripts.harness.simulator.compiled import PassiveOracle
+from scripts.harness.simulator.oracle import Oracle
 from scripts.harness.simulator.patching import Patcher
+from scripts.harness.simulator.witness import follow_placement, witness, witness_acknowledgements
 
 CLIENT_KINDS: Final = ("zone", "only", "reader")
 """Each node has three clients. `zone-n1` is in the zone of n1, and the other two reach no other node.
@@ -26,7 +31,11 @@ CLIENT_KINDS: Final = ("zone", "only", "reader")
 """
 PLAIN_CLIENT: Final = "plain"
 """A client with the default routing."""
+FAR_CLIENT: Final = "far"
+"""Another one, which is 40 ms from all nodes. Only a `wide` start has it."""
 FIRST_VALUES: Final = {"a": 10_000, "b": 20_000, "B": 20_000}
+_LATENCY_S, _ZONES_S, _FAR_S = 0.0001, 0.001, 0.04
+_GRACE_S: Final = 60
 _LARGE_BYTES: Final = 1024
 _BUDGET_BYTES: Final = 6 * _LARGE_BYTES
 _PARTITIONS_APART: Final = 3
@@ -57,6 +66,14 @@ class Cluster:
         config = Config("sim", tuple(nodes[: start.nodes]), Path(), partitions, self._stores(), limits)
         self.world = world = SimWorld(1, config, spares=start.spares, fifo=True)
         world.loop.step_s, world.network.jitter_s, world.network.socket_bytes = STEP_S, 0.0, SOCKET_BYTES
+        self.oracle = (PassiveOracle if is_compiled() else Oracle)(
+            start.q2 or start.n // 2 + 1,
+            replicas=start.n,
+            now_ms=lambda: WALL_EPOCH_MS + world.now_ms,
+            grace_ms=1000 * (_GRACE_S - 1),  # the clocks may differ a little
+        )
+        world.watch(on_durable=self.oracle.on_durable, on_written=self.oracle.on_written)
+        follow_placement(world, self.oracle)
         self.clients: dict[str, kvclient.Kv] = {}
         self.items: dict[str, kvclient.Item] = {}
         """The keys that exist at the start."""
@@ -66,6 +83,22 @@ class Cluster:
         end_s, world.loop.end_s = world.loop.end_s, world.loop.now_s + _WARM_UP_S_MAX
         world.run(self._warm_up())
         world.loop.end_s = end_s
+
+    def start_node(self, host: SimHost) -> None:
+        """Start a node under the eyes of the oracle, unless it is running or has left."""
+        if host.has_left or host.is_up:
+            return
+        self.world.start(host.index)
+        if host.process is not None and not is_compiled():  # a node with a broken disk may have stopped at once
+            witness(host, self.oracle)
+            witness_acknowledgements(host, self.oracle)
+
+    def latency_s(self, one: str, other: str) -> float:
+        """Return how long a message takes between two nodes or clients. A client with a node's name is beside it."""
+        if FAR_CLIENT in (one, other):
+            return _FAR_S
+        is_same_zone = PLAIN_CLIENT in (one, other) or one.rpartition("-")[2] == other.rpartition("-")[2]
+        return _ZONES_S if self.start.wide and not is_same_zone else _LATENCY_S
 
     def owners(self, key: str = "a") -> list[SimHost]:
         """Return the replicas of `key` in the newest ring."""
@@ -88,7 +121,7 @@ class Cluster:
 
     def _stores(self) -> dict[str, StoreConfig]:
         start = self.start
-        default = StoreConfig(replicas=start.n, q1=start.q1, q2=start.q2, w=start.w, r=start.r, gc_grace_s=60)
+        default = StoreConfig(replicas=start.n, q1=start.q1, q2=start.q2, w=start.w, r=start.r, gc_grace_s=_GRACE_S)
         store = replace(default, name=self.store, type=start.type)
         if start.evicts:
             store = replace(store, bytes_max=_BUDGET_BYTES, when_full="evict")
@@ -101,7 +134,7 @@ class Cluster:
     async def _warm_up(self) -> None:
         world, start = self.world, self.start
         for host in world.members:
-            world.start(host.index)
+            self.start_node(host)
         await world.serving()
         for key in (*start.keys, "neighbour"):
             self.row_keys[key] = world.hosts[0].node.view.of(self._name(key)).prefix + self._name(key)
@@ -109,7 +142,7 @@ class Cluster:
             self.saved_id = kv.new_operation_id(timeout=3000)
         await _idle(_STARTUP_S)
         for host in world.hosts[start.nodes :]:
-            world.start(host.index)
+            self.start_node(host)
         until_s = world.loop.now_s + _CONNECTED_S
         async with kvclient.connect(world.addresses) as kv:
             store = kv.store(self.store, consistency=start.level)
@@ -124,7 +157,7 @@ class Cluster:
         if start.state in ("anchoring", "settling", "purged"):
             until_s = await self._approach_purge()
         names = [PLAIN_CLIENT, *(f"{kind}-{node.id}" for node in world.config.nodes for kind in CLIENT_KINDS)]
-        await asyncio.gather(*map(self._connect, names))
+        await asyncio.gather(*map(self._connect, names + [FAR_CLIENT] * start.wide))
         await asyncio.sleep(until_s - _LEAD_S - world.loop.now_s)
 
     async def _approach_purge(self) -> float:
@@ -141,10 +174,20 @@ class Cluster:
     async def _connect(self, name: str) -> None:
         kind, _, node = name.partition("-")
         for other in self.names:
-            self.world.network.wire(name, other).is_refused = kind in ("only", "reader") and other != node
+            wire = self.world.network.wire(name, other)
+            wire.is_refused = kind in ("only", "reader") and other != node
+            if self.start.wide:
+                wire.latency_s = self.world.network.wire(other, name).latency_s = self.latency_s(name, other)
 
         async def connect() -> kvclient.Kv:
-            return await kvclient.connect(self.world.addresses, zone=node if kind == "zone" else "")
+            kv = await kvclient.connect(self.world.addresses, zone=node if kind == "zone" else "")
+            if self.start.wide and kind in (PLAIN_CLIENT, "zone"):  # a client hedges early once it knows the latency
+                for _ in range(SAMPLES_MIN):
+                    await kv.put(name, name, consistency="strong")
+                    await asyncio.sleep(3 * CHECK_S)  # only the first request after a pause is measured
+                    await kv.get(name)
+                    await asyncio.sleep(3 * CHECK_S)
+            return kv
 
         self.clients[name] = await self.world.spawn(name, connect)
 

@@ -6,7 +6,6 @@ whose rows look outdated. Rows only guide the search: the checker sees nothing b
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import cache
 from itertools import combinations, count
 from random import Random
@@ -18,7 +17,7 @@ from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.paxos.register import exposed_body
 from scripts.harness.search.arguments import extras, parameters
 from scripts.harness.search.calls import CALLS, KEEPS_TTL, LISTINGS
-from scripts.harness.search.cluster import PLAIN_CLIENT
+from scripts.harness.search.cluster import FAR_CLIENT, PLAIN_CLIENT
 from scripts.harness.search.holds import Chooser
 from scripts.harness.search.scenario import CLOCK_OFFSET_MS, Scenario
 from scripts.harness.search.script import STORE_TYPES, Start, Step
@@ -39,6 +38,7 @@ STARTS: Final = (
     Start("purged", level="eventual"),
     Start("value", large=True, evicts=True),
     Start("value", cached=False),
+    Start("value", wide=True),
     *(Start("value", type=store_type) for store_type in STORE_TYPES[1:]),
 )
 """The start states, on three nodes with the default quorums. "settling" precedes two steps of the purge."""
@@ -62,6 +62,8 @@ _FAULTS: Final = (
     "power_off",
     "power_cycle",
     "power_cycle",
+    "stop",
+    "pause",
     "isolate",
     "fill_disk",
     "break_disk",
@@ -69,11 +71,9 @@ _FAULTS: Final = (
 )
 _PROBES: Final = {name: min(kind.weight, 8) for name, kind in CALLS.items() if "r" not in kind.fields}
 """The calls other than plain reads that an outdated replica coordinates, with flatter weights."""
-_WAITS_MS: Final = {5: 20, 30: 20, 100: 30, 300: 15, 1300: 12, 6000: 1}
+_WAITS_MS: Final = {5: 20, 30: 20, 100: 30, 300: 15, 1300: 12, 6000: 2, 12_000: 1}
 _CALLS_MS: Final = {20: 3, 150: 12, 400: 3, 1500: 1}
 """The durations of steps, with their weights. Virtual time is most of the cost of a scenario."""
-_OUTAGES_MS: Final = {1300: 8, 6000: 8, 12_000: 3, 70_000: 1}
-"""These outlast the timeout of a round, those of a call and a link, the bound on staleness, and `gc_grace`."""
 
 
 def draw_start(rng: Random) -> Start:
@@ -115,73 +115,6 @@ class Draw:
 
     def _is_background_due(self) -> bool:
         return not self._scenario.steps and self._start.state.endswith("ing")
-
-    def opening(self) -> Iterator[Step]:
-        """Sometimes yield the first steps of a situation that single draws hardly reach. Play each before the next."""
-        openings = [self._competing_rounds, self._outage, self._burst, self._skewed_clocks]
-        if self._may_change_ring:
-            openings += [self._lagging_source] * 4
-        if self._chance(0.5):
-            yield from self._rng.choice(openings)()
-
-    def _competing_rounds(self) -> Iterator[Step]:
-        """A round stops at one of its phases, an acceptor may restart, and another node begins a round."""
-        rng = self._rng
-        one, other, acceptor = rng.sample(self._nodes, 3)
-        if self._chance(0.5):
-            yield self._write_at(other, level="strong")  # the node then has a cached promise
-        phases = ("",), (":Accept", ":AcceptBatch", ":Prewrite")
-        held = [f"{one}>{other}{each}" for each in rng.choice(phases)] + [
-            f"{one}>{acceptor}{each}" for each in phases[1]
-        ]
-        yield self._write_at(one, level="strong", hold=tuple(held), ms=20)
-        if self._chance(0.8):
-            yield Step(rng.choice(("restart", "power_cycle")), acceptor, ms=rng.choice((30, 150, 300)))
-        yield self._write_at(other, level="strong", hold=(f"{other}>{one}",))
-        yield Step("release", f"{one}>{other}", ms=30)
-
-    def _outage(self) -> Iterator[Step]:
-        """A node misses a write, during a fault that outlasts the timeouts."""
-        node, writer = self._rng.sample(self._nodes, 2)
-        fault = self._rng.choice(("kill", "power_off", "isolate", "isolate", "fill_disk"))
-        yield Step(fault, node, ms=5)
-        if fault == "isolate" and self._chance(0.5):
-            yield self._write_at(node, level=None)
-        yield self._write_at(writer)
-        yield Step("wait", ms=self._weighted(_OUTAGES_MS))
-        if self._chance(0.3):
-            yield Step("power_cycle", writer, ms=300)
-        for name in list(self._faults):
-            yield Step("release", name, ms=self._weighted(_WAITS_MS))
-
-    def _burst(self) -> Iterator[Step]:
-        """One client makes several calls at once, so that they share frames, batches and syncs."""
-        by = self._client()
-        for _ in range(self._rng.randint(1, 3)):
-            yield replace(self._call(self._weighted(self._calls), by), us=self._rng.choice((0, 0, 200)))
-        yield self._with_lag(self._call(self._weighted(self._calls), by))
-
-    def _skewed_clocks(self) -> Iterator[Step]:
-        """A node whose clock is ahead coordinates a write, and one whose clock is behind coordinates the next."""
-        ahead, behind = self._rng.sample(self._nodes, 2)
-        yield Step("set_clock", ahead, CLOCK_OFFSET_MS, ms=0)
-        yield Step("set_clock", behind, -CLOCK_OFFSET_MS, ms=self._weighted(_WAITS_MS))
-        yield self._with_lag(self._write_at(ahead))
-        yield self._write_at(behind)
-
-    def _lagging_source(self) -> Iterator[Step]:
-        """A replica misses a write, and is then a source of the data that a ring change moves."""
-        writer = self._rng.choice(self._cluster.owners()).name
-        peers = self._peers(writer)
-        links = tuple(f"{writer}>{peer}" for peer in self._rng.sample(peers, len(peers) // 2))
-        yield self._write_at(writer, hold=links)
-        if links and self._chance(0.5):
-            yield Step("power_cycle", writer, ms=300)  # the held write is lost, so only repair can deliver it
-        yield replace(self._ring_change(), ms=self._rng.choice((5, 30, 600, 1300)))
-
-    def _write_at(self, node: str, **fields: Any) -> Step:
-        writes = {name: weight for name, weight in self._calls.items() if name in _PROBES}
-        return replace(self._call(self._weighted(writes), f"only-{node}", self._condition_chance), **fields)
 
     def step(self) -> Step:
         """Draw the next step."""
@@ -233,6 +166,8 @@ class Draw:
             return earlier[-1]
         if self._chance(0.15):
             return PLAIN_CLIENT
+        if self._start.wide and self._chance(0.25):
+            return FAR_CLIENT
         linked = [node for node in self._nodes if self._peers(node) or self._chance(0.2)]
         return f"{self._rng.choice(('zone', 'only'))}-{self._rng.choice(linked or self._nodes)}"
 
@@ -242,12 +177,13 @@ class Draw:
         row, level = self._cluster.rows(keys[0]).get(self._node_of(by)), rng.choice(self._levels)
         copies = rng.randint(1, min(2, self._start.n) if self._may_change_ring else self._start.n)
         found = numbers(value_of(exposed_body(row))) if row is not None else []
+        element = rng.choice([*found, *(step.value for step in self._scenario.steps if step.value > 0), 1])
         is_plain = self._start.type == "value"
         is_conditional = "parts" in kind.fields or self._chance(condition_chance)
         drawn: dict[str, Any] = {
-            "value": 100 * number,
-            "amount": number,
-            "element": rng.choice([*found, *(step.value for step in self._scenario.steps if step.value), 1]),
+            "value": 2000 + 170 * number,  # unlike the values of the enumeration and their sums
+            "amount": element if self._start.type == "set" and self._chance(0.4) else number,
+            "element": element,
             "level": level,
             **dict.fromkeys("wr", copies if level is None and self._chance(0.25) else None),
             "expect": sum(found) if row is not None and is_conditional else None,
@@ -258,7 +194,7 @@ class Draw:
             "exactly_once": self._chance(0.8),
             "complete": self._chance(0.4),
         }
-        if name in LISTINGS and by != PLAIN_CLIENT and self._chance(0.8):
+        if name in LISTINGS and "-" in by and self._chance(0.8):
             by = f"zone-{self._node_of(by)}"
         fields = {"value" if field in ("amount", "element") else field: drawn[field] for field in kind.fields}
         if self._chance(self._extra_chance) and (names := extras(name, self._start.type)):

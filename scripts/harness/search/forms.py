@@ -15,7 +15,9 @@ from scripts.harness.search.cluster import FIRST_VALUES
 from scripts.harness.search.script import Step, StoreType
 
 LEVELS: Final[tuple[Consistency | None, ...]] = (None, "quorum", "strong", "session")
-_COMPOSED: Final = ("put_many", "delete_many", "delete_prefix", "pop", "atomically", "keep_alive")
+EARLIER, FIRST, SECOND, THIRD = 20, 100, 300, 900
+"""The values of the writes. No sum of some of them equals a sum with one of them twice."""
+_COMPOSED: Final = ("put_many", "delete_many", "delete_prefix", "pop", "atomically", "keep_alive", "lock")
 """The writes that leave the same rows as a put, a delete or a transaction."""
 _BASIC_PARTS: Final = ((), ("put", "put"), ("check", "put"))
 """A transaction on one key is a strong write, and a condition that held leaves no trace in the rows."""
@@ -31,6 +33,21 @@ def needs_absent_key(step: Step) -> bool:
     return step.expect == 0 or step.name == "get_or_compute"
 
 
+def first_call(form: Step, node: str, **fields: Any) -> Step:
+    """Return the first call of a scenario. It changes the TTL if it can, so that a stale expiry shows too."""
+    ttl = 2000 if "ttl" in CALLS[form.name].fields else None
+    value = FIRST_VALUES["a"] if form.name == "remove" else FIRST
+    return replace(form, **{"by": f"only-{node}", "value": value, "ttl": ttl, **fields})
+
+
+def second_call(form: Step, node: str, **fields: Any) -> Step:
+    """Return a later call. Its condition expects the start state, and it removes what the first call added."""
+    expect = FIRST_VALUES["a"] if len(form.parts) > 1 else form.expect
+    by = f"zone-{node}" if form.name in LISTINGS else f"only-{node}"
+    value = FIRST if form.name == "remove" else SECOND
+    return replace(form, **{"by": by, "value": value, "expect": expect, **fields})
+
+
 @cache
 def all_calls(store_type: StoreType) -> list[Step]:
     """Return each call at each level that affects it, and with each kind of condition."""
@@ -42,6 +59,7 @@ def all_writes(store_type: StoreType) -> list[Step]:
     return list(filter(is_write, all_calls(store_type)))
 
 
+@cache
 def later_calls(store_type: StoreType) -> list[Step]:
     """Return the calls that send different requests."""
     return [form for form in all_calls(store_type) if not _is_alias(form, store_type)]

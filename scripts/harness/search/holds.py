@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from msgspec import convert, msgpack
@@ -21,6 +21,7 @@ from kvnode.server.storage.group_commit import Group
 from kvnode.testing.simulation.disks import SimDisk
 from kvnode.testing.simulation.transport import Flow
 from scripts.harness.search.cluster import Cluster
+from scripts.harness.search.one_order import Arrival
 from scripts.harness.search.script import Step
 from scripts.harness.simulator.patching import Patcher
 
@@ -35,11 +36,23 @@ _KINDS: Final = {
     for kind in (*m.BETWEEN_NODES, *m.CLIENT_REQUESTS, *m.CLIENT_REPLIES)
     if kind not in _PERIODIC
 }
-_LATENCY_S: Final = 0.0001
 _push, _write = Flow.push, SimDisk.write
 
 Chooser = Callable[[str, str], bool]
 """Decides from a link or disk and a kind of message whether a new step holds that point."""
+
+
+class Point(NamedTuple):
+    """A point that a step has passed."""
+
+    place: str
+    kind: str
+    number: int
+    us: int
+    """The time since the step began."""
+
+    def __str__(self) -> str:
+        return f"{self.place}:{self.kind}" + (f":{self.number}" if self.number > 1 else "")
 
 
 class Holds:
@@ -47,17 +60,18 @@ class Holds:
 
     def __init__(self, cluster: Cluster, patch: Patcher) -> None:
         self._cluster, self._world = cluster, cluster.world
-        self.coordinators: set[str] = set()
-        """The nodes to which clients have sent requests."""
+        self.passed: list[Point] = []
+        """All points of the current step."""
+        self.arrivals: list[Arrival] = []
         self.active: dict[str, Callable[[], object]] = {}
         """Maps the name of each fault to the function that ends it."""
         self.reached: list[str] = []
         """The points that the current step has held."""
         self.on_message: Callable[[str, m.Message], None] | None = None
         self._frames: dict[Flow, tuple[str, list[bytes]]] = {}
-        self._step = Step("wait")
+        self._step, self._began_ms = Step("wait"), 0.0
         self._chooser: Chooser | None = None
-        self._counts: Counter[str] = Counter()
+        self._counts: Counter[tuple[str, str]] = Counter()
         patch.setattr(Flow, "push", lambda flow, data: self._on_frame(flow, data))  # noqa: PLW0108
         patch.setattr(SimDisk, "write", lambda disk, group: self._on_write(disk, group))  # noqa: PLW0108
 
@@ -65,6 +79,7 @@ class Holds:
         """End the delays of the previous step, and watch for the points of `step`."""
         delayed = [link for link in self._step.delay if link not in self.active]
         self._step, self._chooser, self.reached = step, chooser, []
+        self.passed, self._began_ms = [], self._world.now_ms
         self._counts.clear()
         for link in delayed:
             self._resume(link)
@@ -91,12 +106,10 @@ class Holds:
                 self._on_frame(flow, data)
 
     def _is_held(self, place: str, kind: str) -> bool:
-        point = f"{place}:{kind}"
-        self._counts[point] += 1
-        if place in self._step.hold:
-            point = place
-        elif self._counts[point] > 1:
-            point += f":{self._counts[point]}"
+        self._counts[place, kind] += 1
+        us = round(1000 * (self._world.now_ms - self._began_ms))
+        self.passed.append(Point(place, kind, self._counts[place, kind], us))
+        point = place if place in self._step.hold else str(self.passed[-1])
         is_held = point in self._step.hold or (self._chooser is not None and self._chooser(place, kind))
         if is_held and point not in self.reached:
             self.reached.append(point)
@@ -110,14 +123,15 @@ class Holds:
         if messages := [fields for fields in messages if fields[0] in _KINDS]:
             wire, step = flow.wire, self._step
             link = f"{wire.source}{'>' if getattr(flow.sender._protocol, 'is_dialled', True) else '~'}{wire.target}"
-            if wire.source in self._cluster.clients:
-                self.coordinators.add(wire.target)
             if link in step.delay or self._is_held(link, _kind(messages[0])):
                 self._frames[flow] = (link, [data])
                 if link not in step.delay:
                     self.active[link] = partial(self._resume, link)
                 return
-            wire.latency_s = _LATENCY_S * (1 + (step.jitter and crc32(f"{step.jitter}{link}".encode()) % 7))
+            jitter_s = (step.jitter and crc32(f"{step.jitter}{link}".encode()) % 7) / 10_000
+            wire.latency_s = self._cluster.latency_s(wire.source, wire.target) + jitter_s
+            at_ns = round(self._world.now_ms * 1e6 + wire.latency_s * 1e9)
+            self.arrivals += [Arrival(wire.source, wire.target, _KINDS[fields[0]], at_ns) for fields in messages]
             if self.on_message is not None:
                 for fields in messages:
                     self.on_message(link, convert(fields, _KINDS[fields[0]]))

@@ -20,6 +20,8 @@ class Part(NamedTuple):
     scripts: Sequence[Script] = ()
     seed: int = 0
     draws: int = 0
+    openings: Sequence[Script] = ()
+    """Scripts that the draws may continue."""
 
 
 def by_start(scripts: list[Script], seed: int, draws: int) -> list[Part]:
@@ -28,11 +30,12 @@ def by_start(scripts: list[Script], seed: int, draws: int) -> list[Part]:
     for script in scripts:
         groups[script.start].append(script)
     largest_first = sorted(groups, key=lambda start: -len(groups[start]))  # the jobs then end at about the same time
-    return [Part(format_line(start), groups[start]) for start in largest_first] + in_order([], seed, draws)
+    drawn = [part._replace(openings=scripts) for part in in_order([], seed, draws)]
+    return [Part(format_line(start), groups[start]) for start in largest_first] + drawn
 
 
 def in_order(scripts: list[Script], seed: int, draws: int) -> list[Part]:
     """Return parts that keep the order of `scripts`. That costs more in all, but reaches a first failure sooner."""
     sizes = [min(DRAWS_PER_SEED, left) for left in range(draws, 0, -DRAWS_PER_SEED)]
     shares = enumerate(zip_longest([scripts] if scripts else [], sizes), seed)
-    return [Part(f"seed {number}", share or (), number, size or 0) for number, (share, size) in shares]
+    return [Part(f"seed {number}", share or (), number, size or 0, scripts) for number, (share, size) in shares]

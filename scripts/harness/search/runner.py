@@ -8,31 +8,36 @@ import os
 import signal
 import traceback
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from random import Random
 from typing import Final, NamedTuple
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from scripts.harness.search.calls import note_warning
+from kvnode.core.paxos.register import InvariantViolation
+from scripts.harness.search.arguments import parameters
+from scripts.harness.search.calls import CALLS, note_warning
 from scripts.harness.search.cluster import Cluster
 from scripts.harness.search.draw import STARTS, Draw, draw_start
-from scripts.harness.search.holds import Holds
+from scripts.harness.search.holds import Holds, Point
 from scripts.harness.search.scenario import Scenario
 from scripts.harness.search.script import STEP_DEFAULTS, Script, Start, Step, format_script
 from scripts.harness.search.situations import Archive, Situation, observe
 from scripts.harness.search.trace import trace
+from scripts.harness.simulator.marks import counting
 from scripts.harness.simulator.mutants import find_mutant
 from scripts.harness.simulator.patching import Patcher
 from scripts.harness.simulator.violation import Violation
 
 EXCEPTION: Final = "exception"
 """The name of the failed check if a node, a client or the harness has raised an exception."""
+EXPECTED: Final[tuple[str, ...]] = ("order",)
+"""The checks that the product is known to fail. A search counts these failures, but passes."""
 _CPU_S_MAX: Final = 60
 _SCENARIOS_PER_SHAPE: Final = 50
 """How often the search draws another cluster. Warming one up costs as much as several scenarios."""
-_FORKS_PER_COPY: Final = 3
+_FORKS_PER_COPY: Final = 20
 """About this many forks cost as much as warming up another copy of a cluster."""
 _COPIES_MAX: Final = 32
 
@@ -45,7 +50,10 @@ class Outcome(NamedTuple):
     failure: str
     """The name of the failed check, a colon and the details; or "" if all checks passed."""
     results: dict[int, str]
-    situations: list[Situation]
+    situations: Sequence[Situation] = ()
+    marks: Sequence[str] = ()
+    points: Sequence[Point] = ()
+    """The points of the last step, if the scenario was not finished."""
 
     @property
     def check(self) -> str:
@@ -70,6 +78,8 @@ class Runner:
         """How many forks have ended for lack of another copy."""
         self._unreachable: dict[Start, Outcome] = {}
         self._decoder = msgpack.Decoder(list[Outcome])
+        for name in CALLS:
+            parameters(name)  # otherwise every fork would fill this cache again
 
     def close(self) -> None:
         """Dispose of the clusters, and remove the mutant."""
@@ -84,24 +94,25 @@ class Runner:
             return self._unreachable[script.start]
         return self._fork([(copies[0], script)], seed, is_traced=is_traced)[0]
 
-    def run_all(self, scripts: Iterable[Script]) -> Iterator[Outcome]:
+    def run_all(self, scripts: Iterable[Script], *, finishes: bool = True) -> Iterator[Outcome]:
         """Yield the same outcomes as `run`, in order, but play several scripts in each fork.
 
-        A fork, with the pages that it then copies, costs more than a short scenario.
+        A fork, with the pages that it then copies, costs more than a short scenario. Without `finishes`, a scenario
+        ends with its last step, and its history is not checked.
         """
         batch: list[tuple[Cluster, Script]] = []
         for script in scripts:
             copies = self._copies(script.start)
             used = sum(cluster in copies for cluster, _ in batch)
-            if used == len(copies):
-                self._shortages[script.start] += 1
-                yield from self._fork(batch)
+            if used == len(copies) or len(batch) == _COPIES_MAX:
+                self._shortages[script.start] += used == len(copies)
+                yield from self._fork(batch, finishes=finishes)
                 batch, used = [], 0
             if copies:
                 batch.append((copies[used], script))
             else:
                 yield self._unreachable[script.start]
-        yield from self._fork(batch)
+        yield from self._fork(batch, finishes=finishes)
 
     def _copies(self, start: Start) -> list[Cluster]:
         """Return the clusters of a start state, or none if it is unreachable. One that is in demand gets more."""
@@ -111,11 +122,16 @@ class Runner:
             try:
                 copies.append(Cluster(start))
             except Exception as error:
-                self._unreachable[start] = Outcome(Script(start), _describe(error), {}, [])
+                self._unreachable[start] = Outcome(Script(start), _describe(error), {})
         return copies
 
     def _fork(
-        self, batch: list[tuple[Cluster, Script]], seed: int | None = None, *, is_traced: bool = False
+        self,
+        batch: list[tuple[Cluster, Script]],
+        seed: int | None = None,
+        *,
+        is_traced: bool = False,
+        finishes: bool = True,
     ) -> list[Outcome]:
         """Play each script on its cluster, in a child process that leaves this one's clusters as they are."""
         if not batch:
@@ -125,7 +141,7 @@ class Runner:
             try:
                 gc.disable()  # a collection would copy every page of the parent
                 signal.setitimer(signal.ITIMER_VIRTUAL, _CPU_S_MAX)
-                outcomes = [_run(cluster, script, seed, is_traced=is_traced) for cluster, script in batch]
+                outcomes = [_run(*each, seed, is_traced=is_traced, finishes=finishes) for each in batch]
                 with open(sink, "wb") as out:
                     out.write(msgpack.encode(outcomes))
             except Exception:
@@ -139,16 +155,19 @@ class Runner:
         if data:
             return self._decoder.decode(data)
         if len(batch) > 1:  # find the script that ends the process
-            return [self.run(script) for _, script in batch]
-        return [Outcome(batch[0][1], f"{EXCEPTION}: the process ended with status {status} and no result", {}, [])]
+            return [self._fork([each], finishes=finishes)[0] for each in batch]
+        return [Outcome(batch[0][1], f"{EXCEPTION}: the process ended with status {status} and no result", {})]
 
-    def search(self, seed: int, scenarios: int) -> Iterator[Outcome]:
-        """Yield the outcomes of random scenarios. Most continue an earlier one from a rare situation."""
+    def search(self, seed: int, scenarios: int, openings: Sequence[Script] = ()) -> Iterator[Outcome]:
+        """Yield the outcomes of random scenarios. Most continue one of `openings`, or a rare earlier situation."""
         rng, archive, shape = Random(seed), Archive(), STARTS[0]
         for number in range(scenarios):
             if number % _SCENARIOS_PER_SHAPE == 0:
                 shape = draw_start(rng)
-            script = archive.choose(rng) if rng.random() < min(0.5, number / 100) else None
+            script = archive.choose(rng) if rng.random() < min(0.4, number / 100) else None
+            if script is None and openings and rng.random() < 0.5:
+                start, steps = rng.choice(openings)
+                script = Script(start, steps[: rng.randint(1, len(steps))])
             start = shape if rng.random() < 0.4 else rng.choice(STARTS)
             outcome = self.run(script or Script(start), rng.getrandbits(48))
             if not outcome.failure:
@@ -209,26 +228,32 @@ def _simpler_steps(step: Step) -> Iterator[Step]:
             yield replace(step, **{name: STEP_DEFAULTS[name]})
 
 
-def _run(cluster: Cluster, script: Script, seed: int | None, *, is_traced: bool) -> Outcome:
+def _run(cluster: Cluster, script: Script, seed: int | None, *, is_traced: bool, finishes: bool) -> Outcome:
     logging.getLogger("kvclient").setLevel(logging.CRITICAL)
     listings = logging.getLogger("kvclient.ops.scan")
     listings.setLevel(logging.WARNING)
     listings.addFilter(note_warning)
     failure, situations = "", list[Situation]()
-    with Patcher() as patch:
+    with Patcher() as patch, counting() as marks:
         scenario = Scenario(cluster, Holds(cluster, patch))
         if is_traced:
             trace(scenario)
         try:
             cluster.world.run(_play(scenario, script, seed, situations))
+            if finishes:
+                cluster.world.run(scenario.finish())
         except Exception as error:
             failure = _describe(error)
-    return Outcome(Script(script.start, scenario.steps), failure, scenario.results(), situations)
+    points = () if finishes else scenario.holds.passed
+    return Outcome(Script(script.start, scenario.steps), failure, scenario.results(), situations, list(marks), points)
 
 
 def _describe(error: Exception) -> str:
-    if isinstance(error, Violation):
-        return str(error)
+    for each in (error, error.__cause__):  # the simulation wraps what a node or a client raises
+        if isinstance(each, Violation):
+            return str(each)
+        if isinstance(each, InvariantViolation):
+            return f"invariant violated: {each}"
     return f"{EXCEPTION}: {''.join(traceback.format_exception(error.__cause__ or error, limit=-4))}"
 
 
@@ -239,11 +264,6 @@ async def _play(scenario: Scenario, script: Script, seed: int | None, situations
     if seed is not None:
         rng = Random(seed)
         draw = Draw(scenario, rng)
-        if not script.steps:
-            for step in draw.opening():
-                await scenario.play(step)
-            if scenario.steps and (probe := draw.probe(is_last=False)) is not None:
-                await scenario.play(probe)
         for left in reversed(range(rng.randint(1, 4 if scenario.steps else 8))):
             if draw.seems_lost():  # another write would hide the loss
                 break
@@ -252,4 +272,3 @@ async def _play(scenario: Scenario, script: Script, seed: int | None, situations
             situations += observe(scenario, (scenario.now_ns() - began_ns) / 1e9)
             if (probe := draw.probe(is_last=not left)) is not None:
                 await scenario.play(probe)
-    await scenario.finish()

@@ -25,24 +25,29 @@ from kvnode.testing.checker.operation import Operation, Value
 from kvnode.testing.checker.ordering import Ordering, Verdict
 from kvnode.testing.checker.report import Finding
 from kvnode.testing.checker.rules import RULES, ExtraRule, Setup
-from kvnode.testing.simulation.world import SimHost
 from scripts.harness.search.attempts import join_attempts
-from scripts.harness.search.calls import CALLS, TRANSACTIONS, Call, expiry_ns
+from scripts.harness.search.calls import CALLS, FENCED, LISTINGS, Call, expiry_ns
 from scripts.harness.search.cluster import PLAIN_CLIENT, Cluster
 from scripts.harness.search.crdt_rules import CrdtCheck
 from scripts.harness.search.holds import Chooser, Holds
+from scripts.harness.search.one_order import as_one_order
 from scripts.harness.search.script import Start, Step
 from scripts.harness.search.values import recorded, value_of
+from scripts.harness.simulator.lock_check import LockChecker
 from scripts.harness.simulator.membership import REPLY_TIMEOUT_S
+from scripts.harness.simulator.node_check import check_node
 from scripts.harness.simulator.violation import fail_check
 
 CONVERGENCE_S: Final = 45
 """The time after the last fault within which the replicas must agree on the last write."""
+VISIBLE_S: Final = 10
+"""The time after which every read sees a write that one replica holds (R185)."""
 CLOCK_OFFSET_MS: Final = 200
 _CLOCK_ERROR_S: Final = 2.5 * CLOCK_OFFSET_MS / 1000
 _AFTER_CALL_S: Final = 0.002
 """The pause after a call. The slower replicas receive its requests meanwhile, but not its commit notification."""
 _START: Final = ExtraRule("start", "Every call follows the start state.", lambda a, b: a.client == "start")
+_FENCING: Final = ExtraRule("fencing", "The holders of a lock write in turn.", lambda a, b: a.req == b.req == FENCED)
 
 
 def _overlaps(start: Start, a: Operation, b: Operation) -> bool:
@@ -51,11 +56,10 @@ def _overlaps(start: Start, a: Operation, b: Operation) -> bool:
     return is_earlier_write and b.is_checked and b.mode != "strong" and start.r > max(1, start.n - (a.copies or 0))
 
 
-def _as_strong(operation: Operation) -> Operation:
-    """Return a write as a strong one, so that the checker lets no other call hide it. Sessions need not see it."""
-    if operation.is_read or operation.is_strong:
-        return operation
-    return replace(operation, mode="strong", copies=None, client="")
+async def _run_in_turn(calls: list[Call], pause_s: float) -> None:
+    for call in calls:
+        await call.run()
+        await asyncio.sleep(pause_s)
 
 
 class Scenario:
@@ -65,10 +69,11 @@ class Scenario:
         self.cluster, self.holds, self._world = cluster, holds, cluster.world
         self._played: list[tuple[Step, list[str]]] = []
         start, self._keys = cluster.start, cluster.start.keys
-        rules = _START, ExtraRule("condition", "A condition follows a write if W + R > N.", partial(_overlaps, start))
+        condition = ExtraRule("condition", "A condition follows a write if W + R > N.", partial(_overlaps, start))
+        rules = _START, _FENCING, condition
         self.setup = Setup(start.n, start.q1, start.q2, clock_error_s=_CLOCK_ERROR_S, extra_rules=rules)
         self.on_step: Callable[[Step], None] | None = None
-        self._recorder = Recorder(self.now_ns)
+        self._recorder, self._locks = Recorder(self.now_ns), LockChecker()
         self._sessions = {name: client.session() for name, client in cluster.clients.items()}
         self._calls: dict[int, Call] = {}
         self._tasks: list[asyncio.Task[None]] = []
@@ -97,7 +102,7 @@ class Scenario:
     @property
     def _is_healthy(self) -> bool:
         """Whether the steps so far have had no fault, hold or delay."""
-        return all(step.name in (*CALLS, "wait") and not (held or step.delay) for step, held in self._played)
+        return all(step.name in (*CALLS, "wait", "retry") and not (held or step.delay) for step, held in self._played)
 
     def results(self) -> dict[int, str]:
         """Describe the outcome of each call, by the index of its step."""
@@ -147,7 +152,7 @@ class Scenario:
             await self._retry(step)
         elif step.name in EVENTS:
             EVENTS[step.name](self, step)
-            await asyncio.sleep(step.ms / 1000)
+            await asyncio.sleep(step.ms / 1000 if step.us is None else step.us / 1e6)
         else:
             raise ValueError(f"there is no step {step.name!r}: use one of {', '.join([*CALLS, 'retry', *EVENTS])}")
 
@@ -155,7 +160,7 @@ class Scenario:
     def retryable(self) -> Call | None:
         """The last call with an operation id. The client forbids a retry while the first attempt is running."""
         # Under another lease, a retry would be another request.
-        calls = (call for call in reversed(self._calls.values()) if call.operation_id and "lease" not in call.step.also)
+        calls = (call for call in reversed(self._calls.values()) if call.operation_id and not call.is_fenced)
         return next((call for call in calls if call.attempts[0].has_ended), None)
 
     async def _retry(self, step: Step) -> None:
@@ -169,14 +174,15 @@ class Scenario:
 
     async def _call(self, step: Step, earlier: Call | None = None) -> Call:
         session, client = self._session(step)
-        calls = [Call(step, self.cluster, client, session, self._recorder) for _ in range(step.times)]
+        calls = [Call(step, self.cluster, client, session, self._recorder, self._locks) for _ in range(step.times)]
         if earlier is not None:
             calls[0].retry(earlier)
         elif step.id:
             calls[0].operation_id = self._operation_id(step)
-        self._tasks += [self._world.loop.start_task(self._world.clients[step.by], call.run()) for call in calls]
+        runs = [call.run() for call in calls] if step.pause is None else [_run_in_turn(calls, step.pause / 1000)]
+        self._tasks += [self._world.loop.start_task(self._world.clients[step.by], run) for run in runs]
         if step.us is None:
-            await asyncio.wait(self._tasks[-step.times :], timeout=step.ms / 1000)
+            await asyncio.wait(self._tasks[-len(runs) :], timeout=step.ms / 1000)
             await asyncio.sleep(_AFTER_CALL_S)
         elif step.us:  # without any pause, two calls of one client share a frame
             await asyncio.sleep(step.us / 1e6)
@@ -205,8 +211,33 @@ class Scenario:
     async def finish(self) -> None:
         """End all faults, wait until the replicas agree, and read the keys. Raises Violation."""
         self.holds.begin(Step("wait"), None)
+        for name in [name for name in self.holds.active if not name.startswith("down-")]:
+            self.holds.release(name)
+        if self.holds.active:  # a node that returns would deliver its writes, and so hide that the others do not
+            await self._check_survivors()
         for name in list(self.holds.active):
             self.holds.release(name)
+        await self._converge()
+        arrivals = list(self.holds.arrivals)
+        history = await self._final_read("strong")
+        if self._is_healthy:
+            self._check_availability()
+        for each in by_key(history) if self._is_healthy and self.cluster.start.type == "value" else ():
+            replicas = [host.name for host in self.cluster.owners(each.key)]
+            if self.violation(as_one_order(each.operations, arrivals, replicas)):
+                fail_check("order", f"the calls on key {each.key} met at one healthy node, but fit no single order")
+        for host in self._world.hosts:
+            if host.is_serving:
+                check_node(host)
+
+    def _check_availability(self) -> None:
+        """Check that a healthy cluster has served every call. The checker accepts a history in which all calls fail."""
+        for call in self._calls.values():
+            # A listing fails if its client reaches too few replicas, and the outcome of an old id may be forgotten.
+            if call.outage and not (call.step.timeout or call.step.name in LISTINGS or call.step.id == "old"):
+                fail_check("availability", f"{call.step.name} fails on a healthy cluster: {call.outage}")
+
+    async def _converge(self) -> None:
         until_s, pause_s = self._world.loop.now_s + CONVERGENCE_S, 0.025
         while self._world.loop.now_s < until_s:
             await asyncio.sleep(pause_s)
@@ -223,10 +254,27 @@ class Scenario:
                 await self._final_read("eventual")  # a strong read could repair the rows, and so hide their fault
         if reason := self._unfinished():
             fail_check("convergence", f"{reason}, {CONVERGENCE_S} s after the last fault")
-        has_one_order = self._has_one_order()
-        history = await self._final_read("strong")
-        if has_one_order and (finding := self.violation([_as_strong(each) for each in history])):
-            fail_check("order", f"the calls on key {finding.key} had one healthy coordinator, but fit no single order")
+
+    async def _check_survivors(self) -> None:
+        """Wait until the running replicas agree. If their rows differ for too long, their reads must agree (R185)."""
+        for key in self._keys:
+            loop, values, since_s = self._world.loop, self._values(key), self._world.loop.now_s
+            while len(set(values)) > 1 and 2 * len(values) > len(self.cluster.owners(key)):
+                await asyncio.sleep(0.05)
+                if values != (values := self._values(key)):
+                    since_s = loop.now_s
+                elif loop.now_s > since_s + VISIBLE_S:
+                    await self._compare_reads(key)
+                    break
+
+    async def _compare_reads(self, key: str) -> None:
+        seen = {}
+        for node in self.cluster.rows(key):
+            call = await self._call(Step("get", key, by=f"reader-{node}", r=1, ms=6000))
+            if (read := self._recorder.operations[call.indexes[0]]).is_ok:
+                seen[node] = read.saw
+        if len(set(seen.values())) > 1:
+            fail_check("visibility", f"reads of {key} return {seen}, {VISIBLE_S} s after its last change")
 
     async def _final_read(self, level: kvclient.Consistency) -> list[Operation]:
         """Read both keys, and return the checked history."""
@@ -236,14 +284,6 @@ class Scenario:
         if not all(history[at].is_ok for at in read.indexes):
             fail_check("liveness", f"a read at the level {level} fails after the last fault")
         return history
-
-    def _has_one_order(self) -> bool:
-        """Return whether nothing has failed, and one replica has coordinated all calls on plain values (R224)."""
-        coordinators = set(self.holds.coordinators)
-        if any(step.name in TRANSACTIONS for step in self.steps):
-            coordinators |= {self.cluster.owners(key)[0].name for key in self._keys}  # these run the prewrites
-        is_replica = all(coordinators <= self.cluster.rows(key).keys() for key in self._keys)
-        return self._is_healthy and is_replica and len(coordinators) == 1 and self.cluster.start.type == "value"
 
     def violation(self, history: list[Operation]) -> Finding | None:
         """Return the first violation of the rules for the store's type."""
@@ -296,13 +336,23 @@ class Scenario:
             if host.is_up:
                 self._world.crash(host.index, keep_unsynced=keep_unsynced)
                 self.holds.release(f"disk-{host.name}")
-                self.holds.active[f"down-{host.name}"] = partial(self._start, host)
+                self.holds.active[f"down-{host.name}"] = partial(self.cluster.start_node, host)
             if restarts:
                 self.holds.release(f"down-{host.name}")
 
-    def _start(self, host: SimHost) -> None:
-        if not (host.has_left or host.is_up):
-            self._world.start(host.index)
+    def _stop(self, step: Step) -> None:
+        host = self._world.host(step.on)
+
+        async def restart() -> None:
+            await host.stop()
+            self.cluster.start_node(host)
+
+        self._tasks.append(asyncio.create_task(restart()))
+
+    def _pause(self, step: Step) -> None:
+        index = self._world.host(step.on).index
+        self._world.pause(index)
+        self.holds.active[f"paused-{step.on}"] = partial(self._world.resume, index)
 
     def _isolate(self, step: Step) -> None:
         self.holds.active[f"isolated-{step.on}"] = self._block_wires
@@ -324,7 +374,7 @@ class Scenario:
 
         def repair() -> None:
             host.disk.is_unreadable = False
-            self._start(host)  # a node stops when a read fails (R46)
+            self.cluster.start_node(host)  # a node stops when a read fails (R46)
 
         host.disk.is_unreadable = True
         self.holds.active[f"broken-{step.on}"] = repair
@@ -339,6 +389,8 @@ class Scenario:
         n, ring = step.value, self.cluster.owners()[0].node.view.membership.ring
         ring = ring._replace(stores=dict.fromkeys(ring.stores, Quorums(n, n // 2 + 1, n // 2 + 1)))
         self.setup = replace(self.setup, replicas=max(n, self.setup.replicas))
+        tombstones = self.cluster.oracle.tombstones
+        tombstones.replicas = min(n, tombstones.replicas)
         self._request(step, m.ChangeMembership(0, "apply", "", "", 0, pack_ring(ring)))
 
     def _request(self, step: Step, request: Any) -> None:
@@ -360,6 +412,8 @@ EVENTS: Final[dict[str, Callable[[Scenario, Step], None]]] = {
     "restart": partial(Scenario._crash, keep_unsynced=None, restarts=True),
     "power_off": partial(Scenario._crash, keep_unsynced=0, restarts=False),
     "power_cycle": partial(Scenario._crash, keep_unsynced=0, restarts=True),
+    "stop": Scenario._stop,
+    "pause": Scenario._pause,
     "isolate": Scenario._isolate,
     "fill_disk": Scenario._fill_disk,
     "break_disk": Scenario._break_disk,

@@ -50,6 +50,8 @@ class Start(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
     """Whether the nodes keep idle rows and promises in memory."""
     evicts: bool = False
     """Whether the store is set to evict. It stays below its budget, so it must lose nothing."""
+    wide: bool = False
+    """Whether the zones are 1 ms apart, the client `far` exists, and `plain` and `zone-` clients hedge after 20 ms."""
     other: Literal["b", "B"] = "b"
     """The least key of a transaction is its primary, so "B" makes "a" a secondary key."""
 
@@ -96,10 +98,9 @@ class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     token: bool = False
     """Whether a session call continues the one session that moves between clients, instead of its client's own."""
     times: Annotated[int, Meta(ge=1)] = 1
-    """How many copies of a get run at once. A session then spreads them over the replicas, as a busy one does.
-
-    A write cannot be repeated, because the checker needs unique values.
-    """
+    """How often a get or an incr runs. Other writes cannot be repeated, because the checker needs unique values."""
+    pause: int | None = None
+    """The milliseconds between those calls. By default they run at once, so a session spreads them over replicas."""
     hold: tuple[str, ...] = ()
     """The points at which a link or disk stops until a later step releases it; see `holds`."""
     delay: tuple[str, ...] = ()
@@ -109,11 +110,11 @@ class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     ms: int = 150
     """The time until the next step. A call that returns earlier ends its step, and a slower one keeps running."""
     us: int | None = None
-    """Replaces `ms` with an exact time in microseconds, so that the next call overlaps this one."""
+    """Replaces `ms` with an exact time in microseconds, so that the next step overlaps this one."""
 
     def __post_init__(self) -> None:
-        if self.times > 1 and self.name != "get":
-            raise ValueError("only a get can have `times`")
+        if self.times > 1 and self.name not in ("get", "incr"):
+            raise ValueError("only a get or an incr can have `times`")
 
     @property
     def keys(self) -> list[str]:

@@ -8,7 +8,7 @@ take nearly all of it.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import combinations
 from random import Random
@@ -77,7 +77,7 @@ class Archive:
         self._routes: dict[str, dict[str, _Route]] = {}
         self._visits: Counter[str] = Counter()
 
-    def add(self, script: Script, situations: list[Situation]) -> None:
+    def add(self, script: Script, situations: Sequence[Situation]) -> None:
         """Record the situations that `script` went through."""
         self._visits.update({situation.coarse for situation in situations})
         for coarse, fine, steps, cost in situations:

@@ -42,7 +42,6 @@ from kvnode.core.model.version import (
     ballot_ms,
     ballot_text,
     version_base_ballot,
-    version_is_absent,
     version_text,
 )
 from scripts.harness.simulator.tombstone_check import TombstoneChecker
@@ -383,8 +382,9 @@ class Oracle:
         if earlier <= self.tombstones.purged(key) < later:
             return
         below, above = known.records[earlier], known.records[later]
-        if version_is_absent(above.version) and self.tombstones.is_settled(key, earlier):
-            return  # a placeholder has been stored as if the purge had finished (R38)
+        has_no_base = version_base_ballot(above.version) in (NO_BALLOT, NO_BASE_BALLOT)
+        if has_no_base and self.tombstones.is_settled(key, earlier):
+            return  # a placeholder or an eventual write has been stored as if the purge had finished (R38)
         if below.version > above.version:
             fail_check("chosen record was skipped", f"{_name(key)}: {_record(above)} follows {_record(below)}")
         if below.version == above.version and below.body != above.body:

@@ -8,7 +8,6 @@ The writes come last and are not part of the history, so that they cannot hide l
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -21,12 +20,11 @@ from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.record import KeyState
 from kvnode.core.model.version import version_text
 from kvnode.core.paxos.register import visible_body
-from kvnode.server.replica.usage import Usage
 from kvnode.testing.simulation.world import SimHost
 from scripts.harness.simulator.faults import clocks_are_correct
 from scripts.harness.simulator.hints_only import enable_anti_entropy, find_exemption
-from scripts.harness.simulator.index_check import first_difference
 from scripts.harness.simulator.nemesis import Nemesis
+from scripts.harness.simulator.node_check import check_node
 from scripts.harness.simulator.restart_check import check_restart
 from scripts.harness.simulator.scenario import Scenario
 from scripts.harness.simulator.violation import fail_check
@@ -86,7 +84,9 @@ class QuiescenceCheck:
         await self._world.run_client("reader", self._read_all)
         if differing := await self._wait_for_convergence(AGREEMENT_S):
             fail_check("replicas differ after read repair", differing)
-        self._check_registers()
+        for host in self._world.hosts:
+            if host.is_serving:
+                check_node(host, is_damaged=host.index in self._nemesis.damaged)
         await self._wait_for_transactions()
         ttls_ms = [act.ttl_ms for acts in self._scenario.clients for act in acts]
         if any(ttls_ms):  # wait until every TTL has expired on the slowest clock
@@ -337,28 +337,6 @@ class QuiescenceCheck:
 
     def _live_count(self, key: str) -> int:
         return len(self._live_owners(key))
-
-    def _check_registers(self) -> None:
-        for host in self._world.hosts:
-            if host.is_serving:
-                for register in host.node.registers._cache.values():
-                    register.invariants()
-                trees = host.node.background.trees
-                if host.index not in self._nemesis.damaged and not host.node.engine.groups.backlog_bytes:
-                    counted = _usage_by_store(host)
-                    for partition in set(trees.partitions) - set(trees.missing):
-                        deque(trees.build(partition), maxlen=0)  # a rebuild, without its pauses, reveals any drift
-                    if counted != (actual := _usage_by_store(host)):
-                        fail_check("usage does not match the rows", f"{host.name} counted {counted}, but has {actual}")
-                    # Last, because a listing can queue writes, for which a rebuild without pauses would wait forever.
-                    if difference := first_difference(host):
-                        fail_check("name index does not match the rows", difference)
-                if drifted := trees.drifted:
-                    fail_check("Merkle tree does not match its rows", f"{drifted} on {host.name}")
-
-
-def _usage_by_store(host: SimHost) -> dict[str, Usage]:
-    return {store: host.node.usage.of(store) for store in host.node.view.stores}
 
 
 def own_key(node: int) -> str:

@@ -22,7 +22,6 @@ from kvnode import is_compiled
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
 from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import InvariantViolation
-from kvnode.server.cluster.view import RING_PREFIX
 from kvnode.testing.checker.check import check_history
 from kvnode.testing.checker.guarantees import violations
 from kvnode.testing.checker.history import Operation
@@ -55,7 +54,7 @@ from scripts.harness.simulator.small_chunks import small_chunks
 from scripts.harness.simulator.store_settings import SettingsOperator
 from scripts.harness.simulator.transfer_check import small_batches
 from scripts.harness.simulator.violation import Violation, fail_check
-from scripts.harness.simulator.witness import witness
+from scripts.harness.simulator.witness import follow_placement, witness
 from scripts.harness.simulator.workload import RunContext, Worker
 
 EXCEPTION: Final = "unexpected exception"
@@ -212,10 +211,7 @@ class Trial:
         self.nemesis = Nemesis(self.world, scenario, self._on_start)
         if is_queue_workload(scenario):
             self.context.locks.queue = QueueChecker(self.nemesis.dead_clients)
-        self.world.on_disk_lost = self.oracle.on_disk_lost
-        self.oracle.live_replica_count = self.world.live_replica_count
-        self.oracle.is_replica = self._is_replica
-        self.oracle.has_entered = self._has_entered
+        follow_placement(self.world, self.oracle)
         self.operator = Operator(self.world, scenario, self.nemesis)
         self.settings = SettingsOperator(self.world, scenario)
         self.oracle.on_last_copy = self.nemesis.on_last_copy
@@ -224,14 +220,6 @@ class Trial:
         self.unjudged = 0
         self.batches: Counter[str] = Counter()
         self._tasks: dict[str, asyncio.Task[None]] = {}
-
-    def _is_replica(self, replica: int, key: bytes) -> bool:
-        hosts = self.world.members if key.startswith(RING_PREFIX) else self.world.owners(key[2:])
-        return any(host.replica == replica for host in hosts)
-
-    def _has_entered(self, replica: int, key: bytes) -> bool:
-        hosts = (host for host in self.world.hosts if host.replica == replica and host.has_run)
-        return all(host.node.view.of_key(key).is_local for host in hosts)
 
     def _on_durable(self, replica: int, key: bytes, key_state: KeyState) -> None:
         self.oracle.on_durable(replica, key, key_state)

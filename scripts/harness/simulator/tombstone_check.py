@@ -75,7 +75,7 @@ class TombstoneChecker:
         """`replicas` is N, or 0 if unknown. `grace_ms` is how long a tombstone must be kept, or 0 if clocks are
         unreliable.
         """
-        self._replicas, self._grace_ms = replicas, grace_ms
+        self.replicas, self._grace_ms = replicas, grace_ms
         self._states: dict[bytes, PurgeState] = {}
         self.count = 0
         """Number of tombstone rows removed so far."""
@@ -107,7 +107,7 @@ class TombstoneChecker:
             state = self._states[key] = PurgeState()
         if key_state == EMPTY_KEY_STATE:
             if before != EMPTY_KEY_STATE:
-                self.count += state.check_removal(replica, name, before, disks, self._replicas) is not None
+                self.count += state.check_removal(replica, name, before, disks, self.replicas) is not None
             return
         # A new replica stores a tombstone that another has settled in one step, and starts no grace period (R42).
         ballot = key_state.committed_ballot
@@ -131,7 +131,7 @@ class TombstoneChecker:
         state.settled[ballot] = settled | bit
         anchored = state.anchored.get(ballot, {})
         above = {other for other, held in disks.items() if held.accepted_ballot > ballot}
-        if len(anchored.keys() | above) < self._replicas:
+        if len(anchored.keys() | above) < self.replicas:
             text = f"{name}, {ballot_text(ballot)} at replica {replica}; anchored at {sorted(anchored)}"
             fail_check("tombstone settled before all replicas anchored it", text)
         if self._grace_ms and now_ms - max(anchored.values(), default=now_ms) < self._grace_ms:

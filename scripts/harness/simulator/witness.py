@@ -19,9 +19,9 @@ from kvnode.core.model.record import Entry, Record, entry_version
 from kvnode.core.paxos.register import visible_body
 from kvnode.server import messages as m
 from kvnode.server.cluster.batching import item_number
-from kvnode.server.cluster.view import ring_key
+from kvnode.server.cluster.view import RING_PREFIX, ring_key
 from kvnode.server.replica.tombstones import parse_ack
-from kvnode.testing.simulation.world import SimHost
+from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.simulator.oracle import AcceptQuorums, Oracle
 
 
@@ -41,6 +41,34 @@ class WitnessedLink:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._link, name)
+
+
+def follow_placement(world: SimWorld, oracle: Oracle) -> None:
+    """Tell the oracle which disks hold which keys, as the ring changes and disks are lost."""
+
+    def is_replica(replica: int, key: bytes) -> bool:
+        hosts = world.members if key.startswith(RING_PREFIX) else world.owners(key[2:])
+        return any(host.replica == replica for host in hosts)
+
+    def has_entered(replica: int, key: bytes) -> bool:
+        hosts = (host for host in world.hosts if host.replica == replica and host.has_run)
+        return all(host.node.view.of_key(key).is_local for host in hosts)
+
+    world.on_disk_lost = oracle.on_disk_lost
+    oracle.live_replica_count, oracle.is_replica, oracle.has_entered = world.live_replica_count, is_replica, has_entered
+
+
+def witness_acknowledgements(host: SimHost, oracle: Oracle) -> None:
+    """Check that each eventual write that `host` acknowledges is on W disks, including those that return no version."""
+    replication = host.node.replication
+    acknowledge = replication._acknowledge
+
+    def on_acknowledged(batch: Any) -> None:
+        for write in batch.writes:
+            oracle.check_eventual_write(write.key, entry_version(write.entry), batch.w)
+        acknowledge(batch)
+
+    replication._acknowledge = on_acknowledged  # type: ignore[method-assign]
 
 
 def witness(host: SimHost, oracle: Oracle) -> None:

@@ -115,6 +115,18 @@ def test_sync_interrupted_by_power_failure_is_atomic_and_unacknowledged() -> Non
     assert outcomes == {None, make_key_state(1)}
 
 
+def test_power_failure_loses_a_stalled_sync() -> None:
+    async def main(bench: Bench) -> None:
+        bench.disk.is_stalled = True
+        bench.put(A, 1)
+        await asyncio.sleep(0.1)
+        bench.engine.crash_disk(0)
+        assert bench.engine.load(A) is None
+
+    for bench in map(Bench, range(20)):
+        run(bench, main(bench))
+
+
 @inside(Bench)
 async def test_listeners_receive_written_and_durable_rows_but_no_metadata(bench: Bench) -> None:
     written: list[int] = []
