@@ -22,7 +22,6 @@ import re
 import secrets
 import sys
 import textwrap
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
@@ -42,7 +41,7 @@ else:
 from kvnode import is_compiled
 from scripts.harness.search.enumeration import NAMES, enumerate_scripts
 from scripts.harness.search.parts import Part, by_start, in_order
-from scripts.harness.search.runner import EXCEPTION, EXPECTED, Runner
+from scripts.harness.search.runner import EXCEPTION, Runner
 from scripts.harness.search.script import Script, parse
 from scripts.harness.simulator.marks import product_marks
 from scripts.harness.simulator.mutants import find_mutant
@@ -52,8 +51,7 @@ class Found(NamedTuple):
     """What a search has found."""
 
     checks: list[str]
-    """The failed checks, except the expected ones."""
-    expected: Counter[str]
+    """The failed checks."""
     marks: set[str]
 
 
@@ -112,8 +110,6 @@ def main(
             found = pool.starmap(partial(search, failures=failures, shrink=shrink is not False), tasks, 1)
         checks = [(task[0], check) for task, each in zip(tasks, found, strict=True) for check in each.checks]
         click.echo(f"In all, {len(checks)} scenarios failed, in {cpu_s():.0f} CPU s")
-        for check, count in sum((each.expected for each in found), Counter[str]()).items():
-            click.echo(f'Besides, {count} failed the check "{check}", as expected')
         if not mutants:
             list_unreached({mark for each in found for mark in each.marks})
     if survivors := sorted(set(mutants) - {name for name, check in checks if check != EXCEPTION}):
@@ -158,7 +154,7 @@ def play(mutant: str, files: tuple[Path, ...], *, shrink: bool, trace: bool) -> 
 
 def search(mutant: str, parts: list[Part], *, failures: int, shrink: bool) -> Found:
     """Play `parts` until one has a wrong result."""
-    found = Found([], Counter(), set())
+    found = Found([], set())
     for part in parts:
         search_part(mutant, part, found, failures=failures, shrink=shrink)
         if set(found.checks) - {EXCEPTION}:
@@ -173,9 +169,6 @@ def search_part(mutant: str, part: Part, found: Found, *, failures: int, shrink:
         turns = zip_longest(runner.run_all(part.scripts), runner.search(part.seed, part.draws, part.openings))
         for count, outcome in enumerate(filter(None, chain.from_iterable(turns)), 1):
             found.marks.update(outcome.marks)
-            if outcome.check in EXPECTED:
-                found.expected[outcome.check] += 1
-                continue
             # An exception does not catch a mutant, so the search shows the first one and goes on.
             is_side_effect = mutant and outcome.check == EXCEPTION
             if not outcome.failure or (is_side_effect and EXCEPTION in checks):

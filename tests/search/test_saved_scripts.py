@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.search.runner import EXCEPTION, EXPECTED, Runner
+from scripts.harness.search.runner import EXCEPTION, Runner
 from scripts.harness.search.script import parse
 
 SCRIPTS = {file.stem: file.read_text("utf-8") for file in sorted(Path(__file__).with_name("scripts").glob("*.txt"))}
@@ -28,7 +28,7 @@ def runner():
 def test_a_saved_script_passes_and_reaches_its_holds(runner, name) -> None:
     script = parse(SCRIPTS[name])
     outcome = runner.run(script)
-    assert outcome.check in ("", *EXPECTED), str(outcome)
+    assert not outcome.failure, str(outcome)
     assert [set(step.hold) for step in outcome.script.steps] == [set(step.hold) for step in script.steps]
 
 

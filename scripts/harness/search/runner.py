@@ -32,8 +32,6 @@ from scripts.harness.simulator.violation import Violation
 
 EXCEPTION: Final = "exception"
 """The name of the failed check if a node, a client or the harness has raised an exception."""
-EXPECTED: Final[tuple[str, ...]] = ("order",)
-"""The checks that the product is known to fail. A search counts these failures, but passes."""
 _CPU_S_MAX: Final = 60
 _SCENARIOS_PER_SHAPE: Final = 50
 """How often the search draws another cluster. Warming one up costs as much as several scenarios."""
