@@ -232,14 +232,19 @@ def _run(cluster: Cluster, script: Script, seed: int | None, *, is_traced: bool,
     listings.setLevel(logging.WARNING)
     listings.addFilter(note_warning)
     failure, situations = "", list[Situation]()
+
+    async def play() -> None:
+        # A second run would not do: the first would report the error of a task that is about to be awaited.
+        await _play(scenario, script, seed, situations)
+        if finishes:
+            await scenario.finish()
+
     with Patcher() as patch, counting() as marks:
         scenario = Scenario(cluster, Holds(cluster, patch))
         if is_traced:
             trace(scenario)
         try:
-            cluster.world.run(_play(scenario, script, seed, situations))
-            if finishes:
-                cluster.world.run(scenario.finish())
+            cluster.world.run(play())
         except Exception as error:
             failure = _describe(error)
     points = () if finishes else scenario.holds.passed
