@@ -24,6 +24,7 @@ EXTRAS: Final[dict[str, Any]] = {
     **dict.fromkeys(("explain", "reverse", "internal", "everything"), True),
     "after": "0",
     "before": "z",
+    "match": "*",
     "limit": 1,
     "default": 0,
     "total_timeout": 3,
