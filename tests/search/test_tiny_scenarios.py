@@ -20,6 +20,7 @@ from scripts.harness.simulator.patching import Patcher
 
 NOT_ON_VALUES = {
     "explain": "reports the replicas' states",
+    "ls": "groups the keys of a scan into folders",
     "watch": "is checked by watchers.py",
     "watch_prefix": "is checked by prefix_watchers.py",
 }
