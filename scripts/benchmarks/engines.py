@@ -1,7 +1,8 @@
 """Compare the storage engines on YCSB's workloads (`ycsb.py`).
 
-For each level, one cluster of each engine is loaded, and the two then take turns. Memory is the largest resident set of
-any node after any workload. `large` and `storage` measure other aspects, and take --storage-engine.
+For each level, one cluster of each engine is loaded, and the two then take turns at each workload. A turn starts when
+the machine is idle, so the end of a checkpoint is counted for neither engine. Memory is the largest resident set of any
+node after any turn. `large` and `storage` measure other aspects, and take --storage-engine.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import argparse
 import asyncio
 from collections import defaultdict
 from contextlib import AsyncExitStack
+from itertools import product
 from statistics import median
 from typing import Any, Final
 
@@ -48,15 +50,14 @@ async def measure(level: Consistency, arguments: argparse.Namespace) -> dict[str
             table = KvnodeTable(calls, may_be_stale=level == "eventual")
             await (driver := ycsb.Driver(table, arguments.records)).load()
             loaded.append((engine, nodes, driver))
-        for turn in range(arguments.rounds):
+        for turn, name in product(range(arguments.rounds), arguments.workloads):
             for engine, nodes, driver in loaded[:: -1 if turn % 2 else 1]:
+                await ycsb.until_idle(3 * arguments.turn)
                 await asyncio.to_thread(ycsb.warm_page_cache, nodes.directory)
-                await ycsb.until_idle(2 * arguments.turn)
-                for name in arguments.workloads:
-                    rates = await driver.measure([name], arguments.callers, arguments.turn)
-                    samples[engine][name].append(rates[name])
-                    samples[engine][MEMORY] += [status["rss_bytes"] / 2**20 for status in await nodes.stats()]
-                progress(f"{level} {turn + 1}/{arguments.rounds} {engine}")
+                rates = await driver.measure([name], arguments.callers, arguments.turn)
+                samples[engine][name].append(rates[name])
+                samples[engine][MEMORY] += [status["rss_bytes"] / 2**20 for status in await nodes.stats()]
+            progress(f"{level} {turn + 1}/{arguments.rounds} {name}")
     return samples
 
 

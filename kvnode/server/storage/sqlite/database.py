@@ -37,8 +37,11 @@ JOURNAL_BYTES_MAX = 4 << 30
 _BATCH_BYTES: Final = MIB
 _OVERRUN_BYTES: Final = 4 * MIB
 """How far a transaction's journal may exceed its limit: by the pages of one batch, and those in the writer's cache."""
-_CACHE_BYTES_MIN: Final = MIB
-"""The least size of a reader's page cache, which is enough for the inner pages. Each commit empties it."""
+_CACHE_BYTES_MIN: Final = 6 * MIB
+"""The least size of a reader's page cache, which holds the inner pages and the list of 100,000 blocks.
+
+Each commit empties it.
+"""
 _RELEASE_WAIT_S: Final = 5.0
 """How long a commit on a full disk waits for the node to close its snapshots, which it does within a second."""
 _STEP_BYTES: Final = 32 * MIB
