@@ -19,7 +19,6 @@ from scripts.harness.search.script import Script, Start, Step, format_script, pa
 from scripts.harness.simulator.patching import Patcher
 
 NOT_ON_VALUES = {
-    "ls": "is a series of scans",
     "explain": "reports the replicas' states",
     "ls": "groups the keys of a scan into folders",
     "watch": "is checked by watchers.py",
