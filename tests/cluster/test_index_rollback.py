@@ -16,10 +16,10 @@ pytestmark = pytest.mark.slow
 ROLLED_BACK = """
 import asyncio, os, pathlib, sys
 from kvnode.config import Limits
-from kvnode.server.storage.disk import DiskEngine
+from kvnode.server.storage.rocksdb import RocksEngine
 
 async def main():
-    engine = DiskEngine.open(pathlib.Path("rows"), Limits(disk_reserve_bytes=0), sys.exit, asyncio.get_running_loop())
+    engine = RocksEngine.open(pathlib.Path("rows"), Limits(disk_reserve_bytes=0), sys.exit, asyncio.get_running_loop())
     assert not hasattr(engine, "keys_by_name")
     for key, state in list(engine.scan(b"", b"\\xff\\xff"))[::2]:
         engine.remove(key, sync=True, callback=None)

@@ -19,7 +19,10 @@ SCRIPTS = Path(__file__).parents[2] / "scripts"
 @pytest.mark.slow
 def test_kill_node_script_loses_no_acknowledged_write() -> None:
     done = subprocess.run([sys.executable, SCRIPTS / "kill_node.py"], capture_output=True, text=True, check=False)
-    assert done.stdout.splitlines() == [
+    *verdict, _, _, healthy, fault = done.stdout.splitlines()
+    assert healthy.startswith("no fault")
+    assert fault.startswith("n2 down")
+    assert verdict == [
         "n2: kill",
         "n2: restart",
         "Passed: kvnode kept the promise of each call's level.",
