@@ -16,7 +16,7 @@ import weakref
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from kvnode.config import Limits
 from kvnode.server.storage import name_codec
@@ -26,7 +26,7 @@ from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.log.pending_rows import Item, overlay
 from kvnode.server.storage.sizes import MIB, Sizes, free_bytes
 from kvnode.server.storage.sqlite import files
-from kvnode.server.storage.sqlite.blocks import END, PAGE_BYTES, Stored
+from kvnode.server.storage.sqlite.blocks import END, PAGE_BYTES
 from kvnode.server.storage.sqlite.reader import Reader
 from kvnode.server.storage.sqlite.write_buffer import WriteBuffer
 from kvnode.server.storage.sqlite.writer import BATCH_KEYS, Writer
@@ -100,7 +100,8 @@ class SqliteDatabase:
         skipped = 0
         buffers, reader = self._snapshot()
         try:
-            for key, row in self._items(buffers, reader, start, end, reverse):
+            stored = ((key, b"") for key, _ in reader.items(start, end, reverse))  # This loads no large row.
+            for key, row in self._merged(buffers, stored, start, end, reverse):
                 if row is not None:
                     keys.append(key)
                     if len(keys) >= count:
@@ -124,10 +125,10 @@ class SqliteDatabase:
                 buffer.scans += 1
             return buffers, self._reader
 
-    def _items(
-        self, buffers: list[WriteBuffer], reader: Reader, start: bytes, end: bytes, reverse: bool
-    ) -> Iterator[tuple[bytes, Stored | None]]:
-        items: Iterator[Any] = reader.items(start, end, reverse)
+    def _merged(
+        self, buffers: list[WriteBuffer], items: Iterator[Item], start: bytes, end: bytes, reverse: bool
+    ) -> Iterator[Item]:
+        """Return `items` with the rows and removals of `buffers` laid over them."""
         for buffer in buffers:
             with self._buffers_lock:  # `between` sorts, and a flush calls it too.
                 items = overlay(buffer.between(start, end, reverse), items, reverse)
@@ -136,9 +137,8 @@ class SqliteDatabase:
     def _rows(
         self, buffers: list[WriteBuffer], reader: Reader, start: bytes, end: bytes, reverse: bool
     ) -> Iterator[Item]:
-        for key, row in self._items(buffers, reader, start, end, reverse):
-            if row is not None:
-                yield key, reader.large_row(key, row) if isinstance(row, tuple) else row
+        merged = self._merged(buffers, reader.rows(start, end, reverse), start, end, reverse)
+        return (item for item in merged if item[1] is not None)
 
     # -- Writes
 

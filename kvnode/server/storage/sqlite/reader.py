@@ -38,6 +38,11 @@ class Reader:
         row = self.block(key).rows.get(key)
         return self.large_row(key, row) if isinstance(row, tuple) else row
 
+    def rows(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows with start <= key < end, in key order or its reverse."""
+        for key, row in self.items(start, end, reverse):
+            yield key, self.large_row(key, row) if isinstance(row, tuple) else row
+
     def items(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, Stored]]:
         """Yield the keys with start <= key < end and their rows, without loading large rows."""
         end = min(end, END)
