@@ -136,7 +136,7 @@ class Cluster:
         for host in world.members:
             self.start_node(host)
         await world.serving()
-        for key in (*start.keys, "neighbour"):
+        for key in (*start.keys, "c", "neighbour"):
             self.row_keys[key] = world.hosts[0].node.view.of(self._name(key)).prefix + self._name(key)
         async with kvclient.connect(world.addresses) as kv:
             self.saved_id = kv.new_operation_id(timeout=3000)

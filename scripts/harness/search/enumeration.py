@@ -60,10 +60,10 @@ def _unreached(node: str) -> tuple[str, ...]:
 
 
 def bursts(store_type: StoreType) -> Iterator[Script]:
-    """A client's writes of two keys share their frames. Some replicas miss them, and are read."""
+    """A client's writes of one key or of two share their frames. Some replicas miss them, and are read."""
     writes = [form for form in basic_writes(store_type) if len(form.keys) == 1 and form.expect is None]
-    for one, other in product(writes, repeat=2):
-        calls = first_call(one, "n1", us=0), second_call(other, "n1", on="b", hold=_unreached("n3"), ms=30)
+    for one, other, key in product(writes, writes, "ab"):
+        calls = first_call(one, "n1", us=0), second_call(other, "n1", on=key, hold=_unreached("n3"), ms=30)
         yield Script(_start(store_type, one), (*calls, Step("get_many", "a,b", by="reader-n3", level="quorum")))
     nodes = "n1", "n2", "n3", "n4", "n5"
     for first_w, w in product(range(1, 6), range(2, 6)):

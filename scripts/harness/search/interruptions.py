@@ -3,14 +3,18 @@
 A scenario stops a call at one place, lets one thing happen, and ends with a retry and with reads. The places come from
 traces of the call in each setting, so a new message gets its scenarios without a change here. The setting, the nodes,
 the arguments and the ending are minor factors, which the seed draws for each scenario.
+
+So are the *rivals*: further calls that meet the stopped call before and after the event. A call costs far less than
+the waits of a scenario, so they multiply the combinations that a CPU second covers.
 """
 
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import closing
+from functools import cache
 from random import Random
 from typing import Final, Literal, NamedTuple
 
@@ -29,6 +33,7 @@ _OWN, _OTHER = "own", "other"
 """The roles of the node that coordinates the call, and of the one that the stop keeps behind."""
 _TRACE_US: Final = 40_000
 """Long enough for the commit notifications, and for the background work that is due after a start."""
+_RIVAL_VALUES: Final = (1, 3, 9)
 _REPEATS_MAX: Final = 2
 """A third message of one kind on one link is no new place."""
 
@@ -104,13 +109,14 @@ def settings(store_type: StoreType) -> Iterator[Setting]:
     missed = Step("put", "a", forms.EARLIER, "only-n3", "quorum", ttl=3000, hold=("n3>n2",))
     unshared = replace(missed, name="add" if store_type in ("counter", "set") else "put", level=None)
     unshared = replace(unshared, hold=("n3>n1", "n3>n2"))
+    killed = Step("kill", "n3", ms=5)
     skew = Step("set_clock", "n3", CLOCK_OFFSET_MS, ms=0), Step("set_clock", "n2", -CLOCK_OFFSET_MS, ms=0)
     yield Setting(value, "zone-n1")
     yield Setting(value, "only-n2", (missed,))
     yield Setting(value, "zone-n1", (replace(missed, level="strong"), Step("wait", ms=30)))
     yield Setting(value, "only-n3", (unshared,))
-    yield Setting(value, "only-n2", (*skew, replace(missed, level=None, hold=())))
-    yield Setting(value, "only-n1", (Step("kill", "n3", ms=5),))
+    yield Setting(value, "only-n2", (*skew, replace(missed, hold=())))
+    yield Setting(value, "only-n1", (killed,))
     yield Setting(absent, "zone-n2")
     yield Setting(uncached, "only-n1")
     yield Setting(ring, "zone-n1", (missed,))
@@ -122,6 +128,10 @@ def settings(store_type: StoreType) -> Iterator[Setting]:
     yield Setting(value, "only-n2", (unshared,))
     yield Setting(value, "zone-n1", (Step("fill_disk", "n3", ms=5),))
     yield Setting(absent, "only-n2", (missed,))
+    yield Setting(absent, "only-n2", (unshared,))
+    yield Setting(uncached, "only-n2", (missed, Step("break_disk", "n1", ms=60)))
+    yield Setting(replace(value, large=True, evicts=True), "zone-n1")
+    yield Setting(settling, "only-n2", (killed,))
     # Soon after another round, the replicas promise without a sync (R11), and so with other replies.
     yield Setting(replace(uncached, large=True), "only-n1", (Step("put", "b", forms.EARLIER, "plain", "strong"),))
     yield Setting(replace(value, nodes=2, n=1, apart=True), "only-n1")
@@ -144,6 +154,7 @@ def calls(store_type: StoreType) -> list[Step]:
     return [*(form for form in forms.later_calls(store_type) if form.name not in same_messages), *_OPERATIONS]
 
 
+@cache
 def events(store_type: StoreType) -> dict[str, list[Step]]:
     """Return the kinds of event, each with its forms. Any call can be an event."""
     kinds = defaultdict(list, {format_line(step): [step] for step in (*_FAULTS, *_OPERATIONS)})
@@ -157,25 +168,27 @@ def events(store_type: StoreType) -> dict[str, list[Step]]:
         else:
             kind = form.name if form.name in ("delete", "remove", "transact", "lock") else "other write"
         kinds[kind].append(form)
-    return kinds
+    return dict(kinds)
 
 
 def interruptions(seed: int, kinds: Iterable[tuple[StoreType, Step]] = ()) -> Iterator[Script]:
     """Yield the product, or only that of some kinds of call."""
     traces = _trace(list(kinds) or [(store_type, call) for store_type in STORE_TYPES for call in calls(store_type)])
-    each_event = {store_type: events(store_type) for store_type in STORE_TYPES}
     cases = [
         Case(store_type, call, place, event)
         for store_type, call, place in traces
-        for event, (form, *_) in each_event[store_type].items()
+        for event, (form, *_) in events(store_type).items()
         # A fault at a moment is like one at a stop, and a call before the call is like one after it.
         if place.stops != "none" or (form.name in CALLS) != (place == _BEFORE)
     ]
-    rng = Random(seed)
+    rng, uses = Random(seed), Counter[Setting]()
     for case in _pairs_first(cases, rng):
-        event = rng.choice(each_event[case.type][case.event])
+        event = rng.choice(events(case.type)[case.event])
         if suited := [each for each in traces[case[:3]] if _suits(event, each.setting.start)]:
-            yield _Composer(case, event, rng.choice(suited), rng).script()
+            # Some places occur in only one setting, so the common places go to the others.
+            trace = min(rng.choices(suited, k=3), key=lambda each: uses[each.setting])
+            uses[trace.setting] += 1
+            yield _Composer(case, event, trace, rng).script()
 
 
 def _suits(step: Step, start: Start) -> bool:
@@ -199,7 +212,8 @@ def _trace(kinds: list[tuple[StoreType, Step]]) -> dict[tuple[StoreType, Step, P
             stages: dict[Place, list[Point]] = defaultdict(list)
             for point in outcome.points:
                 link = re.sub(r"(only|zone|reader)-n\d|plain", "client", point.place).replace(setting.node, _OWN)
-                if point.number <= _REPEATS_MAX:
+                is_bystander = "client" in link and outcome.script.steps[-1].by not in point.place
+                if point.number <= _REPEATS_MAX and not is_bystander:
                     stages[Place(re.sub(r"n\d", _OTHER, link), point.kind, point.number, "all")].append(point)
             trace = Trace(setting, dict(stages))
             for place in _places(trace):
@@ -265,8 +279,15 @@ class _Composer:
 
     def script(self) -> Script:
         call, event = self._stopped_call(), self._event()
-        steps = (event, call) if self._case.place == _BEFORE else (call, event)
-        return _in_start(self._start, *self._trace.setting.before, *steps, *self._ending(call, event))
+        is_away = event.name in ("kill", "isolate", "pause", "leave")
+        nodes = [node for node in (self._own, *self._peers) if not (is_away and node == event.on)] or self._nodes
+        steps = [event, call] if self._case.place == _BEFORE else [call, event]
+        for value in _RIVAL_VALUES[: self._rng.choice((0, 1, 2, 3, 3))]:
+            if call.hold and self._chance(0.3):
+                steps.insert(1, self._rival(value, [self._own, *self._peers]))
+            else:
+                steps.append(self._rival(value, nodes))
+        return _in_start(self._start, *self._trace.setting.before, *steps, *self._ending(call, nodes))
 
     def _chance(self, probability: float) -> bool:
         return self._rng.random() < probability
@@ -293,7 +314,7 @@ class _Composer:
             return replace(call, us=at_us + rng.choice((0, 150, 400)))
         held = list(map(str, self._points))
         later = [points for points in stages.values() if points[0].us > at_us]
-        if later and self._chance(0.25):  # a late message may then arrive during the next stop
+        if later and self._chance(0.35):  # a late message may then arrive during the next stop
             held += map(str, rng.choice(later[:4]))
         elif self._chance(0.1):
             held.append(f"disk-{self._own}")
@@ -313,23 +334,35 @@ class _Composer:
             return event
         is_overlap = self._case.place.stops == "none"
         node = self._own if self._chance(0.8 if is_overlap else 0.3) else self._other
-        call = self._with_argument(forms.second_call(event, node, ms=rng.choice((20, 150, 150, 1500))))
+        return self._later_call(event, node, 0 if is_overlap else 0.4, ms=rng.choice((20, 150, 150, 1500)))
+
+    def _rival(self, value: int, nodes: list[str]) -> Step:
+        """Return another call: often like the stopped one, and often at its node or at the replica that lags."""
+        rng, form = self._rng, self._case.call
+        if form.name not in CALLS or self._chance(0.75):
+            form = rng.choice(rng.choice([each for each in events(self._case.type).values() if each[0].name in CALLS]))
+        node = rng.choice([*nodes, *(each for each in (self._own, self._other) if each in nodes)])
+        call = self._later_call(form, node, 0.6, ms=rng.choice((5, 20, 20)))
+        if self._trace.setting.by.startswith("zone") and self._chance(0.4):  # it fails over, with what it has seen
+            call = replace(call, by=self._trace.setting.by, ms=150)
+        return replace(call, value=value) if call.value == forms.SECOND else call
+
+    def _later_call(self, form: Step, node: str, lag_chance: float, *, ms: int) -> Step:
+        rng, call = self._rng, self._with_argument(forms.second_call(form, node, ms=ms))
         if node == self._own:  # the same client, or another
             call = replace(call, by=rng.choice((f"zone-{node}", call.by)))
         if call.expect and self._chance(0.5):
             call = replace(call, expect=forms.FIRST)
         if self._start.type == "set" and call.name in ("add", "remove"):
             call = replace(call, value=rng.choice((call.value, forms.FIRST, FIRST_VALUES["a"])))
-        if not is_overlap and self._chance(0.4):  # this call misses a replica too
+        if self._chance(lag_chance):  # this call misses a replica too
             missed = self._own if node != self._own else rng.choice(self._peers)
             call = replace(call, **{rng.choice(("hold", "delay")): (f"{node}>{missed}",)})
         return call
 
-    def _ending(self, call: Step, event: Step) -> Iterator[Step]:
-        """End the first stop or not, retry the call, perhaps cut the power, and read."""
+    def _ending(self, call: Step, nodes: list[str]) -> Iterator[Step]:
+        """End the first stop or not, retry the call, perhaps cut the power, and read at the reachable `nodes`."""
         rng = self._rng
-        is_away = event.name in ("kill", "isolate", "pause", "leave")
-        nodes = [node for node in (self._own, *self._peers) if not (is_away and node == event.on)] or self._nodes
         links = dict.fromkeys(point.place for point in self._points if call.hold)
         if name := rng.choice(("release", "release", "reset", "")):
             yield from (Step(name, link, ms=rng.choice((2, 30))) for link in links)
@@ -342,7 +375,7 @@ class _Composer:
         if call.hold and self._chance(0.2):
             yield Step("power_off", self._own, ms=0)
             yield Step("power_cycle", ",".join(nodes := self._peers), ms=400)
-        for node in rng.sample(nodes, min(2, len(nodes))):
+        for node in rng.sample(nodes, min(rng.choice((0, 1, 2, 2)), len(nodes))):  # a read may repair a mistake
             read = Step(*rng.choice((("get", "a"), ("get_many", "a,b"))), by=f"reader-{node}")
             read = replace(read, level=rng.choice((None, "quorum", "quorum", "strong")))
             if self._chance(0.25):

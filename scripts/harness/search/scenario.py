@@ -68,7 +68,7 @@ class Scenario:
     def __init__(self, cluster: Cluster, holds: Holds) -> None:
         self.cluster, self.holds, self._world = cluster, holds, cluster.world
         self._played: list[tuple[Step, list[str]]] = []
-        start, self._keys = cluster.start, cluster.start.keys
+        start, self._keys = cluster.start, dict.fromkeys(cluster.start.keys)
         condition = ExtraRule("condition", "A condition follows a write if W + R > N.", partial(_overlaps, start))
         rules = _START, _FENCING, condition
         self.setup = Setup(start.n, start.q1, start.q2, clock_error_s=_CLOCK_ERROR_S, extra_rules=rules)
@@ -173,6 +173,7 @@ class Scenario:
         self._calls[len(self._played) - 1] = await self._call(again, earlier)
 
     async def _call(self, step: Step, earlier: Call | None = None) -> Call:
+        self._keys |= dict.fromkeys(step.keys)
         session, client = self._session(step)
         calls = [Call(step, self.cluster, client, session, self._recorder, self._locks) for _ in range(step.times)]
         if earlier is not None:
@@ -277,7 +278,7 @@ class Scenario:
             fail_check("visibility", f"reads of {key} return {seen}, {VISIBLE_S} s after its last change")
 
     async def _final_read(self, level: kvclient.Consistency) -> list[Operation]:
-        """Read both keys, and return the checked history."""
+        """Read all keys, and return the checked history."""
         read = await self._call(Step("get_many", ",".join(self._keys), by="zone-n2", level=level, ms=6000))
         history = [replace(each, is_final=True) if each.index in read.indexes else each for each in self.history()]
         self._check(history)

@@ -23,7 +23,7 @@ Part = Literal["put", "delete", "check", "swap", "take", "add"]
 
 
 class Start(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """The cluster in which a scenario begins. Its keys are "a" and `other`, which always has a value."""
+    """The cluster in which a scenario begins. Its keys are "a", `other`, which has a value, and the absent "c"."""
 
     state: State
     """The state of `key`. One that ends in "ing" is the moment before the expiry, or before that step of the purge."""
@@ -57,7 +57,7 @@ class Start(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
 
     @property
     def keys(self) -> tuple[str, str]:
-        """The keys on which the calls work."""
+        """The keys on which most calls work."""
         return "a", self.other
 
 

@@ -7,7 +7,7 @@ For every durable row:
 - An eventual write's base is a chosen version (R7), and no HLC timestamp is issued twice (R3).
 
 Along a key's chosen records, versions increase (P1), deduplication entries are kept until they may expire (R23, R24),
-and an operation has one outcome.
+and an operation has one outcome. `intent_check` follows transactions along them.
 
 For every response, at the moment when the client receives it: an acknowledged write is chosen or on W disks, and a
 returned value is not an unchosen proposal (R6, R20). Checks of the client history are in `checker`.
@@ -44,6 +44,7 @@ from kvnode.core.model.version import (
     version_base_ballot,
     version_text,
 )
+from scripts.harness.simulator.intent_check import IntentChecker
 from scripts.harness.simulator.tombstone_check import TombstoneChecker
 from scripts.harness.simulator.violation import fail_check
 
@@ -185,6 +186,7 @@ class Oracle:
         """
         self._usual, self._kept_ms, self._now_ms = AcceptQuorums(0, [(~0, q2)]), kept_ms, now_ms
         self.tombstones = TombstoneChecker(replicas, grace_ms)
+        self._intents = IntentChecker(lambda key: self._with_all_chosen(key).outcomes)
         self.on_last_copy: Callable[[int], None] = lambda replica: None
         """Called with the last replica that still holds a tombstone after all others have removed it."""
         self._keys: dict[bytes, _Key] = defaultdict(_Key)
@@ -343,6 +345,14 @@ class Oracle:
         self._choose(key, known, ballot, known.records[ballot])
         return True
 
+    def _with_all_chosen(self, key: bytes) -> _Key:
+        """Return what is known about a key, including the proposals that a change of the ring has made chosen."""
+        known = self._keys[key]
+        for ballot in sorted(known.votes):
+            if ballot not in known.dedup_tables:
+                self._is_chosen_since(key, known, ballot)
+        return known
+
     def on_ring(self, joint: int, *, is_new: bool) -> None:
         """Record that the joint epoch `joint` has ended. `is_new` is true if the new ring took effect, false if
         aborted.
@@ -365,6 +375,8 @@ class Oracle:
             if outcome.result == _APPLIED:
                 self._note(known, outcome.version)
         self._note(known, record.version)
+        if ballot == known.ballots[-1]:
+            self._intents.on_chosen(key, record)
         if record.body == PURGE_PLACEHOLDER:  # R38
             known.bases.add(placeholder_base(ballot, record))
         while ballot in known.origins:  # intermediate versions may be in no deduplication table any more (R24)
@@ -503,11 +515,7 @@ class Oracle:
 
     def check_strong_write(self, key: bytes, version: Version) -> None:
         """Check that an acknowledged strong write is chosen (R16)."""
-        known = self._keys[key]
-        if version not in known.changes:
-            for ballot in sorted(known.votes.keys() - known.dedup_tables.keys()):
-                self._is_chosen_since(key, known, ballot)
-        if version not in known.changes:
+        if version not in self._keys[key].changes and version not in self._with_all_chosen(key).changes:
             fail_check("acknowledged write is not chosen", f"{_name(key)}: {version_text(version)}")
 
     def check_eventual_write(self, key: bytes, version: Version, copies: int) -> None:
@@ -536,9 +544,7 @@ class Oracle:
         known = self._keys[key]
         if version in known.changes or (not is_strong and version in known.entries):
             return
-        for ballot in sorted(known.votes.keys() - known.dedup_tables.keys()):
-            self._is_chosen_since(key, known, ballot)
-        if version in known.changes:
+        if version in self._with_all_chosen(key).changes:
             return
         is_folded = version[BALLOT_BYTES:] in known.sent and any(change > version for change in known.changes)
         if is_strong is not False and is_folded:
