@@ -15,11 +15,9 @@ from collections import defaultdict
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
-import fast_tier
-import leftover_clients
 import pytest
-import skips
 from hypothesis import is_hypothesis_test, settings
+from support import fast_tier, leftover_clients, skips
 
 from kvnode import is_compiled
 from scripts.harness.simulator import marks
@@ -60,7 +58,7 @@ def _is_quick(config: pytest.Config) -> bool:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register this folder's plugins, and set the number of examples for property tests that do not set their own.
+    """Register the plugins of `support`, and set the number of examples for property tests that do not set their own.
 
     In CI, also record the outcomes and list the slowest tests.
     """
@@ -140,7 +138,8 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
         with marks.counting() as reached:
             yield
     finally:
-        unmatched = sys.modules["schedule"].unmatched_catches() if "schedule" in sys.modules else []
+        schedules = sys.modules.get("support.fixed_schedules")
+        unmatched = schedules.unmatched_catches() if schedules else []
     if unmatched:
         pytest.fail(f"no message matched the catch at {', '.join(unmatched)}", pytrace=False)
     missed = [name for marker in item.iter_markers("reaches") for name in marker.args if name not in reached]

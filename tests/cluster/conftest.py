@@ -1,6 +1,6 @@
 """Fixtures for tests that run clusters of real processes."""
 
-from old_releases import install_release
-from processes import cluster, command, new_cluster, own_packages, shared_cluster
+from support.old_releases import install_release
+from support.real_clusters import cluster, command, new_cluster, own_packages, shared_cluster
 
 __all__ = ["cluster", "command", "install_release", "new_cluster", "own_packages", "shared_cluster"]

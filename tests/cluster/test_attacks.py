@@ -16,9 +16,9 @@ from typing import Any
 
 import psutil
 import pytest
-from fuzzing import UNTYPED_VALUES, Fuzzer
-from gateways import Http, make_settings, run_gateway
-from processes import RealCluster, kvnode, run_cluster
+from support.gateways import Http, make_settings, run_gateway
+from support.message_fuzzer import UNTYPED_VALUES, Fuzzer
+from support.real_clusters import RealCluster, kvnode, run_cluster
 
 from kvclient.wire import codes
 from kvclient.wire.frames import Decoder, encode

@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from skips import HAS_ROCKSDB
+from support.skips import HAS_ROCKSDB
 
 from kvnode import is_compiled
 from scripts import bench

@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 import pytest
-from processes import PROGRAM, ROOT, kvnode
+from support.real_clusters import PROGRAM, ROOT, kvnode
 
 from kvnode.tools.chaos.program import Program
 

@@ -13,7 +13,7 @@ from dataclasses import replace
 from http.client import HTTPConnection
 
 import pytest
-from processes import kvnode
+from support.real_clusters import kvnode
 
 from kvnode import config as configuration
 from kvnode.local import plan

@@ -12,7 +12,7 @@ from importlib import metadata
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
-from processes import ROOT
+from support.real_clusters import ROOT
 
 PACKAGES = "scripts/walkthrough/packages.txt"
 

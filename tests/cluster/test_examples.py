@@ -26,7 +26,7 @@ from textwrap import dedent
 
 import pytest
 from markdown_it import MarkdownIt
-from processes import ROOT, RealCluster, kvnode
+from support.real_clusters import ROOT, RealCluster, kvnode
 
 import kvclient
 from kvnode.local import statefile

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from processes import kvnode
+from support.real_clusters import kvnode
 
 import kvclient.sync
 from kvnode import config as configuration

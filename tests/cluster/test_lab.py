@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import PROGRAM
+from support.real_clusters import PROGRAM
 
 from kvnode.local import statefile
 from kvnode.tools.lab import experiments

@@ -14,7 +14,7 @@ from typing import Any
 
 import psutil
 import pytest
-from processes import kvnode
+from support.real_clusters import kvnode
 
 from kvnode import config as configuration
 from kvnode.config import Config

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import PROGRAM
+from support.real_clusters import PROGRAM
 
 import kvclient.sync
 from kvclient import runtime

@@ -15,9 +15,9 @@ from typing import Any
 import httpx
 import pytest
 import yaml
-from processes import ROOT, RealCluster, run_cluster
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
+from support.real_clusters import ROOT, RealCluster, run_cluster
 
 import kvclient
 import kvclient.sync

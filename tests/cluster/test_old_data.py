@@ -18,8 +18,8 @@ from threading import Timer
 from typing import Any
 
 import pytest
-from old_releases import COMMITS
-from processes import RealCluster, kvnode
+from support.old_releases import COMMITS
+from support.real_clusters import RealCluster, kvnode
 
 import kvclient.sync
 from kvclient.content import encode

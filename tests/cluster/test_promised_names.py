@@ -11,8 +11,8 @@ from types import ModuleType
 import pytest
 from cluster import surface
 from markdown_it import MarkdownIt
-from old_releases import COMMITS, released_file
-from processes import ROOT
+from support.old_releases import COMMITS, released_file
+from support.real_clusters import ROOT
 
 from kvnode import config
 from kvnode.local import daemon, plan, statefile

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import kvnode
+from support.real_clusters import kvnode
 
 import kvclient.sync
 from kvnode import config as configuration

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from skips import needs_rocksdb
+from support.skips import needs_rocksdb
 
 from scripts.benchmarks import comparison as compare
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import RealCluster, run_cluster
+from support.real_clusters import RealCluster, run_cluster
 
 import kvclient
 import kvclient.sync

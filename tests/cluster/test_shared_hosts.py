@@ -9,7 +9,7 @@ import sys
 from dataclasses import replace
 
 import pytest
-from processes import RealCluster
+from support.real_clusters import RealCluster
 
 import kvclient.sync
 from kvnode import config as configuration

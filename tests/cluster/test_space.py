@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
-from processes import RealCluster, run_cluster
+from support.real_clusters import RealCluster, run_cluster
 
 import kvclient.sync
 

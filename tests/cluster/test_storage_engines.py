@@ -10,8 +10,8 @@ import sys
 from dataclasses import replace
 
 import pytest
-from processes import RealCluster, kvnode
-from skips import needs_rocksdb
+from support.real_clusters import RealCluster, kvnode
+from support.skips import needs_rocksdb
 
 import kvclient.sync
 from kvnode.config import local

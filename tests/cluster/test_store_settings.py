@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import httpx
 import pytest
-from processes import RealCluster, kvnode
+from support.real_clusters import RealCluster, kvnode
 
 import kvclient.sync
 from kvnode import config as configuration

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import kvnode
+from support.real_clusters import kvnode
 
 import kvclient.sync
 from kvnode import __version__ as now

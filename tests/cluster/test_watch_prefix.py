@@ -6,7 +6,7 @@ import json
 import signal
 
 import pytest
-from processes import RealCluster
+from support.real_clusters import RealCluster
 
 import kvclient.sync
 

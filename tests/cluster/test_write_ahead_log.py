@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, ExitStack, suppress
 from pathlib import Path
 
 import pytest
-from processes import RealCluster
+from support.real_clusters import RealCluster
 
 import kvclient.sync
 from kvnode.local import statefile

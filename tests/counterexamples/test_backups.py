@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from schedule import Case, both_ways, claim
 from simulation.small import put, read, run, start_world
+from support.fixed_schedules import Case, both_ways, claim
 
 from kvnode.testing.simulation.world import SimWorld
 from scripts.harness.simulator.mutants import durability

@@ -8,8 +8,8 @@ from __future__ import annotations
 from itertools import combinations
 
 import pytest
-from schedule import Case, both_ways, catch, claim, finished, put, settle, trio, watch, write
-from world import Call, World, keep, put_over
+from support.fixed_schedules import Case, both_ways, catch, claim, finished, put, settle, trio, watch, write
+from support.world import Call, World, keep, put_over
 
 from kvclient.wire.values import format_etag
 from kvnode.config import StoreConfig

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from membership_changes import MembershipWorld
-from schedule import Case, both_ways, catch, claim, isolated, read_local, settle, watch, write
-from world import World
+from support.fixed_schedules import Case, both_ways, catch, claim, isolated, read_local, settle, watch, write
+from support.membership_changes import MembershipWorld
+from support.world import World
 
 from kvclient.wire.status import CATCHING_UP
 from kvnode.config import Limits, StoreConfig

@@ -5,8 +5,8 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 
 from __future__ import annotations
 
-from membership_changes import MembershipWorld
-from schedule import Case, applied, both_ways, claim, finished, isolated, write
+from support.fixed_schedules import Case, applied, both_ways, claim, finished, isolated, write
+from support.membership_changes import MembershipWorld
 
 from kvclient.wire import codes
 from kvnode.config import StoreConfig

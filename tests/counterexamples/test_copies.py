@@ -11,9 +11,9 @@ from dataclasses import replace
 from io import BytesIO
 
 import pytest
-from restoring import start_from
-from schedule import Case, both_ways, claim
 from simulation.small import CONFIG, inside, put, read
+from support.fixed_schedules import Case, both_ways, claim
+from support.simulated_backups import start_from
 
 import kvclient
 from kvnode.config import StoreConfig, store_tables

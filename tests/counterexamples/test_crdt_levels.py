@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from schedule import Case, both_ways, claim
-from world import Call, World, name_of
+from support.fixed_schedules import Case, both_ways, claim
+from support.world import Call, World, name_of
 
 from kvclient.item import Item, item_from_body
 from kvclient.wire.crdt import TAG_SIBLINGS, State, encode

@@ -6,9 +6,17 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 from __future__ import annotations
 
 import pytest
-from membership_changes import STREAMING, MembershipWorld, four, neighbour, shows, stall_before_activation, step_disk
-from reaping import removed_at
-from schedule import Case, both_ways, catch, claim, finished, isolated, put, read_local, settle, write
+from support.fixed_schedules import Case, both_ways, catch, claim, finished, isolated, put, read_local, settle, write
+from support.membership_changes import (
+    STREAMING,
+    MembershipWorld,
+    four,
+    neighbour,
+    shows,
+    stall_before_activation,
+    step_disk,
+)
+from support.purge_steps import removed_at
 
 from kvclient.wire import codes
 from kvnode.config import Limits, StoreConfig

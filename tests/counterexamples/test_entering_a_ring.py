@@ -9,8 +9,8 @@ import itertools
 from unittest.mock import patch
 
 import pytest
-from membership_changes import MembershipWorld, four, stall_before_activation, step_disk
-from schedule import Case, both_ways, catch, claim, isolated, read_local, settle, write
+from support.fixed_schedules import Case, both_ways, catch, claim, isolated, read_local, settle, write
+from support.membership_changes import MembershipWorld, four, stall_before_activation, step_disk
 
 from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from schedule import Case, both_ways, claim, isolated, put, read_local, settle, trio, write
-from world import World
+from support.fixed_schedules import Case, both_ways, claim, isolated, put, read_local, settle, trio, write
+from support.world import World
 
 from kvclient.wire.values import TOMBSTONE, body_times, body_version
 from kvnode.core.model.operation import EVICT

@@ -6,8 +6,8 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 from __future__ import annotations
 
 import msgpack
-from schedule import Case, both_ways, catch, claim, finished, propose_and_die, put, settle, trio
-from world import World
+from support.fixed_schedules import Case, both_ways, catch, claim, finished, propose_and_die, put, settle, trio
+from support.world import World
 
 from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import retries

@@ -5,8 +5,8 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 
 from __future__ import annotations
 
-from reaping import start_anti_entropy
-from schedule import Case, both_ways, catch, claim, put, read_local, trio
+from support.fixed_schedules import Case, both_ways, catch, claim, put, read_local, trio
+from support.purge_steps import start_anti_entropy
 
 from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import behind as mutants

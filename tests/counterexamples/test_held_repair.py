@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from schedule import Case, both_ways, claim, read_local, write
-from world import World
+from support.fixed_schedules import Case, both_ways, claim, read_local, write
+from support.world import World
 
 from scripts.harness.simulator.mutants import held_repair
 

@@ -7,8 +7,8 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 from __future__ import annotations
 
 import pytest
-from schedule import Case, both_ways, catch, claim, isolated, propose_and_die, read_local, settle, trio
-from world import EPOCH, World, WorldLink, body
+from support.fixed_schedules import Case, both_ways, catch, claim, isolated, propose_and_die, read_local, settle, trio
+from support.world import EPOCH, World, WorldLink, body
 
 from kvnode.config import StoreConfig
 from kvnode.core.model.record import entry_make

@@ -6,7 +6,7 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 from __future__ import annotations
 
 import pytest
-from schedule import (
+from support.fixed_schedules import (
     Case,
     applied,
     both_ways,
@@ -21,7 +21,7 @@ from schedule import (
     trio,
     write,
 )
-from world import World
+from support.world import World
 
 from kvclient.wire.integers import INTEGER_MIN, operand_pack
 from kvnode.server import messages as m

@@ -6,8 +6,19 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 from __future__ import annotations
 
 import pytest
-from schedule import Case, both_ways, catch, claim, isolated, propose_and_die, put, read_local, settle, trio
-from world import World
+from support.fixed_schedules import (
+    Case,
+    both_ways,
+    catch,
+    claim,
+    isolated,
+    propose_and_die,
+    put,
+    read_local,
+    settle,
+    trio,
+)
+from support.world import World
 
 from kvnode.config import StoreConfig
 from kvnode.server import messages as m

@@ -8,9 +8,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from membership_changes import MembershipWorld
-from schedule import Case, both_ways, catch, claim, finished, put, settle, trio, watch
-from world import Call, World, name_of
+from support.fixed_schedules import Case, both_ways, catch, claim, finished, put, settle, trio, watch
+from support.membership_changes import MembershipWorld
+from support.world import Call, World, name_of
 
 import kvclient
 from kvclient.testing import Simulator

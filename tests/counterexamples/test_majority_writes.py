@@ -6,10 +6,23 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 from __future__ import annotations
 
 import pytest
-from membership_changes import four
-from reaping import purge_world_at_step, removed_at
-from schedule import Case, applied, both_ways, catch, claim, finished, isolated, put, settle, trio, watch, write
-from world import Call, World, name_of
+from support.fixed_schedules import (
+    Case,
+    applied,
+    both_ways,
+    catch,
+    claim,
+    finished,
+    isolated,
+    put,
+    settle,
+    trio,
+    watch,
+    write,
+)
+from support.membership_changes import four
+from support.purge_steps import purge_world_at_step, removed_at
+from support.world import Call, World, name_of
 
 from kvclient.wire import codes
 from kvnode.config import StoreConfig

@@ -6,7 +6,7 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 from __future__ import annotations
 
 import pytest
-from schedule import Case, both_ways, catch, claim, finished, isolated, put, settle, trio
+from support.fixed_schedules import Case, both_ways, catch, claim, finished, isolated, put, settle, trio
 
 from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import outcomes

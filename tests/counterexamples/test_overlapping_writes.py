@@ -3,8 +3,21 @@
 from __future__ import annotations
 
 import pytest
-from schedule import Case, applied, both_ways, catch, claim, finished, isolated, put, read_local, settle, trio, write
-from world import SERIES, Call, World, name_of
+from support.fixed_schedules import (
+    Case,
+    applied,
+    both_ways,
+    catch,
+    claim,
+    finished,
+    isolated,
+    put,
+    read_local,
+    settle,
+    trio,
+    write,
+)
+from support.world import SERIES, Call, World, name_of
 
 from kvclient.wire.values import stamp_replaceable
 from kvnode.core.eventual_write import PAUSE_MS

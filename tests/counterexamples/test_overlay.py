@@ -6,8 +6,20 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 from __future__ import annotations
 
 import pytest
-from schedule import Case, both_ways, catch, claim, isolated, propose_and_die, put, read_local, settle, trio, write
-from world import Call
+from support.fixed_schedules import (
+    Case,
+    both_ways,
+    catch,
+    claim,
+    isolated,
+    propose_and_die,
+    put,
+    read_local,
+    settle,
+    trio,
+    write,
+)
+from support.world import Call
 
 from kvclient.wire.values import BALLOT_BYTES, parse_etag
 from kvnode.core.model.record import EMPTY_KEY_STATE

@@ -6,9 +6,9 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 from __future__ import annotations
 
 import pytest
-from reaping import purge_world_at_step
-from schedule import Case, both_ways, claim, finished, isolated, settle, write
-from world import Call, World, name_of
+from support.fixed_schedules import Case, both_ways, claim, finished, isolated, settle, write
+from support.purge_steps import purge_world_at_step
+from support.world import Call, World, name_of
 
 from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import computed_values as mutants

@@ -10,8 +10,8 @@ from datetime import timedelta
 from unittest.mock import patch
 
 import pytest
-from schedule import Case, both_ways, claim
 from simulation.small import CONFIG, inside
+from support.fixed_schedules import Case, both_ways, claim
 
 import kvclient
 from kvclient.internal import AllReplicas

@@ -5,9 +5,28 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 
 from __future__ import annotations
 
-from reaping import GRACE_S, absent_everywhere, delete_and_purge, purge_world, purge_world_at_step, removed_at
-from schedule import Case, Caught, both_ways, catch, claim, finished, isolated, read_local, restart_all, settle, write
-from world import World, name_of
+from support.fixed_schedules import (
+    Case,
+    Caught,
+    both_ways,
+    catch,
+    claim,
+    finished,
+    isolated,
+    read_local,
+    restart_all,
+    settle,
+    write,
+)
+from support.purge_steps import (
+    GRACE_S,
+    absent_everywhere,
+    delete_and_purge,
+    purge_world,
+    purge_world_at_step,
+    removed_at,
+)
+from support.world import World, name_of
 
 from kvnode.server import messages as m
 from kvnode.server.repair.anti_entropy.responder import Delivery

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from reaping import GRACE_S, WINDOW_S, absent_everywhere, purge_world, removed_at
-from schedule import Case, both_ways, catch, claim, isolated, put, settle, watch, write
-from world import World
+from support.fixed_schedules import Case, both_ways, catch, claim, isolated, put, settle, watch, write
+from support.purge_steps import GRACE_S, WINDOW_S, absent_everywhere, purge_world, removed_at
+from support.world import World
 
 from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import purge

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from schedule import Case, both_ways, catch, claim, finished, put, trio, watch, write
-from world import Call, World
+from support.fixed_schedules import Case, both_ways, catch, claim, finished, put, trio, watch, write
+from support.world import Call, World
 
 from kvnode.config import StoreConfig
 from kvnode.server import messages as m

@@ -3,8 +3,20 @@
 from __future__ import annotations
 
 import pytest
-from schedule import SENDING_S, Case, both_ways, catch, claim, finished, put, read_local, settle, watch, write
-from world import Call, World, name_of
+from support.fixed_schedules import (
+    SENDING_S,
+    Case,
+    both_ways,
+    catch,
+    claim,
+    finished,
+    put,
+    read_local,
+    settle,
+    watch,
+    write,
+)
+from support.world import Call, World, name_of
 
 from kvnode.server import messages as m
 from kvnode.server.coordinator.eventual.read_fanout import LATE_REPLY_S

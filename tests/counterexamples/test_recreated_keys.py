@@ -6,9 +6,21 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 from __future__ import annotations
 
 import pytest
-from reaping import GRACE_S, WINDOW_S, absent_everywhere, purge_world, purge_world_at_step, removed_at
-from schedule import Case, applied, both_ways, catch, claim, finished, isolated, put, read_local, settle, write
-from world import World, name_of
+from support.fixed_schedules import (
+    Case,
+    applied,
+    both_ways,
+    catch,
+    claim,
+    finished,
+    isolated,
+    put,
+    read_local,
+    settle,
+    write,
+)
+from support.purge_steps import GRACE_S, WINDOW_S, absent_everywhere, purge_world, purge_world_at_step, removed_at
+from support.world import World, name_of
 
 from kvclient.wire.values import body_version
 from kvnode.server import messages as m

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from membership_changes import MembershipWorld, delay, four, shows
-from schedule import Case, both_ways, catch, claim, finished, settle
-from world import Call, World, name_of
+from support.fixed_schedules import Case, both_ways, catch, claim, finished, settle
+from support.membership_changes import MembershipWorld, delay, four, shows
+from support.world import Call, World, name_of
 
 from kvclient.wire import codes
 from kvclient.wire.crdt import decode

@@ -11,9 +11,9 @@ from contextlib import suppress
 from dataclasses import replace
 
 import pytest
-from restoring import KEYS, LOST, backup, start_from
-from schedule import Case, both_ways, claim
 from simulation.small import CONFIG, run
+from support.fixed_schedules import Case, both_ways, claim
+from support.simulated_backups import KEYS, LOST, backup, start_from
 
 import kvclient
 from kvnode.config import Config, StoreConfig, local

@@ -8,9 +8,17 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 from __future__ import annotations
 
 import pytest
-from membership_changes import STREAMING, MembershipWorld, delay, four, shows, stall_before_activation, step_disk
-from schedule import Case, both_ways, catch, claim, finished, isolated, put, read_local, settle, write
-from world import Call, World, name_of
+from support.fixed_schedules import Case, both_ways, catch, claim, finished, isolated, put, read_local, settle, write
+from support.membership_changes import (
+    STREAMING,
+    MembershipWorld,
+    delay,
+    four,
+    shows,
+    stall_before_activation,
+    step_disk,
+)
+from support.world import Call, World, name_of
 
 from kvnode.config import StoreConfig
 from kvnode.core import membership

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from schedule import Case, both_ways, catch, claim, finished, restart_all, trio, watch, write
-from world import Call, World, name_of, received
+from support.fixed_schedules import Case, both_ways, catch, claim, finished, restart_all, trio, watch, write
+from support.world import Call, World, name_of, received
 
 from kvclient.wire import codes
 from kvnode.server import messages as m

@@ -8,18 +8,7 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from membership_changes import (
-    STREAMING,
-    MembershipWorld,
-    four,
-    hold_disk_when,
-    neighbour,
-    shows,
-    shows_nothing,
-    step_disk,
-)
-from reaping import removed_at
-from schedule import (
+from support.fixed_schedules import (
     Case,
     applied,
     both_ways,
@@ -33,6 +22,17 @@ from schedule import (
     settle,
     write,
 )
+from support.membership_changes import (
+    STREAMING,
+    MembershipWorld,
+    four,
+    hold_disk_when,
+    neighbour,
+    shows,
+    shows_nothing,
+    step_disk,
+)
+from support.purge_steps import removed_at
 
 from kvclient.wire.frames import pack
 from kvnode.config import Limits, StoreConfig

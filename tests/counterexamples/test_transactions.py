@@ -11,9 +11,9 @@ from __future__ import annotations
 from itertools import permutations, product
 from typing import Any
 
-from reaping import GRACE_S, WINDOW_S, absent_everywhere
-from schedule import Case, Caught, both_ways, catch, claim, finished, isolated, put, settle, watch
-from world import Call, World, keep, put_over
+from support.fixed_schedules import Case, Caught, both_ways, catch, claim, finished, isolated, put, settle, watch
+from support.purge_steps import GRACE_S, WINDOW_S, absent_everywhere
+from support.world import Call, World, keep, put_over
 
 from kvclient.wire.frames import pack
 from kvnode.config import Limits, StoreConfig

@@ -5,8 +5,8 @@ from __future__ import annotations
 from itertools import count
 
 import pytest
-from membership_changes import STREAMING, four, neighbour
-from schedule import put, settle, write
+from support.fixed_schedules import put, settle, write
+from support.membership_changes import STREAMING, four, neighbour
 
 from kvnode.server import messages as m
 

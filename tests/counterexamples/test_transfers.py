@@ -8,9 +8,9 @@ from __future__ import annotations
 from unittest.mock import patch
 
 import pytest
-from membership_changes import STREAMING, MembershipWorld, four, neighbour
-from reaping import GRACE_S, WINDOW_S, delete_and_purge, purge_world, removed_at
-from schedule import Case, both_ways, catch, claim, isolated, propose_and_die, put, settle, watch, write
+from support.fixed_schedules import Case, both_ways, catch, claim, isolated, propose_and_die, put, settle, watch, write
+from support.membership_changes import STREAMING, MembershipWorld, four, neighbour
+from support.purge_steps import GRACE_S, WINDOW_S, delete_and_purge, purge_world, removed_at
 
 from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership

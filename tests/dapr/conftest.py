@@ -10,8 +10,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from gateways import Gateway, Http, make_settings, run_gateway
-from processes import RealCluster, cluster, own_packages, run_cluster
+from support.gateways import Gateway, Http, make_settings, run_gateway
+from support.real_clusters import RealCluster, cluster, own_packages, run_cluster
 
 from kvnode.config import Config, GatewayConfig, local
 from kvnode.dapr.settings import GatewaySettings

@@ -17,8 +17,8 @@ from typing import IO, Any
 
 import httpx
 import pytest
-from processes import ROOT, RealCluster
-from sidecars import needs, run_actor_services, run_component, run_sidecar
+from support.dapr_sidecars import needs, run_actor_services, run_component, run_sidecar
+from support.real_clusters import ROOT, RealCluster
 
 pytestmark = needs("daprd", "placement", "scheduler")
 

@@ -10,8 +10,8 @@ import uuid
 from typing import Any
 
 import pytest
-from gateways import Gateway, Http
-from wire_http import (
+from support.gateways import Gateway, Http
+from support.raw_http import (
     ABSENT,
     BULK,
     MALFORMED,

@@ -11,8 +11,8 @@ from typing import Any
 import grpc
 import httpx
 import pytest
-from gateways import Gateway
-from wire_http import STORE, connect, head
+from support.gateways import Gateway
+from support.raw_http import STORE, connect, head
 
 from kvnode.dapr.settings import Bounds
 

@@ -6,7 +6,7 @@ import socket
 from pathlib import Path
 
 import pytest
-from processes import kvnode
+from support.real_clusters import kvnode
 
 from kvnode import config as configuration
 

@@ -12,10 +12,10 @@ from pathlib import Path
 import grpc
 import grpc.aio
 import pytest
-from gateways import run_process
-from grpc_client import Client
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
-from processes import RealCluster
+from support.gateways import run_process
+from support.grpc_client import Client
+from support.real_clusters import RealCluster
 
 import kvclient
 from kvnode.dapr.protos import components_pb2

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import httpx
 import pytest
-from gateways import Gateway, make_settings, run_gateway, run_gateway_process
-from processes import RealCluster, kvnode
+from support.gateways import Gateway, make_settings, run_gateway, run_gateway_process
+from support.real_clusters import RealCluster, kvnode
 
 from kvnode.local import plan, statefile
 

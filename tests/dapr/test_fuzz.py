@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 import schemathesis
-from gateways import STORES, Gateway, Http
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from schemathesis import GenerationMode
 from schemathesis.checks import content_type_conformance, response_schema_conformance
 from schemathesis.specs.openapi.checks import status_code_conformance
+from support.gateways import STORES, Gateway, Http
 
 from kvnode.dapr.http import openapi
 

@@ -16,8 +16,8 @@ from unittest.mock import Mock
 
 import httpx
 import pytest
-from gateways import code, make_settings, run_gateway, run_process
-from processes import run_cluster
+from support.gateways import code, make_settings, run_gateway, run_process
+from support.real_clusters import run_cluster
 
 from kvnode.dapr import gateway as process
 from kvnode.dapr.listen import AddressError, listen

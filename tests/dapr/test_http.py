@@ -10,7 +10,7 @@ from typing import Any
 
 import httpx
 import pytest
-from gateways import code
+from support.gateways import code
 
 BINARY = {"content-type": "application/octet-stream"}
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import httpx
 import pytest
-from gateways import code
-from wire_http import STORE, connect
+from support.gateways import code
+from support.raw_http import STORE, connect
 
 TYPE = "type.googleapis.com/google.rpc."
 

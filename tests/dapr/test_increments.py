@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from gateways import Http, code
+from support.gateways import Http, code
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])

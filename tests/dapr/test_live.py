@@ -16,8 +16,8 @@ from typing import Any
 
 import httpx
 import pytest
-from gateways import make_settings
-from processes import RealCluster
+from support.gateways import make_settings
+from support.real_clusters import RealCluster
 
 import kvclient
 import kvclient.sync

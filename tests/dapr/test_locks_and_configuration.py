@@ -16,8 +16,8 @@ import pytest
 from dapr.clients import DaprClient
 from dapr.clients.grpc._response import UnlockResponseStatus
 from dapr.proto import api_service_v1, api_v1
-from gateways import STORES, Gateway, Http, code, make_settings, run_gateway, run_gateway_process
-from processes import RealCluster, run_cluster
+from support.gateways import STORES, Gateway, Http, code, make_settings, run_gateway, run_gateway_process
+from support.real_clusters import RealCluster, run_cluster
 
 import kvclient
 import kvclient.sync

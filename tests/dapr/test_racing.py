@@ -16,8 +16,8 @@ from typing import Any
 
 import httpx
 import pytest
-from gateways import make_settings, run_gateway
-from processes import run_cluster
+from support.gateways import make_settings, run_gateway
+from support.real_clusters import run_cluster
 
 pytestmark = pytest.mark.slow
 

@@ -20,9 +20,9 @@ from dapr.clients import DaprClient
 from dapr.clients.exceptions import DaprGrpcError, DaprInternalError
 from dapr.clients.grpc._request import TransactionalStateOperation, TransactionOperationType
 from dapr.clients.grpc._state import Concurrency, Consistency, StateItem, StateOptions
-from gateways import Gateway, make_settings, run_gateway_process
-from grpc_client import RpcFailure
-from processes import RealCluster, run_cluster
+from support.gateways import Gateway, make_settings, run_gateway_process
+from support.grpc_client import RpcFailure
+from support.real_clusters import RealCluster, run_cluster
 
 from kvnode.dapr.settings import GatewaySettings
 

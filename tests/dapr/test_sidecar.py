@@ -8,8 +8,8 @@ from pathlib import Path
 
 import httpx
 import pytest
-from processes import RealCluster
-from sidecars import needs, run_component, run_sidecar
+from support.dapr_sidecars import needs, run_component, run_sidecar
+from support.real_clusters import RealCluster
 
 import kvclient
 

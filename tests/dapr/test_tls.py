@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 import httpx
 import pytest
-from gateways import Gateway, Http
+from support.gateways import Gateway, Http
 
 from kvclient.errors import ConfigError
 from kvnode.config import Config

@@ -1,5 +1,5 @@
 """Fixtures for the tests of the framework backends, which run on real clusters."""
 
-from processes import cluster, new_cluster, own_packages, shared_cluster
+from support.real_clusters import cluster, new_cluster, own_packages, shared_cluster
 
 __all__ = ["cluster", "new_cluster", "own_packages", "shared_cluster"]

@@ -8,8 +8,8 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
-from applications import require, url_of
-from processes import RealCluster
+from support.applications import require, url_of
+from support.real_clusters import RealCluster
 
 import kvclient.sync
 from kvnode.local.plan import free_ports

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from applications import APPS, WAIT_S, require, run_module, url_of, wait_until
-from processes import RealCluster
+from support.applications import APPS, WAIT_S, require, run_module, url_of, wait_until
+from support.real_clusters import RealCluster
 
 import kvclient.sync
 

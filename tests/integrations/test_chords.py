@@ -12,8 +12,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from applications import WAIT_S, require, url_of
-from processes import RealCluster
+from support.applications import WAIT_S, require, url_of
+from support.real_clusters import RealCluster
 
 import kvclient.sync
 from kvclient import DeadlineExceeded, OutcomeUnknown, runtime

@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from applications import WAIT_S, require, url_of
-from processes import ROOT, RealCluster
+from support.applications import WAIT_S, require, url_of
+from support.real_clusters import ROOT, RealCluster
 
 import kvclient.sync
 

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import ROOT
+from support.real_clusters import ROOT
 
 SHOP = ROOT / "docs/examples/fastapi_shop"
 

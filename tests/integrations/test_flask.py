@@ -7,8 +7,8 @@ from datetime import timedelta
 
 import pytest
 import requests
-from applications import APPS, WAIT_S, Load, gunicorn, require, url_of
-from processes import RealCluster
+from support.applications import APPS, WAIT_S, Load, gunicorn, require, url_of
+from support.real_clusters import RealCluster
 
 import kvclient.sync
 

@@ -6,8 +6,8 @@ import re
 from datetime import date
 
 import pytest
-from applications import require, url_of
-from processes import ROOT
+from support.applications import require, url_of
+from support.real_clusters import ROOT
 
 pytestmark = pytest.mark.extras
 

@@ -13,9 +13,9 @@ from datetime import timedelta
 from typing import Annotated, TypedDict
 
 import pytest
-from applications import APPS, require, url_of, wait_until
-from old_releases import released_file
-from processes import ROOT
+from support.applications import APPS, require, url_of, wait_until
+from support.old_releases import released_file
+from support.real_clusters import ROOT
 
 import kvclient
 

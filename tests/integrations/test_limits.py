@@ -12,8 +12,8 @@ from inspect import isawaitable
 from typing import Any
 
 import pytest
-from applications import APPS, require, url_of, wait_until
-from processes import RealCluster
+from support.applications import APPS, require, url_of, wait_until
+from support.real_clusters import RealCluster
 
 import kvclient.sync
 from kvnode.local.plan import free_ports

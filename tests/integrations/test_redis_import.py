@@ -21,8 +21,8 @@ from typing import Any
 from urllib.parse import quote
 
 import pytest
-from applications import redis_server, require, url_of
-from processes import RealCluster, kvnode, run_cluster
+from support.applications import redis_server, require, url_of
+from support.real_clusters import RealCluster, kvnode, run_cluster
 
 import kvclient.sync
 from kvclient.errors import ConfigError, InvalidRequest

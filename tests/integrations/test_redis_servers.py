@@ -7,7 +7,7 @@ import threading
 from contextlib import closing, contextmanager
 
 import pytest
-from applications import redis_server, require, wait_until
+from support.applications import redis_server, require, wait_until
 
 from kvclient.errors import ConfigError, InvalidRequest
 from kvnode.local.plan import free_ports

@@ -8,8 +8,8 @@ from functools import partial
 
 import pytest
 import requests
-from applications import WAIT_S, Load, gunicorn, require, restart, url_of
-from processes import ROOT, RealCluster
+from support.applications import WAIT_S, Load, gunicorn, require, restart, url_of
+from support.real_clusters import ROOT, RealCluster
 
 import kvclient.sync
 from kvnode import config

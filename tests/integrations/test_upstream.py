@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from applications import APPS, redis_server, require, unavailable, url_of
-from processes import ROOT, RealCluster
+from support.applications import APPS, redis_server, require, unavailable, url_of
+from support.real_clusters import ROOT, RealCluster
 
 pytestmark = pytest.mark.extras
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from reaping import start_anti_entropy
-from world import EPOCH, World, body
+from support.purge_steps import start_anti_entropy
+from support.world import EPOCH, World, body
 
 from kvclient.wire.values import NO_BALLOT, body_pack
 from kvnode.config import StoreConfig

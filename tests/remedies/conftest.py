@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 from click.testing import CliRunner
-from processes import own_packages
+from support.real_clusters import own_packages
 
 import kvclient
 from kvnode import config as configuration

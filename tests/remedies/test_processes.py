@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
-from processes import kvnode
+from support.real_clusters import kvnode
 
 import kvclient
 import kvclient.sync

@@ -6,8 +6,8 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-import restoring
 from simulation.small import CONFIG, inside, run, serving
+from support import simulated_backups
 
 import kvclient
 from kvclient.net.cluster_identity import ClusterIdentity
@@ -208,7 +208,7 @@ async def test_one_cluster_file_can_add_a_node_and_a_typed_store(world):
 
 @pytest.mark.slow
 def test_a_gateway_serves_the_restored_stores_and_tells_its_subscribers_what_was_lost():
-    backup, world = restoring.backup(), serving()
+    backup, world = simulated_backups.backup(), serving()
     seen = {"one": {}, "all": {}}
 
     def subscribe(store, name, keys):
@@ -233,10 +233,10 @@ def test_a_gateway_serves_the_restored_stores_and_tells_its_subscribers_what_was
             for host in world.hosts:
                 world.crash(host.index)
             for host in world.hosts:
-                restoring.start_from(world, host.index, backup)
+                simulated_backups.start_from(world, host.index, backup)
             await asyncio.sleep(10)
             assert [host.node.lifecycle.why_not_ready() for host in world.hosts] == [""] * 3
-            assert served.keys() == restoring.LOST.stores.keys()
+            assert served.keys() == simulated_backups.LOST.stores.keys()
             assert (await states.store("visits").get("home")).data == b"5"
             assert ((await store.get("key0")).data, await store.get("later")) == (b'"saved"', None)
             assert (seen["one"], seen["all"]["key0"], seen["all"]["later"]) == ({"key0": "saved"}, "saved", "")

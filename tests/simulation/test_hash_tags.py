@@ -10,9 +10,9 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from restoring import start_from
-from schedule import Case, both_ways, claim
 from simulation.small import inside, run, serving
+from support.fixed_schedules import Case, both_ways, claim
+from support.simulated_backups import start_from
 
 import kvclient
 from kvclient import Delete, Put

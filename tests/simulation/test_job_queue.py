@@ -9,7 +9,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from processes import ROOT
+from support.real_clusters import ROOT
 
 import kvclient
 from kvclient.net.connection import NodeConnection

@@ -9,10 +9,10 @@ from io import BytesIO
 from itertools import product
 
 import pytest
-import restoring
-from schedule import Case, both_ways, claim
 from simulation.small import CONFIG
 from simulation.test_hash_tags import ADA, PLAIN, apply, keys, scenario, send, tagged
+from support import simulated_backups
+from support.fixed_schedules import Case, both_ways, claim
 
 from kvclient import Delete, Put
 from kvclient.net.connection import NodeConnection
@@ -180,10 +180,10 @@ def test_the_keys_of_an_online_restore_are_listed(tmp_path):
         job = ImportJob(str(tmp_path / "backup"), "default", True, 5.0, "strong", 4, False, None, again=False)
         target = Target(kv._pool.table.addresses, ())
         await run_restore(kv, target, job, BytesIO(saved), archive.check(BytesIO(saved), job.file))
-        assert await keys(kv, "key") == sorted(restoring.KEYS)
+        assert await keys(kv, "key") == sorted(simulated_backups.KEYS)
         compare_everywhere(world)
 
-    saved = restoring.backup()
+    saved = simulated_backups.backup()
     restore()
 
 

@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from reaching import declared_in, declared_marks
 from simulation.small import inside, serving
+from support.declared_marks import declared_in, declared_marks
 
 import kvclient
 from kvnode.core.marks import mark
@@ -81,8 +81,9 @@ def test_only_a_function_that_runs_declares_a_mark() -> None:
 def test_a_test_or_scenario_fails_if_it_does_not_reach_its_mark(tmp_path) -> None:
     marker = f"@pytest.mark.reaches('{next(iter(product_marks()))}')"
     (tmp_path / "test_claims.py").write_text(
-        f"import pytest, schedule\n{marker}\ndef test_it(): ...\n{marker}\ndef scenario(): ...\n"
-        "test_holds, _ = schedule.both_ways([schedule.Case('R1', scenario, print)])\n"
+        "import pytest\nfrom support.fixed_schedules import Case, both_ways\n"
+        f"{marker}\ndef test_it(): ...\n{marker}\ndef scenario(): ...\n"
+        "test_holds, _ = both_ways([Case('R1', scenario, print)])\n"
     )
     root = Path(__file__).parents[2]
     options = ["-c", str(root / "pyproject.toml"), "-p", "conftest", "-p", "no:cacheprovider", "-q"]

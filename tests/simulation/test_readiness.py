@@ -6,8 +6,8 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from restoring import backup, start_from
 from simulation.small import CONFIG, run
+from support.simulated_backups import backup, start_from
 
 import kvclient
 from kvnode.config import Limits, local

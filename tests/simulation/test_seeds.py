@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import cache
 
 import pytest
-from reaching import declared_marks
+from support.declared_marks import declared_marks
 
 from scripts.harness.simulator.campaign import run_seed
 from scripts.harness.simulator.marks import product_marks

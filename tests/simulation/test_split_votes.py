@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from schedule import Case, both_ways, claim
 from simulation.small import inside, serving
+from support.fixed_schedules import Case, both_ways, claim
 
 import kvclient
 from kvclient.wire.values import NO_BALLOT

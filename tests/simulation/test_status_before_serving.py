@@ -7,8 +7,8 @@ import json
 from dataclasses import replace
 
 import pytest
-from restoring import LOST, backup, start_from
 from simulation.small import CONFIG, inside, serving
+from support.simulated_backups import LOST, backup, start_from
 
 import kvclient
 from kvclient.internal import parse_seeds

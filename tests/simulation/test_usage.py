@@ -6,8 +6,8 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from reaping import GRACE_S, WINDOW_S, absent_everywhere, purge_world, start_anti_entropy
 from simulation.small import CONFIG, inside, serving
+from support.purge_steps import GRACE_S, WINDOW_S, absent_everywhere, purge_world, start_anti_entropy
 
 import kvclient
 from kvclient.client import Partitions

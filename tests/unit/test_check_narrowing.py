@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 import pytest
-from processes import ROOT
+from support.real_clusters import ROOT
 
 pytestmark = pytest.mark.slow
 

@@ -6,8 +6,8 @@ import multiprocessing
 import os
 import subprocess
 
-import fast_tier
 import pytest
+from support import fast_tier
 
 
 @pytest.mark.parametrize("folder", [*fast_tier.FOLDERS, *fast_tier.EXCLUDED_FOLDERS])

@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from old_releases import COMMITS, released_file
+from support.old_releases import COMMITS, released_file
 
 pytestmark = pytest.mark.slow
 

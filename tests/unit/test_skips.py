@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-import skips
+from support import skips
 
 
 def record(path: Path, test: str, reason: str | None = None) -> None:

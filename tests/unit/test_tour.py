@@ -10,7 +10,7 @@ import re
 from pathlib import Path
 
 import pytest
-from tour_scenarios import SCENARIOS
+from support.tour_scenarios import SCENARIOS
 
 PAGES = sorted((Path(__file__).parents[2] / "docs/development/tour").glob("*.md"))
 TRANSCRIPT = re.compile(r"(?P<head><!-- transcript: (?P<name>\w+) -->\n```text\n).*?^```$", re.DOTALL | re.MULTILINE)

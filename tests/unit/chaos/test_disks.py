@@ -10,7 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from skips import needs_rocksdb
+from support.skips import needs_rocksdb
 
 from kvclient.wire.values import Ballot
 from kvnode.config import Limits

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from scripted import cluster, kv, make_cluster, served
+from support.scripted_cluster import cluster, kv, make_cluster, served
 
 __all__ = ["cluster", "kv", "make_cluster", "served"]
 

@@ -9,7 +9,7 @@ from itertools import chain
 from typing import Any
 
 import pytest
-from scripted import DROP, ScriptedCluster
+from support.scripted_cluster import DROP, ScriptedCluster
 
 import kvclient
 from kvclient import InvalidRequest, OperationRefused, OutcomeUnknown, runtime

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import leftover_clients
 import pytest
+from support import leftover_clients
 
 import kvclient
 from kvclient.integrations import _common

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from scripted import ScriptedCluster
+from support.scripted_cluster import ScriptedCluster
 
 import kvclient
 import kvclient.sync

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from scripted import ScriptedCluster
+from support.scripted_cluster import ScriptedCluster
 
 import kvclient
 from kvclient.wire import client_messages as m

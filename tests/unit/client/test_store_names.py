@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from scripted import ScriptedCluster
+from support.scripted_cluster import ScriptedCluster
 
 from kvclient import InvalidRequest, Kv, Put
 from kvclient.net.store_names import closest

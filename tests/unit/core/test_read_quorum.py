@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import permutations, product
 
 import pytest
-from world import body
+from support.world import body
 
 from kvnode.core.model.record import NO_RECORD, KeyState
 from kvnode.core.paxos.register import make_digest

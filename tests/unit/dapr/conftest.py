@@ -1,5 +1,5 @@
 """Fixtures for the gateway's unit tests, which use a scripted cluster."""
 
-from scripted import cluster, kv, make_cluster
+from support.scripted_cluster import cluster, kv, make_cluster
 
 __all__ = ["cluster", "kv", "make_cluster"]

@@ -13,7 +13,7 @@ import grpc.aio
 import pytest
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
-from grpc_client import Client, RpcFailure
+from support.grpc_client import Client, RpcFailure
 
 import kvclient
 from kvnode.dapr.admission import Admission

@@ -16,7 +16,7 @@ VALUE = b"precious" * 100
 
 
 async def test_no_value_is_transferred(cluster: Any, kv: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    from scripted import Peer
+    from support.scripted_cluster import Peer
 
     await kv.put_many({"k1": VALUE, "k2": VALUE}, consistency="strong")
     replies, send, before = [], Peer.send, len(cluster.requests(m.Mutate))

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from scripted import DROP
+from support.scripted_cluster import DROP
 
 import kvclient
 from kvclient.state.session import SEEN_KEYS_MAX, TOKEN_KEYS_MAX, SessionVersions

@@ -16,8 +16,8 @@ import grpc
 import grpc.aio
 import pytest
 from google.protobuf import descriptor_pb2
-from grpc_client import Client, RpcFailure
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
+from support.grpc_client import Client, RpcFailure
 
 import kvclient
 from kvclient import ConfigError

@@ -9,7 +9,7 @@ from typing import Any
 
 import grpc
 import pytest
-from grpc_client import Client
+from support.grpc_client import Client
 from unit.dapr.component.test_service import Process, get, init, set_request, workflow
 
 from kvnode.dapr.component import service as component

@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from grpc_client import Client, RpcFailure
+from support.grpc_client import Client, RpcFailure
 
 import kvclient
 from kvnode.dapr import errors

@@ -10,7 +10,7 @@ from typing import Any
 import grpc.aio
 import httpx
 import pytest
-from grpc_client import Client
+from support.grpc_client import Client
 
 from kvnode.dapr import gateway as process
 from kvnode.dapr.grpc import service as runtime

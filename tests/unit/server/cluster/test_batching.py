@@ -6,8 +6,8 @@ import itertools
 from typing import Any
 
 import pytest
-from schedule import catch, watch
-from world import SERIES, Call, World, name_of
+from support.fixed_schedules import catch, watch
+from support.world import SERIES, Call, World, name_of
 
 from kvnode.server import messages as m
 from kvnode.server.cluster.batching import BATCH_BYTES_MAX

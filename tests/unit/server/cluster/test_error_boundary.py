@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from world import Call, World, name_of
+from support.world import Call, World, name_of
 
 from kvnode.core.model.operation import Operation
 from kvnode.core.paxos import change

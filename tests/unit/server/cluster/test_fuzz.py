@@ -13,9 +13,9 @@ from typing import Any
 
 import msgpack  # type: ignore[import-untyped]
 import pytest
-from fuzzing import Fuzzer
-from reaping import start_anti_entropy
-from world import Call, World, name_of, put_over
+from support.message_fuzzer import Fuzzer
+from support.purge_steps import start_anti_entropy
+from support.world import Call, World, name_of, put_over
 
 from kvclient.wire.integers import operand_pack
 from kvnode.core.paxos.register import ConflictingRecords
@@ -31,7 +31,7 @@ MERGING = {"counter": (m.ADD, b"\x015"), "set": (m.ADD, b'\x01["a"]'), "siblings
 @pytest.fixture(autouse=True)
 def same_operation_ids(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make each seed give the same run, regardless of the tests that ran before."""
-    monkeypatch.setattr("world._sequences", itertools.count(1))
+    monkeypatch.setattr("support.world._sequences", itertools.count(1))
 
 
 class Fuzzed(World):

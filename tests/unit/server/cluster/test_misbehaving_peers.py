@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from reaping import start_anti_entropy
-from schedule import isolated, put, read_local
-from world import EPOCH, World, WorldLink
+from support.fixed_schedules import isolated, put, read_local
+from support.purge_steps import start_anti_entropy
+from support.world import EPOCH, World, WorldLink
 
 from kvclient.wire.values import NO_BALLOT, body_pack
 from kvnode.core.model.record import EMPTY_KEY_STATE, entry_make

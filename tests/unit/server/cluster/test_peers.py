@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from schedule import put, settle, trio
+from support.fixed_schedules import put, settle, trio
+from support.world import World
 from unit.fakes import ManualClock
-from world import World
 
 from kvnode.config import local
 from kvnode.core.load import Load

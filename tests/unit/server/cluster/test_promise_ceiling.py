@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from schedule import put, settle, trio
+from support.fixed_schedules import put, settle, trio
 
 from kvnode.core.model.hlc import timestamp_to_ms
 from kvnode.core.model.version import ballot_greatest_at

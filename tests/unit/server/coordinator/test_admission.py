@@ -6,8 +6,8 @@ from typing import Any
 
 import msgpack
 import pytest
-from schedule import catch, put, settle, trio, watch
-from world import SERIES, Call, World, name_of
+from support.fixed_schedules import catch, put, settle, trio, watch
+from support.world import SERIES, Call, World, name_of
 
 from kvclient.wire.values import TTL_MS_MAX
 from kvnode.config import Limits, StoreConfig

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgpack  # type: ignore[import-untyped]
 import pytest
-from world import Call, World
+from support.world import Call, World
 
 from kvclient.wire import codes
 from kvclient.wire.integers import INTEGER_MIN, operand_pack

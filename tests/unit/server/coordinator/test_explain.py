@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from schedule import catch, isolated, propose_and_die, put, settle, trio
-from world import Call, World, name_of
+from support.fixed_schedules import catch, isolated, propose_and_die, put, settle, trio
+from support.world import Call, World, name_of
 
 from kvclient.wire.values import body_content
 from kvnode.config import StoreConfig

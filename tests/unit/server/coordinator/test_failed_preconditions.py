@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from schedule import catch, finished, isolated, propose_and_die, put, read_local, settle, trio
-from world import Call, World, name_of
+from support.fixed_schedules import catch, finished, isolated, propose_and_die, put, read_local, settle, trio
+from support.world import Call, World, name_of
 
 from kvclient.wire import codes
 from kvnode.config import StoreConfig

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from world import World, name_of
+from support.world import World, name_of
 
 from kvnode.server import messages as m
 from kvnode.server.coordinator import optimistic_reads

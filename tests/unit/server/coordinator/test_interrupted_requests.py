@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from membership_changes import MembershipWorld, delay
-from schedule import settle
-from world import Call, name_of, put_over
+from support.fixed_schedules import settle
+from support.membership_changes import MembershipWorld, delay
+from support.world import Call, name_of, put_over
 
 from kvclient.wire.crdt import decode
 from kvclient.wire.values import body_content

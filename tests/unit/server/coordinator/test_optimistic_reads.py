@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from schedule import SENDING_S, catch, finished, put, read_local, settle, watch, write
-from world import Call, World, name_of
+from support.fixed_schedules import SENDING_S, catch, finished, put, read_local, settle, watch, write
+from support.world import Call, World, name_of
 
 from kvnode.config import StoreConfig
 from kvnode.server import messages as m

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from world import Call, World, name_of
+from support.world import Call, World, name_of
 
 from kvnode.config import StoreConfig
 from kvnode.server import messages as m

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from membership_changes import MembershipWorld, four, neighbour, shows
-from schedule import catch, finished, isolated, put, read_local, settle, write
-from world import name_of, put_over
+from support.fixed_schedules import catch, finished, isolated, put, read_local, settle, write
+from support.membership_changes import MembershipWorld, four, neighbour, shows
+from support.world import name_of, put_over
 
 from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership

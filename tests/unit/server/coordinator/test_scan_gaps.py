@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 
 import pytest
-from schedule import applied, catch, isolated, settle
-from world import World
+from support.fixed_schedules import applied, catch, isolated, settle
+from support.world import World
 
 from kvnode.core.range_set import RangeSet
 from kvnode.server import messages as m

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from schedule import catch, finished, put, restart_all, settle, trio, watch, write
-from world import Call, World, name_of
+from support.fixed_schedules import catch, finished, put, restart_all, settle, trio, watch, write
+from support.world import Call, World, name_of
 
 from kvclient.wire.values import NO_VERSION, Version, body_version
 from kvnode.server import messages as m

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from schedule import settle
-from world import World
+from support.fixed_schedules import settle
+from support.world import World
 
 from kvnode.server import messages as m
 from kvnode.server.coordinator import scan

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import msgspec
-from world import World
+from support.world import World
 
 from kvclient.wire.status import NodeStatus
 from kvnode.server import messages as m

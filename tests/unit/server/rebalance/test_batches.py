@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from membership_changes import MembershipWorld
-from schedule import read_local, settle, watch
+from support.fixed_schedules import read_local, settle, watch
+from support.membership_changes import MembershipWorld
 
 from kvnode.config import Limits
 from kvnode.core import membership

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from reaping import WINDOW_S, absent_everywhere, purge_world, purge_world_at_step, removed_at
-from schedule import catch, finished, put, settle, trio, watch, write
+from support.fixed_schedules import catch, finished, put, settle, trio, watch, write
+from support.purge_steps import WINDOW_S, absent_everywhere, purge_world, purge_world_at_step, removed_at
 
 from kvnode.server import messages as m
 

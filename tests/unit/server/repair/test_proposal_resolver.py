@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from membership_changes import four, step_disk
-from schedule import catch, propose_and_die, put, settle, trio, watch
-from world import World
+from support.fixed_schedules import catch, propose_and_die, put, settle, trio, watch
+from support.membership_changes import four, step_disk
+from support.world import World
 
 from kvnode.config import Limits, StoreConfig
 from kvnode.server import messages as m

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from reaping import (
+from support.fixed_schedules import catch, finished, isolated, propose_and_die, put, read_local, restart_all, settle
+from support.purge_steps import (
     GRACE_S,
     WINDOW_S,
     absent_everywhere,
@@ -16,8 +17,7 @@ from reaping import (
     start_anti_entropy,
     trees_are_right,
 )
-from schedule import catch, finished, isolated, propose_and_die, put, read_local, restart_all, settle
-from world import World, name_of
+from support.world import World, name_of
 
 from kvclient.wire.values import BALLOT_BYTES
 from kvnode.config import Limits, StoreConfig

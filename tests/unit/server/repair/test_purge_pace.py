@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from schedule import applied
-from world import World
+from support.fixed_schedules import applied
+from support.world import World
 
 from kvclient.wire.status import SLOW_DISK
 from kvnode.config import Limits, StoreConfig

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from world import EPOCH, Call, World
+from support.world import EPOCH, Call, World
 
 from kvclient.wire import codes
 from kvnode.config import Limits

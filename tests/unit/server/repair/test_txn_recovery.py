@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
-from world import Call, World
+from support.world import Call, World
 
 from kvnode.core.model.dedup import DedupTable
 from kvnode.server import messages as m

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from schedule import catch, isolated, put, settle, trio
-from world import World
+from support.fixed_schedules import catch, isolated, put, settle, trio
+from support.world import World
 
 from kvnode.server import messages as m
 

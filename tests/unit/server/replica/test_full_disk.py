@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from schedule import applied, catch, finished, isolated, put, read_local, restart_all, settle, trio
-from world import Call, World, name_of
+from support.fixed_schedules import applied, catch, finished, isolated, put, read_local, restart_all, settle, trio
+from support.world import Call, World, name_of
 
 from kvnode.config import Limits
 from kvnode.server import messages as m

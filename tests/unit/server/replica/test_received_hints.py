@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from schedule import put, read_local, settle, trio
-from world import EPOCH, World, body
+from support.fixed_schedules import put, read_local, settle, trio
+from support.world import EPOCH, World, body
 
 from kvnode.config import StoreConfig
 from kvnode.core.model.hlc import timestamp_to_ms

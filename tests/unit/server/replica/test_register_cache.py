@@ -7,8 +7,8 @@ from collections.abc import Callable
 from functools import partial
 
 import pytest
-from schedule import put, settle
-from world import World
+from support.fixed_schedules import put, settle
+from support.world import World
 
 from kvclient.wire.values import NO_BALLOT, NO_BASE_BALLOT, NO_VERSION, Ballot, Version, body_pack
 from kvnode.config import Limits

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from live_files import copy_live
-from skips import ENGINES
+from support.crash_copies import copy_live
+from support.skips import ENGINES
 from unit.server.storage.builders import LIMITS, key, key_state, written
 from unit.server.storage.directories import ROWS
 

@@ -9,7 +9,7 @@ import sys
 from dataclasses import replace
 
 import pytest
-from skips import needs_rocksdb
+from support.skips import needs_rocksdb
 from unit.server.storage.directories import assert_refused
 
 from kvnode.config import local

@@ -14,7 +14,7 @@ from itertools import product
 from pathlib import Path
 
 import pytest
-from skips import needs_rocksdb
+from support.skips import needs_rocksdb
 
 from scripts.harness import damage
 from scripts.harness.damage import FAULTS, NEEDED, NOT_NEEDED, READ_ERROR, STATES, Sample

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from skips import needs_rocksdb
+from support.skips import needs_rocksdb
 
 from kvnode.server.storage.data_dir import DataDirectory, _write
 from kvnode.server.storage.errors import DamagedRow, StorageError

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from live_files import copy_live
+from support.crash_copies import copy_live
 from unit.server.storage.builders import LIMITS, key, key_state, numbers, written
 
 from kvnode.config import Limits

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from live_files import copy_live
+from support.crash_copies import copy_live
 from unit.server.storage.builders import LIMITS, key, key_state, written
 from unit.server.storage.directories import overwrite, read
 

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from skips import needs_rocksdb
+from support.skips import needs_rocksdb
 from unit.server.storage.builders import LIMITS, key, key_state, written
 
 from kvclient.wire.values import Ballot

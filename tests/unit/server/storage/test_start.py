@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from crc32c import crc32c
-from live_files import copy_live
+from support.crash_copies import copy_live
 from unit.server.storage.builders import LIMITS, key, key_state, written
 from unit.server.storage.directories import ROWS, assert_refused, rows_after_start, salvaged
 

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 from simulation.small import VOLATILE, inside, put, read, run, serving
-from world import Call
+from support.world import Call
 
 import kvclient
 from kvnode.server import messages as m

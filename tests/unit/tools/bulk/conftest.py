@@ -1,7 +1,7 @@
 """Fixtures that provide a scripted cluster and a client connected to it."""
 
 import pytest
-from scripted import cluster, kv
+from support.scripted_cluster import cluster, kv
 
 __all__ = ["cluster", "kv"]
 

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from schedule import catch
-from scripted import ScriptedCluster
-from world import Call
+from support.fixed_schedules import catch
+from support.scripted_cluster import ScriptedCluster
+from support.world import Call
 
 import kvclient
 from kvclient.errors import ConfigError, InvalidRequest

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
-from schedule import catch
-from scripted import ScriptedCluster
+from support.fixed_schedules import catch
+from support.scripted_cluster import ScriptedCluster
 
 import kvclient
 from kvclient.errors import ConfigError, InvalidRequest

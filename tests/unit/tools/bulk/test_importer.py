@@ -9,7 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from scripted import ScriptedCluster
+from support.scripted_cluster import ScriptedCluster
 
 from kvclient.errors import AccessDenied, OutcomeUnknown, QuorumUnreachable
 from kvclient.net.addresses import parse_seeds

@@ -13,10 +13,10 @@ from itertools import count
 
 import msgspec
 import pytest
-from restoring import KEYS, backup
-from schedule import Broken, claim
 from simulation.small import CONFIG
-from unsynced import Disk, below, write_image
+from support.fixed_schedules import Broken, claim
+from support.power_cuts import Disk, below, write_image
+from support.simulated_backups import KEYS, backup
 
 from kvclient import ConfigError, InvalidRequest
 from kvnode.config import StoreConfig, local

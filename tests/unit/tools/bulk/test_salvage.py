@@ -11,9 +11,9 @@ from typing import Any
 import msgpack
 import pytest
 from click.testing import CliRunner
-from schedule import catch
-from scripted import ScriptedCluster
-from world import World
+from support.fixed_schedules import catch
+from support.scripted_cluster import ScriptedCluster
+from support.world import World
 
 import kvclient
 from kvclient.errors import ConfigError

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from scripted import ScriptedCluster
+from support.scripted_cluster import ScriptedCluster
 
 from kvclient import Item
 from kvnode.tools.cli import app

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from old_releases import released_file
+from support.old_releases import released_file
 
 from kvclient.errors import ConfigError
 from kvnode import config as configuration

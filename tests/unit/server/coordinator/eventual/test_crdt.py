@@ -6,9 +6,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from reaping import GRACE_S, WINDOW_S, absent_everywhere
-from schedule import catch
-from world import Call, World, name_of
+from support.fixed_schedules import catch
+from support.purge_steps import GRACE_S, WINDOW_S, absent_everywhere
+from support.world import Call, World, name_of
 
 from kvclient.wire.crdt import TAG_SIBLINGS, Actor, State, decode, encode
 from kvclient.wire.values import body_content

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from schedule import isolated, put, read_local, settle
-from world import Call, World
+from support.fixed_schedules import isolated, put, read_local, settle
+from support.world import Call, World
 
 from kvclient.wire.values import parse_etag
 from kvnode.config import Limits, StoreConfig

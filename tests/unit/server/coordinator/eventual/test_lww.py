@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from schedule import catch, isolated, put, read_local, restart_all, settle, trio, write
-from world import Call, World, name_of
+from support.fixed_schedules import catch, isolated, put, read_local, restart_all, settle, trio, write
+from support.world import Call, World, name_of
 
 from kvclient.wire.values import parse_etag
 from kvnode.config import StoreConfig

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from schedule import catch, read_local, trio, watch
-from world import Call, World, name_of, received
+from support.fixed_schedules import catch, read_local, trio, watch
+from support.world import Call, World, name_of, received
 
 from kvclient.item import item_from_body
 from kvclient.wire.frames import pack

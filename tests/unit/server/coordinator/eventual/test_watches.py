@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from schedule import put, settle, trio
-from world import Call, World, name_of
+from support.fixed_schedules import put, settle, trio
+from support.world import Call, World, name_of
 
 from kvclient.wire.values import NO_VERSION, VERSION_BYTES, body_version
 from kvnode.config import Limits

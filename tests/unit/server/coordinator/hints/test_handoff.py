@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
-from schedule import catch, isolated, propose_and_die, put, read_local, settle, trio, watch, write
-from world import World, WorldLink
+from support.fixed_schedules import catch, isolated, propose_and_die, put, read_local, settle, trio, watch, write
+from support.world import World, WorldLink
 
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.hint_queue import HINT_BYTES, HintQueues

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from support.world import Call
 from unit.fakes import ManualClock
-from world import Call
 
 from kvnode.core.acl import make_user
 from kvnode.server import messages as m

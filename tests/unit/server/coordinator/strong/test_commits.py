@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from schedule import catch, isolated, put, settle, trio, watch, write
-from world import World, WorldLink
+from support.fixed_schedules import catch, isolated, put, settle, trio, watch, write
+from support.world import World, WorldLink
 
 from kvnode.config import Limits
 from kvnode.server import messages as m

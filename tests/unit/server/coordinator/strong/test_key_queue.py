@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from schedule import trio
+from support.fixed_schedules import trio
 
 from kvnode.config import local
 from kvnode.core.model.operation import read_operation

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from schedule import catch, isolated, propose_and_die, put, settle, trio, watch
-from world import World
+from support.fixed_schedules import catch, isolated, propose_and_die, put, settle, trio, watch
+from support.world import World
 
 from kvnode.config import Limits, StoreConfig
 from kvnode.server import messages as m

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from schedule import catch, finished, isolated, propose_and_die, put, read_local, settle, trio, watch
-from world import World
+from support.fixed_schedules import catch, finished, isolated, propose_and_die, put, read_local, settle, trio, watch
+from support.world import World
 
 from kvclient.wire.values import body_content
 from kvnode.config import StoreConfig

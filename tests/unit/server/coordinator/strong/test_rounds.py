@@ -6,8 +6,8 @@ import random
 from types import SimpleNamespace
 
 import pytest
-from schedule import Caught, catch, isolated, put, read_local, settle, trio, watch, write
-from world import Call, World
+from support.fixed_schedules import Caught, catch, isolated, put, read_local, settle, trio, watch, write
+from support.world import Call, World
 
 from kvclient.wire.values import parse_etag
 from kvnode.config import Limits, StoreConfig

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from membership_changes import MembershipWorld
-from schedule import catch, finished, watch
-from world import World
+from support.fixed_schedules import catch, finished, watch
+from support.membership_changes import MembershipWorld
+from support.world import World
 
 from kvclient.wire import codes
 from kvnode.server import messages as m

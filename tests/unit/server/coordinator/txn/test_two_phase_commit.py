@@ -7,8 +7,8 @@ from functools import partial
 from typing import Any
 
 import pytest
-from schedule import catch, finished
-from world import Call, World, keep, name_of, put_over
+from support.fixed_schedules import catch, finished
+from support.world import Call, World, keep, name_of, put_over
 
 from kvclient.item import item_from_body
 from kvclient.wire.frames import pack

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from world import World
+from support.world import World
 
 from kvclient.wire.values import NO_BALLOT, body_pack
 from kvnode.core.merkle import item_hash, shorten

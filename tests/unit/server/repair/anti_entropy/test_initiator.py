@@ -13,9 +13,9 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from reaping import purge_world_at_step, start_anti_entropy, trees_are_right
-from schedule import catch, isolated, propose_and_die, read_local, watch
-from world import World, name_of
+from support.fixed_schedules import catch, isolated, propose_and_die, read_local, watch
+from support.purge_steps import purge_world_at_step, start_anti_entropy, trees_are_right
+from support.world import World, name_of
 
 from kvclient.wire.values import Ballot
 from kvnode.config import Limits

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from reaping import start_anti_entropy, trees_are_right
-from world import World
+from support.purge_steps import start_anti_entropy, trees_are_right
+from support.world import World
 
 
 def rewritten() -> World:

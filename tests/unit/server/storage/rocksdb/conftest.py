@@ -1,7 +1,7 @@
 """The tests in this folder need RocksDB."""
 
 import pytest
-from skips import HAS_ROCKSDB
+from support.skips import HAS_ROCKSDB
 
 
 class _Skipped(pytest.Module):

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from live_files import copy_live
 from rocksdict import Rdict
+from support.crash_copies import copy_live
 from unit.server.storage.builders import LIMITS, key, key_state, numbers
 
 from kvnode.config import Limits

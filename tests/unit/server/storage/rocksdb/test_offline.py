@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from live_files import copy_live
 from rocksdict import Rdict
+from support.crash_copies import copy_live
 from unit.server.storage.builders import LIMITS, key, key_state
 from unit.server.storage.directories import overwrite, read
 

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from live_files import copy_live
 from rocksdict import Rdict
+from support.crash_copies import copy_live
 from unit.server.storage.builders import LIMITS, key, key_state
 from unit.server.storage.directories import ROWS, assert_refused, rows_after_start, salvaged
 

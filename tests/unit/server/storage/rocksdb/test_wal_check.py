@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from live_files import copy_live
 from rocksdict import Rdict, WriteBatch
+from support.crash_copies import copy_live
 
 from kvnode.config import Limits
 from kvnode.server.storage.errors import DamagedRow

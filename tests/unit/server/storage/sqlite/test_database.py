@@ -11,7 +11,7 @@ from contextlib import closing
 from dataclasses import replace
 
 import pytest
-from live_files import copy_live
+from support.crash_copies import copy_live
 from unit.server.storage.builders import LIMITS, key
 
 from kvnode.core.hint_queue import HintQueues

@@ -13,7 +13,7 @@ from contextlib import closing
 from itertools import product
 
 import pytest
-from live_files import copy_live
+from support.crash_copies import copy_live
 from unit.server.storage.builders import LIMITS, key, key_state
 from unit.server.storage.directories import contents, overwrite
 

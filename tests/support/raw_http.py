@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from gateways import Gateway
+from support.gateways import Gateway
 
 STORE = "/v1.0/state/statestore"
 BULK, TRANSACTION = f"{STORE}/bulk", f"{STORE}/transaction"

@@ -15,8 +15,6 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 import pytest
-from schedule import finished
-from world import Call, World, received
 
 import kvclient
 from kvclient.wire import frames
@@ -24,6 +22,8 @@ from kvclient.wire.values import Version, body_version
 from kvnode.config import Limits
 from kvnode.local.plan import free_ports
 from kvnode.server import messages as m
+from support.fixed_schedules import finished
+from support.world import Call, World, received
 
 HOLD = "hold"
 DROP = "drop"

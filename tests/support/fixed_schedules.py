@@ -16,11 +16,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
-from world import Call, World
 
 from kvclient.wire.frames import pack
 from kvnode.core.paxos.register import InvariantViolation
 from kvnode.server import messages as m
+from support.world import Call, World
 
 SENDING_S = 2.2
 """After this long, a write no longer counts as in flight, so a replica without it gets a read repair (R176)."""

@@ -22,7 +22,6 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgpack  # type: ignore[import-untyped]
-from world_time import Scheduler, WorldClock, WorldTimers
 
 from kvclient.wire.frames import pack
 from kvclient.wire.status import NodeStatus
@@ -38,6 +37,7 @@ from kvnode.server.node.node import Node
 from kvnode.server.runtime import Runtime
 from kvnode.server.storage.memory import MemoryDisk, MemoryEngine
 from kvnode.testing.simulation.plaintext import PlaintextCredentials
+from support.world_time import Scheduler, WorldClock, WorldTimers
 
 SERIES = b"session1"
 _read = m.reader(m.BETWEEN_NODES, m.CLIENT_REQUESTS, m.CLIENT_REPLIES)

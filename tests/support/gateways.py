@@ -16,10 +16,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import httpx
-from processes import RealCluster
 
 from kvnode.dapr import gateway as process
 from kvnode.dapr.settings import DaprStore, GatewaySettings
+from support.real_clusters import RealCluster
 
 STORES = {
     "statestore": DaprStore("statestore", "default"),

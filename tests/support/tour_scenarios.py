@@ -8,12 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from schedule import applied, catch, finished, isolated, put, settle
-from transcripts import RecordedWorld
-from world import name_of
-
 from kvnode.config import StoreConfig
 from kvnode.server import messages as m
+from support.fixed_schedules import applied, catch, finished, isolated, put, settle
+from support.tour_transcripts import RecordedWorld
+from support.world import name_of
 
 N1, N2, N3 = range(3)
 KEY = "color"

@@ -115,7 +115,8 @@ def main(arguments: list[str]) -> int:
         print(f"{reason} ({why or 'NOT EXPECTED'})", *sorted(tests), sep="\n    ")
     print(f"Skipped tests: {sum(map(len, skipped.values()))}, of which not expected: {unexpected}")
     if unexpected and not options.expect_none:
-        print("Install what they need in .ci/_steps and mark them `extras`, or add their reason to tests/skips.py.")
+        print("Install what they need in .ci/_steps and mark them `extras`.")
+        print("If CI cannot run them, add their reason to tests/support/skips.py.")
     return 1 if unexpected else 0
 
 

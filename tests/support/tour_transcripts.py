@@ -11,11 +11,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from world import Call, World, received
-from world_time import WorldTimers
-
 from kvnode.server import messages as m
 from scripts.harness.simulator.notation import Notation, unbatched
+from support.world import Call, World, received
+from support.world_time import WorldTimers
 
 _PERIODIC = (m.HealthProbe, m.HealthReply, m.GenerationUpdate, m.Progress, m.ProgressReply)
 """The messages that nodes exchange whatever the clients do. Transcripts omit them."""

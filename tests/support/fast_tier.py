@@ -16,7 +16,7 @@ from typing import NoReturn
 
 import pytest
 
-TESTS = Path(__file__).parent
+TESTS = Path(__file__).parents[1]
 FOLDERS = ("counterexamples", "unit/client", "unit/config", "unit/core", "unit/server")
 EXCLUDED_FOLDERS = ("unit/server/storage",)
 """The tests of storage write and sync real files, and a salvage starts a process."""

@@ -24,5 +24,5 @@ def declared_in(source: str) -> dict[str, str]:
 
 def declared_marks() -> dict[str, str]:
     """Return the name of a test for each mark that any test declares."""
-    sources = [path.read_text("utf-8") for path in sorted(Path(__file__).parent.rglob("test_*.py"))]
+    sources = [path.read_text("utf-8") for path in sorted(Path(__file__).parents[1].rglob("test_*.py"))]
     return {name: test for source in sources for name, test in declared_in(source).items()}

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from schedule import Caught, catch, put, settle
-from world import World
-
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.merkle import MerkleTree, item_hash, key_position
 from kvnode.core.model.record import EMPTY_KEY_STATE
 from kvnode.server.messages import PURGE_ANCHOR
+from support.fixed_schedules import Caught, catch, put, settle
+from support.world import World
 
 GRACE_S = 100
 WINDOW_S = 62.0

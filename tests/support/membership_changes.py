@@ -8,15 +8,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from schedule import catch, put, settle
-from world import Call, World
-
 from kvclient.wire.frames import pack
 from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership
 from kvnode.core.membership import Candidate, Epoch
 from kvnode.core.ring import RingNode
 from kvnode.server import messages as m
+from support.fixed_schedules import catch, put, settle
+from support.world import Call, World
 
 STREAMING = (m.CheckCommits, m.Records, m.PartitionStreamed)
 """The messages that an old replica streams to a new one."""

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import httpx
 import pytest
-from gateways import run_process
-from processes import RealCluster
 
 from kvnode.dapr.settings import ComponentSettings
 from kvnode.local.plan import free_ports
+from support.gateways import run_process
+from support.real_clusters import RealCluster
 
 HOST = "127.0.0.1"
 START_S = 30.0

@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
-from processes import ROOT, RealCluster
 
 import kvclient.sync
 from kvnode.local.plan import free_ports
+from support.real_clusters import ROOT, RealCluster
 
 APPS = ROOT / "tests" / "integrations" / "apps"
 WAIT_S = 90.0

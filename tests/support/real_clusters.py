@@ -19,7 +19,7 @@ from kvnode.config import Config
 from kvnode.config.security import SecurityConfig, UserConfig
 from kvnode.local import daemon, plan, statefile
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 PROGRAM = """
 import signal
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -11,8 +11,9 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from processes import ROOT
-from skips import HAS_ROCKSDB
+
+from support.real_clusters import ROOT
+from support.skips import HAS_ROCKSDB
 
 COMMITS = {
     "0.1.0": "622021a242b0097058c9e6873df10deead2a2bf8",

@@ -1,0 +1,1 @@
+"""Test clusters, fixtures and pytest plugins that several folders share. tests/README.md lists them."""
