@@ -21,7 +21,8 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 from kvclient.wire.values import name_hash
-from kvnode.tools.bulk import archive, jsonl
+from kvnode.tools.bulk import jsonl
+from kvnode.tools.bulk.backup import archive
 
 _BLOCK_BYTES = 4 << 20
 _THREADS = 2

@@ -21,8 +21,10 @@ from kvnode.server import messages as m
 from kvnode.testing.simulation.world import SimHost, SimWorld
 from kvnode.tools.admin import store_settings
 from kvnode.tools.admin.target import Target
-from kvnode.tools.bulk import archive, importer, restore
-from kvnode.tools.bulk.backup import Backup
+from kvnode.tools.bulk.backup import archive
+from kvnode.tools.bulk.backup.backup import Backup
+from kvnode.tools.bulk.importing import importer
+from kvnode.tools.bulk.restore import restore
 from scripts.harness.simulator.mutants import copies as mutants
 
 ELSEWHERE = replace(CONFIG, nodes=tuple(replace(node, port=node.port + 100) for node in CONFIG.nodes))

@@ -20,10 +20,12 @@ from kvnode.config import StoreConfig, local
 from kvnode.server import messages as m
 from kvnode.testing.simulation.world import SimWorld
 from kvnode.tools.admin.target import Target
-from kvnode.tools.bulk import backup, differences, importer
-from kvnode.tools.bulk.preview import Window, preview
-from kvnode.tools.bulk.restore_part import Part, restore_selected
-from kvnode.tools.bulk.sorted_part import sorted_part
+from kvnode.tools.bulk.backup import backup
+from kvnode.tools.bulk.importing import importer
+from kvnode.tools.bulk.restore import differences
+from kvnode.tools.bulk.restore.preview import Window, preview
+from kvnode.tools.bulk.restore.restore_part import Part, restore_selected
+from kvnode.tools.bulk.restore.sorted_part import sorted_part
 from scripts.harness.simulator.mutants import backups
 
 JOB = importer.ImportJob("backup", "default", True, 5.0, "strong", 4, False, None, again=False)

@@ -31,8 +31,8 @@ from kvclient.ops.glob import Glob
 from kvnode import config
 from kvnode.server.security import certificates
 from kvnode.tools.admin.target import Target
-from kvnode.tools.bulk import django_entries, importer, redis_source
-from kvnode.tools.bulk.formats import ReadOptions
+from kvnode.tools.bulk.importing import django_entries, importer, redis_source
+from kvnode.tools.bulk.importing.formats import ReadOptions
 
 pytestmark = pytest.mark.extras
 

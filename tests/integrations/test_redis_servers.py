@@ -11,8 +11,8 @@ from support.applications import redis_server, require, wait_until
 
 from kvclient.errors import ConfigError, InvalidRequest
 from kvnode.local.plan import free_ports
-from kvnode.tools.bulk import redis_source
-from kvnode.tools.bulk.formats import ReadOptions
+from kvnode.tools.bulk.importing import redis_source
+from kvnode.tools.bulk.importing.formats import ReadOptions
 
 pytestmark = pytest.mark.extras
 

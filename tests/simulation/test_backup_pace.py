@@ -11,7 +11,7 @@ from simulation.small import CONFIG, inside, serving
 
 import kvclient
 from kvnode.testing.simulation.world import SimWorld
-from kvnode.tools.bulk import backup, pacing
+from kvnode.tools.bulk.backup import backup, pacing
 
 KEYS = {f"k{number}": number for number in range(8)}
 

@@ -18,8 +18,8 @@ from kvnode.server import messages as m
 from kvnode.server.coordinator.budget.recency import bytes_used_before
 from kvnode.tools.admin import diagnosis
 from kvnode.tools.admin.budget_notices import noting_evictions
-from kvnode.tools.bulk.checkpoint import Checkpoint, Source
-from kvnode.tools.bulk.importer import Importer, ImportJob
+from kvnode.tools.bulk.importing.checkpoint import Checkpoint, Source
+from kvnode.tools.bulk.importing.importer import Importer, ImportJob
 from scripts.benchmarks import budgets as benchmark
 
 

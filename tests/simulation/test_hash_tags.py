@@ -22,8 +22,8 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.view import View, ring_key
 from kvnode.testing.simulation.world import SimWorld
 from kvnode.tools.admin import diagnosis, store_settings
-from kvnode.tools.bulk import archive, declare
-from kvnode.tools.bulk.backup import Backup
+from kvnode.tools.bulk.backup import archive, declare
+from kvnode.tools.bulk.backup.backup import Backup
 from kvnode.tools.cli import hot, usage
 from scripts.harness.simulator.mutants import hash_tags as mutants
 

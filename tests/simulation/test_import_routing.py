@@ -11,8 +11,8 @@ from simulation.small import inside, serving
 import kvclient
 from kvclient.internal import Partitions
 from kvnode.config import local
-from kvnode.tools.bulk import importer
-from kvnode.tools.bulk.checkpoint import Checkpoint, Source
+from kvnode.tools.bulk.importing import importer
+from kvnode.tools.bulk.importing.checkpoint import Checkpoint, Source
 
 KEYS = [f"k{number}" for number in range(96)]
 

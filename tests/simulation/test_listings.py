@@ -26,9 +26,9 @@ from kvnode.server.coordinator import page
 from kvnode.server.coordinator.partition_sets import PartitionSets
 from kvnode.server.coordinator.scan import Scans
 from kvnode.tools.admin.target import Target
-from kvnode.tools.bulk import archive
-from kvnode.tools.bulk.importer import ImportJob
-from kvnode.tools.bulk.restore import run_restore
+from kvnode.tools.bulk.backup import archive
+from kvnode.tools.bulk.importing.importer import ImportJob
+from kvnode.tools.bulk.restore.restore import run_restore
 from scripts.harness.simulator import index_check
 from scripts.harness.simulator.mutants import listings as mutants
 

@@ -24,7 +24,7 @@ from kvnode.server import messages as m
 from kvnode.server.coordinator.snapshots import SNAPSHOTS_MAX
 from kvnode.server.storage.engine import Footprint
 from kvnode.testing.simulation.world import MAIN, SimWorld
-from kvnode.tools.bulk import archive, backup, pacing, snapshot
+from kvnode.tools.bulk.backup import archive, backup, pacing, snapshot
 
 KEYS = {f"k{number:02}": number for number in range(24)}
 

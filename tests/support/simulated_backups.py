@@ -11,9 +11,9 @@ from simulation.small import CONFIG, run, start_world
 import kvclient
 from kvnode.config import StoreConfig
 from kvnode.testing.simulation.world import SimWorld
-from kvnode.tools.bulk import archive
-from kvnode.tools.bulk.backup import Backup
-from kvnode.tools.bulk.restored_state import RestoredState
+from kvnode.tools.bulk.backup import archive
+from kvnode.tools.bulk.backup.backup import Backup
+from kvnode.tools.bulk.restore.restored_state import RestoredState
 
 KEYS = [f"key{number}" for number in range(24)]
 LATER_MS = 60_000

@@ -1,8 +1,8 @@
 """The node's side of a snapshot backup: pause, take a snapshot of the rows, and serve it in pages (R115, R116).
 
 During the pause no group commit completes, so the node acknowledges no write (R6). To clients, the pause looks like a
-slow disk sync: the node rejects nothing and keeps serving reads. `kvnode.tools.bulk.snapshot` pauses the nodes together
-and merges their rows.
+slow disk sync: the node rejects nothing and keeps serving reads. `kvnode.tools.bulk.backup.snapshot` pauses the nodes
+together and merges their rows.
 
 A snapshot belongs to one client connection, and no other connection can read it. The pause ends at the client's request
 or at its time limit. The snapshot is closed with its connection, when its lease ends, or when the disk or

@@ -311,7 +311,7 @@ restore_option = click.option(
 
 
 def _restore(config: Config, names: list[str], backup: str) -> None:
-    from kvnode.tools.bulk import restore_directories
+    from kvnode.tools.bulk.restore import restore_directories
 
     restore_directories.restore(config, names, backup)
 

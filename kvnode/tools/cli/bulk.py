@@ -28,10 +28,10 @@ from kvnode.util import destination
 
 if TYPE_CHECKING:
     from kvclient import Kv
-    from kvnode.tools.bulk.archive import Summary
-    from kvnode.tools.bulk.importer import ImportJob
-    from kvnode.tools.bulk.preview import Window
-    from kvnode.tools.bulk.restore_part import Part, PartReport
+    from kvnode.tools.bulk.backup.archive import Summary
+    from kvnode.tools.bulk.importing.importer import ImportJob
+    from kvnode.tools.bulk.restore.preview import Window
+    from kvnode.tools.bulk.restore.restore_part import Part, PartReport
 
 _OUTPUT = click.Path(path_type=Path, dir_okay=False, readable=False)
 
@@ -111,7 +111,7 @@ def backup(file: Path, cluster: ClusterOptions, pace: int, require_snapshot: boo
     The command requires a quorum, and a user with the permission "admin" or, for a snapshot only, "backup". The nodes
     export the time of the last complete backup as a metric.
     """
-    from kvnode.tools.bulk.backup import take
+    from kvnode.tools.bulk.backup.backup import take
 
     is_adaptive = click.get_current_context().get_parameter_source("pace") is click.core.ParameterSource.DEFAULT
     fixed_pace = None if is_adaptive else pace / 100
@@ -206,10 +206,11 @@ def restore(
     To undo bad writes and keep the good ones, save the output of --dry-run --jsonl, remove the lines of the keys to
     keep, and pass the file to --only. A key that has changed since is kept and reported, and the exit code is 3.
     """
-    from kvnode.tools.bulk import archive, importer
-    from kvnode.tools.bulk.preview import Window
-    from kvnode.tools.bulk.restore import run_restore
-    from kvnode.tools.bulk.restore_part import Part, check_part, restore_part
+    from kvnode.tools.bulk.backup import archive
+    from kvnode.tools.bulk.importing import importer
+    from kvnode.tools.bulk.restore.preview import Window
+    from kvnode.tools.bulk.restore.restore import run_restore
+    from kvnode.tools.bulk.restore.restore_part import Part, check_part, restore_part
 
     if only is None and ((prefix, into, selection) != (None, None, None) or overwrite or dry_run):
         raise click.UsageError("--prefix, --overwrite, --into, --only and --dry-run require --store NAME")
@@ -255,9 +256,9 @@ def _preview(
     cluster: ClusterOptions, job: ImportJob, file: IO[bytes], summary: Summary, part: Part, window: Window | None,
     *, as_lines: bool, is_quiet: bool,
 ) -> PartReport:  # fmt: skip
-    from kvnode.tools.bulk import differences
-    from kvnode.tools.bulk.preview import preview
-    from kvnode.tools.bulk.sorted_part import sorted_part
+    from kvnode.tools.bulk.restore import differences
+    from kvnode.tools.bulk.restore.preview import preview
+    from kvnode.tools.bulk.restore.sorted_part import sorted_part
 
     table = differences.Table()
 
@@ -284,9 +285,10 @@ def _preview(
 def _restore_selected(
     cluster: ClusterOptions, job: ImportJob, file: IO[bytes], summary: Summary, part: Part, selection: str
 ) -> PartReport:
-    from kvnode.tools.bulk import differences, importer
-    from kvnode.tools.bulk.restore_part import restore_selected
-    from kvnode.tools.bulk.sorted_part import sorted_part
+    from kvnode.tools.bulk.importing import importer
+    from kvnode.tools.bulk.restore import differences
+    from kvnode.tools.bulk.restore.restore_part import restore_selected
+    from kvnode.tools.bulk.restore.sorted_part import sorted_part
 
     with sorted_part(file, part.store, part.prefix) as saved:
         with importer.opened(selection) as lines:

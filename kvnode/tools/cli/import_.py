@@ -1,4 +1,4 @@
-"""The command `import`. `kvnode.tools.bulk.importer` does the work."""
+"""The command `import`. `kvnode.tools.bulk.importing.importer` does the work."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _checked_delimiter(context: click.Context, parameter: click.Parameter, given
 def _checked_serializer(context: click.Context, parameter: click.Parameter, name: str | None) -> str | None:
     if name is None:
         return None
-    from kvnode.tools.bulk.django_entries import serializer_format
+    from kvnode.tools.bulk.importing.django_entries import serializer_format
 
     try:
         return serializer_format(name)
@@ -171,7 +171,7 @@ def import_(
     skipped. The exit code is 2 if there were invalid lines, 4 if writes were rejected, and 5 if the outcome of some
     writes is unknown.
     """
-    from kvnode.tools.bulk import formats, importer, tables
+    from kvnode.tools.bulk.importing import formats, importer, tables
 
     tried_s = importer.TIMEOUT_S if cluster.timeout is None else cluster.timeout
     others = click.get_current_context().get_parameter_source("store") is not ParameterSource.COMMANDLINE

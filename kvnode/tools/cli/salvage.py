@@ -37,8 +37,8 @@ def salvage(directories: tuple[Path, ...], file: Path, as_json: bool) -> None:
     The report says how many keys were not known to be committed, how many damaged rows were skipped, and which
     transactions may be incomplete.
     """
-    from kvnode.tools.bulk import salvage as salvaging
-    from kvnode.tools.bulk.archive import SALVAGE_WARNING
+    from kvnode.tools.bulk.backup.archive import SALVAGE_WARNING
+    from kvnode.tools.bulk.salvage import salvage as salvaging
 
     salvaged = salvaging.salvage(directories, file)
     lines = [f"{file}: {salvaged.summary.describe_keys()}", *salvaged.findings()]

@@ -67,7 +67,7 @@ def read_lines(file: IO[bytes]) -> list[tuple[int, bytes]]:
     Raises InvalidRequest if the input is empty, is a JSON array, or is larger than any transaction can be.
     """
     from kvclient.internal import OPERATIONS_MAX
-    from kvnode.tools.bulk import streams
+    from kvnode.tools.bulk.importing import streams
 
     lines, size = [], 0
     for number, raw in streams.lines(streams.open_text(file).stream, INPUT_BYTES_MAX):
@@ -87,7 +87,7 @@ def read_lines(file: IO[bytes]) -> list[tuple[int, bytes]]:
 
 def parse_operations(lines: list[tuple[int, bytes]], value_bytes_max: int) -> dict[Any, list[Operation]]:
     """Parse numbered lines into the operations of each key. Raises InvalidRequest."""
-    from kvnode.tools.bulk.json_stream import check_line_size, entry_bytes_max
+    from kvnode.tools.bulk.importing.json_stream import check_line_size, entry_bytes_max
 
     if (size := sum(len(raw) for _, raw in lines)) > entry_bytes_max(value_bytes_max):
         raise InvalidRequest(f"a transaction of {size:,} bytes exceeds the limit of {value_bytes_max:,}; split it up")

@@ -20,7 +20,7 @@ import kvclient
 from kvclient.errors import KvError
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from kvnode.testing.simulation.loop import EPOCH_S
-from kvnode.tools.bulk import backup, pacing
+from kvnode.tools.bulk.backup import backup, pacing
 from scripts.harness.simulator.patching import Patcher
 from scripts.harness.simulator.scenario import Action, Fault, Scenario
 from scripts.harness.simulator.violation import fail_check

@@ -26,8 +26,9 @@ from kvclient.wire.lock_keys import TOKENS
 from kvnode.server.storage import row_codec
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from kvnode.testing.simulation.world import SimHost
-from kvnode.tools.bulk import archive, jsonl
-from kvnode.tools.bulk.restored_state import RestoredState
+from kvnode.tools.bulk import jsonl
+from kvnode.tools.bulk.backup import archive
+from kvnode.tools.bulk.restore.restored_state import RestoredState
 from scripts.harness.simulator.crdt_check import TYPES
 from scripts.harness.simulator.nemesis import Nemesis
 from scripts.harness.simulator.scenario import Scenario

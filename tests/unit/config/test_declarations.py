@@ -18,8 +18,8 @@ from kvnode.config.descriptions import describe
 from kvnode.config.tables import OWN_FIELDS, TABLES
 from kvnode.server import messages as m
 from kvnode.tools.admin import store_settings
-from kvnode.tools.bulk import declare
-from kvnode.tools.bulk.archive import Tally
+from kvnode.tools.bulk.backup import declare
+from kvnode.tools.bulk.backup.archive import Tally
 from scripts.harness.simulator.mutants.store_settings import new_settings_ignore_old_nodes, unused_settings_are_written
 
 SURFACES = sorted(Path(__file__).parents[2].glob("cluster/releases/*/surface.txt"))

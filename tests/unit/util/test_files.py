@@ -11,7 +11,7 @@ import pytest
 
 from kvnode.local import plan, statefile
 from kvnode.local.statefile import LocalError
-from kvnode.tools.bulk import checkpoint
+from kvnode.tools.bulk.importing import checkpoint
 from kvnode.util import files
 
 OTHER_UID = 54321

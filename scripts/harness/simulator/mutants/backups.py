@@ -6,9 +6,9 @@ from typing import Any
 
 from kvclient.ops.all_replicas import AllReplicas
 from kvnode.server.storage.group_commit import GroupCommitter
-from kvnode.tools.bulk.restore_part import _SelectionRestorer
-from kvnode.tools.bulk.salvage_merge import Transactions
-from kvnode.tools.bulk.snapshot import ClusterSnapshot
+from kvnode.tools.bulk.backup.replica_merge import Transactions
+from kvnode.tools.bulk.backup.snapshot import ClusterSnapshot
+from kvnode.tools.bulk.restore.restore_part import _SelectionRestorer
 from scripts.harness.simulator.patching import Patcher
 
 

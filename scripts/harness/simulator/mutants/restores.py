@@ -11,8 +11,8 @@ from typing import Any
 from kvnode.server.cluster.identity import Identities
 from kvnode.server.node.handshakes import Handshakes
 from kvnode.server.storage.data_dir import DataDirectory, read_identity
-from kvnode.tools.bulk import restore, restore_directories, restored_state
-from kvnode.tools.bulk.restored_state import RestoredState
+from kvnode.tools.bulk.restore import restore, restore_directories, restored_state
+from kvnode.tools.bulk.restore.restored_state import RestoredState
 from scripts.harness.simulator.patching import Patcher
 
 

@@ -15,7 +15,7 @@ from kvnode.core.quorum import Quorums
 from kvnode.server import messages as m
 from kvnode.server.cluster.view import RING_PREFIX
 from kvnode.testing.simulation.world import SimHost, SimWorld
-from kvnode.tools.bulk.backup import scan_all
+from kvnode.tools.bulk.backup.backup import scan_all
 
 FOUR = replace(CONFIG, nodes=local(4).nodes)
 

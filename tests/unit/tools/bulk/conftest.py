@@ -9,4 +9,4 @@ __all__ = ["cluster", "kv"]
 @pytest.fixture(autouse=True)
 def no_wait_between_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     """A scripted cluster keeps no snapshot by default, and each backup would spend a second on its attempts."""
-    monkeypatch.setattr("kvnode.tools.bulk.snapshot.RETRY_S", 0)
+    monkeypatch.setattr("kvnode.tools.bulk.backup.snapshot.RETRY_S", 0)

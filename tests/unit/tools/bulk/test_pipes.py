@@ -19,7 +19,9 @@ import pytest
 from kvclient.net.addresses import parse_seeds
 from kvnode.server import messages as m
 from kvnode.tools.admin.target import Target
-from kvnode.tools.bulk import archive, backup, exporter, importer, pipes, streams
+from kvnode.tools.bulk import exporter, pipes
+from kvnode.tools.bulk.backup import archive, backup
+from kvnode.tools.bulk.importing import importer, streams
 
 WATCHDOG_S = 20
 

@@ -1,0 +1,242 @@
+"""Take a backup by reading all partitions in parallel, from a snapshot if the cluster can take one (R115).
+
+Without a snapshot, each partition is scanned on enough replicas to see every write that a quorum has acknowledged
+(`kvclient.ops.scan`, R71). If too many nodes lose their snapshots during the backup, a backup to a file starts over. A
+backup to a pipe cannot, so it scans the remaining keys instead.
+
+`pacing` decides how many pages are read at once, and how fast.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+from typing import IO, TypeVar
+
+from kvclient import AccessDenied, Item, Kv, QuorumUnreachable
+from kvclient.internal import Partitions
+from kvnode.tools.admin import output
+from kvnode.tools.bulk import pipes
+from kvnode.tools.bulk.backup import archive, pacing, snapshot
+from kvnode.tools.bulk.backup.archive import Summary, Tally, Writer
+from kvnode.tools.bulk.backup.declare import current_settings
+from kvnode.tools.bulk.backup.replica_merge import split_key
+from kvnode.tools.bulk.backup.snapshot import ClusterSnapshot, NoSnapshot
+from kvnode.tools.bulk.backup.snapshot_merge import Items, Merge
+from kvnode.util import destination
+
+RESTARTS_MAX = 2
+
+T = TypeVar("T")
+OnPage = Callable[[list[Item], list[bytes]], Awaitable[None]]
+"""Callback that receives each page of items and their exported lines."""
+Pages = Callable[[int, pacing.Pacer], AsyncIterator[Items]]
+"""A function that takes a partition number and a `Pacer`, and yields that partition's items page by page."""
+
+
+async def take(kv: Kv, path: Path, pace: float | None, *, require_snapshot: bool = False) -> Summary:
+    """Write a backup to `path` and return its summary.
+
+    `pace` is the fraction of the time spent reading; None adapts it to the cluster's load.
+
+    Raises QuorumUnreachable if `require_snapshot` is set and no snapshot is possible. Also raises ConfigError and the
+    errors of a scan. After an error, an existing file is unchanged, and output to a pipe lacks its final summary line.
+    """
+    with archive.writing(path, "backup") as file:
+        backup = Backup(kv, file, pace, can_restart=destination.regular_file(path) is not None)
+        summary = await backup.run(require_snapshot=require_snapshot)
+    if not await snapshot.report_complete(kv):
+        output.notice("warning: the backup is complete, but no node has recorded that for its metrics")
+    return summary
+
+
+class Backup:
+    """Writes one backup to an empty file or a pipe.
+
+    With `can_restart`, it may truncate the file and start over if the nodes lose their snapshots.
+    """
+
+    def __init__(self, kv: Kv, file: IO[bytes], pace: float | None, *, can_restart: bool) -> None:
+        self._kv = kv
+        self._file = file
+        self._pace = pace
+        self._restarts_left = RESTARTS_MAX if can_restart else 0
+        self._since = datetime.now(UTC)
+        self._writer = Writer(file)
+        self._can_pause = pipes.can_pause(file)
+        self._turn = asyncio.Lock()
+
+    async def run(self, *, require_snapshot: bool) -> Summary:
+        """Write the backup, and return its summary.
+
+        Raises QuorumUnreachable if `require_snapshot` is set and no snapshot is possible. Also raises ConfigError and
+        the errors of a scan.
+        """
+        while True:
+            reader = None
+            try:
+                if outdated := Partitions(self._kv).outdated_nodes:
+                    raise NoSnapshot(f"{', '.join(outdated)}: older than release 0.2")
+                async with snapshot.taken(self._kv) as taken:
+                    reader = _SnapshotReader(self._kv, taken, may_scan=not (require_snapshot or self._restarts_left))
+                    return await self._write_snapshot(reader)
+            except NoSnapshot as reason:
+                if reader is not None and self._restarts_left:
+                    self._restart(reason)
+                elif require_snapshot:
+                    raise QuorumUnreachable(
+                        f"no snapshot is possible ({reason}); try again later, or omit --require-snapshot"
+                    ) from reason
+                else:
+                    return await self._write_scan(reason)
+
+    async def _write_scan(self, reason: NoSnapshot) -> Summary:
+        with _needing_admin(reason):
+            stores = await scan_all(self._kv, "backup", self._pace, self._write)
+        return await self._end_without_snapshot(stores, reason)
+
+    async def _write_snapshot(self, reader: _SnapshotReader) -> Summary:
+        stores = await scan_all(self._kv, "backup", self._pace, self._write, reader.pages)
+        for store, items in (await reader.locked_items()).items():
+            await self._write(items, stores.setdefault(store, Tally(self._kv.store(store).type)).add(store, items))
+        stores = dict(sorted(stores.items()))
+        if reader.lost is not None:
+            return await self._end_without_snapshot(stores, reader.lost)
+        instant = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=reader.snapshot.time_ms)
+        return await self._end(stores, instant)
+
+    async def _end_without_snapshot(self, stores: dict[str, Tally], reason: NoSnapshot) -> Summary:
+        output.notice(f"warning: this backup is not a snapshot ({reason}), and may contain part of a transaction")
+        return await self._end(stores, None)
+
+    async def _end(self, stores: dict[str, Tally], snapshot_at: datetime | None) -> Summary:
+        until, settings = datetime.now(UTC), current_settings(self._kv)
+        cluster = Partitions(self._kv).table.cluster
+        end = partial(self._writer.end, snapshot_at=snapshot_at, settings=settings, cluster=cluster)
+        summary = await self._output(partial(end, self._since, until, stores))
+        await self._output(self._file.flush)
+        return summary
+
+    def _restart(self, reason: NoSnapshot) -> None:
+        output.notice(f"starting over, because too few nodes still have the snapshot ({reason})")
+        self._restarts_left -= 1
+        self._file.seek(0)
+        self._file.truncate()
+        self._writer = Writer(self._file)
+
+    async def _write(self, items: list[Item], exported: list[bytes]) -> None:
+        await self._output(partial(self._writer.add, items, exported))
+
+    async def _output(self, write: Callable[[], T]) -> T:
+        """Run the callback `write`, which writes to the backup's output, and return its result.
+
+        If the output is a pipe, the callbacks run in a thread, one at a time.
+        """
+        if not self._can_pause:
+            return write()
+        async with self._turn:
+            return await asyncio.to_thread(write)
+
+
+class _SnapshotReader:
+    """Reads the items of a cluster snapshot for a backup.
+
+    The snapshot becomes unreadable if too many nodes lose their part of it. If that happens and `may_scan` is set, the
+    reader scans the live data for the remaining keys.
+    """
+
+    def __init__(self, kv: Kv, taken: ClusterSnapshot, *, may_scan: bool) -> None:
+        self.snapshot = taken
+        self.lost: NoSnapshot | None = None
+        self._kv = kv
+        self._may_scan = may_scan
+        self._merge = Merge(taken.time_ms, lambda store: taken.table.settings(store).replicas)
+
+    async def pages(self, partition: int, pacer: pacing.Pacer) -> AsyncIterator[Items]:
+        """Yield a partition's items page by page. Keys locked by a transaction are left for `locked_items`."""
+        prefix, replicas = partition.to_bytes(2, "big"), self.snapshot.replicas(partition)
+        start = prefix
+        try:
+            while self.lost is None:
+                pages = await self.snapshot.read(partition, start, pacer.page_keys)
+                items, following = self._merge.add(replicas, pages)
+                del pages  # a paused reader should not keep every replica's copy
+                yield items
+                if following is None:
+                    return
+                start = following
+        except NoSnapshot as reason:
+            if not self._may_scan:
+                raise
+            self.lost = reason
+        with _needing_admin(self.lost):
+            async for store, found in Partitions(self._kv).pages(partition, pacer.page_keys):
+                yield {store: [item for item in found if prefix + f"{store}\0{item.key}".encode() >= start]}
+
+    async def locked_items(self) -> Items:
+        """Return the items that `pages` held back because a transaction had locked their keys.
+
+        Call this method only after all partitions have been read.
+        """
+        if self.lost is None:
+            return self._merge.finish()
+        items: Items = {}
+        for store, key in map(split_key, self._merge.locked):
+            if (item := await self._kv.store(store).get(key, consistency="strong")) is not None:
+                items.setdefault(store, []).append(item)
+        return items
+
+
+@contextmanager
+def _needing_admin(reason: NoSnapshot) -> Iterator[None]:
+    """A context manager that rewords an AccessDenied error from its block (S16).
+
+    The new message says that no snapshot is possible for `reason`, and that only an admin may back up without one.
+    """
+    try:
+        yield
+    except AccessDenied as denied:
+        raise AccessDenied(
+            f"no snapshot is possible ({reason}), and only an admin may back up without one; try again later"
+        ) from denied
+
+
+async def scan_all(
+    kv: Kv, title: str, pace: float | None = 1.0, on_page: OnPage | None = None, pages: Pages | None = None
+) -> dict[str, Tally]:
+    """Read every key, and return the key counts and digest of each store that is configured or has keys.
+
+    `pace` is the fraction of the time spent reading; None adapts it to the cluster's load. The callback `on_page`
+    receives each page of items. The callback `pages`, if given, replaces the scan as the source of each partition's
+    pages. Errors of both callbacks propagate.
+    """
+    partitions, pacer = Partitions(kv), pacing.Pacer(kv, pace)
+    table = partitions.table
+    tallies = {name: Tally(table.settings(name).type) for name in table.stores}
+    todo, done, keys = iter(range(table.partitions)), 0, 0
+
+    async def scan(partition: int, pacer: pacing.Pacer) -> AsyncIterator[Items]:
+        async for store, items in partitions.pages(partition, pacer.page_keys):
+            yield {store: items}
+        yield {}  # an empty partition is paced too
+
+    async def read() -> AsyncIterator[None]:
+        nonlocal done, keys
+        for partition in todo:
+            async for page in (pages or scan)(partition, pacer):
+                for store, items in page.items():
+                    exported = tallies.setdefault(store, Tally(table.settings(store).type)).add(store, items)
+                    if on_page is not None:
+                        await on_page(items, exported)
+                    keys += len(items)
+                yield
+            done += 1
+            advance(done, f"partitions, {output.counted(keys, 'key')}")
+
+    with output.progress(title, table.partitions) as advance:
+        await pacer.run([read() for _ in range(pacing.WINDOW_MAX)])
+    return dict(sorted(tallies.items()))

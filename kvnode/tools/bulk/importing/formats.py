@@ -1,0 +1,226 @@
+"""Detect the format of an import's input, and read it as a stream of entries.
+
+Detection looks at the first 64 KiB and at the file's extension. If a file could be read in two ways, the user must
+choose with --format.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import cache, partial
+from pathlib import PurePath
+from typing import IO, NamedTuple
+
+from kvclient import InvalidRequest
+from kvnode.tools.bulk import jsonl
+from kvnode.tools.bulk.importing import dynamodb, streams, tables
+from kvnode.tools.bulk.importing.json_formats import JsonReader
+from kvnode.tools.bulk.importing.json_records import RecordParser
+from kvnode.tools.bulk.importing.json_stream import first_object
+from kvnode.tools.bulk.importing.streams import Entry
+from kvnode.tools.bulk.importing.tables import Columns, TableReader
+
+_JSON_FORMATS: dict[str, tuple[str, Callable[[JsonReader], Iterator[Entry]]]] = {
+    "jsonl": ("JSON Lines", JsonReader.lines),
+    "json-array": ("a JSON array or sequence of entries", JsonReader.array),
+    "json-object": ("a JSON object of keys and values", JsonReader.mapping),
+    "consul": ("the output of `consul kv export`", JsonReader.consul),
+    "etcd": ("the output of `etcdctl get -w json`", JsonReader.etcd),
+}
+_MARKERS = {jsonl.BEGIN, jsonl.END, jsonl.INCOMPLETE}
+_FIELDS_MAX = 16
+"""Maximum number of members in a JSON object that format detection takes for one key-value entry.
+
+An object with more members is never taken for an entry, even if it has a member named "key".
+"""
+
+
+class ReadOptions(NamedTuple):
+    """The user's options for reading an import's input. An option that is None is detected or takes its default."""
+
+    format: str | None = None
+    encoding: str | None = None
+    kind: str | None = None
+    """How to store values that have no type in the input, such as CSV cells: "json", "text" or "bytes"."""
+    columns: Columns = Columns()
+    match: str | None = None
+    """The pattern of the Redis keys to import."""
+    convert: str | None = None
+    """The Django cache backend that wrote the Redis keys: "django" or "django-redis"."""
+    serializer: str | None = None
+    """The format in which a Django cache wrote its values to Redis: "pickle", "json", "msgpack" or "custom"."""
+
+
+class Input(NamedTuple):
+    """The source of an import, opened as a stream of entries, with its format and any signs of missing data."""
+
+    entries: Iterator[Entry]
+    """The input's entries. Iteration raises InvalidRequest, which names the line, if the rest cannot be read."""
+    format: str = "jsonl"
+    description: str = ""
+    is_plain: bool = True
+    """True if the file needed no decompression or re-encoding, so that line numbers refer to the file itself."""
+    pending: Callable[[], Awaitable[object] | None] | None = None
+    """A callback that says whether the next entry has to be awaited. Only input from Redis has one.
+
+    Call it before taking each entry. It returns an awaitable if the entry has not arrived yet, and otherwise None.
+    """
+    doubts: Sequence[str] = ()
+    """Warnings that this input might be incomplete, for example because it comes from a Redis replica.
+
+    They describe only a risk. Entries that are known to be missing are reported in `gaps`.
+    """
+    gaps: Sequence[str] = ()
+    """Messages about entries that are known to be missing. The list can grow until `entries` is exhausted."""
+    can_pause: bool = False
+    """True if `entries` reads a pipe or a terminal, and so must not run on the event loop."""
+
+    @property
+    def unit(self) -> str:
+        """The unit in which the input's entries are numbered: "line", "record" or "key"."""
+        if self.format == "redis":
+            return "key"
+        return "line" if self.format in ("jsonl", "csv", "tsv") else "record"
+
+
+def backup_lines(file: IO[bytes], bytes_max: int) -> Input:
+    """Return the decompressed lines of a backup as an `Input`. The caller must already have checked their sizes."""
+    lines = enumerate(iter(partial(file.readline, bytes_max), b""), 1)
+    return Input(Entry(number, number, partial(jsonl.parse, raw)) for number, raw in lines)
+
+
+def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int, note: Callable[[str], None]) -> Input:
+    """Detect the format of an import file, and return its entries as an `Input`. Raises InvalidRequest.
+
+    `note` is called with one message for each kind of data that is not imported.
+    """
+    if options.match is not None or options.convert or options.serializer:
+        raise InvalidRequest("--match, --convert and --serializer apply only to a Redis URL, not to a file")
+    text, note = streams.open_text(file, options.encoding), cache(note)
+    suffix = PurePath(name.lower().removesuffix(".gz")).suffix
+    found = options.format or _detect(text.head, suffix, options.columns)
+    gaps: Sequence[str] = ()
+    if found == "dynamodb":
+        _check_dynamodb_options(options)
+        reader = JsonReader(text.stream, value_bytes_max, None, note)
+        records = RecordParser(options.columns, value_bytes_max, note)
+        description, gaps = f"DynamoDB's {records.describe()}", reader.gaps
+        entries = reader.dynamodb(records.parse, is_wrapped=not dynamodb.starts_with_item(text.head))
+    elif found in _JSON_FORMATS:
+        description, method = _JSON_FORMATS[found]
+        has_records = options.columns != Columns()
+        if has_records and found not in ("jsonl", "json-array"):
+            raise InvalidRequest(
+                f"the file is {description}, but --quoting and column options apply only to CSV, TSV and JSON records"
+            )
+        if found in ("consul", "etcd"):
+            description += f", values as {options.kind or 'bytes'}"
+        elif options.kind:
+            raise InvalidRequest(f"the file is {description}, whose values have their own types; omit --as")
+        reader = JsonReader(text.stream, value_bytes_max, options.kind, note)
+        reader.is_detected = options.format is None
+        if (start := text.head.lstrip()).startswith("{") and not first_object(start)[2]:  # the file is a single object
+            reader.advice = "; if each member is a key, pass --format json-object"
+        if has_records:
+            records = RecordParser(options.columns, value_bytes_max, note)
+            description = records.describe()
+            entries = (reader.lines if found == "jsonl" else reader.array)(records.parse)
+        else:
+            entries, gaps = method(reader), reader.gaps
+    elif text.head.strip():
+        text = streams.with_longer_head(text, tables.HEADER_BYTES_MAX)
+        header = tables.find_header(text.head, _delimiters(options), options.columns)
+        table = TableReader(header, options.columns, value_bytes_max, options.kind, note)
+        found = "tsv" if header.delimiter == "\t" else "csv"
+        separated = "TSV" if found == "tsv" else f"CSV with {tables.DELIMITERS.get(header.delimiter, header.delimiter)}"
+        description, entries = f"{separated}, {table.describe()}", table.entries(text.stream)
+    elif not options.columns.has_header:
+        description, entries = "an empty table", iter(())
+    else:
+        raise InvalidRequest("line 1: the CSV header is missing, because the file is empty")
+    description += f" ({', '.join(text.layers)})" if text.layers else ""
+    return Input(entries, found, description, not text.layers, gaps=gaps)
+
+
+def _delimiters(options: ReadOptions) -> str:
+    """Return the characters among which the delimiter of a table is detected, unless the user has named it."""
+    if options.format != "tsv":
+        return "".join(tables.DELIMITERS)
+    if options.columns.delimiter not in (None, "\t"):
+        raise InvalidRequest("--format tsv means that tabs are the delimiter; omit it or --delimiter")
+    return "\t"
+
+
+def _check_dynamodb_options(options: ReadOptions) -> None:
+    if not options.columns.keys:
+        raise InvalidRequest(
+            "the file holds DynamoDB items, but does not say which attributes are their key; pass --key-column NAME"
+            " for the partition key, and again for a sort key (--format json-object would store each member as it is)"
+        )
+    if options.kind:
+        raise InvalidRequest("the file holds DynamoDB items, whose values have their own types; omit --as")
+
+
+def _detect(head: str, suffix: str, columns: Columns) -> str:
+    start = head.lstrip(" \t\r\n")
+    if not start:
+        return "csv" if columns.quoting or columns.delimiter or not columns.has_header else "jsonl"
+    dynamodb.refuse_incremental_export(start)
+    # Without --key-column, an item that has no wrapper is an ordinary object of keys and values.
+    if dynamodb.starts_with_wrapper(start) or (columns.keys and dynamodb.starts_with_item(start)):
+        return "dynamodb"
+    if re.match(r'\[\s*(?:[\[\]{"]|$)', start):
+        if columns != Columns():
+            return "json-array"
+        names = first_object(start[1:])[0].keys()
+        return "consul" if {"key", "flags", "value"} <= names or {"Key", "Flags", "Value"} <= names else "json-array"
+    if re.match(r'\{\s*(?:["}]|$)', start):
+        if columns != Columns():
+            return "jsonl" if first_object(start)[1] == 1 else "json-array"
+        return _detect_object(start, suffix)
+    if suffix in (".csv", ".tsv") or columns != Columns():
+        return "csv"
+    if suffix in (".jsonl", ".ndjson") or re.search(r'[\r\n]\{\s*"', start):  # only the first line is invalid
+        return "jsonl"
+    if start[0] in "[{" or suffix == ".json":
+        return "json-array" if start[0] == "[" else "json-object"
+    return "csv"
+
+
+def _detect_object(start: str, suffix: str) -> str:
+    """Return the name of the import format of a file that begins with a JSON object.
+
+    `start` is the beginning of the file's text, and `suffix` is its extension. Raises InvalidRequest if the format is
+    ambiguous.
+    """
+    members, lines, is_followed = first_object(start)
+    if members.keys() <= {"header", "kvs", "count", "more"} and re.search(
+        r'"(?:cluster_id|raft_term|revision|mod_revision)"', members.get("header", "") + members.get("kvs", "")
+    ):
+        return "etcd"
+    names = {name.lower() for name in members}
+    is_entry = "key" in names or (bool(names) and (names <= jsonl.LINE_FIELDS or members.keys() <= _MARKERS))
+    is_entry = is_entry and len(names) <= _FIELDS_MAX
+    is_sequence = is_followed or re.search(r'[\r\n]\{\s*"key"', start) is not None
+    if lines > 1 and is_followed:
+        return "json-array"
+    if not is_sequence and len(members) == 1 and members.keys() <= {jsonl.BEGIN, jsonl.END}:
+        raise InvalidRequest(  # as JSON Lines, it would be skipped
+            f'line 1: the JSON object is ambiguous; pass --format json-object if "{min(members)}" is a key, and'
+            " otherwise copy the file again, because it has only one line of a backup"
+        )
+    if is_sequence or (lines <= 1 and (is_entry or suffix in (".jsonl", ".ndjson"))):
+        return "jsonl"
+    if is_entry:
+        raise InvalidRequest(
+            "line 1: the JSON object is ambiguous; pass --format json-array if it is one entry, or --format"
+            " json-object if each member is a key"
+        )
+    for name, value in members.items():
+        if re.match(r'\[\s*\{[^{}]*"key"\s*:', value):
+            raise InvalidRequest(
+                f'the JSON object is ambiguous, because "{name:.80}" holds an array of entries; import that array alone'
+                " (jq can extract it), or pass --format json-object to store it under one key"
+            )
+    return "json-object"

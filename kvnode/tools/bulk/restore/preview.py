@@ -1,0 +1,162 @@
+"""Compare a part of a backup with the cluster, and report the keys that differ (R203).
+
+This is a sort-merge join of the backup with a listing from each node. Only a key on which the replicas disagree needs
+reads of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import aclosing
+from datetime import datetime
+from typing import NamedTuple
+
+from kvclient import InvalidRequest, Item, Kv, KvError
+from kvclient.internal import BYTES_IN_FLIGHT_MAX, Partitions, each, item_expires_ms, item_from_body
+from kvclient.wire.lock_keys import TOKENS
+from kvnode.tools.admin import error_text, output
+from kvnode.tools.admin.target import Target
+from kvnode.tools.bulk import jsonl
+from kvnode.tools.bulk.backup.archive import Summary
+from kvnode.tools.bulk.importing import importer
+from kvnode.tools.bulk.importing.importer import ImportJob, Report
+from kvnode.tools.bulk.restore import restore, restore_part
+from kvnode.tools.bulk.restore.differences import Difference
+from kvnode.tools.bulk.restore.restore_part import Part, PartReport
+from kvnode.tools.bulk.restore.sorted_part import SortedPart, fingerprint
+
+_BATCH_KEYS = 1024
+_READS_MAX = 64
+"""Maximum number of keys in a batch that need reads of their own."""
+_Saved = tuple[str, int, bytes]
+
+
+class Window(NamedTuple):
+    """A period of time that includes both of its ends. None means no bound."""
+
+    since: datetime | None = None
+    until: datetime | None = None
+
+    def includes(self, written: datetime) -> bool:
+        """Return whether `written` is in the period."""
+        return (self.since or written) <= written <= (self.until or written)
+
+
+async def preview(
+    kv: Kv, target: Target, job: ImportJob, saved: SortedPart, summary: Summary, part: Part,
+    show: Callable[[Difference], None], window: Window | None = None,
+) -> PartReport:  # fmt: skip
+    """Pass each key that differs to `show`, in key order, and return the counts that a restore of `part` would have.
+
+    With a `window`, only the keys that may have been last written in it are shown. Raises as `restore_part.prepare`.
+    """
+    began_s, report = time.monotonic(), Report(part.destination, remedy="run the same command again")
+    summary, is_new = await restore_part.prepare(kv, target, summary, part, is_dry_run=True)
+    comparison = _Comparison(kv, job, saved, part, summary, show, window)
+    try:
+        await comparison.run(is_refused=is_new and await _is_refused(kv, part))
+        report.is_complete = True
+    except KvError as error:
+        report.bad, report.refused = (1, 0) if isinstance(error, InvalidRequest) else (0, 1)
+        report.problems.append(error_text.format_error(error))
+        output.notice(report.problems[0])
+    report.seconds = time.monotonic() - began_s
+    restore_part.warn_of_missed(comparison.replicas)
+    if report.is_complete and not comparison.counts:
+        restore_part.warn_of_no_keys(part)
+    return PartReport(part, comparison.counts, report, is_dry_run=True)
+
+
+async def _is_refused(kv: Kv, part: Part) -> bool:
+    """Return whether the cluster refuses to read an undeclared store, which then has no keys."""
+    try:
+        await kv.store(part.destination).get(part.prefix or TOKENS, consistency="strong")
+    except InvalidRequest:
+        return True
+    return False
+
+
+class _Comparison:
+    def __init__(
+        self, kv: Kv, job: ImportJob, saved: SortedPart, part: Part, summary: Summary,
+        show: Callable[[Difference], None], window: Window | None,
+    ) -> None:  # fmt: skip
+        self._kv = kv
+        self._timeout_s = job.timeout
+        self._saved = saved
+        self._part = part
+        self._lock_tokens = summary.stores[part.destination].lock_tokens
+        self._backed_up = summary.snapshot_at or summary.since
+        self._show = show
+        self._window = window
+        self.replicas = Partitions(kv).all_replicas(part.destination, job.timeout)
+        self.counts: Counter[str] = Counter()
+
+    async def run(self, *, is_refused: bool) -> None:
+        keys = self._saved.keys()
+        if is_refused:
+            for absent in keys:
+                await self._compare([(absent, b"")])
+            return
+        await self.replicas.connect()
+        saved = next(keys, None)
+        async with aclosing(self.replicas.ranges(self._part.prefix)) as ranges:
+            async for last, listings in ranges:
+                batch: list[tuple[_Saved, bytes | None]] = []
+                reads = read_bytes = 0
+                while saved is not None and (last is None or saved[0] <= last):
+                    batch.append((saved, body := self.replicas.agreed(listings, saved[0])))
+                    if body is None:
+                        reads, read_bytes = reads + 1, read_bytes + len(self._saved.line(saved[0]))
+                    if len(batch) == _BATCH_KEYS or reads == _READS_MAX or read_bytes > BYTES_IN_FLIGHT_MAX:
+                        await self._compare(batch)
+                        batch, reads, read_bytes = [], 0, 0
+                    saved = next(keys, None)
+                await self._compare(batch)
+                if saved is None:
+                    return
+
+    async def _compare(self, batch: list[tuple[_Saved, bytes | None]]) -> None:
+        await asyncio.sleep(0)  # the client must answer heartbeats during a long run of missing keys
+        read = await each([saved[0] for saved, body in batch if body is None], self._read)
+        now_ms = self._kv.new_operation_id().issued_at_ms
+        for saved, body in batch:
+            live = read[saved[0]] if body is None else item_from_body(saved[0], body)
+            if isinstance(live, KvError):
+                raise live
+            self.counts[self._outcome(saved, live, now_ms)] += 1
+
+    async def _read(self, key: str) -> Item | None:
+        found: Item | None = await importer.retry(lambda _: self.replicas.get(key), time.monotonic(), self._timeout_s)
+        return found
+
+    def _outcome(self, saved: _Saved, live: Item | None, now_ms: int) -> str:
+        """Show the key if it differs, and return what a restore of the whole part would do with it."""
+        key, expires_ms, expected = saved
+        if key == TOKENS and self._lock_tokens is not None:
+            return restore_part.counter_outcome(live, self._lock_tokens)
+        live_expires_ms = 0 if live is None else item_expires_ms(live)
+        if expires_ms or live_expires_ms:
+            line = jsonl.parse(self._saved.line(key))
+            if line and (reason := restore_part.reason_to_skip(line, live, now_ms)):
+                return reason
+        is_renewed = 0 < expires_ms <= now_ms  # only its value can be restored
+        compared_ms = expires_ms if is_renewed else live_expires_ms
+        if live is not None and fingerprint(restore.item_values(live), compared_ms) == expected:
+            self.counts["equal"] += 1
+        elif self._may_be_in_window(live):
+            self.counts["different"] += 1
+            self._show(Difference(self._part.destination, key, self._saved.line(key), live))
+        else:
+            self.counts["undated" if live is None else "outside"] += 1
+        return "created" if live is None else "replaced" if self._part.overwrite and not is_renewed else "kept"
+
+    def _may_be_in_window(self, live: Item | None) -> bool:
+        if self._window is None or live is None:
+            return self._window is None
+        written = live.created_at
+        # The key differs from the backup, so a time before the backup cannot be that of its last change.
+        return written is None or written <= self._backed_up or self._window.includes(written)
