@@ -216,7 +216,7 @@ class Read(Message, tag=40):
 
 
 class Digest(Message, tag=41):
-    """Tells the sender of a `CheckCommits` whether this replica already has a batch of rows (R143).
+    """Tells the sender of a `CheckRows` whether this replica already has a batch of rows (R143).
 
     If the replica has the rows, `digest` repeats the digest in the request. Otherwise `digest` concatenates one hash
     for each key that the replica has in that batch.
@@ -690,7 +690,7 @@ class RecordsReply(Message, tag=86):
     changed: int
 
 
-class CheckCommits(Message, tag=87):
+class CheckRows(Message, tag=87):
     """Asks whether the receiver has the batch of rows that begins at `start` and has `digest` (R143). Reply: `Digest`.
 
     `commits` is always empty. It keeps the positions of the later fields.
@@ -747,7 +747,7 @@ BETWEEN_NODES: Final[Kinds] = (
     Promise, Accept, Accepted, Nack, UnseenOverlay, UnknownBallot, BelowFloor, Refused, Read, Digest,
     Entry, Written, Forward, ForwardReply, Commits, GenerationUpdate,
     Hints, HintsReply, TreeRoots, TreeDiff, TreeNodes, TreeKeys, TreeKeysReply, Records,
-    RecordsReply, CheckCommits, Ring, PartitionStreamed, Progress, ProgressReply, Prewrite,
+    RecordsReply, CheckRows, Ring, PartitionStreamed, Progress, ProgressReply, Prewrite,
     PrewriteWithW, StoreQuery,
     Contended,
     PrepareBatch, AcceptBatch, ReadBatch, BatchReply, BacklogQuery, BacklogOverdue, BacklogReport,

@@ -42,7 +42,7 @@ def data_that_is_streamed_again_is_not_dropped() -> None:
     world.exchange(c, d, a, b, c, d)
     write(world, b"v", a, neighbour(world))
     catch(world, m.TreeRoots, optional=True)
-    digests, hints = catch(world, m.CheckCommits, source=d), catch(world, m.Hints, source=d, optional=True)
+    digests, hints = catch(world, m.CheckRows, source=d), catch(world, m.Hints, source=d, optional=True)
     world.adopt(membership.abort_change(world.membership), a, b, c, d)
     world.exchange(c, d, a, b, c, d)
     digests.release()
@@ -78,7 +78,7 @@ def replacing_with_late_cleanup() -> tuple[MembershipWorld, int, int, int, int]:
     write(world, b"deleted", a)
     settle(world)
     world.exchange(c, d, a, b, c, d)
-    catch(world, m.CheckCommits, m.Hints, source=c)
+    catch(world, m.CheckRows, m.Hints, source=c)
     return world, a, b, c, d
 
 
@@ -130,7 +130,7 @@ def a_former_replica_does_not_wait_for_its_outdated_intent() -> None:
     own_reply = catch(world, m.ForwardReply, target=c)
     own = world.transact({"k": b"own", secondary: b"own"}, c)
     world.run(0.01)
-    catch(world, m.CheckCommits, m.Hints, source=c)  # delays the cleanup
+    catch(world, m.CheckRows, m.Hints, source=c)  # delays the cleanup
     world.finish_change(a, b, c, d)
     other_reply.release()
     world.run(0.2)

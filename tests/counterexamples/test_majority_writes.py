@@ -106,7 +106,7 @@ def a_joint_ring_asks_the_old_replicas_too() -> None:
     world, a, b, c, d = four()
     world.cut(a, b)
     put(world, b"first", b)
-    catch(world, m.CheckCommits, m.Records, m.PartitionStreamed)
+    catch(world, m.CheckRows, m.Records, m.PartitionStreamed)
     world.exchange(c, d, a, b, c, d)
     with world.silenced(c):
         call = ask(world, a)

@@ -105,7 +105,7 @@ def a_dead_replica_can_be_removed_during_cleanup() -> None:
     stays = (voters.members & voters.joining).bit_length() - 1
     write(world, b"v", stays, key)
     settle(world)
-    hints = catch(world, m.CheckCommits, m.Hints, source=former)
+    hints = catch(world, m.CheckRows, m.Hints, source=former)
     world.finish_change(*range(4))
     world.crash(stays)
     hints.stop()

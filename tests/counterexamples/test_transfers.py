@@ -102,7 +102,7 @@ def a_batch_that_a_power_cut_undoes_is_sent_again() -> None:
     records = catch(world, m.Records, source=a, target=d)
     world.exchange(c, d, a, b, c, d)
     world.run(1.0)
-    world.hosts[a].node.budget.charge(0, 20)
+    world.hosts[a].node.repair_budget.charge(0, 20)
     world.hold_disk(d)
     records.release()
     world.run(0.3)

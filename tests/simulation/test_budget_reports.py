@@ -32,7 +32,7 @@ def cluster(**cache):
 
 
 def seen_sizes(world, store):
-    return [host.node.budgets.stats()[store]["bytes"] for host in world.members if host.is_up]
+    return [host.node.store_budgets.stats()[store]["bytes"] for host in world.members if host.is_up]
 
 
 def problems(world):
@@ -73,7 +73,7 @@ async def test_every_node_and_the_error_give_the_size_of_usage(world):
 @cluster()
 async def test_a_report_with_a_negative_size_is_rejected(world):
     with pytest.raises(m.MessageError, match="out of range"):
-        world.hosts[0].node.budgets.on_report(1, m.BudgetReport("cache", 0, [(0, -1)], 0, 0, 0, 0, []))
+        world.hosts[0].node.store_budgets.on_report(1, m.BudgetReport("cache", 0, [(0, -1)], 0, 0, 0, 0, []))
 
 
 @pytest.mark.slow
@@ -182,7 +182,7 @@ async def test_evictions_are_noticed_although_a_write_to_another_partition_adds_
     node = world.owners(b"cache\0k0")[0].node
     async with kvclient.connect(world.addresses, consistency="strong") as kv:
         await fill(kv.store("cache"), [0], VALUE * 5)
-    gauge, led = node.budgets._budgets["cache"].gauge, node.view.of(b"cache\0k0").prefix
+    gauge, led = node.store_budgets._budgets["cache"].gauge, node.view.of(b"cache\0k0").prefix
     other = next(at for at, part in enumerate(node.usage.partitions) if part is not None and at not in gauge.led)
     size = gauge.size_bytes()
     assert size > 0

@@ -17,7 +17,7 @@ from kvnode.server import messages as m
 from support.fixed_schedules import catch, put, settle
 from support.world import Call, World
 
-STREAMING = (m.CheckCommits, m.Records, m.PartitionStreamed)
+STREAMING = (m.CheckRows, m.Records, m.PartitionStreamed)
 """The messages that an old replica streams to a new one."""
 
 

@@ -70,15 +70,15 @@ class RepairBudget:
         A configured limit also applies to streaming, hints and anti-entropy. Those transfers then use small batches.
         """
         self._rates = (limits.repair_bytes_per_s or BYTES_PER_S, limits.repair_operations_per_s or OPERATIONS_PER_S)
-        self.budget = RateLimiter(self._rates[0], self._rates[1], self._clock.monotonic_s())
+        self.limiter = RateLimiter(self._rates[0], self._rates[1], self._clock.monotonic_s())
 
     def take(self, size_bytes: int, operations: int = 1) -> bool:
         """Return whether a repair of this cost may be sent now, and if so, deduct the cost."""
-        return self.budget.take(self._clock.monotonic_s(), size_bytes, operations)
+        return self.limiter.take(self._clock.monotonic_s(), size_bytes, operations)
 
     def charge(self, size_bytes: int, operations: int = 1) -> None:
         """Deduct the cost of a repair unconditionally, for example one that another node has sent."""
-        self.budget.charge(self._clock.monotonic_s(), size_bytes, operations)
+        self.limiter.charge(self._clock.monotonic_s(), size_bytes, operations)
 
     def charge_incoming(self, size_bytes: int, operations: int) -> float:
         """Count received hints against the repair rate limit, and return the seconds that their sender should pause."""
@@ -102,8 +102,8 @@ class RepairBudget:
         It is deducted from the rate limit only if the operator has configured that limit.
         """
         self.charge(size_bytes * self._limits_bytes, operations * self._limits_operations)
-        self.budget.used_bytes += 0 if self._limits_bytes else size_bytes
-        self.budget.used_operations += 0 if self._limits_operations else operations
+        self.limiter.used_bytes += 0 if self._limits_bytes else size_bytes
+        self.limiter.used_operations += 0 if self._limits_operations else operations
 
     def rest_after(self, began_s: float) -> None:
         """Pause bulk transfers after a batch of work, unless the node is idle.
@@ -114,7 +114,7 @@ class RepairBudget:
         if not self.is_idle:
             now_s = self._clock.monotonic_s()
             self.charge(0, 0)  # the limiter attributes a rise in latency only to repair that it knows of
-            rest_s = min(now_s - began_s, _WORK_S_MAX) * min(1.0 / self.budget.share, _REST_FACTOR_MAX)
+            rest_s = min(now_s - began_s, _WORK_S_MAX) * min(1.0 / self.limiter.share, _REST_FACTOR_MAX)
             self._rests_until_s = max(self._rests_until_s, now_s) + rest_s
 
     def transfer_wait_s(self) -> float:
@@ -128,7 +128,7 @@ class RepairBudget:
 
     def wait_s(self) -> float:
         """Return the seconds until `take` succeeds again, or 0 if it does now."""
-        return self.budget.wait_s(self._clock.monotonic_s())
+        return self.limiter.wait_s(self._clock.monotonic_s())
 
     @property
     def slowness(self) -> float:
@@ -137,7 +137,7 @@ class RepairBudget:
         The factor grows when client latency rises. It is much higher while this node is receiving hints.
         """
         is_receiving = self._clock.monotonic_s() - self._received_s < _RECEIVING_S
-        return (_BEHIND if is_receiving else 1.0) / self.budget.share
+        return (_BEHIND if is_receiving else 1.0) / self.limiter.share
 
     def tick(self, now_s: float) -> None:
         """Adapt the budget to the latency of client requests, up to four times a second."""
@@ -147,9 +147,9 @@ class RepairBudget:
         self._observed_s = now_s
         p99_ms, samples = self._statistics.recent_p99_ms()
         self.is_idle = samples <= _IDLE_SAMPLES_MAX
-        budget = self.budget
-        budget.on_latency(p99_ms, samples)
-        used = (budget.used_bytes, budget.used_operations)
+        limiter = self.limiter
+        limiter.on_latency(p99_ms, samples)
+        used = (limiter.used_bytes, limiter.used_operations)
         self._in_use = ((used[0] - self._used[0]) / elapsed_s, (used[1] - self._used[1]) / elapsed_s)
         self._used = used
 
@@ -163,5 +163,5 @@ class RepairBudget:
             "bytes_per_s": round(bytes_per_s),
             "operations_per_s": round(operations_per_s),
             "used": round(used, 3),
-            "allowed": round(self.budget.share, 3),
+            "allowed": round(self.limiter.share, 3),
         }

@@ -35,7 +35,7 @@ from kvnode.server.coordinator.budget.gate import Budgets
 from kvnode.server.coordinator.eventual import stalled
 from kvnode.server.coordinator.eventual.crdt import CrdtWrites
 from kvnode.server.coordinator.eventual.lww import Eventual, EventualWrite
-from kvnode.server.coordinator.eventual.quorum_reads import QuorumReads
+from kvnode.server.coordinator.eventual.reads import EventualReads
 from kvnode.server.coordinator.explain import Explanations
 from kvnode.server.coordinator.optimistic_reads import OptimisticReads
 from kvnode.server.coordinator.request import LARGE_BYTES, WEIGHED_BYTES, ForwardLink, Request, RequestHandlers
@@ -83,7 +83,7 @@ class Admission:
         rpcs: RpcTable,
         strong: Strong,
         eventual: Eventual,
-        reads: QuorumReads,
+        reads: EventualReads,
         optimistic: OptimisticReads,
         crdts: CrdtWrites,
         transactions: Transactions,

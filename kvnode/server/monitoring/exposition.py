@@ -194,7 +194,7 @@ class _NodeCollector(Collector):
 
 def _store_metrics(node: Node, *, is_counted: bool) -> Iterator[Metric]:
     """Yield the metrics of the declared stores (R134). Sizes are absent until the node has counted all its rows."""
-    usage, stores, budgets = node.usage, node.view.stores, node.budgets.stats()
+    usage, stores, budgets = node.usage, node.view.stores, node.store_budgets.stats()
     counts = {(name,): usage.of(name) for name in stores if is_counted}
     traffic = {(name,): each for name, each in node.view.traffic.items()}
     yield _family(

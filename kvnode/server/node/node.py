@@ -44,7 +44,7 @@ from kvnode.server.coordinator.contention import Contention
 from kvnode.server.coordinator.eventual.conversion import Conversion
 from kvnode.server.coordinator.eventual.crdt import CrdtWrites
 from kvnode.server.coordinator.eventual.lww import Eventual
-from kvnode.server.coordinator.eventual.quorum_reads import QuorumReads
+from kvnode.server.coordinator.eventual.reads import EventualReads
 from kvnode.server.coordinator.eventual.replication import Replication
 from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.server.coordinator.explain import Explanations
@@ -247,7 +247,7 @@ class Node:
         issuer = BallotIssuer(identity.node_id, identity.incarnation)
         self.ceiling = ceiling = Ceiling(engine, clock, issuer, limits.max_offset_ms, self.generation)
         self.hlc = hlc = HybridClock(limits.max_offset_ms, writer_id(identity.node_id, identity.incarnation))
-        self.budget = budget = RepairBudget(limits, clock, statistics)
+        self.repair_budget = budget = RepairBudget(limits, clock, statistics)
         disk = DiskSpace(engine)
         self.usage = StoreUsage(view)
         self.registers = registers = Registers(
@@ -284,7 +284,7 @@ class Node:
         self.eventual = eventual = Eventual(
             rpcs, registers, replication, unsynced, hlc, strong, conversion, recovery, hints, runtime, limits
         )
-        self.reads = QuorumReads(rpcs, registers, read_repair, strong, recovery, runtime)
+        self.reads = EventualReads(rpcs, registers, read_repair, strong, recovery, runtime)
         self.tombstones = Tombstones(acceptor, registers, view, self.generation, clock)
         self.purge_gate = PurgeGate(rpcs, registers, strong, limits)
         self.background = BackgroundTasks(
@@ -320,9 +320,9 @@ class Node:
         scans = Scans(rpcs, registers, recovery, backlog, runtime, limits, self.clients.send_ring, eventual)
         self.snapshots = Snapshots(view, engine, backlog, runtime)
         self.prefix_watches = PrefixWatches(rpcs, registers, runtime, limits, self.clients.send_ring)
-        self.budgets = Budgets(rpcs, registers, strong, self.usage, clock, engine, self._broadcast_budget)
+        self.store_budgets = Budgets(rpcs, registers, strong, self.usage, clock, engine, self._broadcast_budget)
         self.optimistic = optimistic = OptimisticReads(rpcs, registers, strong, reads, self.reads.fanout)
-        batch_reads = BatchReads(rpcs, registers, unsynced, self.budgets, optimistic, reads.hedge, limits)
+        batch_reads = BatchReads(rpcs, registers, unsynced, self.store_budgets, optimistic, reads.hedge, limits)
         keyless: RequestHandlers = {
             m.RecordRestore: self._on_record_restore,
             **batch_reads.requests(),
@@ -348,7 +348,7 @@ class Node:
             runtime=runtime,
             limits=limits,
             authorizer=self._authorizer,
-            budgets=self.budgets,
+            budgets=self.store_budgets,
             restore_time=self.restore_time,
             keyless=keyless,
         )
@@ -371,7 +371,7 @@ class Node:
         self.identities.on_generation(self.view.names[link.index], update.process, update.generation)
         self._readiness.on_linked(link)
         for report in update.budgets:
-            self.budgets.on_report(link.index, report)
+            self.store_budgets.on_report(link.index, report)
 
     def _handlers(self) -> dict[type[Message], Callable[[Any, Any], None]]:
         return {
@@ -468,7 +468,7 @@ class Node:
         self.file.tick(now_s)
         if self.admission.is_serving:
             self.store_file.tick(now_s)
-            self.budgets.tick(now_s)
+            self.store_budgets.tick(now_s)
         if state is not _SERVING:
             self.lifecycle.check_left()
         self.clock.on_offsets(self.peers.offsets_ms(), 1 + len(self.view.others))
@@ -670,7 +670,7 @@ class Node:
             "linked": self._readiness.linked_names,
             "rejected": dict(self._handshakes.rejected),
             **self.hints.stats(),
-            "budgets": self.budgets.stats(),
+            "budgets": self.store_budgets.stats(),
             "settings": {**self.store_file.stats(), **self.file.stats()},
             "watchers": self.reads.watches.count + self.prefix_watches.count,
             "last_backup_ms": self.snapshots.last_backup_ms,

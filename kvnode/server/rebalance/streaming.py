@@ -150,7 +150,7 @@ class Streaming:
 
     def handlers(self) -> dict[type[m.Message], Any]:
         """Return the handlers of this component, by message type."""
-        return {m.PartitionStreamed: self.on_handed, m.CheckCommits: self.on_check}
+        return {m.PartitionStreamed: self.on_handed, m.CheckRows: self.on_check}
 
     def start(self) -> None:
         """Resume the streaming or cleanup that a previous process left unfinished."""
@@ -314,7 +314,7 @@ class Streaming:
                 summary = self._batches.remember(start, selection, batch)
             held = b""
             if summary.digest:
-                reply = yield from self._responder.request(delivery, m.CheckCommits, [], start, summary.digest)
+                reply = yield from self._responder.request(delivery, m.CheckRows, [], start, summary.digest)
                 if not isinstance(reply, m.Digest):
                     is_busy = isinstance(reply, m.Refused) and reply.code == codes.BUSY
                     return _Outcome.BUSY if is_busy else _Outcome.FAILED
@@ -409,7 +409,7 @@ class Streaming:
 
     # -- receiving
 
-    def on_check(self, link: Link, message: m.CheckCommits) -> None:
+    def on_check(self, link: Link, message: m.CheckRows) -> None:
         """Compare the digest of a batch of rows that another node offers with this node's own rows (R143).
 
         Reply with the same digest if they match, and otherwise with a hash of each local key in the batch.
@@ -619,7 +619,7 @@ class Streaming:
         majority, digest = len(placement.owners) // 2 + 1, batch.summarize().digest
         if placement.voters.joining or len(asked) < majority:
             return []
-        rpc.send(asked, self._clock.monotonic_s() + _CHECK_S, m.CheckCommits, [], start, digest)
+        rpc.send(asked, self._clock.monotonic_s() + _CHECK_S, m.CheckRows, [], start, digest)
         whole, holders = 0, Counter[bytes]()
         for _ in asked:
             _, reply = yield NEXT_REPLY

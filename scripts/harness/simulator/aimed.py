@@ -234,7 +234,7 @@ class AimedCheck:
         if self._has_slow_repair:
             for host in self._world.members:
                 host.config = replace(host.config, limits=replace(host.config.limits, repair_operations_per_s=0))
-                host.node.budget.configure(host.config.limits)
+                host.node.repair_budget.configure(host.config.limits)
 
     def findings(self, began_s: float) -> Iterator[Finding]:
         """Yield the wrong results. The faults' schedule began at `began_s`."""

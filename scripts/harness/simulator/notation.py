@@ -48,7 +48,7 @@ class Notation:
     def _digest(self, message: m.Digest) -> str:
         try:
             digest = Digest(message.digest)
-        except ValueError:  # the reply to `CheckCommits` uses this message for a list of fingerprints
+        except ValueError:  # the reply to `CheckRows` uses this message for a list of fingerprints
             return f"{len(message.digest)} bytes"
         parts = [f"accepted {self.ballot(digest.accepted_ballot)}"] if digest.accepted_ballot else []
         parts += [f"committed {self.ballot(digest.committed_ballot)}"] if digest.committed_ballot else []

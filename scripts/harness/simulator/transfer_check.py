@@ -34,13 +34,13 @@ from scripts.harness.simulator.scenario import Action, Scenario
 from scripts.harness.simulator.violation import fail_check
 from scripts.harness.simulator.witness import WitnessedLink
 
-_STEPS: Final = (m.CheckCommits, m.Records, m.PartitionStreamed)
+_STEPS: Final = (m.CheckRows, m.Records, m.PartitionStreamed)
 _WRITES: Final = ("put", "cas", "create", "delete", "add", "sum", "join", "ledger", "write burst", "strong burst")
 _WAITING_WRITES: Final = 3
 """The average number of writes of each client that wait for a transfer."""
 _WAIT_S: Final = 1.5
 """A write goes on after this time if no transfer has come."""
-_CUT_CHANCES: Final[dict[Any, float]] = {m.CheckCommits: 0.03, m.Records: 0.3, m.PartitionStreamed: 0.03}
+_CUT_CHANCES: Final[dict[Any, float]] = {m.CheckRows: 0.03, m.Records: 0.3, m.PartitionStreamed: 0.03}
 _DELAYS_S: Final = (0.0, 0.0005, 0.002, 0.02)
 _DOWN_MS: Final = (1.0, 1.0, 50.0, 500.0)
 

@@ -13,7 +13,7 @@ from kvnode.core.read_quorum import must_include_strong_writes
 from kvnode.core.version_quorum import version_to_exceed
 from kvnode.server.cluster.replica_counts import ReplicaCounts
 from kvnode.server.coordinator import get_many
-from kvnode.server.coordinator.eventual import lww, quorum_reads
+from kvnode.server.coordinator.eventual import lww, reads
 from kvnode.server.coordinator.eventual.read_fanout import ReadFanout
 from kvnode.server.coordinator.optimistic_reads import OptimisticReads
 from kvnode.server.coordinator.strong.key_queue import KeyQueue
@@ -30,32 +30,32 @@ def majority_write_ignores_proposals_and_intents(patch: Patcher) -> None:
 
 
 def majority_read_ignores_proposals(patch: Patcher) -> None:
-    patch.setattr(quorum_reads, "may_miss_strong_write", lambda states, body: False)
+    patch.setattr(reads, "may_miss_strong_write", lambda states, body: False)
 
 
 def majority_read_gives_up_on_an_intent(patch: Patcher) -> None:
     """The read waits a second for the transaction, as a read of a minority does, and then returns the old value."""
-    on_quorum = quorum_reads.QuorumReads._on_quorum
+    on_quorum = reads.EventualReads._on_quorum
 
-    def mutated(reads: Any, read: Any, states: Any, body: bytes) -> None:
+    def mutated(self: Any, read: Any, states: Any, body: bytes) -> None:
         with Patcher() as inner:
             if any(map(has_write_intent, states)):
-                inner.setattr(quorum_reads, "must_include_strong_writes", lambda voters, r, store_w: False)
-            on_quorum(reads, read, states, body)
+                inner.setattr(reads, "must_include_strong_writes", lambda voters, r, store_w: False)
+            on_quorum(self, read, states, body)
 
-    patch.setattr(quorum_reads.QuorumReads, "_on_quorum", mutated)
+    patch.setattr(reads.EventualReads, "_on_quorum", mutated)
 
 
 def read_ignores_the_stores_w(patch: Patcher) -> None:
     def mutated(voters: Voters, r: int, store_w: int) -> bool:
         return must_include_strong_writes(voters, r, 1)
 
-    for module in (quorum_reads, get_many):
+    for module in (reads, get_many):
         patch.setattr(module, "must_include_strong_writes", mutated)
 
 
 def any_digest_confirms_the_local_copy(patch: Patcher) -> None:
-    patch.setattr(OptimisticReads, "_confirms", lambda reads, read, index, digest: True)
+    patch.setattr(OptimisticReads, "_confirms", lambda self, read, index, digest: True)
 
 
 def late_replies_are_dropped(patch: Patcher) -> None:

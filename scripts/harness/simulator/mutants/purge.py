@@ -16,7 +16,7 @@ from kvnode.core.paxos.quorum_read import FastRead
 from kvnode.core.paxos.register import Register, Verdict
 from kvnode.server.cluster.view import View
 from kvnode.server.coordinator import optimistic_reads
-from kvnode.server.coordinator.eventual import quorum_reads, read_fanout
+from kvnode.server.coordinator.eventual import read_fanout, reads
 from kvnode.server.repair.anti_entropy import responder
 from kvnode.server.repair.purge import Purge
 from kvnode.server.repair.purge_steps import PurgeSteps
@@ -183,7 +183,7 @@ def read_repair_spreads_settled_tombstones(patch: Patcher) -> None:
         return [replica for replica, digest in read._digests.items() if digest.greatest < read.ballot]
 
     patch.setattr(FastRead, "laggards", property(behind))
-    for module in (optimistic_reads, quorum_reads, read_fanout, read_quorum):
+    for module in (optimistic_reads, reads, read_fanout, read_quorum):
         patch.setattr(module, "exposed_body", register.visible_body)
 
 

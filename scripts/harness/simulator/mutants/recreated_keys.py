@@ -11,7 +11,7 @@ from kvnode.core.model.version import entry_counts, entry_visible
 from kvnode.core.paxos import change, register
 from kvnode.core.paxos.register import Register, Verdict
 from kvnode.server.coordinator import optimistic_reads
-from kvnode.server.coordinator.eventual import quorum_reads, read_fanout
+from kvnode.server.coordinator.eventual import read_fanout, reads
 from kvnode.server.coordinator.eventual.lww import Eventual
 from kvnode.server.coordinator.eventual.watches import Watches
 from kvnode.server.replica.register_cache import Registers
@@ -83,7 +83,7 @@ def proposal_lifts_the_floor(patch: Patcher) -> None:
 
 
 def settled_tombstone_is_exposed(patch: Patcher) -> None:
-    for module in (optimistic_reads, quorum_reads, read_fanout, read_quorum):
+    for module in (optimistic_reads, reads, read_fanout, read_quorum):
         patch.setattr(module, "exposed_body", register.visible_body)
 
 

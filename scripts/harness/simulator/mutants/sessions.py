@@ -11,13 +11,13 @@ from kvclient.state.session import SessionVersions
 from kvclient.wire.values import NO_VERSION, body_version, name_hash
 from kvnode.core.paxos.quorum_read import local_read_obstacle
 from kvnode.core.paxos.register import visible_body
-from kvnode.server.coordinator.eventual import quorum_reads
+from kvnode.server.coordinator.eventual import reads
 from scripts.harness.simulator.patching import Patcher
 
 
 def stale_replica_serves_session_read(patch: Patcher) -> None:
     patch.setattr(
-        quorum_reads,
+        reads,
         "local_read_obstacle",
         lambda key_state, seen, now_ms: local_read_obstacle(key_state, NO_VERSION, now_ms),
     )
@@ -25,7 +25,7 @@ def stale_replica_serves_session_read(patch: Patcher) -> None:
 
 def session_token_is_single_timestamp(patch: Patcher) -> None:
     """Assume that a replica is up to date if it has committed any key at or after the session's newest version."""
-    original = quorum_reads.QuorumReads.try_local_read
+    original = reads.EventualReads.try_local_read
 
     def by_time(component: Any, request: Any, key: bytes, seen: Any) -> str:
         known = [register.durable.committed.version for register in component._registers._cache.values()]
@@ -34,7 +34,7 @@ def session_token_is_single_timestamp(patch: Patcher) -> None:
     patch.setattr(
         SessionVersions, "version_by_hash", lambda seen, _: max([NO_VERSION, *(k.version for k in seen._keys.values())])
     )
-    patch.setattr(quorum_reads.QuorumReads, "try_local_read", by_time)
+    patch.setattr(reads.EventualReads, "try_local_read", by_time)
 
 
 def session_read_returns_overlay(patch: Patcher) -> None:
@@ -49,7 +49,7 @@ def _serve_session_reads_from(patch: Patcher, select: Any) -> None:
     """Make a replica serve session reads with the body that `select` picks from its key state, if that is recent
     enough.
     """
-    original = quorum_reads.QuorumReads.try_local_read
+    original = reads.EventualReads.try_local_read
 
     def mutated(component: Any, request: Any, key: bytes, seen: Any) -> str:
         body = select(component._registers.get(key).durable)
@@ -58,18 +58,18 @@ def _serve_session_reads_from(patch: Patcher, select: Any) -> None:
         component._reply(request, body)
         return ""
 
-    patch.setattr(quorum_reads.QuorumReads, "try_local_read", mutated)
+    patch.setattr(reads.EventualReads, "try_local_read", mutated)
 
 
 def session_read_skips_recovery(patch: Patcher) -> None:
-    read = quorum_reads.QuorumReads.try_local_read
+    read = reads.EventualReads.try_local_read
 
-    def mutated(reads: Any, request: Any, key: bytes, seen: Any) -> str:
+    def mutated(self: Any, request: Any, key: bytes, seen: Any) -> str:
         with Patcher() as inner:
-            inner.setattr(reads._registers.get(key), "needs_recovery", b"")
-            return read(reads, request, key, seen)
+            inner.setattr(self._registers.get(key), "needs_recovery", b"")
+            return read(self, request, key, seen)
 
-    patch.setattr(quorum_reads.QuorumReads, "try_local_read", mutated)
+    patch.setattr(reads.EventualReads, "try_local_read", mutated)
 
 
 def check_reports_no_version(patch: Patcher) -> None:

@@ -142,7 +142,7 @@ def test_list_lengths_are_accepted_up_to_their_limit() -> None:
     for kind, head, count, field in (
         (m.Hints, (1, 1), m.HINTS_MAX * m.RECORD_FIELDS, b""),
         (m.Records, (1, 1), m.RECORDS_MAX * m.RECORD_FIELDS, b""),
-        (m.CheckCommits, (1, 1), 2 * m.RECORDS_MAX, b""),
+        (m.CheckRows, (1, 1), 2 * m.RECORDS_MAX, b""),
         (m.Commits, (1,), 2 * m.COMMITS_MAX, b""),
     ):
         assert list(Decoder(LIMIT, READ).feed(encode([kind(*head, [field] * count)], LIMIT)))

@@ -59,7 +59,7 @@ def test_latency_is_evaluated_sooner_when_there_are_more_requests() -> None:
     for count, seconds, expected in ((800, 0.25, 0.5), (80, 0.25, 0.5), (80, 0.25, 0.25), (8, 0.5, 0.25)):
         clock.now_s += seconds
         assert pace.take(100)
-        pace.budget.baseline_ms = 5.0
+        pace.limiter.baseline_ms = 5.0
         _record_replies(statistics, clock, count, 0.05)
         pace.tick(clock.now_s)
         assert pace.stats()["allowed"] == expected
@@ -76,7 +76,7 @@ def test_background_work_slows_down_while_hints_arrive() -> None:
     assert pace.slowness == 1.0, "only hints slow background work down"
     assert pace.charge_incoming(100, 1) == 0.0
     assert pace.slowness == 8.0
-    pace.budget.share = 0.5
+    pace.limiter.share = 0.5
     assert pace.slowness == 16.0
     clock.now_s += 1.0
     assert pace.slowness == 2.0

@@ -66,7 +66,7 @@ def test_a_key_is_evicted_later_if_it_is_busy_or_its_round_fails() -> None:
     a, _, _ = world.owners("k")
     put(world, b"v", a)
     settle(world)
-    evictor, key = world.hosts[a].node.budgets._evictors[b"default"], world.row_key("k")
+    evictor, key = world.hosts[a].node.store_budgets._evictors[b"default"], world.row_key("k")
     evictor.on_other_write()
     world.get("k", a)
     assert not evictor._begin(key)

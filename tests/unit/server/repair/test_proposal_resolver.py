@@ -165,7 +165,7 @@ def test_resolver_backs_off_in_a_minority_partition() -> None:
 def test_resolver_waits_without_repair_budget() -> None:
     world, _a, _b, c = trio(old=b"old")
     propose_and_die(world, c, lambda: world.put("k", b"orphan", c))
-    world.hosts[c].node.budget.take = lambda cost: False
+    world.hosts[c].node.repair_budget.take = lambda cost: False
     world.run(30.0)
     assert undecided(world) == [c]
 

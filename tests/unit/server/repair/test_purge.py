@@ -331,7 +331,7 @@ def test_the_purge_neither_waits_for_the_repair_budget_nor_spends_it() -> None:
         world.write(f"k{number}", None)
     world.run(GRACE_S + 10.0)
     assert sum(tombstones(world, index)["purged"] for index in range(3)) == 300
-    assert [host.node.budget.budget.used_operations for host in world.hosts] == [0, 0, 0]
+    assert [host.node.repair_budget.limiter.used_operations for host in world.hosts] == [0, 0, 0]
 
 
 def test_full_purge_queue_does_not_block_the_resolver() -> None:
@@ -455,7 +455,9 @@ def test_round_above_a_floor_is_charged_to_the_repair_budget() -> None:
     rounds = catch(world, m.PrepareBatch, m.Accept, source=a)
     for is_allowed in (False, True):
         asked: list[int] = []
-        world.hosts[a].node.budget.take = lambda cost, allowed=is_allowed, asked=asked: asked.append(cost) or allowed
+        world.hosts[a].node.repair_budget.take = lambda cost, allowed=is_allowed, asked=asked: (
+            asked.append(cost) or allowed
+        )
         world.post(c, a, m.BelowFloor(world.row_key("k"), ballot_make(world.now_ms(c) << 16, 9, 1, 1)))
         world.run()
         assert len(asked) == 1
@@ -500,7 +502,7 @@ def test_records_below_a_floor_are_repaired_in_batches_from_a_bounded_queue(
         put(world, b"v", a, f"k{number}")
     world.run(1.0)
     rounds = catch(world, m.Accept, source=a, target=c)
-    world.hosts[a].node.budget.charge(BYTES_PER_S)
+    world.hosts[a].node.repair_budget.charge(BYTES_PER_S)
     for number in range(60):
         world.post(c, a, m.BelowFloor(world.row_key(f"k{number}"), ballot_make(1 << 40, 9, 1, 1)))
     world.run()

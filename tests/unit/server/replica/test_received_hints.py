@@ -165,7 +165,7 @@ def test_hints_count_against_the_repair_budget_of_the_receiver() -> None:
         charged.extend((size_bytes, operations))
         return 0.25
 
-    world.hosts[a].node.budget.charge_incoming = charge
+    world.hosts[a].node.repair_budget.charge_incoming = charge
     replies = send_hint(world, a, b"", b"", b"", make_entry(world))
     settle(world)
     assert charged

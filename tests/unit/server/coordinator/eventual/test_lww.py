@@ -110,7 +110,7 @@ def test_a_read_reports_only_the_repairs_that_the_budget_allowed() -> None:
         world.write("k", b"v", a, w=2)
         world.run()
     for host in world.hosts:
-        host.node.budget.charge(1 << 40)
+        host.node.repair_budget.charge(1 << 40)
     read = world.request(a, m.Get, name_of("k"), 0, 3, 5000, 1)
     world.run()
     assert read.value == b"v"

@@ -29,7 +29,7 @@ def pending(world: World, index: int) -> int:
 def with_pending(keys: int, value: bytes = b"v", *, is_limited: bool = True) -> tuple[World, int, int]:
     """Return a world, a node with `keys` pending hints, and their target, which has just become reachable again."""
     world, a, _, c = trio()
-    world.hosts[a].node.budget.configure(
+    world.hosts[a].node.repair_budget.configure(
         Limits(repair_bytes_per_s=is_limited << 24, repair_operations_per_s=6000 * is_limited)
     )
     with isolated(world, c):
@@ -383,12 +383,12 @@ def test_the_repair_budget_limits_the_delivery_rate(monkeypatch: pytest.MonkeyPa
         return 0.0 if len(polls) == 1 else 0.5
 
     node = world.hosts[a].node
-    node.budget.wait_s, node.budget.charge = one, lambda *cost: spent.append(cost)
+    node.repair_budget.wait_s, node.repair_budget.charge = one, lambda *cost: spent.append(cost)
     world.run(0.2)
     assert pending(world, a) == 4
     assert [operations for _, operations in spent] == [2]
     assert all(size_bytes > 2 * HINT_BYTES for size_bytes, _ in spent)
-    node.budget.wait_s = lambda: 0.0
+    node.repair_budget.wait_s = lambda: 0.0
     settle(world, 1.0)
     assert pending(world, a) == 0
 
@@ -397,7 +397,7 @@ def test_the_repair_budget_limits_the_delivery_rate(monkeypatch: pytest.MonkeyPa
 def test_a_receiver_can_request_a_pause() -> None:
     """The receiver has a repair budget too."""
     world, a, c = with_pending(150)
-    world.hosts[c].node.budget.charge_incoming = lambda size_bytes, operations: 1.0
+    world.hosts[c].node.repair_budget.charge_incoming = lambda size_bytes, operations: 1.0
     world.run(0.9)
     assert pending(world, a) == 150 - handoff.BATCH_HINTS
     world.run(1.0)
@@ -407,7 +407,7 @@ def test_a_receiver_can_request_a_pause() -> None:
 @pytest.mark.patches
 def test_the_pause_that_a_receiver_can_request_is_capped() -> None:
     world, a, c = with_pending(40)
-    world.hosts[c].node.budget.charge_incoming = lambda size_bytes, operations: 1e6
+    world.hosts[c].node.repair_budget.charge_incoming = lambda size_bytes, operations: 1e6
     world.run(0.5)
     assert pending(world, a) == 40 - handoff.BATCH_HINTS
     world.run(10.0)
@@ -430,7 +430,7 @@ def test_only_one_batch_is_in_flight_at_a_time(monkeypatch: pytest.MonkeyPatch) 
 def test_an_idle_node_without_a_configured_rate_sends_large_batches_at_once() -> None:
     """R144: other repair has spent the default rate."""
     world, a, c = with_pending(300, is_limited=False)
-    world.hosts[a].node.budget.charge(0, 60_000)
+    world.hosts[a].node.repair_budget.charge(0, 60_000)
     sent = watch(world, m.Hints)
     world.run(0.2)
     assert [len(message.fields) // m.RECORD_FIELDS for _, target, message in sent if target == c] == [256, 44]

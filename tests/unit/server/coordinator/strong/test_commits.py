@@ -77,8 +77,8 @@ def test_a_repair_becomes_a_hint_while_the_repair_budget_is_spent() -> None:
     lost, records = catch(world, m.Accept, target=c), catch(world, m.Records)
     put(world, b"v", a)
     lost.stop()
-    world.hosts[a].node.budget.configure(Limits(repair_bytes_per_s=BYTES_PER_S))  # so that the hint waits too
-    world.hosts[a].node.budget.charge(2 * BYTES_PER_S)
+    world.hosts[a].node.repair_budget.configure(Limits(repair_bytes_per_s=BYTES_PER_S))  # so that the hint waits too
+    world.hosts[a].node.repair_budget.charge(2 * BYTES_PER_S)
     world.run(1.0)
     assert records.messages == []
     assert world.hosts[a].node.hints.queues.by_node[c].waiting

@@ -108,7 +108,7 @@ def test_a_read_repairs_no_replica_while_the_budget_is_spent() -> None:
         put(world, b"v", a)
         settle(world)
     for host in world.hosts:
-        host.node.budget.charge(1 << 40)
+        host.node.repair_budget.charge(1 << 40)
     for _ in range(2):  # every second read queries c
         assert world.read("k", a) == b"v"
     assert world.hosts[a].node.stats()["read_repairs"] == 0

@@ -132,7 +132,7 @@ def test_undecided_proposal_is_never_copied_to_another_replica() -> None:
     world.put("k0", b"old", 0)
     world.run(10.0)
     propose_and_die(world, 0, lambda: world.put("k0", b"dead", 0))
-    world.hosts[0].node.budget.take = lambda cost: False  # otherwise the resolver would decide the proposal
+    world.hosts[0].node.repair_budget.take = lambda cost: False  # otherwise the resolver would decide the proposal
     world.hosts[0].node.background.anti_entropy.start()
     carried = catch(world, m.Records, optional=True)
     world.run(30.0)

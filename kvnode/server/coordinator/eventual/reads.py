@@ -39,7 +39,7 @@ from kvnode.server.runtime import Runtime
 _ITEM_REPLY: Final = m.ItemReply
 
 
-class QuorumReads:
+class EventualReads:
     """Chooses who answers an eventual read: the local replica, R replicas, or a strong read."""
 
     def __init__(
