@@ -275,10 +275,12 @@ class StoreChanges:
         Returns `epoch` with the nodes' ids and addresses filled in (R44), as the basis for the next epoch. `retyped`
         names the stores whose type or `hash_tags` would change.
         """
-        if not epoch.stores.tables and (outdated := self._outdated(m.MIN_VERSION_STORES)):
+        # Every epoch after the first names each node's data directory (R44), which only a handshake reveals.
+        peers = [node for node in epoch.ring.nodes if node.id != self._identities.own.name]
+        if unknown := [node.id for node in peers if not node.node_id and node.id not in self._identities.bound]:
             raise NoRecordYet(
                 "the cluster can decide store settings only after every node has connected once;"
-                f" start {' and '.join(outdated)} first"
+                f" start {' and '.join(unknown)} first"
             )
         self._reconfiguration.check_majority("a change of store settings")
         membership.check_idle(epoch)

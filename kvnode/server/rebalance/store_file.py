@@ -226,7 +226,7 @@ class StoreFile:
 
         The peer rejects nodes with other store types, so without the switch this node could never connect and propose
         the change. This happens only before the cluster has agreed on settings. Until then, a peer can take the types
-        from its own file, either during an upgrade or because it runs release 0.3.
+        from its own file, at its first start after an upgrade from release 0.3 or older.
         """
         view = self._view
         if self._loaded is None or fields["epoch"] != view.membership.number or fields.get("placing") == view.digest:

@@ -12,7 +12,7 @@ import pytest
 from simulation.small import CONFIG, inside, serving
 
 import kvclient
-from kvnode.config import Limits, StoreConfig, UserConfig, store_tables
+from kvnode.config import Limits, StoreConfig, UserConfig, local, store_tables
 from kvnode.core.membership import pack_ring
 from kvnode.core.store_record import NO_RECORD
 from kvnode.dapr.served_stores import ServedStores
@@ -520,35 +520,52 @@ async def test_the_ring_changes_however_many_stores_there_are(world):
         assert (membership.is_joint, membership.ring.nodes[0].weight) == (False, 2.0)
 
 
-async def stop_as_release_0_3(world):
-    """Stop n3, and let the others remember that it ran release 0.3, as during an upgrade with downtime."""
+@inside(serving)
+async def test_the_first_record_does_not_wait_for_a_node_that_is_down_whatever_its_release(world):
+    """A node of release 0.3 cannot link, so it reads no epoch before its upgrade."""
     await asyncio.sleep(1)
     await world.stop(2)
     for host in world.hosts[:2]:
         host.node.identities._engine.put_meta("version/n3", b"6", sync=True, callback=None)
-
-
-@inside(serving)
-async def test_while_an_old_node_is_down_nothing_is_recorded_and_a_restart_takes_the_file(world):
-    await stop_as_release_0_3(world)
-    await restart(world, 0, MINUTE)
-    assert in_use(world, "s", "ttl")[:2] == [60, None]
     async with client(world) as kv:
-        assert "has connected once; start n3 first" in (await apply(kv, MINUTE)).refused
-    assert [host.node.view.epoch for host in world.hosts] == [1] * 3
-
-
-@inside(serving)
-async def test_an_upgrade_creates_no_record_for_an_edit_that_was_made_after_a_rollback(world):
-    """Each node remembers its file from before the rollback, so the edit looks new to it."""
-    await stop_as_release_0_3(world)
-    for index in range(2):
-        await restart(world, index, MINUTE)
-    world.hosts[2].config = MINUTE
+        assert (await apply(kv, MINUTE)).refused == ""
     world.start(2)
     await asyncio.sleep(3)
     assert in_use(world, "s", "ttl") == [60] * 3
-    assert [host.node.view.membership.stores for host in world.hosts] == [NO_RECORD] * 3
+
+
+FOUR = replace(local(4), partitions=4)
+"""The smallest cluster that begins to serve before one of its nodes has ever started."""
+FOUR_EDITED = replace(FOUR, stores=MINUTE.stores)
+
+
+async def start_without_n4(world):
+    for index in range(3):
+        world.start(index)
+    for index in range(3):
+        await asyncio.wait_for(world.serving(index), 30)
+
+
+@inside(lambda: SimWorld(1, FOUR))
+async def test_until_every_node_has_connected_once_nothing_is_recorded_and_a_restart_takes_the_file(world):
+    await start_without_n4(world)
+    await restart(world, 0, FOUR_EDITED)
+    assert in_use(world, "s", "ttl") == [60, None, None]
+    async with client(world) as kv:
+        assert "has connected once; start n4 first" in (await apply(kv, FOUR_EDITED)).refused
+    assert [host.node.view.epoch for host in world.hosts[:3]] == [1] * 3
+
+
+@inside(lambda: SimWorld(1, FOUR))
+async def test_an_edit_that_every_node_has_taken_from_its_file_creates_no_record(world):
+    await start_without_n4(world)
+    for index in range(3):
+        await restart(world, index, FOUR_EDITED)
+    world.hosts[3].config = FOUR_EDITED
+    world.start(3)
+    await asyncio.sleep(3)
+    assert in_use(world, "s", "ttl") == [60] * 4
+    assert [host.node.view.membership.stores for host in world.hosts] == [NO_RECORD] * 4
 
 
 @inside(serving)
