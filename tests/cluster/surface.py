@@ -1,8 +1,8 @@
-"""Lists the public surface of the installed kvnode, one entry per line, using only interfaces that every release has.
+"""Lists the public surface of the installed kvnode, one entry per line.
 
-To record a release, run this with the release installed: `python surface.py tests/cluster/releases/VERSION`.
-`test_surface.py` checks that every recorded entry still holds. Release 0.1 lacks most of `COMMANDS`, so it is recorded
-with `--static` after the directory, which lists only Python names, commands and settings.
+To record a release, run this file with the release installed. It adds the new entries to `releases/surface.txt`, each
+after the number of the release, and never removes one. It also pickles the release's objects into `releases/`.
+`test_surface.py` checks that every recorded entry still holds.
 """
 
 import dataclasses
@@ -30,8 +30,8 @@ import kvnode
 from kvnode import config
 from kvnode.local.plan import free_ports
 
-MODULES_OF_0_1 = ("kvclient", "kvclient.sync")
-MODULES = (*MODULES_OF_0_1, "kvclient.testing", "kvclient.content", "kvnode.config")
+RELEASES = Path(__file__).with_name("releases")
+MODULES = ("kvclient", "kvclient.sync", "kvclient.testing", "kvclient.content", "kvnode.config")
 NAMES = (
     "kvnode.History",
     "kvnode.HistoryReport",
@@ -117,7 +117,7 @@ def object_entries(name, thing):
 
 
 def python_entries():
-    for module in map(import_module, MODULES_OF_0_1 if kvnode.__version__ == "0.1.0" else MODULES):
+    for module in map(import_module, MODULES):
         own = [name for name, value in vars(module).items() if str(getattr(value, "__module__", "")) == module.__name__]
         for name in getattr(module, "__all__", own):
             if not name.startswith("_"):
@@ -230,7 +230,19 @@ def picklable_objects(kv):
     return [item, *errors, *operations, *others]
 
 
-def record(target):
+def recorded(directory=RELEASES):
+    """Return the release that introduced each recorded entry, by entry."""
+    lines = (directory / "surface.txt").read_text().splitlines()
+    return {entry: release for release, _, entry in (line.partition(" ") for line in lines)}
+
+
+def save(release, entries, directory=RELEASES):
+    """Add the entries that no earlier release has."""
+    merged = dict.fromkeys(entries, release) | recorded(directory)
+    (directory / "surface.txt").write_text("".join(f"{merged[entry]} {entry}\n" for entry in sorted(merged)))
+
+
+def record(release):
     import kvclient.sync
 
     with tempfile.TemporaryDirectory() as directory:
@@ -239,16 +251,9 @@ def record(target):
             entries.add(entry)
             if entry == "route node GET /livez":  # the cluster is still running
                 with kvclient.sync.connect(f"127.0.0.1:{ports[0]}") as kv:
-                    (target / "objects.pickle").write_bytes(pickle.dumps(picklable_objects(kv)))
-    save(target, entries)
-
-
-def save(target, entries):
-    (target / "surface.txt").write_text("".join(f"{entry}\n" for entry in sorted(entries)))
+                    (RELEASES / f"{release}.pickle").write_bytes(pickle.dumps(picklable_objects(kv)))
+    save(release, entries)
 
 
 if __name__ == "__main__":
-    if sys.argv[2:] == ["--static"]:
-        save(Path(sys.argv[1]), static_entries())
-    else:
-        record(Path(sys.argv[1]))
+    record(kvnode.__version__.removesuffix(".0"))

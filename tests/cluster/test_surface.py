@@ -2,7 +2,6 @@
 
 import pickle
 from importlib import import_module
-from pathlib import Path
 
 import pytest
 from cluster import surface
@@ -10,14 +9,9 @@ from cluster import surface
 import kvclient
 from kvnode.local.plan import free_ports
 
-RELEASES = sorted(path.parent for path in Path(__file__).with_name("releases").glob("*/surface.txt"))
 STATIC = ("python ", "command ", "setting ")
 CHECKED_BY_CALLS = tuple(f"python kvclient.OperationId {word} " for word in ("requires", "argument", "accepts"))
 """The releases name its first parameter differently, which no single signature can express."""
-
-
-def recorded():
-    return {entry for release in RELEASES for entry in (release / "surface.txt").read_text().splitlines()}
 
 
 def requires_fewer(entry, found):
@@ -31,10 +25,17 @@ def requires_fewer(entry, found):
 
 
 def test_released_python_names_commands_and_settings_still_exist():
-    expected = {entry for entry in recorded() if entry.startswith(STATIC) and not entry.startswith(CHECKED_BY_CALLS)}
+    static = {entry for entry in surface.recorded() if entry.startswith(STATIC)}
+    expected = {entry for entry in static if not entry.startswith(CHECKED_BY_CALLS)}
     assert expected
     found = surface.static_entries()
     assert sorted(entry for entry in expected - found if not requires_fewer(entry, found)) == []
+
+
+def test_recording_a_release_keeps_every_earlier_entry_with_its_release(tmp_path):
+    (tmp_path / "surface.txt").write_text("0.1 setting .kept\n0.2 setting .removed\n")
+    surface.save("0.3", {"setting .kept", "setting .added"}, tmp_path)
+    assert surface.recorded(tmp_path) == {"setting .added": "0.3", "setting .kept": "0.1", "setting .removed": "0.2"}
 
 
 @pytest.mark.parametrize("first", ["session", "series"])
@@ -51,18 +52,14 @@ def test_an_operation_id_accepts_the_field_names_of_every_release(first):
 
 @pytest.mark.slow
 def test_released_exit_codes_json_fields_metrics_and_routes_still_exist(tmp_path):
-    expected = {entry for entry in recorded() if not entry.startswith(STATIC)}
+    expected = {entry for entry in surface.recorded() if not entry.startswith(STATIC)}
     assert expected
     assert sorted(expected - set(surface.running_entries(tmp_path, free_ports(5)))) == []
 
 
-@pytest.mark.parametrize(
-    "release", [one for one in RELEASES if (one / "objects.pickle").exists()], ids=lambda path: path.name
-)
-def test_objects_pickled_by_a_release_load(release):
-    item, *errors, put, delete, add, check, operation_id, raw, health, mismatch = pickle.loads(
-        (release / "objects.pickle").read_bytes()
-    )
+@pytest.mark.parametrize("file", sorted(surface.RELEASES.glob("*.pickle")), ids=lambda path: path.stem)
+def test_objects_pickled_by_a_release_load(file):
+    item, *errors, put, delete, add, check, operation_id, raw, health, mismatch = pickle.loads(file.read_bytes())
     assert (item.key, item.value, item.expires_at > item.created_at) == ("pickled", {"a": 1}, True)
     assert {(isinstance(error, kvclient.KvError), str(error)) for error in errors} == {(True, "text")}
     assert (put, delete) == (kvclient.Put(1, etag="e"), kvclient.Delete("e"))

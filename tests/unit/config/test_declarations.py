@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from cluster import surface
 from simulation.small import CONFIG, inside, serving
 
 import kvclient
@@ -22,13 +23,12 @@ from kvnode.tools.bulk.backup import declare
 from kvnode.tools.bulk.backup.archive import Tally
 from scripts.harness.simulator.mutants.store_settings import new_settings_ignore_old_nodes, unused_settings_are_written
 
-SURFACES = sorted(Path(__file__).parents[2].glob("cluster/releases/*/surface.txt"))
 CACHE = StoreConfig(durability="os", bytes_max=1 << 20, when_full="evict", hash_tags=True)
 
 
 @pytest.mark.parametrize("heading", TABLES)
 def test_a_setting_that_no_release_has_states_the_current_version(heading):
-    released = {line for path in SURFACES for line in path.read_text().splitlines()}
+    released = set(surface.recorded())
     table = TABLES[heading]
     name = "Config" if heading == "[cluster]" else table.__name__
     for key, (field, spec) in schema.table_fields(table).items():
