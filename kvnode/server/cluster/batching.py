@@ -127,7 +127,7 @@ class Batch:
         self.left -= 1
         rpc = self.rpcs[position]
         if rpc.ticket != ticket:
-            return None
+            return None  # the RPC has moved on, and would count this reply as a vote for its next request (R97)
         rpc.pending &= ~(1 << self.index)
         return rpc
 
@@ -198,6 +198,7 @@ class Batcher:
     def release(self) -> None:
         """Undo one `hold`. The outermost call sends the collected requests."""
         try:
+            # The local replica can reply during the flush, and its reply can cause further requests.
             while self._holds == 1 and self._unsent:
                 self._flush()
         finally:
@@ -221,6 +222,7 @@ class Batcher:
         while index >= len(self._filling):
             self._filling.append(None)
         batch = latest = self._filling[index]
+        # A message has one epoch, and each request must carry the one in which its round began (R40).
         while batch is not None and (batch.kind is not kind or batch.epoch != rpc.epoch):
             batch = batch.earlier
         if batch is None or batch.left == _ITEMS_MAX or batch.size_bytes + size_bytes > BATCH_BYTES_MAX:
@@ -275,6 +277,7 @@ class Batcher:
         for position, item in enumerate(items):
             if link is None or one is None or not link.send(one(item_number(number, position), batch.epoch, item)):
                 unsent.append((batch, position))
+                # This node cannot have stored the request, which may prove that a write had no effect (R21).
                 if batch.rpcs[position].ticket == batch.tickets[position]:
                     batch.rpcs[position].reached &= ~(1 << batch.index)
 
@@ -327,6 +330,7 @@ class Batcher:
             if position >= 0:
                 self._deliver(batch, position, reply)
             elif isinstance(reply, m.Refused):
+                # The number is that of the batch itself, for which only a rejection is a valid answer.
                 self._deliver_all(batch, reply)
         finally:
             self._end_delivery(slot, batch)
@@ -366,6 +370,7 @@ class Batcher:
         self.hold()
         try:
             for batch in list(self._open.values()):
+                # A batch that was sent on the node's new link can still be answered.
                 if batch.index == index and batch.link is not link:
                     self._deliver_all(batch, LOST)
         finally:

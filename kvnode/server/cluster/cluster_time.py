@@ -138,6 +138,7 @@ class ClusterClock:
         now_ms = self.wall_ms()
         own_ms = self._wall_ms() - now_ms
         near, far = 1, 0
+        # A sample with a slow round trip is an interval, and counts only if all of it is near or far (R4).
         for offset_ms, error_ms in offsets_ms:
             distance_ms = abs(offset_ms - own_ms)
             if distance_ms + error_ms <= self._near_ms:
@@ -145,9 +146,13 @@ class ClusterClock:
             elif distance_ms - error_ms > self._near_ms:
                 far += 1
         middle_ms = median([own_ms, *(offset for offset, _ in offsets_ms)]) if far else own_ms
-        is_confirmed = near * 2 > nodes or (far * 2 > nodes and middle_ms == own_ms)
-        if not is_confirmed and far * 2 <= nodes:
-            self._use_earliest(min((sum(each) for each in offsets_ms), default=0))
+        has_majority, is_outvoted = near * 2 > nodes, far * 2 > nodes
+        # If all clocks disagree, the nodes must still choose the same one, so they take the median.
+        is_median = is_outvoted and middle_ms == own_ms
+        is_confirmed = has_majority or is_median
+        if not (has_majority or is_outvoted):
+            # Each sample counts with its latest possible time, so that a slow round trip sets no clock back.
+            self._use_earliest(min((offset_ms + error_ms for offset_ms, error_ms in offsets_ms), default=0))
             return
         step_ms = float(own_ms if is_confirmed else middle_ms)
         if self._delays(step_ms - (slept_s - self._counted_sleep_s) * 1000, now_s):
@@ -163,6 +168,7 @@ class ClusterClock:
                     "clock skew: the local clock is %+d ms from the majority; using the majority's time. Check NTP",
                     own_ms - middle_ms,
                 )
+            # Moving to every new sample would pass the noise of the measurements on to cluster time.
             if self._follows or abs(now_ms + middle_ms - self._expected_ms(now_s)) > self._near_ms / 2:
                 self._anchor_s, self._anchor_ms = now_s, now_ms + middle_ms
             self._follows = False
@@ -215,6 +221,7 @@ class ClusterClock:
         now_ms = self._wall_ms()
         expected_ms = self._expected_ms(now_s)
         jump_ms = now_ms - expected_ms
+        # Promises and timestamps from the future would persist after the clock has been corrected.
         if self._follows and jump_ms > self._jump_ms_max:
             _log.warning(
                 "the wall clock jumped forward by %d ms; ignoring the jump until a majority of nodes confirms"
@@ -230,6 +237,7 @@ class ClusterClock:
             expected_ms = float(now_ms)
         majority_time_ms = self._majority_at(now_s)
         self._note_ahead(max(0, round(majority_time_ms - expected_ms)))
+        # Only while cluster time is the machine's own may `wall_ms` return a reading unchecked.
         if self._follows and not self.ahead_ms:
             self._from_ms, self._until_ms = now_ms, now_ms + self._jump_ms_max
         else:

@@ -105,7 +105,8 @@ class Epochs:
         """
         named = epoch.member(self._own.name)
         if named is not None:
-            return named.node_id in (0, self._own.node_id)
+            return named.node_id in (0, self._own.node_id)  # the first epoch has names but no ids (R44)
+        # A ring without this name belongs to the same cluster if it may be the one that has removed this node.
         return self._own.node_id in epoch.former or self._view.membership.member(self._own.name) is not None
 
     def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
@@ -126,6 +127,7 @@ class Epochs:
             link = self._peers.nodes[index].link
             if link is not None:
                 link.send(m.Ring(packed))
+        # A node that used the ring before it is on disk could vote in the previous one again after a crash (R40).
         self._engine.put_meta(META, packed, sync=True, callback=partial(self._use, epoch))
 
     def _use(self, epoch: Epoch) -> None:

@@ -74,7 +74,7 @@ class FileWatch:
         try:
             config, self._error = self._read(), ""
         except ConfigError as error:
-            self._error = str(error)
+            self._error = str(error)  # the last valid content stays in use, and `kvnode status` shows the error
             return
         if config is not self.config:
             self.config = config

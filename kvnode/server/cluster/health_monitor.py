@@ -107,6 +107,7 @@ class HealthMonitor:
 
     def _on_reply(self, link: Link, reply: m.HealthReply) -> None:
         probing, now_s = self._probings.get(link.index), self._clock.monotonic_s()
+        # A reply on a replaced link does not answer the probe whose round trip is being measured.
         if probing is None or probing.link is not link or probing.sent_s is None:
             return
         probing.rtt_s, probing.sent_s = now_s - probing.sent_s, None
@@ -203,9 +204,11 @@ class HealthMonitor:
         is_delayed = max(self._loop_s, self._sync_s, self._health.delay_s) >= _NOTABLE_S
         for index, probing in self._probings.items():
             is_due = is_delayed or probing.delay_s >= _NOTABLE_S or not (self._slot + index) % slots
+            # The age of an unanswered probe is the measurement, and a second probe would reset it.
             if is_due and probing.sent_s is None:
                 _probe(probing, now_s)
         engine = self._engine
+        # A disk without writes would look fast, and the node would count as recovered.
         if self._health.causes[SLOW_DISK].is_slow and engine.groups.is_idle and engine.has_reserve:
             engine.remove_meta(_PROBE_ROW, sync=True, callback=None)
 

@@ -245,6 +245,7 @@ class Identities:
                 f"{name} runs a release older than 0.8, which cannot share a cluster with 0.9; upgrade every node to"
                 " 0.8 first, release by release, or stop all nodes and upgrade them together (docs/how-to/upgrade.md)"
             )
+        # This precedes the checks of membership, whose rejections could stop a node of the other cluster (R189).
         if self.has_served and self.is_foreign(fields):
             return codes.WRONG_CLUSTER, (
                 f"nodes {self.own.name!r} and {name!r} belong to different clusters with the same name, such as a"
@@ -256,6 +257,7 @@ class Identities:
             return None  # a peer with a newer ring has newer membership information, and is about to send that ring
         if (refusal := self._check_member(fields)) is not None:
             return refusal
+        # Nodes that compute different replicas or quorums could form two quorums that do not overlap.
         if fields["epoch"] == epoch.number and fields.get("placing") != self._placing():
             if epoch.number == EPOCH and fields.get("restored_from", "") != self.restored_from:
                 return codes.WRONG_CLUSTER, self._describe_other_backup(name, fields.get("restored_from"))
@@ -316,6 +318,7 @@ class Identities:
         Return None if it may. Otherwise return a tuple of an error code and a message.
         """
         name, node_id, epoch = fields["name"], fields["node_id"], self._view.membership
+        # Quorums have been reduced on the promise that this node never votes again (R41).
         if node_id in epoch.dead:
             return codes.IDENTITY_REJECTED, (
                 f"{name} was declared dead, and is still listed in ring {epoch.number}; once its removal is complete"
@@ -331,6 +334,7 @@ class Identities:
                 f"{name} was replaced: ring {epoch.number} has a different data directory under that name, so this"
                 " one cannot rejoin and can be deleted"
             )
+        # A new directory has forgotten the promises made under this name, so only an operator may admit it (R44).
         self._note_candidate(fields)
         if name not in self._others and any(
             node.id == name and node.node_id in epoch.dead for node in epoch.ring.nodes
@@ -365,11 +369,11 @@ class Identities:
     def _check_identity(self, other: ProcessIdentity) -> tuple[str, str] | None:
         known = self._bindings.get(other.name)
         if known is None or (known.node_id == other.node_id and other.incarnation > known.incarnation):
-            return None
+            return None  # the first contact, or a restart
         if known.node_id != other.node_id:
             return None  # a node that has left; its name is now free or belongs to another node
         if other.incarnation == known.incarnation and other.process == known.process:
-            return None
+            return None  # the same process connects again
         return codes.IDENTITY_REJECTED, (
             f"node {other.name!r} has incarnation {other.incarnation}, but {known.incarnation} was already seen: its"
             " data directory is a copy or an old backup; use the latest original directory, or"
@@ -381,8 +385,10 @@ class Identities:
     ) -> tuple[str, str] | None:
         known, reported = self._bindings.get(other.name), self._generations.get(other.name, 0)
         is_same_process = known is not None and known.process == other.process
+        # A later report may have overtaken the WELCOME on the peer's own connection, and would make it look restored.
         if is_same_process and is_welcome:
             return None
+        # A new process may have written since its start, so only the generation that it found reveals a restore.
         presented = fields["age"] if is_same_process else fields["found"]
         if presented >= reported:
             return None
@@ -423,6 +429,7 @@ class Identities:
         The identity includes the peer's node id and start count (incarnation).
         """
         other = ProcessIdentity(fields["name"], fields["node_id"], fields["incarnation"], fields["process"])
+        # Such a peer was admitted without a check of its id, and must not replace the one bound to its name (R189).
         is_unverified = fields["epoch"] > self._view.membership.number or self.is_foreign(fields)
         if self._durable.get(other.name) == other or other.name not in self._others or is_unverified:
             callback()

@@ -244,6 +244,7 @@ class Peers:
         """Record the epoch and load that node `index` reports in a heartbeat reply."""
         node = self.nodes[index]
         node.epoch = epoch
+        # The figures come from another node, and absurd ones would distort the comparison of all nodes.
         node.load = load if min(load) >= 0 and max(load) < _COUNT_MAX else None
         self.nodes[self.view.local].load = self.load()
         busy = busy_nodes([each.load for each in self.nodes])
@@ -260,6 +261,7 @@ class Peers:
         self.late_s = max(0.0, late_s)
         self._statistics.on_tick(now_s, self.late_s)
         self._loop_s += _SMOOTHING * (min(self.late_s, _LATE_S_MAX) - self._loop_s)
+        # A paused process reads no heartbeats, and would otherwise suspect every other node.
         if late_s > self._pause_s:
             self.detector.discount_pause(late_s)
         self.lossy = suspected = self.detector.suspects(now_s)

@@ -50,6 +50,7 @@ class Ceiling:
 
         An acceptor that accepts the first ballot also promises the second, so the next round can skip its prepare.
         """
+        # Renewing early lets the new ceiling reach the disk before a promise has to wait for it.
         if timestamp_to_ms(self.durable) - now_ms <= self._reserve_ms // 2:
             self.renew(now_ms)
         ballot = self._issuer.issue(timestamp_from_ms(now_ms), seen)

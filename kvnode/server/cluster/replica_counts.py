@@ -39,7 +39,11 @@ class ReplicaCounts:
             self.grown.clear()
 
     def raised(self, store: str, voters: Voters, count: int) -> int:
-        """Return `count`, or the current majority if `count` was a majority only before the store grew."""
+        """Return `count`, raised if necessary so that a "quorum" request stays a majority while N rises.
+
+        Suppose that N grows from 3 to 5. A client with the old ring still sends W = 2, which is now a minority, so a
+        quorum read could miss its write. That 2 is therefore raised to 3.
+        """
         if store not in self.grown or count < self.grown[store]:
             return count
         # In a joint ring, `Voters` raises every majority above 1 for the new set.

@@ -274,6 +274,7 @@ class Rpc:
         self.until_s = math.inf
         if not pending and self._is_waiting:
             self.notify((-1, EXPIRED))
+        # The generator may react to an EXPIRED with a new request, whose replies are not overdue.
         while pending and self.number == number:
             index = (pending & -pending).bit_length() - 1
             pending &= pending - 1
@@ -382,6 +383,7 @@ class RpcTable:
         A background RPC, which serves no client, does not time out while the links explain the delay.
         """
         for rpc in [late for late in self.open.values() if late.until_s < now_s]:
+            # A client needs its reply by the deadline. A background RPC would only repeat a request that is as slow.
             if rpc.owner is not None or not self.peers.is_delayed_by_links(rpc.pending, now_s - rpc.until_s):
                 rpc.expire()
         self.batcher.tick()

@@ -75,7 +75,7 @@ def check_record(ballot: bytes, body: bytes, dedup_table: bytes) -> None:
     A record with other sizes would crash this node once it reached a row or a Paxos round.
     """
     is_record = is_ballot(ballot) and is_body(body)
-    if not (is_record or not (ballot or body)):
+    if not is_record and (ballot or body):
         raise m.MessageError(f"record has an invalid ballot ({len(ballot)} bytes) or body ({len(body)} bytes)")
     if has_txn_state(dedup_table):
         try:

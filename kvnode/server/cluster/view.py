@@ -200,6 +200,7 @@ class View:
         for name in (*declared, *epoch.ring.stores):
             store = declared.get(name) or declared[DEFAULT_STORE].inherited_by(name)
             self.stores[name] = store.with_quorums(*epoch.ring.quorums(name))
+            # Clients do not know of the change yet, so their eventual writes are accepted a little longer (R120).
             if before and store.mix == "strong-only" and before.get(name, before[DEFAULT_STORE]).mix != store.mix:
                 self.newly_strong_only.add(name)
         had_tags, self.tagged = self.tagged, set(tagged(self.store_tables))
@@ -260,6 +261,7 @@ class View:
         if new is not old:
             also, joining_quorums = new.owners(store.name, partition)
             joining = _bits(also)
+            # A partition that the change does not move needs only one quorum, and keeps its fast reads (R41).
             if joining == members and joining_quorums == quorums:
                 joining, joining_quorums = 0, NO_QUORUMS
         sets = (members, quorums, joining, joining_quorums)

@@ -54,6 +54,7 @@ class WriteFence:
 
     def _update(self) -> None:
         before, self.stores = self.stores, self._decided | self._wanted
+        # Later writes go to other stores, and a count that included them might never reach zero.
         if self.stores - before:
             self._earlier = [writes for writes in (*self._earlier, self._open) if writes.count]
             self._open = OpenWrites()

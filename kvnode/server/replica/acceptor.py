@@ -89,7 +89,7 @@ _NO_REPLY: Final = m.Written(0, 0)
 
 
 class _DurableReply:
-    """A callback for a completed row write, which marks the key's state as durable and then sends a reply.
+    """A callback for a completed row write, which notes that the key's state is durable and then sends a reply.
 
     No reply is sent if its request number is 0.
     """
@@ -201,6 +201,8 @@ class Acceptor:
         sending the state.
         """
         check_ballot(key, ballot)
+        # A vote in another epoch could count towards a quorum of the wrong ring (R40).
+        # A full disk still takes the rounds that can free space (R68).
         if epoch != self._view.epoch or (
             self.disk.is_write_stalled and not self.disk.may_prepare(self._registers.get(key).latest, ballot, now_ms)
         ):
@@ -213,16 +215,19 @@ class Acceptor:
         if verdict is _NACK:
             link.send(m.Nack(number, before))
         elif verdict is Verdict.SKEW:
+            # A promise far in the future would put every operation on the key past its deadline (R5).
             text = "the ballot is more than max_offset ahead of this node's clock"
             link.send(m.Refused(number, codes.CLOCK_SKEW, text))
         elif register.pins or not self._ceiling.covers(ballot):
+            # While a row is being written, an immediate reply would expose state that a crash can undo (R6).
+            # Above the ceiling, a restart would forget a promise that is only in memory (R11).
             self._ceiling.renew(ballot_ms(ballot))  # in the same group commit, so that later promises need no sync
             register.store_promise()
             key_state = register.latest
             promise = promise_message(number, key_state, register.floor, before)
             self._write(register, _DurableReply(register, key_state, link, promise), is_promise=True)
         elif acks is not None and holds_only(register.latest, known):
-            acks.ack(b"")
+            acks.ack(b"")  # the sender has this very record, and takes its own copy as the promise (R97)
         else:
             link.send(promise_message(number, register.latest, register.floor, before))
 
@@ -267,6 +272,7 @@ class Acceptor:
             return
         if not is_body(body) or next_ballot <= ballot or len(next_ballot) != BALLOT_BYTES:
             raise m.MessageError(f"Accept has an invalid body ({len(body)} bytes) or an invalid next ballot")
+        # These have an inner structure, which would stop the node if it were found malformed in a row.
         if dedup_table or is_crdt(body):
             check_record(ballot, body, dedup_table)
         if commit:
@@ -279,6 +285,7 @@ class Acceptor:
         if verdict is _DONE:
             self._registers.undecided.note(register.key)
             overlay = key_state.overlay and remaining_overlay(body, key_state.overlay)
+            # A batch's acknowledgement has no room for an eventual write, which the next round must fold (R19).
             if acks is None or overlay:
                 self._put(register, link, _ACCEPTED(number, overlay))
             else:
@@ -294,10 +301,10 @@ class Acceptor:
             text = "the next ballot is more than max_offset ahead of this node's clock"
             link.send(m.Refused(number, codes.CLOCK_SKEW, text))
         elif verdict is _UNSEEN:
-            link.send(
-                m.UnseenOverlay(number, NO_ENTRY)
-            )  # the conflicting entry may not be durable yet; the next Prepare returns it
+            # The entry that the round has missed may not be durable yet, so only the next Prepare returns it (R10).
+            link.send(m.UnseenOverlay(number, NO_ENTRY))
         else:
+            # The first copy of this Accept may still be on its way to the disk (R6).
             self.reply_when_durable(register, link, m.Accepted(number, NO_ENTRY))
 
     def on_read_repair(self, link: Link, message: m.Records) -> None:
@@ -315,12 +322,11 @@ class Acceptor:
             self.refuse(link, 0, message.epoch)
             return
         if self.disk.is_write_stalled:
-            parts = [[*record[:-1], NO_ENTRY] for record in records if record[1]]
-            parts += [[record[0], NO_BALLOT, b"", b"", record[-1]] for record in records if record[-1]]
+            parts = _split(records)  # one part of a key's state can be a delete although the other is a value
             records = [part for part in parts if self._is_delete(part)]
             if len(records) < len(parts):
                 mark("repair-dropped-by-stalled-disk")
-                self._registers.has_missed = True
+                self._registers.has_missed = True  # a read repair is not sent again
         self.take(link, records, m.NO_MARK, is_hint=False)
 
     def on_commits(self, link: Link, message: m.Commits) -> None:
@@ -329,6 +335,7 @@ class Acceptor:
         The message identifies each proposal by its key and ballot.
         """
         if message.epoch != self._view.epoch:
+            # The sender awaits no reply, but this rejection makes it store hints for what it has sent here (R40).
             mark("commits-from-other-epoch")
             self.refuse(link, 0, message.epoch)
             return
@@ -343,8 +350,10 @@ class Acceptor:
     def _commit(self, link: Link, key: bytes, ballot: Ballot, record: Record) -> Verdict:
         register, verdict = self._registers.commit(key, ballot, record)
         if verdict is Verdict.UNKNOWN:
+            # This replica has no proposal at that ballot, so it must ask for the record (R12).
             link.send(m.UnknownBallot(key, ballot))
         elif verdict is Verdict.FLOOR:
+            # The key may have been purged since, so the sender must first get the record accepted above the floor.
             link.send(m.BelowFloor(key, register.floor))
         return verdict
 
@@ -358,6 +367,7 @@ class Acceptor:
             self.refuse(link, number, epoch)
             return
         register = self._registers.get(key)
+        # This replica may have served a newer value before a crash, or have missed one while it was down (R65).
         if what == m.READ_RECOVERED and register.needs_recovery:
             mark("read-waits-for-recovery")
             again = partial(self.on_read, link, m.Read(number, epoch, key, m.READ_STATE))
@@ -382,6 +392,7 @@ class Acceptor:
         register = self._registers.get(key)
         verdict = self._take_entry(register, entry, self._clock.wall_ms())
         if verdict is Verdict.STALE:
+            # A later delete may have been purged already, and the write would bring the key back (R37).
             mark("entry-stale")
             text = "the write is older than gc_grace, and the key may have been purged"
             link.send(m.Refused(number, "stale", text))
@@ -410,6 +421,7 @@ class Acceptor:
                 continue
             if verdict is Verdict.SUPERSEDED:
                 outcomes[at] = m.ENTRY_SUPERSEDED
+            # The acknowledgement of an unchanged row vouches for the write that made it so, which may be unsynced.
             if verdict is _DONE or register.pins or is_standing_in:
                 self._put(register, link, _NO_REPLY)
                 is_writing = True
@@ -425,6 +437,7 @@ class Acceptor:
         check_entry(entry)
         timestamp = entry_timestamp(entry)
         self._hlc.observe(timestamp, now_ms)
+        # Most writes are younger than every store's gc_grace, which spares them the lookup of their own.
         is_late = now_ms - timestamp_to_ms(timestamp) > self._view.grace_ms_min
         if is_late and self._is_stale(register.key, register, entry_version(entry), now_ms):
             self.stale += 1
@@ -448,6 +461,7 @@ class Acceptor:
         self._budget.rest_after(began_s)
         wait_ms = round(self._budget.charge_incoming(sum(map(len, hints.fields)), count) * 1000)
         reply = m.HintsReply(hints.number, wait_ms, outcomes, self._registers.removals.mark)
+        # The sender discards the hints that are acknowledged, so a crash must no longer be able to lose them.
         if any(self._registers.is_being_written(record[0]) for record in records):
             self._registers.when_written(partial(_send, link, reply))
         else:
@@ -480,7 +494,7 @@ class Acceptor:
         for key, ballot, body, dedup_table, held in records:
             placement, record, entry = self._owned(key), Record(body, dedup_table), Entry(held)
             if placement is None and not is_hint:
-                continue
+                continue  # a repair is only for the key's replicas
             relay_targets = _relay_targets(link, placement) if is_hint else 0
             if placement is not None:
                 ignores_floor = bool(ballot) and self._ignores_floor(link, key, placement, removals)
@@ -502,6 +516,7 @@ class Acceptor:
                 outcome = m.HINT_STALE
                 self.stale += 1
             elif is_hint and entry and placement is not None and _awaits_purge(link, placement, register, entry):
+                # A replica that still has the old tombstone would hide this write, whose fallback never saw it (R38).
                 mark("hint-awaits-purge")
                 outcome = m.HINT_LATER
             elif entry:
@@ -509,6 +524,7 @@ class Acceptor:
                 is_stored = self._store(key, register, entry) is _DONE
             if is_stored and relay_targets:
                 self._note_hint(key, relay_targets)
+            # A commit is written without a sync, which is not enough once the sender discards its hint.
             if is_stored or (is_hint and register.pins):
                 self._put(register, link, _NO_REPLY)
             outcomes.append(outcome)
@@ -626,7 +642,8 @@ class Acceptor:
 
     def _needs_no_space(self, record: list[bytes]) -> bool:
         """Return whether a key's state from another replica only deletes a stored key, or has nothing new."""
-        return self._is_delete(record) or holds(self._registers.get(record[0]).latest, record[1], Entry(record[4]))
+        key, ballot, _, _, entry = record
+        return self._is_delete(record) or holds(self._registers.get(key).latest, ballot, Entry(entry))
 
     def _may_delete(self, key: bytes, body: bytes) -> bool:
         return self.disk.may_delete(self._registers.get(key).latest, body)
@@ -646,6 +663,7 @@ class Acceptor:
 
         `is_changed` means that the caller has modified the register and has not written it yet.
         """
+        # An unchanged state is no proof of durability while its row is still being written (R6).
         if is_changed or register.pins:
             self._put(register, link, reply)
         elif reply.number:
@@ -693,6 +711,18 @@ class Acceptor:
             self._groups.remove(key, sync=is_synced, callback=callback)
         else:
             self._groups.put(key, register.latest, sync=is_synced, callback=callback)
+
+
+def _split(records: list[list[bytes]]) -> list[list[bytes]]:
+    """Return the committed record and the eventual write of each repair record, as separate repair records."""
+    committed: list[list[bytes]] = []
+    eventual: list[list[bytes]] = []
+    for key, ballot, body, dedup_table, entry in records:
+        if ballot:
+            committed.append([key, ballot, body, dedup_table, NO_ENTRY])
+        if entry:
+            eventual.append([key, NO_BALLOT, b"", b"", entry])
+    return committed + eventual
 
 
 def _relay_targets(link: Link, placement: Placement | None) -> int:

@@ -89,6 +89,7 @@ class Deltas:
         delta refers to the row as it is stored now.
         """
         is_full = len(self.held) >= _COUNT_MAX or self._row_bytes + row_bytes > self._row_bytes_max
+        # Replacing a key's delta adds no row, and a single row may be larger than the whole limit.
         if self.is_closed or (is_full and self.held and key not in self.held):
             return b""
         return row_delta.encode(self._engine.load(key) or EMPTY_KEY_STATE, state)
@@ -115,7 +116,7 @@ class Deltas:
     def remove_superseded(self) -> None:
         """Delete from disk the deltas (separately stored changes) whose rows have since been replaced."""
         for key in self._superseded:
-            if key not in self.held:
+            if key not in self.held:  # otherwise a new delta has taken its name on disk
                 self._engine.remove_meta(row_delta.name_of(key), sync=False, callback=None)
         self._superseded.clear()
 

@@ -63,7 +63,7 @@ class Gaps:
 
         A name is a row key without its partition. With `reverse`, the range begins at `end`.
         """
-        if self.count < len(partitions):
+        if self.count < len(partitions):  # some partition has no gap at all
             return start, end
         reached = start if reverse else end
         for number in partitions:

@@ -144,7 +144,7 @@ class LiveRows:
         registers = self._registers
         unwritten = registers.scans.unwritten()
         if unwritten is None:
-            return
+            return  # the pending writes are too many to check, and any of them could put a value into a run
         found = RangeSet()
         for start, end in self._found:
             registers.gaps.add(start, end)
@@ -164,6 +164,7 @@ class LiveRows:
         return self.expects_removals and self._live_rows <= _ROWS_AMID_REMOVALS
 
     def _end_run(self, gaps: RangeSet, start: bytes, end: bytes, rows: int) -> None:
+        # A short run would not repay a seek, so it is recorded only if it extends a gap that exists.
         if rows >= RUN_MIN or (rows and gaps.end_of(start) < end and gaps.touches(start, end)):
             self._found.append((start, end))
 
@@ -171,4 +172,5 @@ class LiveRows:
         register = self._registers.peek(key)
         if register is None:
             return is_deleted(stored)
+        # Scans show the durable state, and will show the latest one, so a gap needs both to be deleted (R96).
         return is_deleted(register.latest) and (register.durable is register.latest or is_deleted(register.durable))

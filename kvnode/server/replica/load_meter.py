@@ -85,6 +85,7 @@ class LoadMeter:
             self._empty(self._fills)
 
     def _empty(self, fill: int, unwritten_bytes: int = 0) -> None:
+        # After a timeout, the group commit's late callback must not empty the meter that has filled again.
         if fill == self._fills and self.is_full:
             self.is_full, self._bytes, self._joined_bytes = False, unwritten_bytes, 0
             while self._waiting and not self.is_full:

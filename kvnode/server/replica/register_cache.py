@@ -254,6 +254,7 @@ class Registers:
         if not self.is_row_key(key):
             raise MessageError(f"invalid row key ({len(key)} bytes)")
         if self._arriving and key in self._arriving:
+            # The disk does not have this row yet, and a write on top of an empty state would replace it (R142).
             mark("arriving-row-looked-up")
             register = self._arriving.pop(key)
             register.promised, register.floor = self._base_promise(key), self._floor(key)
@@ -273,6 +274,7 @@ class Registers:
 
     def _admit(self, register: CachedRegister) -> CachedRegister:
         key = register.key
+        # A peer may still hold a write of this key that this node has missed (R113).
         if self.awaited:
             register.needs_recovery = MISSED
         self._total_bytes += register.size_bytes
@@ -344,6 +346,7 @@ class Registers:
         register = self.get(key)
         key, before = register.key, register.latest  # dictionaries find the identical object faster
         was_held = before.accepted_ballot == ballot
+        # Nothing would ever remove a row that arrives after the cleanup of a former replica (R43).
         if not was_held and ballot > before.committed_ballot and not self.owns(key):
             mark("commit-at-former-replica")
             return register, Verdict.REPEAT
@@ -358,13 +361,16 @@ class Registers:
                 register.is_listed = True
                 register.dirty_s = self.undecided.now_s
                 self._dirty[key] = register
-            if not was_held or (self.deltas.held and key in self.deltas.held):  # the old value still takes space
+            # Scans read from the disk, which lacks a value that was never accepted here.
+            # A row with a delta still holds the old value, whose space this write frees (R95).
+            if not was_held or (self.deltas.held and key in self.deltas.held):
                 self._write(register)
             elif len(self._dirty) > _UNWRITTEN_MAX:
                 self._write_oldest(self._dirty, _WRITTEN_TOGETHER, _BYTES_TOGETHER)
             elif len(register.latest.committed.body) >= SHARED_BYTES_MIN:
                 self._list_large(register)
             if not before.committed_ballot and register.pins:
+                # Until the first row is on disk, a scan would miss a key that its client has just written.
                 mark("commit-before-first-row")
                 self.scans.rowless.setdefault(key[:2], set()).add(key)
         elif verdict is Verdict.FLOOR:
@@ -407,6 +413,7 @@ class Registers:
 
         Raises DamagedRow, or MessageError for an invalid key.
         """
+        # If every key that a peer reads once were admitted, it would evict a key that is in use.
         if len(self._cache) >= self._registers_max and key not in self._cache and self.is_row_key(key):
             self._passed_over = (self._passed_over + 1) % _ADMIT_EVERY
             if self._passed_over and key not in self._arriving:
@@ -437,7 +444,9 @@ class Registers:
         call `on_put` or the engine's `put` for this change.
         """
         key, row_bytes = register.key, held_bytes(register.latest)
-        if row_bytes < SHARED_BYTES_MIN or (register.pins and key not in self.deltas.held):
+        # A delta refers to the row on disk, so it cannot follow a whole row that is still being written.
+        is_row_in_flight = register.pins > 0 and key not in self.deltas.held
+        if row_bytes < SHARED_BYTES_MIN or is_row_in_flight:
             return False
         encoded = self.deltas.encode(key, register.latest, row_bytes)
         if encoded:
@@ -463,6 +472,7 @@ class Registers:
         elif before and not awaited:
             for register in self._cache.values():
                 if register.needs_recovery == MISSED:
+                    # Its own proposal may still have been chosen and served before a crash (R65).
                     register.needs_recovery = register.latest.accepted_ballot
 
     def promise_all(self, base: Ballot) -> None:
@@ -489,6 +499,7 @@ class Registers:
             self._total_bytes -= register.size_bytes
             self._unlist(register)
             self._dropped += 1
+            # Without evictions, nothing else would take the dropped keys out of the eviction order.
             if self._dropped > len(self._cache):
                 self._clock_order, self._dropped = deque(self._cache), 0
         if self._arriving:
@@ -530,6 +541,7 @@ class Registers:
         for key in self.deltas.tick(now_s):
             self._merge_delta(key)
         before_s, left_bytes = now_s - _UNWRITTEN_S, _BYTES_PER_TICK
+        # Writing a commit stores the value again, so it waits while the disk has no room (R68).
         if not self._is_oldest_due(before_s) or not self._engine.has_reserve:
             return
         left = _WRITES_PER_TICK
@@ -597,6 +609,7 @@ class Registers:
             if register is None:
                 continue
             left_bytes -= register.size_bytes
+            # A pinned or dirty register has state that the disk lacks, so it could not be loaded again.
             if register.pins or register.is_used or register.is_dirty:
                 self._clock_order.append(key)  # second chance: move it to the back
                 register.is_used = False
@@ -611,6 +624,7 @@ class Registers:
         self._recent = None
         self._unlist(register)
         self._total_bytes -= register.size_bytes
+        # A replica that forgot this promise could accept a lower ballot, so the whole partition inherits it (R11).
         if register.promised > register.latest.promised:
             partition = key[:2]
             mark("promise-outlives-cache-entry")

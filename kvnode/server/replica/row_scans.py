@@ -64,6 +64,7 @@ class RowScans:
     ) -> Generator[tuple[bytes, KeyState], None, None]:
         try:
             for key, key_state in scan:
+                # The row may not be durable yet, and callers look for the durable state in the cache (R142).
                 if key in self._arriving:
                     self._load(key)
                 yield key, key_state
@@ -139,7 +140,7 @@ class RowScans:
             while keys and keys[-1][2:] == last:
                 keys.pop()
             if not keys:
-                return None
+                return None  # all of them have one name, so the range would never advance
             if reverse:
                 rest_start, rest_end = start, last + b"\0"
                 start = rest_end

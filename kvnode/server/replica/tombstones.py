@@ -92,9 +92,11 @@ class Tombstones:
                 self._remove(register, _nothing)
                 is_removing = True
             elif verdict is Verdict.DONE or register.pins:
+                # A repeated step waits for the disk too, because its first copy may still be on the way there (R6).
                 self._acceptor.put_for_batch(register, acks, ack)
             else:
                 acks.ack(ack)
+        # `acks` waits only for the rows that were put, and a removal must be durable too (R149).
         if is_removing:
             self._registers.when_written(acks.close)
         else:
@@ -135,7 +137,8 @@ class Tombstones:
 
         Always return False, so that the background scan does not speed up.
         """
-        if not key_state.promised or key_state.accepted_ballot or key_state.committed_ballot or key_state.overlay:
+        has_data = key_state.accepted_ballot or key_state.committed_ballot or key_state.overlay
+        if has_data or not key_state.promised:
             return False
         if not self._acceptor.disk.may_free:
             return False  # the next walk retries it

@@ -109,6 +109,7 @@ class PartitionUsage:
         if counts is not None:
             self._recent, self._recent_store = counts, store
             return counts
+        # Clients can invent any number of undeclared stores, so their separate counters are limited.
         if store.decode() not in self._view.stores:
             if self._room:
                 self._room -= 1
