@@ -79,16 +79,14 @@ def make(
     source = find_source(file, data_dir)
     enough = max(NODES_DEFAULT, replication.replicas or 0)
     size = max(enough, cores()) if nodes == AUTO else nodes or enough
-    config = default(size) if source is None else _load(source)
-    config = replace(config, data_dir=(data_dir or config.data_dir).absolute())
-    if stores:
-        config = checked(with_stores(config, stores))
+    config = _as_written(source, size, data_dir, stores)
     before = _started_with(config.data_dir)
     if before and before.cluster_name != config.cluster_name:
         raise LocalError(
             f'{config.data_dir} belongs to the cluster "{before.cluster_name}", not to "{config.cluster_name}":'
             " keep its name, or choose another --data-dir, or delete that directory with its data"
         )
+    # Once a node has served, the data is placed by the stored ring, which neither file nor options may change (R27).
     if (served := _from_saved_ring(config, before, source, nodes, replication)) is not None:
         return _with_stored_types(served, before)
     if nodes == AUTO:
@@ -96,6 +94,13 @@ def make(
     if nodes is not None:
         config = replace(config, nodes=resized(config.nodes, nodes))
     return checked(replication.applied_to(config))
+
+
+def _as_written(source: Path | None, size: int, data_dir: Path | None, stores: Iterable[str]) -> Config:
+    """Return the cluster of the file `source`, or else a default one of `size` nodes, with `data_dir` and `stores`."""
+    config = default(size) if source is None else _load(source)
+    config = replace(config, data_dir=(data_dir or config.data_dir).absolute())
+    return checked(with_stores(config, stores)) if stores else config
 
 
 def _load(source: Path) -> Config:
@@ -138,7 +143,8 @@ def _from_saved_ring(
     """Return `config` with the nodes, partitions and replica counts of the ring stored in its data directory.
 
     If the file `source` describes another ring, its W and R were chosen for that ring, so the stored ones stay too.
-    Returns None if no node has served. Raises LocalError if the options contradict the ring.
+    `before` is the configuration of the previous start. Returns None if no node has served. Raises LocalError if the
+    options contradict the ring.
     """
     # Imported lazily because it loads the storage engine, which client commands do not need.
     from kvnode.server.cluster.view import ring_record
@@ -149,13 +155,12 @@ def _from_saved_ring(
         return None
     stored = with_ring(config, note, before.nodes if before else ())
     _check_options(stored, nodes, replication)
-    wanted = replication.applied_to(config if nodes is None else replace(config, nodes=stored.nodes))
-    difference = bootstrap.parse_ring(note).difference(ring_record(wanted))
+    # `--nodes` matches the stored ring, as just checked, so the file's own list of nodes makes no difference then.
+    requested = replication.applied_to(config if nodes is None else replace(config, nodes=stored.nodes))
+    difference = bootstrap.parse_ring(note).difference(ring_record(requested))
     if difference:
-        is_copy_intact = source is not None and not saved_config.is_saved_copy(source)
-        last = before.stores if before and is_copy_intact else bootstrap.stored_settings(stored)
-        stored = replace(stored, stores=with_w_and_r_of(last or stored.stores, stored.stores))
-    if replication.w or replication.r:
+        stored = _with_last_w_and_r(stored, before, source)
+    if replication.w or replication.r:  # the options may change W and R, but not N
         stored = checked(replace(replication, replicas=None).applied_to(stored))
     if difference and source:
         store = stored.stores[configuration.DEFAULT_STORE]
@@ -165,6 +170,16 @@ def _from_saved_ring(
             f". {_WRITE_OWN_FILE}" if saved_config.is_saved_copy(source) else "",
         )
     return stored
+
+
+def _with_last_w_and_r(stored: Config, before: Config | None, source: Path | None) -> Config:
+    """Return `stored` with the W and R that the cluster last used."""
+    from kvnode.server.process import bootstrap
+
+    # `before` was read from the saved copy. If that is also the file that differs, only the nodes know the old values.
+    is_copy_intact = source is not None and not saved_config.is_saved_copy(source)
+    last = before.stores if before and is_copy_intact else bootstrap.stored_settings(stored)
+    return replace(stored, stores=with_w_and_r_of(last or stored.stores, stored.stores))
 
 
 def _check_options(stored: Config, nodes: int | None, replication: Replication) -> None:

@@ -324,7 +324,7 @@ def audit_entries(cluster: RealCluster, event: str = "") -> list[dict[str, Any]]
     return [note for note in notes if event in ("", note["event"])]
 
 
-def test_direct_connections_and_those_for_large_values_are_authenticated(guarded: RealCluster) -> None:
+def test_direct_connections_are_authenticated(guarded: RealCluster) -> None:
     with kvclient.sync.connect(guarded.addresses, **credentials_for(guarded.config, "admin")) as kv:
         direct = kv._shared.here().kv._pool.direct
         until_s = time.monotonic() + 60
@@ -335,6 +335,10 @@ def test_direct_connections_and_those_for_large_values_are_authenticated(guarded
         while idle[0].used_s == opened_s and not idle[0].is_broken:
             assert kv.put("over-tls", 1, consistency="strong") == kv.get("over-tls", consistency="strong")
         assert not idle[0].is_broken
+
+
+def test_connections_for_large_values_are_authenticated(guarded: RealCluster) -> None:
+    with kvclient.sync.connect(guarded.addresses, **credentials_for(guarded.config, "admin")) as kv:
         assert kv.put("over-tls", bytes(1 << 20), consistency="strong") == kv.get("over-tls", consistency="strong")
 
 

@@ -81,7 +81,8 @@ def test_a_cursor_is_not_used_on_another_server(redis, tmp_path):
 def test_a_server_without_info_is_doubted_and_is_read_on_one_connection(redis):
     url = user(redis, "~* +@read")
     keys, doubts = read(url)
-    assert (keys, "refuses INFO" in doubts) == (set(KEYS), True)
+    assert keys == set(KEYS)
+    assert "refuses INFO" in doubts
     with pytest.raises(InvalidRequest, match="unknown whether the same server"):
         read(url, lambda _: redis.client_kill_filter(_type="normal"))
 
@@ -104,7 +105,8 @@ def test_a_replica_is_doubted_and_is_refused_without_its_link(redis, tmp_path):
 
         wait_for("up")
         keys, doubts = read(replica.url)
-        assert (keys, "is a replica" in doubts) == (set(KEYS), True)
+        assert keys == set(KEYS)
+        assert "is a replica" in doubts
         with pytest.raises(InvalidRequest, match="without a link"):
             read(replica.url, lambda _: redis.shutdown(nosave=True) or wait_for("down"), retry_s=0)
         with pytest.raises(ConfigError, match="REPLICAOF NO ONE"):

@@ -7,6 +7,7 @@ import tracemalloc
 from collections import Counter
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 import pytest
 from simulation.small import CONFIG, run
@@ -26,6 +27,17 @@ KEYS = [f"k{number}" for number in range(80)]
 LIMITS = Limits(register_bytes_max=MIB)
 
 
+class Peaks(NamedTuple):
+    """The most that any node has held at once."""
+
+    loaded_bytes: int
+    cached_bytes: int
+    large_rounds: int
+
+    def are_bounded(self):
+        return 0 < self.loaded_bytes < 1.5 * MIB and self.cached_bytes < 2.25 * MIB and self.large_rounds <= 3
+
+
 class Cluster:
     """Three nodes with five times as many large values as their caches hold."""
 
@@ -41,6 +53,8 @@ class Cluster:
         self.cached_max = self.rounds_max = 0
 
     def run(self, scenario, **options):
+        """Write the values, run `scenario`, and return the peaks that it has caused."""
+
         async def main():
             async with kvclient.connect(self.world.addresses, consistency="strong") as kv:
                 self.written = {key: await kv.put(key, VALUE, **options) for key in KEYS}
@@ -49,9 +63,7 @@ class Cluster:
                 await scenario(kv)
 
         run(self.world, main())
-        assert 0 < max(self.loaded.values()) < 1.5 * MIB
-        assert self.cached_max < 2.25 * MIB
-        assert self.rounds_max <= 3
+        return Peaks(max(self.loaded.values()), self.cached_max, self.rounds_max)
 
     def watch(self, host):
         engine, node, load = host.engine, host.node, host.engine.load
@@ -76,42 +88,46 @@ class Cluster:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("level", ["strong", "eventual"])
-def test_deletes(level):
+def test_deletes_load_few_rows_at_once(level):
     async def scenario(kv):
         await kv.delete_many(KEYS, consistency=level)
         await cluster.until_gone()
 
-    (cluster := Cluster()).run(scenario)
+    cluster = Cluster()
+    assert cluster.run(scenario).are_bounded()
 
 
 @pytest.mark.slow
-def test_touches():
+def test_touches_load_few_rows_at_once():
     async def scenario(kv):
         assert all(await asyncio.gather(*(kv.touch(key, ttl=1000) for key in KEYS)))
 
-    Cluster().run(scenario)
+    assert Cluster().run(scenario).are_bounded()
 
 
 @pytest.mark.slow
-def test_conditions():
+def test_conditional_puts_load_few_rows_at_once():
     async def scenario(kv):
         await asyncio.gather(*(kv.put(key, 1, etag=item.etag) for key, item in cluster.written.items()))
 
-    (cluster := Cluster()).run(scenario)
+    cluster = Cluster()
+    assert cluster.run(scenario).are_bounded()
 
 
 @pytest.mark.slow
-def test_expiry():
-    (cluster := Cluster()).run(lambda kv: cluster.until_gone(), ttl=3)
+def test_expiry_loads_few_rows_at_once():
+    cluster = Cluster()
+    assert cluster.run(lambda kv: cluster.until_gone(), ttl=3).are_bounded()
 
 
 @pytest.mark.slow
-def test_transactions_that_wait_for_each_other():
+def test_transactions_that_wait_for_each_other_load_few_rows_at_once():
     async def scenario(kv):
         await asyncio.gather(*(kv.transact(dict.fromkeys(keys, kvclient.Delete())) for keys in (KEYS, KEYS[::-1])))
         await cluster.until_gone()
 
-    (cluster := Cluster()).run(scenario)
+    cluster = Cluster()
+    assert cluster.run(scenario).are_bounded()
 
 
 @pytest.mark.slow
@@ -123,11 +139,11 @@ def test_a_small_write_overtakes_the_large_rows():
         assert not all(delete.done() for delete in deletes)
         await asyncio.gather(*deletes)
 
-    Cluster().run(scenario)
+    assert Cluster().run(scenario).are_bounded()
 
 
 @pytest.mark.slow
-def test_a_replica_that_lags_behind_the_quorum():
+def test_a_replica_that_lags_behind_the_quorum_loads_few_rows_at_once():
     async def scenario(kv):
         kept = [key for key in KEYS if world.owners(b"default\0" + key.encode())[0].index == 2]
         world.pause(2)
@@ -138,8 +154,9 @@ def test_a_replica_that_lags_behind_the_quorum():
         await kv.delete_many(kept)
         await cluster.until_gone()
 
-    world = (cluster := Cluster()).world
-    cluster.run(scenario)
+    cluster = Cluster()
+    world = cluster.world
+    assert cluster.run(scenario).are_bounded()
 
 
 @pytest.mark.slow
@@ -179,7 +196,7 @@ def test_a_lagging_replica_exceeds_its_limit_by_one_frame_of_each_peer(has_misse
 @pytest.mark.slow
 @pytest.mark.parametrize("level", ["strong", "eventual"])
 @pytest.mark.parametrize("hint_bytes_max", [MIB, 0], ids=["hints", "anti-entropy"])
-def test_a_replica_that_missed_the_deletes(hint_bytes_max, level):
+def test_a_replica_that_missed_the_deletes_loads_few_rows_at_once(hint_bytes_max, level):
     async def scenario(kv):
         await world.stop(2)
         await kv.delete_many(KEYS, consistency=level)
@@ -187,12 +204,13 @@ def test_a_replica_that_missed_the_deletes(hint_bytes_max, level):
         cluster.watch(world.hosts[2])
         await cluster.until_gone()
 
-    world = (cluster := Cluster(replace(LIMITS, hint_bytes_max=hint_bytes_max), partitions=1)).world
-    cluster.run(scenario)
+    cluster = Cluster(replace(LIMITS, hint_bytes_max=hint_bytes_max), partitions=1)
+    world = cluster.world
+    assert cluster.run(scenario).are_bounded()
 
 
 @pytest.mark.slow
-def test_a_replica_that_missed_the_deletes_returns_during_a_membership_change():
+def test_a_replica_that_returns_during_a_membership_change_loads_few_rows_at_once():
     async def scenario(kv):
         world.start(3)
         await asyncio.sleep(2)
@@ -206,20 +224,22 @@ def test_a_replica_that_missed_the_deletes_returns_during_a_membership_change():
         await cluster.until_gone()
         assert world.hosts[2].node.view.membership.is_joint
 
-    world = (cluster := Cluster(replace(LIMITS, hint_bytes_max=0), partitions=2, spares=1)).world
-    cluster.run(scenario)
+    cluster = Cluster(replace(LIMITS, hint_bytes_max=0), partitions=2, spares=1)
+    world = cluster.world
+    assert cluster.run(scenario).are_bounded()
 
 
 @pytest.mark.slow
-def test_eviction():
+def test_eviction_loads_few_rows_at_once():
     async def scenario(kv):
         for host in world.hosts:
             host.config = replace(host.config, stores={"default": StoreConfig(bytes_max=10_000, when_full="evict")})
         world.hosts[0].node.reload(world.hosts[0].config)
         await cluster.until_gone()
 
-    world = (cluster := Cluster()).world
-    cluster.run(scenario)
+    cluster = Cluster()
+    world = cluster.world
+    assert cluster.run(scenario).are_bounded()
 
 
 @pytest.mark.slow
@@ -284,7 +304,8 @@ def test_large_rows_displace_enough_small_ones():
         for key in KEYS:
             await kv.get(key, r=3)
 
-    (cluster := Cluster()).run(scenario)
+    cluster = Cluster()
+    assert cluster.run(scenario).are_bounded()
 
 
 @pytest.mark.slow
@@ -292,13 +313,16 @@ def test_large_rows_displace_enough_small_ones():
 @pytest.mark.parametrize(
     ("mutant", "scenario"),
     [
-        (large_rows.window_is_always_open, test_touches),
-        (large_rows.peers_never_wait, test_a_replica_that_lags_behind_the_quorum),
+        (large_rows.window_is_always_open, test_touches_load_few_rows_at_once),
+        (large_rows.peers_never_wait, test_a_replica_that_lags_behind_the_quorum_loads_few_rows_at_once),
         (
             large_rows.peers_never_wait,
             lambda: test_a_lagging_replica_exceeds_its_limit_by_one_frame_of_each_peer(False),
         ),
-        (large_rows.repairs_are_not_sliced, lambda: test_a_replica_that_missed_the_deletes(MIB, "strong")),
+        (
+            large_rows.repairs_are_not_sliced,
+            lambda: test_a_replica_that_missed_the_deletes_loads_few_rows_at_once(MIB, "strong"),
+        ),
     ],
 )
 def test_the_mutants_are_caught(mutant, scenario, monkeypatch):

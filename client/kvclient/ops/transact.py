@@ -110,7 +110,19 @@ async def run(
     kept_expiry_ms = 0  # the reply to a multi-key transaction does not have it
     if len(packed) > 1:
         timeout_s = await _fold_own_writes(context, sent, timeout_s)
-        change = Mutation(name, ATOMIC, CHECK_NONE, "", b"", 0, w, max(version, MIN_VERSION_ATOMIC), packed, since_s)
+        version = max(version, MIN_VERSION_ATOMIC)
+        change = Mutation(
+            name,
+            ATOMIC,
+            CHECK_NONE,
+            etag="",
+            content=b"",
+            ttl_ms=0,
+            w=w,
+            version=version,
+            parts=packed,
+            since_s=since_s,
+        )
         outcome, issued_at_ms = await write.commit(context, change, timeout_s, operation_id)
     else:
         change = Mutation(name, TRANSACT, CHECK_NONE, "", steps, 0, w, version)
@@ -187,7 +199,17 @@ async def read_locked(
     caller first tried to read these keys.
     """
     packed = [(name, _pack([(KEEP, CHECK_NONE, "", b"", 0)])) for name in names]
-    change = Mutation(names[0], ATOMIC, CHECK_NONE, "", b"", 0, 0, MIN_VERSION_LOCKED_READS, packed, since_s)
+    change = Mutation(
+        names[0],
+        ATOMIC,
+        CHECK_NONE,
+        etag="",
+        content=b"",
+        ttl_ms=0,
+        version=MIN_VERSION_LOCKED_READS,
+        parts=packed,
+        since_s=since_s,
+    )
     try:
         outcome, _ = await write.commit(context, change, timeout_s)
     except KvError:

@@ -35,5 +35,7 @@ def miscounts(value: Any, outcomes: Sequence[str], sure: Collection[int]) -> Ite
     """
     for token, outcome in enumerate(outcomes):
         count = times(value, token)
-        if not (token in sure) <= count <= (outcome not in ("not applied", "deleted")):
+        least = 1 if token in sure else 0
+        most = 0 if outcome in ("not applied", "deleted") else 1
+        if not least <= count <= most:
             yield f"operation {token} ({outcome}) is counted {count} times in {value!r}"

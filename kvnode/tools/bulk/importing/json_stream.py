@@ -138,7 +138,12 @@ class _Outline:
 
     def end_in(self, chunk: str) -> int:
         """Return the index after the end of the enclosing array or object, which must be in the next `chunk`."""
-        return bisect_left(range(len(chunk)), True, key=lambda end: copy(self).feed(chunk[:end]))
+
+        def has_ended_within(length: int) -> bool:
+            return copy(self).feed(chunk[:length])  # a copy, because `feed` advances the scanner
+
+        # `feed` is fast because it keeps no positions, so a binary search finds the shortest prefix with the end.
+        return bisect_left(range(len(chunk)), True, key=has_ended_within)
 
 
 def _too_deep() -> InvalidRequest:
