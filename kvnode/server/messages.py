@@ -44,8 +44,8 @@ ENTRIES_MAX: Final = 256
 COMMITS_MAX: Final = 32_768
 QUERIED_STORES_MAX: Final = 4096
 RECORDS_MAX: Final = 1024
-NO_MARK: Final = 0
-"""The `mark` of a message whose sender does not know the receiver's count of purged tombstones (R145)."""
+UNKNOWN_REMOVALS: Final = 0
+"""The `removals` of a message whose sender does not know the receiver's count of purged tombstones (R145)."""
 RECORD_FIELDS: Final = 5
 """Fields per record sent between replicas: key, committed ballot, body, deduplication table and overlay entry.
 
@@ -556,7 +556,7 @@ class Hints(Message, tag=70):
     number: int
     epoch: int
     fields: Annotated[list[bytes], Meta(max_length=HINTS_MAX * RECORD_FIELDS)]
-    mark: int = NO_MARK
+    removals: int = UNKNOWN_REMOVALS
     """The receiver's count of purged tombstones, as the sender knew it before reading these hints.
 
     The receiver uses it to detect keys that it has purged since then, because a hint must not bring them back (R145).
@@ -571,7 +571,7 @@ class HintsReply(Message, tag=71):
     """How long the sender should wait before the next `Hints`."""
     outcomes: bytes
     """One byte for each key, in order: HINT_TAKEN, HINT_STALE (too old) or HINT_LATER (send it again later)."""
-    mark: int = NO_MARK
+    removals: int = UNKNOWN_REMOVALS
     """The responder's count of purged tombstones, which the sender echoes in its next `Hints`.
 
     The responder can then detect a hint for a key that it has purged in between (R145).
@@ -636,7 +636,7 @@ class TreeKeys(Message, tag=83):
 
     `after` is the exclusive lower bound.
     """
-    mark: int = NO_MARK
+    removals: int = UNKNOWN_REMOVALS
     """The sender's count of purged tombstones. The responder copies it into the `Records` that it sends back.
 
     The sender uses the copy to detect records of keys that it has purged in the meantime (R145).
@@ -654,7 +654,7 @@ class TreeKeysReply(Message, tag=84):
     changed: int
     lacking: bytes
     """The keys whose records the responder needs from the initiator, encoded as their Merkle tree positions."""
-    mark: int = NO_MARK
+    removals: int = UNKNOWN_REMOVALS
     """The responder's count of purged tombstones, which the initiator echoes in the `Records` that it sends next.
 
     The responder can then detect a record for a key that it has purged in between (R145).
@@ -676,7 +676,7 @@ class Records(Message, tag=85):
 
     They are sent only to new replicas during a membership change (R42).
     """
-    mark: int = NO_MARK
+    removals: int = UNKNOWN_REMOVALS
     """The receiver's count of purged tombstones, as the sender knew it before reading these records.
 
     The receiver uses it to detect keys that it has purged since then, because a record must not bring them back (R145).

@@ -147,12 +147,12 @@ def a_batch_that_was_read_for_another_sender_is_still_decided() -> None:
 
 
 def a_record_that_was_read_before_a_purge_stays_below_the_floor() -> None:
-    """R145: the record and its mark are delayed until the key has been deleted and purged."""
+    """R145: the record and its removal count are delayed until the key has been deleted and purged."""
     world, a, b, _ = purge_world(deleted=False)
-    key, mark = world.row_key("k"), world.hosts[b].node.registers.removals.mark
+    key, count = world.row_key("k"), world.hosts[b].node.registers.removals.count
     record = make_repair_record(key, world.register(a, "k").durable)
     delete_and_purge(world, a)
-    world.post(a, b, m.Records(1, 1, record, b"", mark))
+    world.post(a, b, m.Records(1, 1, record, b"", count))
     world.run()
     claim(removed_at(world, b), "a deleted value came back")
 
@@ -160,12 +160,12 @@ def a_record_that_was_read_before_a_purge_stays_below_the_floor() -> None:
 def a_mark_proves_nothing_after_a_restart() -> None:
     """R145: the new process knows nothing of the removal."""
     world, a, b, _ = purge_world(deleted=False)
-    key, mark = world.row_key("k"), world.hosts[b].node.registers.removals.mark
+    key, count = world.row_key("k"), world.hosts[b].node.registers.removals.count
     record = make_repair_record(key, world.register(a, "k").durable)
     delete_and_purge(world, a)
     world.crash(b)
     world.restart(b)
-    world.post(a, b, m.Records(1, 1, record, b"", mark))
+    world.post(a, b, m.Records(1, 1, record, b"", count))
     world.run()
     claim(removed_at(world, b), "a deleted value came back")
 
@@ -175,11 +175,11 @@ def a_mark_proves_nothing_once_removals_are_forgotten() -> None:
     """R145."""
     world, a, b, _ = purge_world(deleted=False)
     key, removed = world.row_key("k"), world.hosts[b].node.registers.removals
-    record, mark = make_repair_record(key, world.register(a, "k").durable), removed.mark
+    record, count = make_repair_record(key, world.register(a, "k").durable), removed.count
     delete_and_purge(world, a)
     with patch.object(removals, "KEYS_MAX", 1):
         removed.note(world.row_key("other"))
-    world.post(a, b, m.Records(1, 1, record, b"", mark))
+    world.post(a, b, m.Records(1, 1, record, b"", count))
     world.run()
     claim(removed_at(world, b), "a deleted value came back")
 
@@ -190,7 +190,7 @@ def purging(members: int = 3) -> MembershipWorld:
 
 
 def a_mark_does_not_help_a_node_that_is_no_replica() -> None:
-    """R145: a coordinator has kept a record as a hint during the purge, and sends it with a new mark."""
+    """R145: a coordinator has kept a record as a hint during the purge, and sends it with a new removal count."""
     world = purging(4)
     a, b, c = world.owners("k")
     put(world, b"old", a, timeout_ms=100)
@@ -199,7 +199,7 @@ def a_mark_does_not_help_a_node_that_is_no_replica() -> None:
     delete_and_purge(world, a)
     (other,) = set(range(4)) - {a, b, c}
     catch(world, m.BelowFloor, source=b, optional=True)
-    world.post(other, b, m.Hints(1, 1, record, world.hosts[b].node.registers.removals.mark))
+    world.post(other, b, m.Hints(1, 1, record, world.hosts[b].node.registers.removals.count))
     world.run()
     claim(removed_at(world, b), "a deleted value came back")
 

@@ -78,8 +78,8 @@ class Replica:
             register = registers.get(key)
             return register.latest, register.durable, register.promise, register.needs_recovery
         fields = [field for record in arguments[0] for field in self._fields(*record)]
-        mark = registers.removals.mark if arguments[1] else m.NO_MARK
-        self.node.on_batch(self, [what(7, EPOCH, fields, mark=mark)])
+        removals = registers.removals.count if arguments[1] else m.UNKNOWN_REMOVALS
+        self.node.on_batch(self, [what(7, EPOCH, fields, removals=removals)])
         return self.changes
 
 

@@ -666,7 +666,7 @@ class Streaming:
         placement = rpc.place(next(iter(entries)))
         majority = len(placement.owners) // 2 + 1
         fields = [field for key, entry in entries.items() for field in (key, NO_BALLOT, b"", b"", entry)]
-        rpc.send(placement.owners, self._clock.monotonic_s() + REPLY_TIMEOUT_S, m.Hints, fields, m.NO_MARK)
+        rpc.send(placement.owners, self._clock.monotonic_s() + REPLY_TIMEOUT_S, m.Hints, fields, m.UNKNOWN_REMOVALS)
         stored = dict.fromkeys(entries, 0)
         for _ in placement.owners:
             index, reply = yield NEXT_REPLY

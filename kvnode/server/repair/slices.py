@@ -70,7 +70,7 @@ class _Slices:
         self._handler, self._rpcs, self._registers, self._link, self._batch = handler, rpcs, registers, link, batch
         self._keys = _keys(batch)
         self._settled = codec.unpack_numbers(batch.settled, len(self._keys)) if isinstance(batch, m.Records) else []
-        self._mark = registers.removals.mark
+        self._removals = registers.removals.count
         self._start = self._end = self._changed = 0
         self._outcomes = b""
 
@@ -114,7 +114,7 @@ class _Slices:
             return
         if registers.loads.is_full:
             registers.loads.when_free(self._resume)
-        elif all(registers.removals.has_spared(key, self._mark) for key in self._keys[self._end :]):
+        elif all(registers.removals.has_spared(key, self._removals) for key in self._keys[self._end :]):
             self.apply_next()
         else:  # the record could revive the key (R37)
             self._link.send(m.Refused(self._batch.number, codes.BUSY, "a key of the batch was purged meanwhile"))

@@ -327,7 +327,7 @@ class Acceptor:
             if len(records) < len(parts):
                 mark("repair-dropped-by-stalled-disk")
                 self._registers.has_missed = True  # a read repair is not sent again
-        self.take(link, records, m.NO_MARK, is_hint=False)
+        self.take(link, records, m.UNKNOWN_REMOVALS, is_hint=False)
 
     def on_commits(self, link: Link, message: m.Commits) -> None:
         """Commit the accepted proposals that `message` reports as chosen (R12).
@@ -456,11 +456,11 @@ class Acceptor:
             return
         began_s, count = self._clock.monotonic_s(), len(records)
         records = list(compress(records, are_taken))
-        results = iter(self.take(link, records, hints.mark, is_hint=True)[0])
+        results = iter(self.take(link, records, hints.removals, is_hint=True)[0])
         outcomes = bytes([next(results) if is_taken else m.HINT_LATER for is_taken in are_taken])
         self._budget.rest_after(began_s)
         wait_ms = round(self._budget.charge_incoming(sum(map(len, hints.fields)), count) * 1000)
-        reply = m.HintsReply(hints.number, wait_ms, outcomes, self._registers.removals.mark)
+        reply = m.HintsReply(hints.number, wait_ms, outcomes, self._registers.removals.count)
         # The sender discards the hints that are acknowledged, so a crash must no longer be able to lose them.
         if any(self._registers.is_being_written(record[0]) for record in records):
             self._registers.when_written(partial(_send, link, reply))

@@ -114,7 +114,7 @@ class Hints:
         """Earliest monotonic time at which hints are next created for the nodes that rejected writes (`_refusing`)."""
         self._delivering: set[int] = set()
         """Nodes to which hints are being delivered."""
-        self._marks: dict[int, int] = {}
+        self._removals: dict[int, int] = {}
         """Maps each target node to the number of purged tombstones that it last reported in this epoch.
 
         The number is sent back with each batch of hints. If it still matches the target's own count, the target has
@@ -128,7 +128,7 @@ class Hints:
 
     def on_epoch(self) -> None:
         """Create a hint queue for each new node."""
-        self._marks.clear()
+        self._removals.clear()
         for index in self._view.others:
             self.queues.by_node.setdefault(index, HintQueue())
 
@@ -317,13 +317,13 @@ class Hints:
                 self._pending_s.pop(target, None)  # the rest wait for this node, not for the target
                 break
             fields = [field for record in records for field in record]
-            removals = self._marks.get(target, m.NO_MARK)
+            removals = self._removals.get(target, m.UNKNOWN_REMOVALS)
             if rpc.send((target,), began_s + _REPLY_S, m.Hints, fields, removals):
                 self._budget.charge_transfer(size_bytes, len(records))
             self._budget.rest_after(began_s)
             _, reply = yield NEXT_REPLY
             if isinstance(reply, m.HintsReply) and rpc.epoch == self._view.epoch:
-                self._marks[target] = max(m.NO_MARK, reply.mark)
+                self._removals[target] = max(m.UNKNOWN_REMOVALS, reply.removals)
             if wait_s := self._on_reply(target, [key for key, *_ in records], reply):
                 yield from sleep(wait_s)
         self._delivering.discard(target)

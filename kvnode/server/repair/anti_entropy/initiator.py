@@ -485,18 +485,20 @@ class AntiEntropy:
 
         The peer sends its newer records, and this node then sends those that the peer lacks.
         """
-        mark = self._responder.mark
+        removals = self._responder.removals
 
         def make(number: int, epoch: int) -> m.TreeKeys:
             listed = b"".join(summaries)
-            return replace(head, number=number, epoch=epoch, keys=listed, after=bounds[0], last=bounds[1], mark=mark)
+            return replace(
+                head, number=number, epoch=epoch, keys=listed, after=bounds[0], last=bounds[1], removals=removals
+            )
 
         reply = yield from self._responder.request(delivery, make)
         if not isinstance(reply, m.TreeKeysReply):
             return False
         delivery.sent += reply.sent
         delivery.changed += reply.changed
-        delivery.mark = max(m.NO_MARK, reply.mark)
+        delivery.removals = max(m.UNKNOWN_REMOVALS, reply.removals)
         lacked = [keys[position] for position in codec.unpack_positions(reply.lacking) if position in keys]
         records = self._responder.read_records(lacked)
         return (yield from self._responder.send(delivery, records, self._clock.monotonic_s()))

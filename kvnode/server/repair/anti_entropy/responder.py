@@ -66,12 +66,12 @@ This must be far shorter than any `gc_grace`.
 class Delivery:
     """The state and counters of one transfer of records to node `index`."""
 
-    __slots__ = ("changed", "index", "mark", "rpc", "sent")
+    __slots__ = ("changed", "index", "removals", "rpc", "sent")
 
     def __init__(self, rpc: Rpc, index: int) -> None:
         self.rpc = rpc
         self.index = index
-        self.mark = m.NO_MARK
+        self.removals = m.UNKNOWN_REMOVALS
         """The receiver's count of purged tombstones, as this node knew it before reading the records to send.
 
         It is sent with the records, so that the receiver can detect keys that it has purged since then (R145).
@@ -122,12 +122,12 @@ class Responder:
         return {m.TreeRoots: self.on_roots, m.TreeNodes: self.on_nodes, m.TreeKeys: self.on_list}
 
     @property
-    def mark(self) -> int:
+    def removals(self) -> int:
         """This replica's count of purged tombstones. Peers copy it into the messages in which they send records (R145).
 
         The replica uses the copy to detect records of keys that it has purged in the meantime.
         """
-        return self._registers.removals.mark
+        return self._registers.removals.count
 
     # -- responding
 
@@ -205,7 +205,7 @@ class Responder:
         lacked: list[int] = []
         batch: list[list[bytes]] = []
         read_s = self._clock.monotonic_s()
-        delivery.mark = max(m.NO_MARK, message.mark)
+        delivery.removals = max(m.UNKNOWN_REMOVALS, message.removals)
         bounds = (message.after, message.last)
         for rows in self.read(message.copies, message.partition, message.level, tree_nodes, message.store, bounds):
             if isinstance(rows, float):
@@ -228,7 +228,7 @@ class Responder:
             if (yield from self.send(delivery, batch, read_s)):
                 lacked.extend(theirs)
                 packed = codec.pack_positions(lacked)
-                reply = m.TreeKeysReply(message.number, delivery.sent, delivery.changed, packed, self.mark)
+                reply = m.TreeKeysReply(message.number, delivery.sent, delivery.changed, packed, self.removals)
                 self._send_reply(link, reply)
                 return
         link.send(m.Refused(message.number, codes.NOT_CONNECTED, "the initiating node did not acknowledge the records"))
@@ -328,7 +328,7 @@ class Responder:
             fields = list(chain.from_iterable(batch))
         settled = codec.pack_numbers(list(range(len(batch)))) if are_settled else b""
         self._in_flight_bytes[delivery.index] += size_bytes
-        reply = yield from self.request(delivery, m.Records, fields, settled, delivery.mark)
+        reply = yield from self.request(delivery, m.Records, fields, settled, delivery.removals)
         self._in_flight_bytes[delivery.index] -= size_bytes
         if not isinstance(reply, m.RecordsReply):
             return False
@@ -365,9 +365,9 @@ class Responder:
         if self._view.membership.is_joint:
             self._take_settled([records[at] for at in codec.unpack_numbers(message.settled, len(records))])
             unsettled = self._known_as_unsettled(link, message, records)
-        changed = self._acceptor.take(link, unsettled, self.mark, is_hint=False)[1]
+        changed = self._acceptor.take(link, unsettled, self.removals, is_hint=False)[1]
         if len(unsettled) < len(records):
-            changed += self._acceptor.take(link, records, message.mark, is_hint=False)[1]
+            changed += self._acceptor.take(link, records, message.removals, is_hint=False)[1]
         self.repaired += changed
         self._budget.rest_after(began_s)
         reply = m.RecordsReply(message.number, changed)

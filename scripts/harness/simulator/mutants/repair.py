@@ -67,10 +67,10 @@ def merkle_tree_misses_commits(patch: Patcher) -> None:
 
 
 def read_repair_ignores_the_floor(patch: Patcher) -> None:
-    """A replica takes a read repair as if it carried the replica's current mark."""
+    """A replica takes a read repair as if it carried the replica's current removal count."""
 
     def mutated(acceptor: Acceptor, link: Any, message: m.Records) -> None:
-        acceptor.take(link, check_records(message.fields), acceptor._registers.removals.mark, is_hint=False)
+        acceptor.take(link, check_records(message.fields), acceptor._registers.removals.count, is_hint=False)
 
     patch.setattr(Acceptor, "on_read_repair", mutated)
 

@@ -63,7 +63,7 @@ def streaming_ignores_a_restart_of_the_receiver(patch: Patcher) -> None:
 
 
 def every_mark_lifts_the_floor(patch: Patcher) -> None:
-    patch.setattr(Removals, "has_spared", lambda removals, key, mark: True)
+    patch.setattr(Removals, "has_spared", lambda removals, key, since: True)
 
 
 def marks_outlast_a_restart(patch: Patcher) -> None:

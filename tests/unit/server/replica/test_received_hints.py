@@ -32,7 +32,7 @@ class Sender:
 
 def send_hint(world: World, at: int, *parts: Any, epoch: int = EPOCH, key: str = "k") -> list[Any]:
     sender = Sender()
-    world.hosts[at].node.on_batch(sender, [m.Hints(7, epoch, [world.row_key(key), *parts], m.NO_MARK)])
+    world.hosts[at].node.on_batch(sender, [m.Hints(7, epoch, [world.row_key(key), *parts], m.UNKNOWN_REMOVALS)])
     return sender.replies
 
 
@@ -181,7 +181,7 @@ def test_a_batch_gets_one_reply_with_an_outcome_for_each_hint() -> None:
     fields: list[bytes] = []
     for number, age_ms in enumerate((0, 61_000, 59_000)):
         fields += [world.row_key(f"key{number}"), b"", b"", b"", make_entry(world, age_ms)]
-    world.hosts[0].node.on_batch(sender, [m.Hints(7, EPOCH, fields, m.NO_MARK)])
+    world.hosts[0].node.on_batch(sender, [m.Hints(7, EPOCH, fields, m.UNKNOWN_REMOVALS)])
     assert sender.replies == [], "they are not durable yet"
     world.run()
     assert sender.replies == [taken(m.HINT_TAKEN, m.HINT_STALE, m.HINT_TAKEN)]
