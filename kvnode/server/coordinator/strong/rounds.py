@@ -7,8 +7,8 @@ itself, and a hot key gets larger batches instead of a longer queue.
 Each `KeyQueue` is a state machine, driven by replies and timers. The requests of all keys that advance at the same time
 share messages (R97, `cluster.batching`), but each key has its own ballot, votes and retries.
 
-This module handles timeouts, retries with backoff (R18, R24) and the use of cached promises (R19). The Paxos rules
-themselves are in `core.paxos.proposer`.
+This module handles deadlines, retries (R18, R24) and the use of cached promises (R19). `timeouts` decides how long a
+round and its retry wait. The Paxos rules themselves are in `core.paxos.proposer`.
 
 At most `key_queue_max` operations wait for one key, and at most `requests_in_flight_max` keys have a queue. Further
 operations are rejected as overloaded.
@@ -59,6 +59,7 @@ from kvnode.server.coordinator.contention import Contention
 from kvnode.server.coordinator.hints.handoff import Hints
 from kvnode.server.coordinator.request import NOT_A_REPLICA, no_quorum_result
 from kvnode.server.coordinator.ring_change import may_coordinate
+from kvnode.server.coordinator.strong import timeouts
 from kvnode.server.coordinator.strong.commits import Commits
 from kvnode.server.coordinator.strong.key_queue import (
     BATCH_MAX,
@@ -90,11 +91,7 @@ _LAST_REFUSAL_S: Final = 0.1
 
 If every replica rejects it, the outcome is "not applied" instead of unknown (R21).
 """
-_SPLIT_VOTE_S: Final = 0.1
-"""The shortest timeout of a round with a split vote. It doubles with each retry, so that slow replicas can answer."""
 _SMOOTHING: Final = 0.05
-_SLACK: Final = 4.0
-"""The factor by which timeouts and backoffs exceed the expected duration of a round."""
 
 _ACCEPT: Final = m.Accept
 _ACCEPTED: Final = m.Accepted
@@ -589,7 +586,7 @@ class Strong(QueueOwner):
             if uses_reserve:
                 self._allowance.charge(queue.key, queue.batch)
             self._batcher.send(queue, placement.owners, kind, item, len(queue.key) + _BALLOTS_BYTES)
-        queue.until_s = self._until_s(queue)
+        queue.until_s = timeouts.until_s(queue, self._round_timeout_s, self.round_s)
         return False
 
     def _on_step(self, queue: KeyQueue, round_: Round, step: Next) -> bool:
@@ -643,15 +640,6 @@ class Strong(QueueOwner):
         size_bytes = len(key) + len(record.body) + len(record.dedup_table) + _BALLOTS_BYTES
         for index in replicas:
             self._batcher.add(queue, index, ACCEPTS, item, size_bytes)
-
-    def _until_s(self, queue: KeyQueue) -> float:
-        """Return the monotonic time at which the round times out (R18).
-
-        The timeout grows when rounds are slow, because a retry would add load and would be no faster.
-        """
-        timeout_s = self._round_timeout_s
-        expected_s = timeout_s if Setback.TIMEOUT in queue.setbacks else min(self.round_s, timeout_s)
-        return queue.since_s + max(timeout_s, _SLACK * expected_s)
 
     def _vote(self, queue: KeyQueue, round_: Round, index: int, reply: m.Message | NoReply) -> Next:
         """Pass a replica's reply to the round, and return the next step."""
@@ -754,26 +742,13 @@ class Strong(QueueOwner):
             deadline_ms = min([op.deadline_ms for op in queue.batch if op.deadline_ms > now_ms], default=now_ms)
             queue.requeue(queue.batch)
             queue.batch = []
-            return self._back_off(queue, round_, self._backoff_s(queue, round_), (deadline_ms - now_ms) / 1000)
+            longest_s = timeouts.backoff_s_max(queue, round_, self._limits, self.round_s, self._batcher.now_s())
+            return self._back_off(queue, round_, longest_s * self._rng.random(), (deadline_ms - now_ms) / 1000)
         is_in_doubt = any(op.may_be_chosen and not op.is_read for op in queue.batch)
         if code == codes.OVERLOADED and is_in_doubt:  # the last refusal can still prove that nothing was stored
             mark("round-awaits-last-refusal")
             return self._pause(queue, _LAST_REFUSAL_S, partial(self._end_failed, queue, round_, code))
         return self._end_failed(queue, round_, code)
-
-    def _backoff_s(self, queue: KeyQueue, round_: Round) -> float:
-        """Return a random pause before the next round (R18).
-
-        After a preemption, the pause can be long enough for the competing coordinator to finish a whole round. With
-        slow disks, coordinators would otherwise preempt each other until their deadlines. One slow replica does not
-        lengthen the pause, because it does not raise the average duration of a round.
-        """
-        limits = self._limits
-        longest_s = min(limits.backoff_max_s, limits.backoff_min_s * 2.0 ** min(queue.attempts, 16))
-        if round_.seen > round_.ballot:
-            took_s = min(self._batcher.now_s() - queue.since_s, self._round_timeout_s, _SLACK * self.round_s)
-            longest_s = max(longest_s, _SLACK * took_s)
-        return longest_s * self._rng.random()
 
     def _back_off(self, queue: KeyQueue, round_: Round, backoff_s: float, left_s: float) -> bool:
         """Pause for `backoff_s` before retrying a failed Paxos round (R18).
@@ -895,41 +870,18 @@ class Strong(QueueOwner):
                     if operation.deadline_ms < now_ms and not needs_outcome:
                         _expire(operation)
                 if queue.awaits_slow_replica():
-                    queue.until_s = max(queue.until_s, queue.since_s + _SLACK * self._round_timeout_s)
+                    queue.until_s = max(queue.until_s, queue.since_s + timeouts.SLACK * self._round_timeout_s)
                 # A quorum read has no timeout of its own, so it would occupy the key after its clients have gone.
                 is_abandoned_read = queue.until_s == inf and not any(op.on_result for op in queue.batch)
-                overdue_s = now_s - min(queue.until_s, self._split_vote_until_s(queue))
+                overdue_s = now_s - min(queue.until_s, timeouts.split_vote_until_s(queue, self.round_s))
                 is_overdue = overdue_s > 0 and not self._peers.is_delayed_by_links(queue.pending, overdue_s)
-                if self._must_postpone(queue, now_s):
+                if timeouts.must_postpone(queue, self._round_timeout_s, self.round_s, now_s, now_ms):
                     self._postpone(queue, now_ms)
                 elif is_overdue or (queue.batch and is_abandoned_read):
                     queue.until_s = inf
                     self.on_reply(queue, -1, EXPIRED)
             except Exception as error:
                 self._rpcs.errors.take(error, queue)
-
-    def _split_vote_until_s(self, queue: KeyQueue) -> float:
-        """Return the earlier timeout of a round with a split vote, and infinity for any other (R18).
-
-        The deciding replica may be unresponsive, while those that have answered would accept a higher ballot.
-        """
-        round_ = queue.round
-        if queue.state is not State.VOTING or round_ is None or not round_.is_split:
-            return inf
-        return queue.since_s + max(_SPLIT_VOTE_S, _SLACK * self.round_s) * 2.0 ** min(queue.attempts, 16)
-
-    def _must_postpone(self, queue: KeyQueue, now_s: float) -> bool:
-        """Return whether the running batch has delayed operations that need fewer replicas for too long (R27)."""
-        if queue.state is not State.VOTING and queue.state is not State.READING:
-            return False
-        since_s = queue.since_s if queue.reading is None else queue.reading.started_s
-        if now_s <= since_s + max(self._round_timeout_s, _SLACK * self.round_s):
-            return False
-        delayed = queue.delayed_operations()
-        if queue.awaits_slow_replica() and now_s <= since_s + _SLACK * self._round_timeout_s:
-            soon_ms = self._batcher.now_ms() + round(1000 * self._round_timeout_s)
-            return any(each.deadline_ms < soon_ms for each in delayed)
-        return bool(delayed)
 
     def _postpone(self, queue: KeyQueue, now_ms: int) -> None:
         for operation in queue.batch:

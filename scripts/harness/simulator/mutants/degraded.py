@@ -8,8 +8,8 @@ from kvnode.core.health import Slowness
 from kvnode.core.health_table import HealthTable
 from kvnode.server.cluster import health_monitor
 from kvnode.server.cluster.peers import Peers
+from kvnode.server.coordinator.strong import timeouts
 from kvnode.server.coordinator.strong.key_queue import KeyQueue
-from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.net import connection
 from scripts.harness.simulator.patching import Patcher
 
@@ -47,19 +47,21 @@ def large_message_blocks_its_link(patch: Patcher) -> None:
 
 def backoff_ignores_slow_rounds(patch: Patcher) -> None:
     """Retry a preempted round within `backoff_max_s`, however long rounds take."""
-    backoff_s = Strong._backoff_s
-    patch.setattr(Strong, "_backoff_s", lambda self, *rest: min(backoff_s(self, *rest), self._limits.backoff_max_s))
+    backoff_s_max = timeouts.backoff_s_max
+    patch.setattr(
+        timeouts, "backoff_s_max", lambda queue, round_, limits, *_: backoff_s_max(queue, round_, limits, 0.0, 0.0)
+    )
 
 
 def retry_has_the_same_timeout(patch: Patcher) -> None:
     """Give the retry of a round that timed out no more time than that round had."""
-    until_s = Strong._until_s
+    until_s = timeouts.until_s
 
-    def mutated(self: Strong, queue: KeyQueue) -> float:
+    def mutated(queue: KeyQueue, timeout_s: float, round_s: float) -> float:
         queue.setbacks = ()
-        return until_s(self, queue)
+        return until_s(queue, timeout_s, round_s)
 
-    patch.setattr(Strong, "_until_s", mutated)
+    patch.setattr(timeouts, "until_s", mutated)
 
 
 def round_is_retried_during_transfer(patch: Patcher) -> None:
@@ -68,4 +70,4 @@ def round_is_retried_during_transfer(patch: Patcher) -> None:
 
 
 def split_vote_awaits_the_round_timeout(patch: Patcher) -> None:
-    patch.setattr(Strong, "_split_vote_until_s", lambda strong, queue: math.inf)
+    patch.setattr(timeouts, "split_vote_until_s", lambda queue, round_s: math.inf)

@@ -16,8 +16,8 @@ from kvnode.server.coordinator import get_many
 from kvnode.server.coordinator.eventual import lww, reads
 from kvnode.server.coordinator.eventual.read_fanout import ReadFanout
 from kvnode.server.coordinator.optimistic_reads import OptimisticReads
+from kvnode.server.coordinator.strong import timeouts
 from kvnode.server.coordinator.strong.key_queue import KeyQueue
-from kvnode.server.coordinator.strong.rounds import Strong
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -79,7 +79,7 @@ def strong_write_ignores_w(patch: Patcher) -> None:
 
 
 def raised_quorum_blocks_its_key(patch: Patcher) -> None:
-    patch.setattr(Strong, "_must_postpone", lambda strong, queue, now_s: False)
+    patch.setattr(timeouts, "must_postpone", lambda *arguments: False)
 
 
 def slow_replica_counts_as_hung(patch: Patcher) -> None:
