@@ -29,6 +29,7 @@ import click
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
 
+from kvnode.config.tables import STORAGE_ENGINES
 from kvnode.testing.checker.history import Recorder
 from kvnode.testing.checker.operation import describe
 from kvnode.testing.history import client_stats
@@ -37,7 +38,6 @@ from kvnode.util import files
 from kvnode.util.sanitize import sanitize_line
 from scripts.harness.chaos import cluster, convergence, disks, perseus, report, run, schedule, verdict
 from scripts.harness.chaos.nemeses.registry import NEMESES
-from scripts.harness.stored_rows import ENGINES
 
 HEADERS = ("fault", "ok", "failed", "unknown", "p50 ms", "p99 ms", "longest gap s", "longest strong gap s")
 CONVERGENCE_HEADERS = (
@@ -66,7 +66,12 @@ EVIDENCE_MAX = 10
 @click.option("--keep", type=click.Path(path_type=Path), help="Keep data and logs in this directory.")
 @click.option("--evicting", "is_evicting", is_flag=True, help="Add a store that evicts, and write to purged keys.")
 @click.option(
-    "--storage-engine", "engine", type=click.Choice(ENGINES), default="auto", show_default=True, help="The database."
+    "--storage-engine",
+    "engine",
+    type=click.Choice(STORAGE_ENGINES),
+    default="auto",
+    show_default=True,
+    help="The database.",
 )
 @click.option("--perseus", "is_perseus", is_flag=True, help="Run only the Perseus availability benchmark.")
 @click.option("--list", "is_list", is_flag=True, help="List the faults and the guarantee for each.")

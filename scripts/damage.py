@@ -18,11 +18,12 @@ from tempfile import TemporaryDirectory
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
 
+from kvnode.config.tables import STORAGE_ENGINES
 from kvnode.server.storage.errors import StorageError
 from kvnode.tools.bulk.salvage import salvage
 from scripts.harness import damage, fuse_drive
 from scripts.harness.damage import FAULTS, NEEDED, NOT_NEEDED, READ_ERROR, STATES, Sample, Violation
-from scripts.harness.stored_rows import ENGINES, NODE
+from scripts.harness.stored_rows import NODE
 
 
 def check(sample: Sample, faults: list[str], places: int) -> bool:
@@ -76,7 +77,9 @@ def main() -> None:
     parser.add_argument("--places", type=int, default=7, help="offsets at which each file is damaged (default: 7)")
     parser.add_argument("--fault", choices=FAULTS, help="only this fault")
     parser.add_argument("--time", type=int, metavar="N", help="time each salvage N times instead of checking it")
-    parser.add_argument("--storage-engine", choices=ENGINES, default="auto", help="the database (default: auto)")
+    parser.add_argument(
+        "--storage-engine", choices=STORAGE_ENGINES, default="auto", help="the database (default: auto)"
+    )
     options = parser.parse_args()
     if options.keys < 200 or options.places < 1 or (options.time is not None and options.time < 1):
         parser.error("--keys must be at least 200, and --places and --time at least 1")

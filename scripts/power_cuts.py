@@ -16,7 +16,8 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
 
-from scripts.harness import fuse_drive, stored_rows
+from kvnode.config.tables import STORAGE_ENGINES
+from scripts.harness import fuse_drive
 from scripts.harness.power_cuts import real
 from scripts.harness.power_cuts.mutants import MUTANTS
 from scripts.harness.power_cuts.run import Run, Violation
@@ -61,9 +62,7 @@ def main() -> None:
     parser.add_argument("--first", type=int, default=0, help="the first seed (default: 0)")
     parser.add_argument("--real", choices=real.FILE_SYSTEMS, help="the type of the real file system")
     parser.add_argument("--cuts", type=int, default=100, help="number of cuts with --real (default: 100)")
-    parser.add_argument(
-        "--storage-engine", choices=stored_rows.ENGINES, help="the database with --real (default: auto)"
-    )
+    parser.add_argument("--storage-engine", choices=STORAGE_ENGINES, help="the database with --real (default: auto)")
     options = parser.parse_args()
     if options.seeds < 1 or options.cuts < 1:
         parser.error("--seeds and --cuts must be at least 1")

@@ -64,6 +64,8 @@ SPARE_CONNECTIONS = 16
 A node also allows this many additional connections that are closing.
 """
 _OTHER_USERS_CONNECTIONS = 1024
+STORAGE_ENGINES = ("auto", "rocksdb", "sqlite")
+"""The values of the setting `storage_engine`, the default first."""
 
 
 @dataclass(frozen=True)
@@ -430,7 +432,7 @@ class ClusterTable:
     """With "allow", a store without a [stores.NAME] table has the default settings. With "refuse", its requests are
     rejected.
     """
-    storage_engine: str = choice("auto", "rocksdb", "sqlite", since=12)
+    storage_engine: str = choice(*STORAGE_ENGINES, since=12)
     """The database of new data directories; "auto" means RocksDB if the package rocksdict is installed, and otherwise
     SQLite. An existing directory keeps its engine.
     """

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from kvnode.config.tables import STORAGE_ENGINES
+
 Option = dict[str, Any]
 """The keyword arguments of argparse's `add_argument`."""
 
@@ -87,7 +89,7 @@ _SHARED = {
     "keys": number(10_000, "number of keys"),
     "repeat": number(3, "repetitions; medians are reported"),
     "storage-engine": {
-        "choices": ("auto", "rocksdb", "sqlite"),
+        "choices": STORAGE_ENGINES,
         "default": "auto",
         "help": "the database (default: auto)",
     },

@@ -16,8 +16,6 @@ from kvnode.server.storage.data_dir import DataDirectory
 from kvnode.server.storage.disk import DiskEngine
 
 NODE = "n1"
-ENGINES = ("auto", "rocksdb", "sqlite")
-"""The values of the scripts' option `--storage-engine`."""
 BLOB_BYTES = 40_000
 """The size of a value that a database stores apart from the small rows."""
 
