@@ -56,7 +56,7 @@ def log_in_again(site: str, statuses: Counter[int]) -> None:
     statuses[requests.post(f"{site}/login", {"name": "eve"}, timeout=WAIT_S).status_code] += 1
 
 
-def test_no_request_fails_nobody_is_logged_out_and_nothing_is_oversold(cluster: RealCluster, capfd) -> None:
+def test_no_request_fails_no_user_is_logged_out_and_nothing_is_oversold(cluster: RealCluster, capfd) -> None:
     logins: Counter[int] = Counter()
     with (
         kvclient.sync.connect(cluster.addresses, consistency="strong") as kv,

@@ -276,9 +276,9 @@ def test_each_command_names_the_edits_that_it_has_not_applied(project):
 
     stores = {"default": replace(before.stores["default"], ttl_s=60)}
     project.edit(nodes=(n1,), partitions=before.partitions, stores=stores, undeclared_stores="refuse")
-    said = project.run("restart", "n2")
-    assert "ttl: 0 -> 60): run `kvnode apply" in said
-    assert "omits members (n2)" in said
+    output = project.run("restart", "n2")
+    assert "ttl: 0 -> 60): run `kvnode apply" in output
+    assert "omits members (n2)" in output
     project.edit(nodes=before.nodes)
     for command in (["apply", "--yes"], ["reload"]):
         assert "([cluster] undeclared_stores): run `kvnode down" in project.run(*command).splitlines()[-1]

@@ -192,7 +192,7 @@ class Purge:
             return
         if self._pace.is_behind and _steps_left(after) > _steps_left(before):
             self._pace.on_new_key()
-        # Some room is left for the row walk, or a stream of new keys would keep the older ones on disk for ever.
+        # Some room is left for the row walk, or a stream of new keys would keep the older ones on disk forever.
         if self._room > self._keys_max // 4:
             self._noticed[key] = holds_value
         elif key not in self._known:

@@ -36,7 +36,7 @@ class UserCertificates:
         connected = {(link.user.name, _period(link.certificate)) for link in links if link.user and link.certificate}
         for user, period in sorted(connected.union(self._latest.items())):
             begins_s, ends_s = map(ssl.cert_time_to_seconds, period)
-            if ends_s < now_s:  # nobody can use it now, and a retired program must not raise the alert forever
+            if ends_s < now_s:  # no client can use it now, and a retired program must not raise the alert forever
                 continue
             stats["certificate_ends_s"] = min(ends_s, stats.get("certificate_ends_s", ends_s))
             if expiry.ends_soon(begins_s, ends_s, now_s):

@@ -14,7 +14,7 @@ from types import FrameType
 from typing import NoReturn
 
 CLEANUP_S = 5
-"""How long a command may clean up after SIGTERM. It may be blocked, for example on a pipe that nobody reads."""
+"""How long a command may clean up after SIGTERM. It may be blocked, for example on a pipe without a reader."""
 
 
 def interrupt(number: int, frame: FrameType | None) -> None:

@@ -522,7 +522,7 @@ class Strong(QueueOwner):
     def current_intent(self, queue: KeyQueue) -> Intent | None:
         """Return the transaction intent that locks the queue's key, as far as this node knows, or None."""
         intent = latest_intent(self._registers.get(queue.key).latest) or queue.holder
-        # Nobody resolves the intent in a former replica's row, so the operations would wait until their deadline.
+        # No node resolves the intent in a former replica's row, so the operations would wait until their deadline.
         return intent if intent is not None and may_coordinate(self._view, self._view.of_key(queue.key)) else None
 
     def _take_more(self, queue: KeyQueue) -> None:

@@ -191,7 +191,9 @@ def _choose_manifest(views: Views, last: LastRun, damage: Damage) -> tuple[Manif
             unusable = {name: level for name, level in levels.items() if name not in usable}
             is_readable = not unusable and not seek_error(database, CHECKPOINT_KEY, AFTER_ALL_KEYS)
             is_behind = is_readable and _checkpoint(database).precedes(last.reached)
-            if set(usable) <= set(levels) or (not is_behind and _omits_only_leftovers(views, manifest, database, last)):
+            if set(usable) <= set(levels) or (
+                not is_behind and _omits_only_obsolete_files(views, manifest, database, last)
+            ):
                 damage.add(*unusable, regions=len(unusable))
                 if is_behind:
                     damage.add(manifest.path.name, regions=1)
@@ -201,7 +203,7 @@ def _choose_manifest(views: Views, last: LastRun, damage: Damage) -> tuple[Manif
     return views.manifest_of(usable), SEQUENCE_MAX
 
 
-def _omits_only_leftovers(views: Views, manifest: Manifest, database: Rdict, last: LastRun) -> bool:
+def _omits_only_obsolete_files(views: Views, manifest: Manifest, database: Rdict, last: LastRun) -> bool:
     """Return whether the table files that `manifest` does not list are mere leftovers, which must be ignored.
 
     A crash during a flush, a compaction or a backup leaves such files, and reading them could bring back deleted rows.
