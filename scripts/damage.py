@@ -20,7 +20,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is import
 
 from kvnode.config.tables import STORAGE_ENGINES
 from kvnode.server.storage.errors import StorageError
-from kvnode.tools.bulk.salvage import salvage
+from kvnode.tools.bulk.salvage.salvage import salvage
 from scripts.harness import damage, fuse_drive
 from scripts.harness.damage import FAULTS, NEEDED, NOT_NEEDED, READ_ERROR, STATES, Sample, Violation
 from scripts.harness.stored_rows import NODE

@@ -32,7 +32,7 @@ from kvnode.server.storage.log.records import NO_CHECKPOINT
 from kvnode.server.storage.log.recovery import salvage
 from kvnode.server.storage.offline import read_stopped
 from kvnode.tools.bulk import jsonl
-from kvnode.tools.bulk.salvage import salvage as salvage_directories
+from kvnode.tools.bulk.salvage.salvage import salvage as salvage_directories
 from scripts.benchmarks.large_files import write_backup
 
 pytestmark = pytest.mark.slow
