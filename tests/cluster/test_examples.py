@@ -33,7 +33,7 @@ from kvnode.local import statefile
 from kvnode.local.plan import free_ports
 
 README = ROOT / "README.md"
-GUIDES = ("README.md", "tutorial/*.md", "how-to/*.md", "development/benchmarking.md")
+GUIDES = ("README.md", "tutorial/*.md", "how-to/*.md", "development/benchmarks.md")
 PAGES = [README, *(page for pattern in GUIDES for page in sorted(ROOT.glob(f"docs/{pattern}")))]
 ADDRESS = "127.0.0.1:7401"
 DEFAULT_PORTS = ("7401", "7402", "7403", "3500", "50001")

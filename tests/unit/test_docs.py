@@ -17,7 +17,9 @@ from scripts.generators.website import navigation
 
 ROOT = Path(__file__).parents[2]
 INDEX = ROOT / "docs" / "README.md"
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("client/*.md"), *ROOT.glob("scripts/*.md"), *ROOT.glob("docs/**/*.md")])
+PAGES = sorted(
+    page for folder in (".", "client", "scripts", "tests", "docs/**") for page in ROOT.glob(f"{folder}/*.md")
+)
 FORWARDS = "<!-- Released versions name this path. -->"
 """The first line of a page that only links to the new place of its content."""
 SOURCES = ("kvnode", "client/kvclient", "scripts", "tests", "docs/examples", ".ci")

@@ -3,7 +3,7 @@
 
 It runs the given STEPS, or all of them. It uses only the engine and the context that you name, in Compose projects and
 namespaces of its own, which it deletes. A step is skipped if an option or hook that it needs is missing.
-docs/development/deployment-tests.md describes the steps and the hooks.
+docs/development/testing.md#run-the-drill describes what it needs, and the hooks.
 
 The exit code is 1 if a step has failed, and otherwise 77 if one was skipped.
 """
