@@ -38,7 +38,7 @@ def send_hint(world: World, at: int, *parts: Any, epoch: int = EPOCH, key: str =
 
 def taken(*outcomes: int, wait_ms: int = 0) -> tuple[Any, ...]:
     """Return the expected reply with these outcomes."""
-    return m.HintsReply(7, wait_ms, bytes(outcomes), Removals(1).mark)
+    return m.HintsReply(7, wait_ms, bytes(outcomes), Removals(1).count)
 
 
 def make_entry(world: World, age_ms: int = 0, base_ballot: bytes = b"") -> bytes:
