@@ -26,14 +26,14 @@ from textwrap import dedent
 
 import pytest
 from markdown_it import MarkdownIt
-from processes import ROOT, RealCluster, kvnode
+from support.real_clusters import ROOT, RealCluster, kvnode
 
 import kvclient
 from kvnode.local import statefile
 from kvnode.local.plan import free_ports
 
 README = ROOT / "README.md"
-GUIDES = ("README.md", "tutorial/*.md", "how-to/*.md", "development/benchmarking.md")
+GUIDES = ("README.md", "tutorial/*.md", "how-to/*.md", "development/benchmarks.md")
 PAGES = [README, *(page for pattern in GUIDES for page in sorted(ROOT.glob(f"docs/{pattern}")))]
 ADDRESS = "127.0.0.1:7401"
 DEFAULT_PORTS = ("7401", "7402", "7403", "3500", "50001")

@@ -18,8 +18,8 @@ from threading import Timer
 from typing import Any
 
 import pytest
-from old_releases import COMMITS
-from processes import RealCluster, kvnode
+from support.old_releases import COMMITS
+from support.real_clusters import RealCluster, kvnode
 
 import kvclient.sync
 from kvclient.content import encode
@@ -32,7 +32,7 @@ from kvnode.server.storage.log.records import NO_CHECKPOINT
 from kvnode.server.storage.log.recovery import salvage
 from kvnode.server.storage.offline import read_stopped
 from kvnode.tools.bulk import jsonl
-from kvnode.tools.bulk.salvage import salvage as salvage_directories
+from kvnode.tools.bulk.salvage.salvage import salvage as salvage_directories
 from scripts.benchmarks.large_files import write_backup
 
 pytestmark = pytest.mark.slow

@@ -11,9 +11,9 @@ from dataclasses import replace
 from io import BytesIO
 
 import pytest
-from restoring import start_from
-from schedule import Case, both_ways, claim
 from simulation.small import CONFIG, inside, put, read
+from support.fixed_schedules import Case, both_ways, claim
+from support.simulated_backups import start_from
 
 import kvclient
 from kvnode.config import StoreConfig, store_tables
@@ -21,8 +21,10 @@ from kvnode.server import messages as m
 from kvnode.testing.simulation.world import SimHost, SimWorld
 from kvnode.tools.admin import store_settings
 from kvnode.tools.admin.target import Target
-from kvnode.tools.bulk import archive, importer, restore
-from kvnode.tools.bulk.backup import Backup
+from kvnode.tools.bulk.backup import archive
+from kvnode.tools.bulk.backup.backup import Backup
+from kvnode.tools.bulk.importing import importer
+from kvnode.tools.bulk.restore import restore
 from scripts.harness.simulator.mutants import copies as mutants
 
 ELSEWHERE = replace(CONFIG, nodes=tuple(replace(node, port=node.port + 100) for node in CONFIG.nodes))

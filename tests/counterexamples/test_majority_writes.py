@@ -6,10 +6,23 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 from __future__ import annotations
 
 import pytest
-from membership_changes import four
-from reaping import purge_world_at_step, removed_at
-from schedule import Case, applied, both_ways, catch, claim, finished, isolated, put, settle, trio, watch, write
-from world import Call, World, name_of
+from support.fixed_schedules import (
+    Case,
+    applied,
+    both_ways,
+    catch,
+    claim,
+    finished,
+    isolated,
+    put,
+    settle,
+    trio,
+    watch,
+    write,
+)
+from support.membership_changes import four
+from support.purge_steps import purge_world_at_step, removed_at
+from support.world import Call, World, name_of
 
 from kvclient.wire import codes
 from kvnode.config import StoreConfig
@@ -93,7 +106,7 @@ def a_joint_ring_asks_the_old_replicas_too() -> None:
     world, a, b, c, d = four()
     world.cut(a, b)
     put(world, b"first", b)
-    catch(world, m.CheckCommits, m.Records, m.PartitionStreamed)
+    catch(world, m.CheckRows, m.Records, m.PartitionStreamed)
     world.exchange(c, d, a, b, c, d)
     with world.silenced(c):
         call = ask(world, a)

@@ -8,9 +8,17 @@ Each scenario runs twice: it must pass on the real code, and fail with the mutan
 from __future__ import annotations
 
 import pytest
-from membership_changes import STREAMING, MembershipWorld, delay, four, shows, stall_before_activation, step_disk
-from schedule import Case, both_ways, catch, claim, finished, isolated, put, read_local, settle, write
-from world import Call, World, name_of
+from support.fixed_schedules import Case, both_ways, catch, claim, finished, isolated, put, read_local, settle, write
+from support.membership_changes import (
+    STREAMING,
+    MembershipWorld,
+    delay,
+    four,
+    shows,
+    stall_before_activation,
+    step_disk,
+)
+from support.world import Call, World, name_of
 
 from kvnode.config import StoreConfig
 from kvnode.core import membership
@@ -97,7 +105,7 @@ def a_dead_replica_can_be_removed_during_cleanup() -> None:
     stays = (voters.members & voters.joining).bit_length() - 1
     write(world, b"v", stays, key)
     settle(world)
-    hints = catch(world, m.CheckCommits, m.Hints, source=former)
+    hints = catch(world, m.CheckRows, m.Hints, source=former)
     world.finish_change(*range(4))
     world.crash(stays)
     hints.stop()

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from reaping import start_anti_entropy
-from world import EPOCH, World, body
+from support.purge_steps import start_anti_entropy
+from support.world import EPOCH, World, body
 
 from kvclient.wire.values import NO_BALLOT, body_pack
 from kvnode.config import StoreConfig
@@ -78,8 +78,8 @@ class Replica:
             register = registers.get(key)
             return register.latest, register.durable, register.promise, register.needs_recovery
         fields = [field for record in arguments[0] for field in self._fields(*record)]
-        mark = registers.removals.mark if arguments[1] else m.NO_MARK
-        self.node.on_batch(self, [what(7, EPOCH, fields, mark=mark)])
+        removals = registers.removals.count if arguments[1] else m.UNKNOWN_REMOVALS
+        self.node.on_batch(self, [what(7, EPOCH, fields, removals=removals)])
         return self.changes
 
 

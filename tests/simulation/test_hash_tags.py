@@ -10,9 +10,9 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from restoring import start_from
-from schedule import Case, both_ways, claim
 from simulation.small import inside, run, serving
+from support.fixed_schedules import Case, both_ways, claim
+from support.simulated_backups import start_from
 
 import kvclient
 from kvclient import Delete, Put
@@ -22,8 +22,8 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.view import View, ring_key
 from kvnode.testing.simulation.world import SimWorld
 from kvnode.tools.admin import diagnosis, store_settings
-from kvnode.tools.bulk import archive, declare
-from kvnode.tools.bulk.backup import Backup
+from kvnode.tools.bulk.backup import archive, declare
+from kvnode.tools.bulk.backup.backup import Backup
 from kvnode.tools.cli import hot, usage
 from scripts.harness.simulator.mutants import hash_tags as mutants
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from schedule import catch, finished, isolated, propose_and_die, put, read_local, settle, trio
-from world import Call, World, name_of
+from support.fixed_schedules import catch, finished, isolated, propose_and_die, put, read_local, settle, trio
+from support.world import Call, World, name_of
 
 from kvclient.wire import codes
 from kvnode.config import StoreConfig
@@ -66,7 +66,7 @@ def test_a_key_is_evicted_later_if_it_is_busy_or_its_round_fails() -> None:
     a, _, _ = world.owners("k")
     put(world, b"v", a)
     settle(world)
-    evictor, key = world.hosts[a].node.budgets._evictors[b"default"], world.row_key("k")
+    evictor, key = world.hosts[a].node.store_budgets._evictors[b"default"], world.row_key("k")
     evictor.on_other_write()
     world.get("k", a)
     assert not evictor._begin(key)

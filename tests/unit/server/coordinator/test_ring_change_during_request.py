@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from membership_changes import MembershipWorld, four, neighbour, shows
-from schedule import catch, finished, isolated, put, read_local, settle, write
-from world import name_of, put_over
+from support.fixed_schedules import catch, finished, isolated, put, read_local, settle, write
+from support.membership_changes import MembershipWorld, four, neighbour, shows
+from support.world import name_of, put_over
 
 from kvnode.config import Limits, StoreConfig
 from kvnode.core import membership
@@ -120,7 +120,7 @@ def test_a_former_replica_gives_up_the_recovery_of_a_key_at_once() -> None:
     queries = catch(world, m.ReadBatch, source=c)
     call = world.write("k", b"mine", c)
     world.run()
-    catch(world, m.CheckCommits, m.Hints, source=c)
+    catch(world, m.CheckRows, m.Hints, source=c)
     world.finish_change(a, b, c, d)
     put(world, b"newer", a)
     queries.release()
@@ -152,7 +152,7 @@ def test_a_former_primary_does_not_purge_its_tombstone() -> None:
     finished(world, world.delete("k", former, timeout_ms=100))
     world.exchange(former, new, *range(4))
     world.run(0.5)
-    catch(world, m.CheckCommits, m.Hints, source=former)
+    catch(world, m.CheckRows, m.Hints, source=former)
     world.finish_change(*range(4))
     prepares = catch(world, m.PrepareBatch, source=former, optional=True)
     world.run(90.0)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from membership_changes import four, step_disk
-from schedule import catch, propose_and_die, put, settle, trio, watch
-from world import World
+from support.fixed_schedules import catch, propose_and_die, put, settle, trio, watch
+from support.membership_changes import four, step_disk
+from support.world import World
 
 from kvnode.config import Limits, StoreConfig
 from kvnode.server import messages as m
@@ -165,7 +165,7 @@ def test_resolver_backs_off_in_a_minority_partition() -> None:
 def test_resolver_waits_without_repair_budget() -> None:
     world, _a, _b, c = trio(old=b"old")
     propose_and_die(world, c, lambda: world.put("k", b"orphan", c))
-    world.hosts[c].node.budget.take = lambda cost: False
+    world.hosts[c].node.repair_budget.take = lambda cost: False
     world.run(30.0)
     assert undecided(world) == [c]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from schedule import put, read_local, settle, trio
-from world import EPOCH, World, body
+from support.fixed_schedules import put, read_local, settle, trio
+from support.world import EPOCH, World, body
 
 from kvnode.config import StoreConfig
 from kvnode.core.model.hlc import timestamp_to_ms
@@ -32,13 +32,13 @@ class Sender:
 
 def send_hint(world: World, at: int, *parts: Any, epoch: int = EPOCH, key: str = "k") -> list[Any]:
     sender = Sender()
-    world.hosts[at].node.on_batch(sender, [m.Hints(7, epoch, [world.row_key(key), *parts], m.NO_MARK)])
+    world.hosts[at].node.on_batch(sender, [m.Hints(7, epoch, [world.row_key(key), *parts], m.UNKNOWN_REMOVALS)])
     return sender.replies
 
 
 def taken(*outcomes: int, wait_ms: int = 0) -> tuple[Any, ...]:
     """Return the expected reply with these outcomes."""
-    return m.HintsReply(7, wait_ms, bytes(outcomes), Removals(1).mark)
+    return m.HintsReply(7, wait_ms, bytes(outcomes), Removals(1).count)
 
 
 def make_entry(world: World, age_ms: int = 0, base_ballot: bytes = b"") -> bytes:
@@ -165,7 +165,7 @@ def test_hints_count_against_the_repair_budget_of_the_receiver() -> None:
         charged.extend((size_bytes, operations))
         return 0.25
 
-    world.hosts[a].node.budget.charge_incoming = charge
+    world.hosts[a].node.repair_budget.charge_incoming = charge
     replies = send_hint(world, a, b"", b"", b"", make_entry(world))
     settle(world)
     assert charged
@@ -181,7 +181,7 @@ def test_a_batch_gets_one_reply_with_an_outcome_for_each_hint() -> None:
     fields: list[bytes] = []
     for number, age_ms in enumerate((0, 61_000, 59_000)):
         fields += [world.row_key(f"key{number}"), b"", b"", b"", make_entry(world, age_ms)]
-    world.hosts[0].node.on_batch(sender, [m.Hints(7, EPOCH, fields, m.NO_MARK)])
+    world.hosts[0].node.on_batch(sender, [m.Hints(7, EPOCH, fields, m.UNKNOWN_REMOVALS)])
     assert sender.replies == [], "they are not durable yet"
     world.run()
     assert sender.replies == [taken(m.HINT_TAKEN, m.HINT_STALE, m.HINT_TAKEN)]

@@ -1,0 +1,55 @@
+"""Installs earlier releases from the git history. They run on the dependencies of this version."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from support.real_clusters import ROOT
+from support.skips import HAS_ROCKSDB
+
+COMMITS = {
+    "0.1.0": "622021a242b0097058c9e6873df10deead2a2bf8",
+    "0.2.0": "99cbfd8641bb6d07539c55b767dca510e702698d",
+    "0.3.0": "13bde3385c9df83c4faed835537e3666b130be6f",
+    "0.4.0": "0464b702a6068530f3a3b0dd47f019ed14b16d74",
+    "0.5.0": "0820a82be102ce2d389c6932ab057e811e2deb81",
+    "0.6.0": "6cc8ed1ead7fc2d300f35eb986134d36db62f0ce",
+    "0.7.0": "482ade571818c85c455e75165672ee7667f5e449",
+    "0.8.0": "64d6f3e269f1052f86049f2e030e84f6eeae51e2",
+}
+
+
+def released_file(version: str, path: str) -> str:
+    """Return the text of a file of the repository, as a release had it."""
+    show = ["git", "-C", ROOT, "show", f"{COMMITS[version]}:{path}"]
+    if not shutil.which("git") or (done := subprocess.run(show, capture_output=True, check=False)).returncode:
+        pytest.skip(f"version {version} is read from the history, which this checkout lacks")
+    return done.stdout.decode()
+
+
+@pytest.fixture(scope="session")
+def install_release(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
+    """A function that installs a release once, and returns the directory to put on PYTHONPATH."""
+    if not HAS_ROCKSDB:
+        pytest.skip("needs RocksDB, the only storage engine of the earlier releases")
+
+    @cache
+    def install(version: str) -> Path:
+        directory = tmp_path_factory.mktemp("release")
+        source, packages = directory / "source.tar", directory / "packages"
+        archive = ["git", "-C", ROOT, "archive", "--output", source, COMMITS[version]]
+        if not shutil.which("git") or subprocess.run(archive, check=False).returncode:
+            pytest.skip(f"version {version} is installed from the history, which this checkout lacks")
+        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-build-isolation", "--no-compile"]
+        subprocess.run([*pip, "--target", packages, source], env=os.environ | {"KVNODE_COMPILE": "0"}, check=True)
+        return packages
+
+    return install
