@@ -37,7 +37,7 @@ The client logs to the logger "kvclient": connections and disconnections at INFO
 Warnings go to stderr unless the application configures logging.
 """
 
-from kvclient import _moved
+from kvclient import _moved, sync_exit  # noqa: F401 (it registers the exit handler)
 from kvclient.client import Connecting, Kv, Session, connect
 from kvclient.content import RawJson
 from kvclient.crdt_store import MergingStore

@@ -1,4 +1,7 @@
-"""Parks the client's background event loops when the program exits. The thread of a parked loop blocks forever.
+"""Ends the client's work on event loops when the program exits.
+
+The program's own loops that are idle and still open run once more, so that their clients release their locks (R228).
+The client's background loops are parked. The thread of a parked loop blocks forever.
 
 uvloop enters Python from C for each event. If a daemon thread does so after the interpreter is gone, the process dies
 with a segmentation fault. A thread that is blocked on a lock is safe.
@@ -19,7 +22,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
-from kvclient import runtime
+from kvclient import runtime, tasks
 from kvclient.net import threads
 
 PARK_S: Final = 1.0
@@ -64,7 +67,7 @@ def _park_all() -> None:
 
 
 class _ExitHandler:
-    """An exit handler whose destructor parks all loops. Only `atexit` may hold a reference to it."""
+    """An exit handler whose destructor ends or parks all loops. Only `atexit` may hold a reference to it."""
 
     def __call__(self) -> None:
         # Add a newer reference, so that this object outlives the other handlers, whose destructors may use a client.
@@ -73,6 +76,7 @@ class _ExitHandler:
     def __del__(self) -> None:
         # At a real exit there is no calling frame. A program that runs or clears its handlers itself may continue.
         if sys._getframe().f_back is None:
+            tasks.end_idle_loops()
             _park_all()
 
 

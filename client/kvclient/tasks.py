@@ -17,13 +17,16 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial, wraps
-from typing import Any, Final, ParamSpec, TypeVar
-from weakref import WeakSet
+from typing import Any, Final, ParamSpec, TypeVar, cast
+from weakref import WeakKeyDictionary
 
 _CLEANUP_S: Final = 1.0
 """How long a client stays open for the tasks that are still pending when their loop is closed."""
-_live_loops: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()
-"""The loops with a wrapped `close`. The garbage collector removes a loop before it calls any `__del__`."""
+_live_loops: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, bool]] = WeakKeyDictionary()
+"""The loops with a wrapped `close`, and whether each may run at the interpreter's exit.
+
+The garbage collector removes a loop before it calls any `__del__`.
+"""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -81,11 +84,20 @@ def at_loop_end(close: Hook) -> Callable[[], object]:
     """
     loop: Any = asyncio.get_running_loop()
     if not hasattr(loop, "_kvclient_hooks"):
-        _live_loops.add(loop)
         loop._kvclient_hooks = {}
         loop.close = partial(_close_loop, loop, loop._kvclient_hooks, loop.close)
+    # Another thread may still use its loop at the exit. A simulated loop, which has no hooks, cannot run by itself.
+    is_main = threading.get_ident() == threading.main_thread().ident
+    _live_loops[loop] = is_main and sys.get_asyncgen_hooks().firstiter is not None
     loop._kvclient_hooks[key := object()] = os.getpid(), close
     return partial(loop._kvclient_hooks.pop, key, None)
+
+
+def end_idle_loops() -> None:
+    """Run the hooks of the loops that the exiting program has left open. Loops with unfinished tasks are left alone."""
+    for loop, may_run in list(_live_loops.items()):
+        if may_run and not asyncio.all_tasks(loop):
+            _close_loop(loop, cast(Any, loop)._kvclient_hooks, lambda: None)  # destructors may still need the loop
 
 
 def _close_loop(loop: asyncio.AbstractEventLoop, hooks: dict[Any, tuple[int, Hook]], close: Callable[[], Any]) -> None:

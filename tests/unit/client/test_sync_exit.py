@@ -1,4 +1,4 @@
-"""A program may exit without closing its sync clients."""
+"""A program may exit without closing its sync clients or its event loop."""
 
 import subprocess
 import sys
@@ -91,6 +91,20 @@ async def main():
     started.wait()
 asyncio.run(main())
 """
+OPEN_LOOP = """
+import asyncio, atexit, sys, threading, uvloop
+atexit.register(lambda: print(loop.run_until_complete(kv.exists("lock"))))  # it runs after the client's handler
+import kvclient
+async def acquire():
+    global kv, lock
+    kv = await kvclient.connect(sys.argv[1], consistency="strong", timeout=30)
+    await (lock := kv.lock("lock", ttl=600)).acquire()
+async def abandoned():
+    try: await asyncio.Event().wait()
+    except asyncio.CancelledError: print("resumed")
+"""
+ACQUIRE = "loop = asyncio.new_event_loop(); loop.run_until_complete(acquire())\n"
+IN_THREAD = f"thread = threading.Thread(target=exec, args=({ACQUIRE!r}, globals())); thread.start(); thread.join()"
 
 
 def run(program, served):
@@ -135,6 +149,26 @@ def test_a_thread_can_import_and_use_the_client_after_the_main_thread_has_return
 def test_the_exit_waits_for_a_backends_async_call_that_has_started(served):
     ended = run(UNAWAITED_WRITE, served)
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "100\n", "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("module", ["asyncio", "uvloop"])
+def test_a_loop_that_is_never_closed_releases_its_locks_after_the_exit_handlers(served, module):
+    """R228."""
+    ended = run(OPEN_LOOP + ACQUIRE.replace("asyncio", module), served)
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "True\n", "")
+    with kvclient.sync.connect(served.nodes[0].address, consistency="strong", timeout=30) as kv:
+        assert kv.get("lock") is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("code", [ACQUIRE + "task = loop.create_task(abandoned())", IN_THREAD], ids=["task", "thread"])
+def test_the_exit_does_not_run_a_loop_that_may_still_be_in_use(served, code):
+    """R228."""
+    ended = run(OPEN_LOOP + code, served)
+    assert (ended.returncode, ended.stdout) == (0, "True\n"), ended.stderr
+    with kvclient.sync.connect(served.nodes[0].address, consistency="strong", timeout=30) as kv:
+        assert kv.exists("lock")
 
 
 def test_the_loop_of_a_closed_client_is_forgotten(served):
