@@ -406,10 +406,11 @@ class World:
 
     # -- requests
 
-    def request(self, index: int, kind: type[m.Message], *fields: Any, **named: Any) -> Call:
+    def request(self, index: int, kind: type[m.Message], *fields: Any, is_convertible: bool = False) -> Call:
         """Send a client request to node `index`, and return its `Call`."""
-        call = Call(next(self._calls))
-        self.hosts[index].node.on_batch(call, [received(kind(call.number, *fields, **named))])
+        number = next(self._calls)
+        call = Call(-number if is_convertible else number)
+        self.hosts[index].node.on_batch(call, [received(kind(call.number, *fields))])
         return call
 
     def put(self, key: str, value: bytes, at: int | None = None, **options: Any) -> Call:

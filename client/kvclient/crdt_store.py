@@ -28,6 +28,7 @@ from kvclient.store.presentation import presenting
 from kvclient.wire.client_messages import (
     ADD,
     CHECK_NONE,
+    CONVERTIBLE,
     DELETE,
     MIN_VERSION_BESIDE,
     PUT,
@@ -311,9 +312,9 @@ class MergingStore(Store):
             change = Mutation(name, action, CHECK_NONE, "", content, ttl_ms, plan.w, version)
             reply: Any = (await write.mutate(self._context, change, timeout_s, operation_id))[0]
         else:
-            message = Merge(0, name, plan.w, int(timeout_s * 1000) or 1, action, content, ttl_ms, read)
             # An add removes nothing, and a strong write cannot say which siblings were read (R224).
-            message.is_convertible = int(action != ADD and not read and plan.w > 0)
+            number = CONVERTIBLE if action != ADD and not read and plan.w > 0 else 0
+            message = Merge(number, name, plan.w, int(timeout_s * 1000) or 1, action, content, ttl_ms, read)
             reply = await write.merge(self._context, message, timeout_s)
         body: bytes = reply.crdt_body() if isinstance(reply, Applied) else reply.body
         if isinstance(reply, Conflict):

@@ -11,7 +11,7 @@ from typing import Final
 from kvclient.wire.values import NO_BASE_BALLOT, Ballot, Version, body_version
 from kvnode.core.marks import mark
 from kvnode.core.model.crdt import is_crdt, join
-from kvnode.core.model.dedup import decode_txn_state, has_write_intent, latest_intent, outcomes_in
+from kvnode.core.model.dedup import DedupTable, decode_txn_state, has_write_intent, latest_intent
 from kvnode.core.model.hlc import HybridClock
 from kvnode.core.model.record import KeyState, Record, entry_is_absent_based, entry_version
 from kvnode.core.model.version import (
@@ -134,16 +134,13 @@ def _is_only_converted(record: Record, now_ms: int) -> bool:
 
     A converted write reads nothing, so an overlapping write that it hides has simply come before it.
     """
+    table = DedupTable.decode(record.dedup_table)
+    # A write that waited for the converted one's commit could be hedged, and miss the program's next write.
+    if any(abs(now_ms - outcome.issued_ms) < PAUSE_MS for outcome in table.outcomes(converted=False)):
+        return False
     # The table stores versions without their timestamps. Those of a CRDT have no ballot, and a fold changes the origin.
     part = version_origin if is_crdt(record.body) else version_base_ballot
-    latest, is_latest_converted = part(record.version), False
-    for outcome, is_converted in outcomes_in(record.dedup_table):
-        if is_converted:
-            is_latest_converted = is_latest_converted or part(outcome.version) == latest
-        elif abs(now_ms - outcome.issued_ms) < PAUSE_MS:
-            # A write that waited for the converted one's commit could be hedged, and miss the program's next write.
-            return False
-    return is_latest_converted
+    return part(record.version) in [part(outcome.version) for outcome in table.outcomes(converted=True)]
 
 
 def may_be_hidden(key_state: KeyState, version: Version) -> bool:

@@ -280,6 +280,11 @@ class Forward(Message, tag=44):
     request: Get | Mutate | Write | GetTimestamp | GetQuorumTimestamp | Explain | Merge
 
 
+def forward(number: int, epoch: int, request: Any) -> Forward:
+    """Build a `Forward` for `Rpc.send`. It has no epoch, because the receiver looks up the key's replicas itself."""
+    return Forward(number, request)
+
+
 class Fenced(Message, tag=54):
     """Reports that a transaction's tries numbered up to `run` were not applied and never will be (R55)."""
 

@@ -13,14 +13,14 @@ from scripts.harness.simulator.mutants import conversion
 
 
 def get_timestamp(world: World, at: int) -> Call:
-    return world.request(at, m.GetTimestamp, name_of("k"), 5000, b"", is_convertible=1)
+    return world.request(at, m.GetTimestamp, name_of("k"), 5000, b"", is_convertible=True)
 
 
 def stamp_from(world: World, at: int) -> bytes:
     return bytes(finished(world, get_timestamp(world, at)).reply.stamp)
 
 
-def delete(world: World, at: int, stamp: bytes, *, is_convertible: int = 1) -> Call:
+def delete(world: World, at: int, stamp: bytes, *, is_convertible: bool = True) -> Call:
     fields = name_of("k"), 1, 5000, b"", 0, b"", stamp_replaceable(stamp)
     return world.request(at, m.Write, *fields, is_convertible=is_convertible)
 
@@ -84,7 +84,7 @@ def removal_beside_a_proposal(first_sequence: int) -> Call:
     fields = SERIES, number, 1, number, now_ms, now_ms + 5000, m.PUT, m.CHECK_NONE, "", b'\1["x"]', 0, 3
     world.request(0, m.Mutate, name, *fields)
     world.run(0.03)
-    return world.request(1, m.Merge, name, 1, 5000, m.REMOVE, b'\1["x"]', 0, b"", is_convertible=1)
+    return world.request(1, m.Merge, name, 1, 5000, m.REMOVE, b'\1["x"]', 0, b"", is_convertible=True)
 
 
 def a_proposal_contests_a_set() -> None:
@@ -182,8 +182,8 @@ def test_a_write_that_is_not_convertible_is_offered_a_new_version() -> None:
     world, a, _b, _c = trio(old=b"old")
     stamp = stamp_from(world, a)
     put(world, b"strong", a)
-    offer = offer_in(world, delete(world, a, stamp, is_convertible=0))
-    applied(world, delete(world, a, offer, is_convertible=0))
+    offer = offer_in(world, delete(world, a, stamp, is_convertible=False))
+    applied(world, delete(world, a, offer, is_convertible=False))
     assert world.read("k") is None
 
 

@@ -74,6 +74,8 @@ class NodeConnection(FramedProtocol):
         super().__init__()
         self.address = address
         self.name = str(address)
+        self.version = 1
+        """The node's feature version; see `client_messages.VERSION`."""
         self.zone = ""
         """The zone of the node, as its cluster file names it."""
         self.on_contended: Callable[[bytes], None] | None = None
@@ -168,7 +170,8 @@ class NodeConnection(FramedProtocol):
         """Assign a number to a request, and send it."""
         requests, hedge = self.requests, entry.hedge
         others = len(requests.pending)
-        message.number = number = requests.add(entry)
+        # Reads are the cheapest requests, and are spared the slow access to the field.
+        message.number = number = requests.add(entry, is_convertible=hedge != READ and message.number < 0)
         hedges = self.hedges
         if hedge:
             hedges.watch()

@@ -127,7 +127,6 @@ class DirectPool:
         """
         node = self._nodes.get(link)
         if node is not None and size <= CONTENT_BYTES_MAX and (connection := node.borrow()) is not None:
-            message.number = 1
             began_s = monotonic_s()
             until_s = min(deadline_s, began_s + min(WAIT_S_MAX, link.hedges.policy.delays_s[hedge]))
             try:
@@ -137,7 +136,6 @@ class DirectPool:
                 if write is not None and isinstance(reply, m.TimestampReply) and (stamp := reply.stamp):
                     write.stamp = stamp_replaceable(stamp)
                     write.timeout_ms = max(1, int((deadline_s - monotonic_s()) * 1000))
-                    write.number = 1
                     message, write = write, None
                     reply = connection.wait(until_s) if connection.send(message) else UNSENT
                 if reply is None:
@@ -249,7 +247,6 @@ class DirectPool:
                 node.not_before_s = monotonic_s() + RETRY_S
                 return
             connection.allow_frames(link.reply_bytes_max)
-            connection.version = welcome.get("version", 1)
             node.connections.append(connection)
             node.not_before_s = 0.0
             node.give_back(connection, monotonic_s())
@@ -268,7 +265,7 @@ def _adopt(link: NodeConnection, entry: Pending) -> int:
     if not link.is_open or (link.health.is_suspect and not entry.wait_for_reply):
         entry.future.set_result(LOST)
         return 0
-    number = link.requests.add(entry)
+    number = link.requests.add(entry, is_convertible=entry.write is not None and entry.write.number < 0)
     if entry.hedge:
         link.hedges.watch()
     return number

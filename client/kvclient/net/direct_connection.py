@@ -27,7 +27,6 @@ from kvclient.wire import codes, frames
 _RECEIVE_BYTES: Final = 64 * 1024
 _RECEIVES_MAX: Final = 256
 """Maximum socket reads in one `receive`. At `_RECEIVE_BYTES` each, they are enough to empty a socket's buffer."""
-_MIN_VERSION_CONVERTIBLE: Final = m.MIN_VERSION_CONVERTIBLE
 _REPLIES: Final = frozenset(m.CLIENT_REPLIES)
 
 
@@ -76,8 +75,6 @@ class DirectConnection(asyncio.Protocol):
         """Start connecting to the socket address `peer`. Raises OSError or ConfigError."""
         self.welcome: dict[str, Any] | None = None
         self.on_contended: Callable[[bytes], None] | None = None
-        self.version = 1
-        """The node's feature version; see `client_messages.VERSION`."""
         self.used_s = monotonic_s()
         self._outer = credentials.wrap_tls(self)
         self._decoder = frames.Decoder(WELCOME_BYTES_MAX, read_replies)
@@ -111,8 +108,7 @@ class DirectConnection(asyncio.Protocol):
 
     def send(self, message: m.Message) -> bool:
         """Send a message. Return False if it was not sent completely."""
-        is_current = self.version >= _MIN_VERSION_CONVERTIBLE
-        packed = frames.pack(message if is_current else m.for_version(message, self.version))
+        packed = frames.pack(message)
         self._transport.write(frames.join([packed], len(packed)))
         return not self._raw.is_broken
 

@@ -21,7 +21,6 @@ FLUSH_BYTES: Final = 64 * 1024
 The transport's back-pressure then takes effect within the same event-loop iteration.
 """
 OUTBOX_BYTES_MAX: Final = 16 * 1024 * 1024
-_MIN_VERSION_CONVERTIBLE: Final = m.MIN_VERSION_CONVERTIBLE
 _ENCODING_ERRORS: Final = (TypeError, ValueError, OverflowError, frames.FrameError)
 read_replies: Final = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REPLIES, (m.Contended,))
 
@@ -36,8 +35,6 @@ class FramedProtocol(asyncio.Protocol):
         self.loop = asyncio.get_running_loop()
         self.is_open = False
         """True from the end of the handshake until the connection closes."""
-        self.version = 1
-        """The node's feature version; see `client_messages.VERSION`."""
         self.is_refused = False
         """True after a protocol or authentication failure, which reconnecting would not fix."""
         self.lost: asyncio.Future[str] = self.loop.create_future()
@@ -147,17 +144,15 @@ class FramedProtocol(asyncio.Protocol):
         out, self._out = self._out, []
         transport = self._transport
         if out and transport is not None:
-            is_current = self.version >= _MIN_VERSION_CONVERTIBLE
             try:
-                shaped = out if is_current else [m.for_version(each, self.version) for each in out]
-                data = frames.encode(shaped, self._frame_bytes_max)
+                data = frames.encode(out, self._frame_bytes_max)
             except _ENCODING_ERRORS:  # one call's argument must not fail the others
                 data = b"".join([self._encode_alone(message) for message in out])
             transport.write(data)
 
     def _encode_alone(self, message: ClientRequest) -> bytes:
         try:
-            return frames.encode([m.for_version(message, self.version)], self._frame_bytes_max)
+            return frames.encode([message], self._frame_bytes_max)
         except _ENCODING_ERRORS as error:
             self._on_invalid(message, error)
             return b""

@@ -30,7 +30,7 @@ class RequestTable:
         self.large_write_bytes = 0
         """The total size of the large values that pending requests are sending to the node."""
         self.count = 0
-        """How many requests have been added. Requests are numbered from 1, so it is also the latest one's number."""
+        """How many requests have been added. Apart from its sign, it is also the latest one's number."""
         self.expired = 0
         """How many requests have reached their deadline without a reply."""
         self.timer_due_s = inf
@@ -41,9 +41,10 @@ class RequestTable:
         self._checked_count = 0
         self._on_next_request: Callable[[], None] | None = None
 
-    def add(self, entry: Pending) -> int:
-        """Register a request, and return its number."""
-        self.count = number = self.count + 1
+    def add(self, entry: Pending, is_convertible: bool = False) -> int:
+        """Register a request, and return its number, which is negative if it is convertible (R224)."""
+        self.count += 1
+        number = -self.count if is_convertible else self.count
         self.pending[number] = entry
         if entry.deadline_s < self._expiry_at:
             self._schedule_expiry(entry.deadline_s)

@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar, cast
 
+from msgspec.structs import astuple
+
 from kvclient.errors import DeadlineExceeded, KvError
 from kvclient.item import Item, item_from_body
 from kvclient.net.connection import NodeConnection
@@ -29,6 +31,7 @@ from kvclient.wire.client_messages import (
     ATOMIC,
     CHECK_NONE,
     CONVERTED_SEQUENCE,
+    CONVERTIBLE,
     DELETE,
     MIN_VERSION_QUORUM_TIMESTAMP,
     PUT,
@@ -56,8 +59,13 @@ from kvclient.wire.values import (
 
 T = TypeVar("T")
 _STRONG: Final = ReadPlan(1, 0)
+_fields: Final = astuple
 CONVERTED_S_MIN: Final = 0.5
-"""A converted write gets at least this much of its remaining time, so that a short timeout does not undo the order."""
+"""A converted write gets at least this much of its remaining time (R224).
+
+With less, it could expire behind a round or a transaction on a healthy cluster, and that would then hide the eventual
+write that follows. A rejection comes at once, and so leaves time for that write with any timeout.
+"""
 
 
 def send(
@@ -90,27 +98,22 @@ def send_write(
     A repeatable eventual `Write` needs a timestamp, and first requests one from the node if it has none. Until the
     timestamp arrives, the write has had no effect, even if the connection fails (R25).
     """
-    size = len(message.content)
     if not may_repeat:
-        return send(context, link, message, deadline_s, size, NEVER, True)
-    if isinstance(message, Mutate):
-        return send(context, link, message, deadline_s, size, TRANSACTION if message.action == ATOMIC else WRITE)
-    hedge = WRITE if message.w > 1 else LOCAL_WRITE
-    if type(message) is Write and not message.stamp:
-        stamp = _timestamp_request(
-            link, message.name, message.timeout_ms, message.token, message.w, message.is_convertible
-        )
-        return send(context, link, stamp, deadline_s, size, hedge, False, message)
-    return send(context, link, message, deadline_s, size, hedge)
-
-
-def _timestamp_request(
-    link: NodeConnection, name: bytes, timeout_ms: int, token: Version, w: int, is_convertible: int
-) -> GetTimestamp:
+        return send(context, link, message, deadline_s, len(message.content), NEVER, True)
+    if type(message) is not Write:
+        hedge = TRANSACTION if cast(Mutate, message).action == ATOMIC else WRITE
+        return send(context, link, message, deadline_s, len(message.content), hedge)
+    number, name, w, timeout_ms, content, _ttl_ms, token, stamp = _fields(message)  # faster than attributes
+    needs_others = cast(int, w) > 1
+    hedge = WRITE if needs_others else LOCAL_WRITE
+    if stamp:
+        return send(context, link, message, deadline_s, len(content), hedge)
     # A write to a majority must exceed the versions of that majority, so the node needs W (R178).
-    if w > 1 and link.version >= MIN_VERSION_QUORUM_TIMESTAMP:
-        return GetQuorumTimestamp(0, name, timeout_ms, token, w, is_convertible=is_convertible)
-    return GetTimestamp(0, name, timeout_ms, token, is_convertible=is_convertible)
+    if needs_others and link.version >= MIN_VERSION_QUORUM_TIMESTAMP:
+        request: GetTimestamp = GetQuorumTimestamp(number, name, timeout_ms, token, w)
+    else:
+        request = GetTimestamp(number, name, timeout_ms, token)
+    return send(context, link, request, deadline_s, len(content), hedge, False, message)
 
 
 def can_get_timestamp(context: ClientContext, name: bytes, w: int) -> bool:
@@ -358,6 +361,15 @@ class RawWrite(StrongWrite[Reply]):
         return reply
 
 
+def as_strong(context: ClientContext, refused: Write | Merge, deadline_s: float) -> RawWrite:
+    """Return the strong write that makes the same change as a refused eventual one, in the time that is left (R224)."""
+    action = refused.action if isinstance(refused, Merge) else PUT if refused.content else DELETE
+    change = Mutation(refused.name, action, CHECK_NONE, "", refused.content, refused.ttl_ms, refused.w)
+    strong = RawWrite(context, change, deadline_s - context.loop.time(), None)
+    strong.is_converted = True
+    return strong
+
+
 class StrongKeyWrite(StrongWrite[Item]):
     """A strong put or delete. Its result is the item that was written, which has no content after a delete."""
 
@@ -407,34 +419,17 @@ class EventualWrite(Call[Item]):
         self._seen, self._key, self._content, self._ttl_ms, self._w = seen, key, content, ttl_ms, w
         self.may_repeat = exactly_once and can_get_timestamp(context, name, w)
         self._token = token = context.seen.version_by_hash(self.hashed)
-        self._timeout_ms = int(timeout_s * 1000) or 1
-        self._is_convertible = 1 if w else 0  # w="any" must never depend on a quorum
-        self.message = Write(
-            0, name, w, self._timeout_ms, content, ttl_ms, token, b"", is_convertible=self._is_convertible
-        )
-        self.converted: Item | None = None
-        """The result of the strong write that has taken this write's place, if one has (R224)."""
+        number = CONVERTIBLE if w else 0  # w="any" must never depend on a quorum
+        self.message = Write(number, name, w, int(timeout_s * 1000) or 1, content, ttl_ms, token, b"")
+        self.converted: RawWrite | None = None
+        """The strong write that has taken this write's place, if one has (R224)."""
 
     def start(self) -> Awaitable[Reply] | None:
         """Send the write, or the request for its timestamp."""
         link = self.link
-        if link is None:
-            return None
-        message = self.message
-        if not self.may_repeat or message.stamp:
-            if not self.may_repeat and connection_checks.is_due(link, self.began_s):
-                return None  # `write.run` checks the connection first (R196)
-            return send_write(self.context, link, message, self.deadline_s, self.may_repeat)
-        # This is what `send_write` does, without its slow reads of the message's fields.
-        stamp = _timestamp_request(link, self.name, self._timeout_ms, self._token, self._w, self._is_convertible)
-        hedge = WRITE if self._w > 1 else LOCAL_WRITE
-        return send(self.context, link, stamp, self.deadline_s, self.size, hedge, False, message)
-
-    def as_strong(self) -> StrongKeyWrite:
-        """Return the strong write that makes the same change, in the time that is left."""
-        action, left_s = PUT if self._content else DELETE, self.deadline_s - self.context.loop.time()
-        change = Mutation(self.name, action, CHECK_NONE, "", self._content, self._ttl_ms, self._w)
-        return StrongKeyWrite(self.context, self._seen, self._key, change, left_s, None)
+        if link is None or (not self.may_repeat and connection_checks.is_due(link, self.began_s)):
+            return None  # `write.run` waits for a connection, or checks it first (R196)
+        return send_write(self.context, link, self.message, self.deadline_s, self.may_repeat)
 
     def is_answer(self, reply: Reply) -> bool:
         """Return whether the write was acknowledged."""
@@ -442,9 +437,9 @@ class EventualWrite(Call[Item]):
 
     def finish(self, reply: Reply) -> Item:
         """Update the cache, and return the item that was written."""
-        if self.converted is not None:
-            return self.converted
         applied = cast(Applied, reply)
+        if (strong := self.converted) is not None:
+            return results.item_applied(self._seen, self._key, strong.change, applied, strong.issued_at_ms)
         version, ttl_ms = Version(applied.payload), self._ttl_ms
         stamp_ms = version_stamp_ms(version)
         if self.context.cache.is_used:

@@ -54,7 +54,7 @@ from kvclient.errors import (
 from kvclient.net.connection import NodeConnection
 from kvclient.net.replies import EXPIRED, LOST, UNSENT, Late, Reply
 from kvclient.ops import connection_checks, read_check
-from kvclient.ops.call import can_get_timestamp, send, send_write
+from kvclient.ops.call import RawWrite, as_strong, can_get_timestamp, send, send_write
 from kvclient.ops.context import ClientContext
 from kvclient.ops.mutation import reads_value
 from kvclient.state.series import Series
@@ -434,8 +434,10 @@ class WriteRetryLoop:
     series: Series | None = None
     is_named: bool = False
     """Whether the caller supplied the operation id, and an earlier call may already have sent it."""
-    convert: Callable[[], Awaitable[Reply]] | None = None
-    """For an eventual write, runs the strong write that makes the same change, and returns its reply."""
+    run_call: Callable[[RawWrite], Awaitable[Reply]] | None = None
+    """Runs the strong write into which an eventual one is converted."""
+    converted: RawWrite | None = field(default=None, init=False)
+    """That strong write, once it has been applied."""
     maybe_applied: bool = field(default=False, init=False)
     """Whether any attempt that has ended may have been applied."""
     answered_by: NodeConnection | None = field(default=None, init=False)
@@ -519,7 +521,7 @@ class WriteRetryLoop:
         if isinstance(message, Mutate) or not isinstance(reply, TimestampReply):
             return None
         is_replaceable = isinstance(message, Write) and stamp_is_replaceable(message.stamp)
-        return reply.stamp if (is_replaceable if reply.stamp else message.is_convertible) else None
+        return reply.stamp if (is_replaceable if reply.stamp else message.number < 0) else None
 
     async def _on_refusal(self, link: NodeConnection, offer: bytes) -> NodeConnection | Won:
         """Complete an eventual write that `link` has refused, or prepare its next attempt and choose the node."""
@@ -530,23 +532,24 @@ class WriteRetryLoop:
         self.message = message = copy(cast("Write | Merge", self.message))
         if isinstance(message, Write) and self._is_in_doubt:
             # A strong write may have seen another attempt, and any other version would apply the write again (R25).
-            message.stamp, message.is_convertible = stamp_final(message.stamp), 0
+            message.stamp, message.number = stamp_final(message.stamp), 0
             return link
         if isinstance(message, Write):
             message.stamp = offer  # it is not replaceable, so the write takes only one offer
         if offer:
             return link
-        assert self.convert is not None
+        assert self.run_call is not None
         try:
-            reply = await self.convert()
+            reply = await self.run_call(strong := as_strong(self.context, message, self.deadline_s))
         except KvError as error:
             if error.outcome != "not applied":
                 error.retryable = isinstance(message, Write)  # as for the eventual call
                 raise
             if self.context.loop.time() >= self.deadline_s:
                 raise
-            message.is_convertible = 0
+            message.number = 0  # it is no longer convertible
             return link if link.is_usable else await failover.next()
+        self.converted = strong
         return Won(self.context.router.pick(message.name) or link, reply)
 
     def _was_only_shed(self, reply: Reply) -> bool:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from functools import partial
 from typing import Any, TypeVar, cast
 
 from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown, Overloaded
@@ -22,7 +21,6 @@ from kvclient.ops.mutation import parts_packed
 from kvclient.options import ReadPlan
 from kvclient.state.hot_keys import IN_FLIGHT_MAX, IN_FLIGHT_MIN
 from kvclient.wire.client_messages import (
-    CHECK_NONE,
     Applied,
     Committed,
     Conflict,
@@ -30,13 +28,11 @@ from kvclient.wire.client_messages import (
     Failed,
     ItemReply,
     Merge,
-    Message,
     Mutate,
     Write,
 )
 
 T = TypeVar("T")
-Kind = TypeVar("Kind", bound=Message)
 
 
 async def run(call: Call[T], reply: Reply | None = None) -> T:
@@ -68,10 +64,9 @@ async def _retry(call: Call[Any], reply: Reply) -> Reply:
             if link is not None:
                 call.message = cast(Write, retry.copy_for_retry(call.message, context, deadline_s))
                 reply = await send_write(context, link, call.message, deadline_s, may_repeat=False)
-        convert = partial(_convert_write, call)
-        again = retry.WriteRetryLoop(context, call.message, deadline_s, may_repeat=call.may_repeat, convert=convert)
+        again = retry.WriteRetryLoop(context, call.message, deadline_s, may_repeat=call.may_repeat, run_call=run)
         applied = await again.run(link, reply, Applied)
-        call.link = again.answered_by
+        call.link, call.converted = again.answered_by, again.converted
         return applied
     assert isinstance(call, StrongWrite)
     expected: tuple[type[Any], ...] = (Committed, ConflictAt) if call.change.parts else (Applied, Conflict)
@@ -82,30 +77,13 @@ async def _retry(call: Call[Any], reply: Reply) -> Reply:
     return await _retry_strong(call, reply, expected)
 
 
-async def _convert_write(call: EventualWrite) -> Reply:
-    """Run a refused put or delete as a strong write, whose result becomes that of `call` (R224)."""
-    strong = call.as_strong()
-    strong.is_converted = True
-    call.converted = item = await run(strong)
-    return Applied(0, item.version, 0)
-
-
-async def _convert_merge(context: ClientContext, message: Merge, deadline_s: float) -> Reply:
-    """Run a refused CRDT operation as a strong write (R224)."""
-    change = Mutation(message.name, message.action, CHECK_NONE, "", message.content, message.ttl_ms, message.w)
-    strong = RawWrite(context, change, deadline_s - context.loop.time(), None)
-    strong.is_converted = True
-    return await run(strong)
-
-
 async def _run_named(call: StrongWrite[Any], expected: tuple[type[Any], ...]) -> Reply:
     """Run a write under its caller's operation id, and give `call` the times from which it builds its result."""
-    context, change, deadline_s = call.context, call.change, call.deadline_s
     operation = parse_operation_id(cast("str | OperationId", call.operation_id))
-    call.issued_at_ms, is_text = operation.issued_at_ms, isinstance(call.operation_id, str)
-    reply: Reply = await _mutate_named(context, change, deadline_s, operation, *expected, is_text=is_text)
+    call.issued_at_ms = operation.issued_at_ms
+    reply = await _mutate_named(call, operation, expected)
     if isinstance(call, StrongKeyWrite) and isinstance(reply, Applied) and not isinstance(operation, BackdatedId):
-        call.change = await ttls.as_stored(context, change, reply.version, call.issued_at_ms, deadline_s)
+        call.change = await ttls.as_stored(call.context, call.change, reply.version, call.issued_at_ms, call.deadline_s)
     return reply
 
 
@@ -193,14 +171,7 @@ async def commit(
     return cast("Committed | ConflictAt", await run(call)), call.issued_at_ms
 
 
-async def _mutate_named(
-    context: ClientContext,
-    change: Mutation,
-    deadline_s: float,
-    operation: OperationId,
-    *expected: type[Kind],
-    is_text: bool,
-) -> Kind:
+async def _mutate_named(call: StrongWrite[Any], operation: OperationId, expected: tuple[type[Any], ...]) -> Reply:
     """Run a strong write under a caller-supplied operation id, or fetch its outcome if it has already run.
 
     Another call may already have used the id, unless this client issued it and can rule that out (`IssuedIds`). A
@@ -209,10 +180,11 @@ async def _mutate_named(
 
     The request's `first_incomplete` is always 0, so the nodes discard no earlier outcomes.
     """
+    context, change, deadline_s = call.context, call.change, call.deadline_s
     if operation.part:
         raise InvalidRequest(f"the operation id {operation} belongs to an update: only update() accepts it")
     await _wait_for_first_call(context, operation, deadline_s)
-    attempt = context.issued.begin(operation, is_text=is_text)
+    attempt = context.issued.begin(operation, is_text=isinstance(call.operation_id, str))
     name, action, check = change.name, change.action, change.check
     content = parts_packed(change.parts, lambda name: 0, 0) if change.parts else change.content
     message = Mutate(
@@ -237,7 +209,7 @@ async def _mutate_named(
             if attempt:
                 raise
             raise again.unknown(error) from error
-        return await again.run(link, reply, *expected)
+        return cast(Reply, await again.run(link, reply, *expected))
     except KvError as error:
         if error.outcome == "not applied":
             next_attempt = again.attempt + 1
@@ -277,8 +249,7 @@ async def merge(context: ClientContext, message: Merge, timeout_s: float) -> Ite
         reply = UNSENT if link is None else await send_write(context, link, message, deadline_s, may_repeat=False)
         if link is not None and type(reply) is ItemReply:
             link.confirmed_s = began_s
-        convert = partial(_convert_merge, context, message, deadline_s)
-        again = retry.WriteRetryLoop(context, message, deadline_s, may_repeat=False, convert=convert)
+        again = retry.WriteRetryLoop(context, message, deadline_s, may_repeat=False, run_call=run)
         return await again.run(link, reply, ItemReply, Conflict)
     finally:  # the new value includes concurrent operations, so drop the cache entry
         context.cache.on_written(message.name, began_s, ReadPlan(0, message.w), b"")

@@ -7,6 +7,7 @@ empty value and is never nil.
 Conventions:
 
 - `number` is the sender's request id. The reply repeats it, so replies may arrive in any order.
+  A client's numbers are negative only for `CONVERTIBLE` requests.
 - `name` is the store-qualified key, or *wire name*: `store + 0x00 + key` in UTF-8. `key` is the key in a node's
   storage, or *row key*: a 2-byte partition, then the wire name.
 - Times are in milliseconds. Deadlines and issue times are in server time, which clients learn from `Welcome`.
@@ -20,7 +21,6 @@ from collections.abc import Callable, Mapping
 from typing import Annotated, Any, Final, Literal, Union, cast
 
 from msgspec import Meta, Struct, msgpack
-from msgspec.structs import astuple
 
 from kvclient.wire.integers import split_sum
 from kvclient.wire.values import Ballot, Version
@@ -35,7 +35,8 @@ Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Each version a
 - 3: membership changes, which a node announces to clients by sending another `Welcome`.
 - 4: ATOMIC.
 - 5: SCAN_UNDECIDED.
-- 6 (release 0.3), 7 (0.4), 8 (0.5), 9 (0.6), 10 (0.7), 11 (0.8) and 12 (0.9): see the `MIN_VERSION_*` constants.
+- 6 (release 0.3), 7 (0.4), 8 (0.5), 9 (0.6), 10 (0.7) and 11 (0.8): see the `MIN_VERSION_*` constants.
+- 12 (0.9): nodes refuse `CONVERTIBLE` requests.
 """
 
 MIN_VERSION_MEMBERSHIP: Final = 3
@@ -60,8 +61,6 @@ MIN_VERSION_BESIDE: Final = 9
 """First version in which nodes accept PUT_BESIDE (R87)."""
 MIN_VERSION_STILL_ABSENT: Final = 9
 """First version in which nodes accept CHECK_STILL_ABSENT (R205)."""
-MIN_VERSION_CONVERTIBLE: Final = 12
-"""First version in which nodes accept the field `is_convertible` (R224)."""
 MIN_VERSION_ID_AGE: Final = 11
 """First version in which nodes add the `ttl_ms` of an ATOMIC request to the TTLs of its steps (R217)."""
 MIN_VERSION_SPACE: Final = 6
@@ -370,23 +369,15 @@ class Mutate(Message, tag=11):
 
 CONVERTED_SEQUENCE: Final = 1 << 48
 """Added to the `sequence` and `first_incomplete` of a `Mutate` that stands for a refused eventual write (R244)."""
+CONVERTIBLE: Final = -1
+"""The `number` of an unsent `GetTimestamp`, `Write` or `Merge` that the client is prepared to send strongly (R224).
+
+Such a request gets a negative number, which lets the node refuse it with an empty `TimestampReply`. An older node would
+reject a further field, but repeats and forwards any number. The flag therefore needs no check of versions.
+"""
 
 
-class Convertible(Message, kw_only=True):
-    """Base class of the requests of an eventual write. Its field comes last on the wire, and older clients omit it."""
-
-    is_convertible: int = 0
-    """1 if the node may refuse the request with an empty `TimestampReply`. The client then writes strongly (R224)."""
-
-
-def for_version(message: Message, version: int) -> Any:
-    """Return `message`, or a tuple of its tag and the fields that a node with the feature version `version` accepts."""
-    if version < MIN_VERSION_CONVERTIBLE and isinstance(message, Convertible):
-        return (message.__struct_config__.tag, *astuple(message)[:-1])
-    return message
-
-
-class Write(Convertible, tag=12):
+class Write(Message, tag=12):
     """An eventual write. Reply: `Applied`.
 
     If the stamp is flagged as replaceable, the node may instead store nothing and offer another in a `TimestampReply`.
@@ -406,7 +397,7 @@ class Write(Convertible, tag=12):
     """The timestamp from `TimestampReply`, or empty to have the node assign one."""
 
 
-class GetTimestamp(Convertible, tag=13):
+class GetTimestamp(Message, tag=13):
     """Request an HLC timestamp for the `Write` that follows (R25). Reply: `TimestampReply`."""
 
     number: int
@@ -565,7 +556,7 @@ class ReadSnapshot(Message, tag=147):
     limit: int
 
 
-class Merge(Convertible, tag=18):
+class Merge(Message, tag=18):
     """An eventual operation on a CRDT, which is never resent. Reply: `ItemReply` or `Conflict`."""
 
     number: int
@@ -801,7 +792,7 @@ class TimestampReply(Message, tag=25):
     stamp: bytes
     """The flags (1 byte) and the version (44 bytes) that the eventual write will have.
 
-    It is empty if the node has refused a `Convertible` request.
+    It is empty if the node has refused a `CONVERTIBLE` request.
     """
 
 

@@ -20,7 +20,6 @@ Source: Lee et al., "Implementing Linearizability at Large Scale and Low Latency
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import ClassVar, Final
 
 from librt.strings import BytesWriter
@@ -267,6 +266,11 @@ class DedupTable:
             return None
         return own.outcomes[at]
 
+    def outcomes(self, *, converted: bool) -> list[Completed]:
+        """Return the outcomes of the converted eventual writes, or those of all other operations (R244)."""
+        chosen = [each for each in self._series.values() if (each.first_incomplete > CONVERTED_SEQUENCE) == converted]
+        return [outcome for series in chosen for outcome in series.outcomes]
+
     def is_acknowledged(self, series: bytes, sequence: int) -> bool:
         """Return whether the client has confirmed that it received this operation's result.
 
@@ -475,16 +479,6 @@ def decode_txn_state(encoded: bytes) -> TxnState:
         return TxnState(None, {})
     _, intent, commit_records = split_txn_state(encoded)
     return TxnState(intent, commit_records)
-
-
-def outcomes_in(encoded: bytes) -> Iterator[tuple[Completed, bool]]:
-    """Yield each outcome of an encoded table, and whether it is that of a converted eventual write (R244)."""
-    if has_txn_state(encoded):
-        encoded = split_txn_state(encoded)[0]
-    for at in range(0, len(encoded), ENTRY_BYTES):
-        if (result := encoded[at + _RESULT_AT]) != FORGOTTEN:
-            outcome = Completed(result, read_u64(encoded, at + _DEADLINE_AT), encoded[at + 33 : at + ENTRY_BYTES])
-            yield outcome, read_u64(encoded, at + 8) > CONVERTED_SEQUENCE
 
 
 def latest_intent(state: KeyState) -> Intent | None:

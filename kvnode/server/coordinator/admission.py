@@ -56,6 +56,8 @@ _FENCE_WAIT_S: Final = 2.0
 """How long a request for a fenced store is held before it is rejected (R121)."""
 _NOT_SERVING: Final = "this node is starting or shutting down; try another node"
 Callback = Callable[[Result], None]
+OnItem = Callable[[int, bytes], None]
+"""Receives the index of the replica that has answered a forwarded request with an item, and the item's body."""
 
 _fields: Final = astuple
 """Returns a message's fields as a tuple, in their order on the wire.
@@ -63,7 +65,7 @@ _fields: Final = astuple
 Unpacking that tuple is faster than reading each attribute (decision 0006).
 """
 _GetFields = tuple[int, bytes, int, int, int, int]
-_WriteFields = tuple[int, bytes, int, int, bytes, int, Version, bytes, int]
+_WriteFields = tuple[int, bytes, int, int, bytes, int, Version, bytes]
 _MutateFields = tuple[int, bytes, bytes, int, int, int, int, int, int, int, str, bytes, int, int]
 
 
@@ -419,7 +421,7 @@ class Admission:
             w = self._copies("w", w, placement)
         key = placement.prefix + name
         callback: Callback = request.reply_result
-        if first_incomplete > _CONVERTED_SEQUENCE:
+        if first_incomplete > m.CONVERTED_SEQUENCE:
             callback = partial(self._eventual.conversion.reply, request, key, placement, w)
         if self._contention.clients:
             callback = self._contention.advising(request.link, key, callback)
@@ -436,9 +438,7 @@ class Admission:
             raise SkewedRequest("the operation's issue time is over an hour ahead of this node; try another node")
 
     def _write(self, request: Request, placement: Placement, message: m.Write) -> None:
-        _number, name, w, timeout_ms, content, ttl_ms, token, stamp, _is_convertible = cast(
-            _WriteFields, _fields(message)
-        )
+        _number, name, w, timeout_ms, content, ttl_ms, token, stamp = cast(_WriteFields, _fields(message))
         if len(content) > WEIGHED_BYTES and not self._has_place(request, message):
             return
         request.open_writes = self._fence.admit(name)
@@ -487,17 +487,17 @@ class Admission:
         if merge.action in (m.PUT, m.DELETE) and crdt_op.tag == TAG_COUNTER:
             raise BadField("setting or deleting a counter requires strong consistency")
         key = placement.prefix + merge.name
-        if not (self._crdts.is_stuck and self._unsynced.merge_elsewhere(request, key, placement, merge)):
+        on_item = partial(self._unsynced.add_merged, key)
+        if not (self._crdts.is_stuck and self._pass_on(request, placement, merge, on_item)):
             self._crdts.merge(request, key, placement, max(1, w), deadline_s, crdt_op)
 
-    def _get_timestamp(self, request: Request, placement: Placement, message: m.GetTimestamp) -> None:
-        write = self._eventual_write(request, placement, message.name, message.timeout_ms, 1, message.token)
+    def _get_timestamp(self, request: Request, placement: Placement, message: m.GetTimestamp, w: int = 1) -> None:
+        write = self._eventual_write(request, placement, message.name, message.timeout_ms, w, message.token)
         self._eventual.get_timestamp(write)
 
     def _get_quorum_timestamp(self, request: Request, placement: Placement, message: m.GetQuorumTimestamp) -> None:
-        write = self._eventual_write(request, placement, message.name, message.timeout_ms, message.w, message.token)
         request.kind = _KINDS[m.Write]  # a failure ends the write, and must be counted as its failure
-        self._eventual.get_timestamp(write)
+        self._get_timestamp(request, placement, message, message.w)
 
     def _eventual_write(
         self, request: Request, placement: Placement, name: bytes, timeout_ms: int, w: int, token: Version
@@ -571,25 +571,26 @@ class Admission:
                 self._write(request, placement, message)
                 return
         rpc = self._rpcs.begin(request)
-        rpc.run(self._relay(rpc, request, owners, message))
+        rpc.run(self._relay(rpc, request, owners, message, None))
 
-    def _pass_on(self, request: Request, placement: Placement, message: Any) -> bool:
+    def _pass_on(self, request: Request, placement: Placement, message: Any, on_item: OnItem | None = None) -> bool:
         """Forward a request because this replica's disk is stalled, and return whether it did (R186).
 
-        Strong requests go to the same replica as eventual writes, so that they see those writes (R111).
+        Strong requests go to the same replica as eventual writes, so that they see those writes (R111). A caller that
+        passes `on_item` tells `_unsynced` which replica has the result.
         """
         if request.is_forwarded or isinstance(message, m.Watch | m.Explain):
             return False
-        if self._unsynced.lacks(placement.prefix + message.name):
+        if on_item is None and self._unsynced.lacks(placement.prefix + message.name):
             return False  # only `_unsynced` knows which replica has the key's latest write (R29)
         if substitutes := stalled.substitutes(self._peers, placement):
             request.kind = _operation_label(message)
             rpc = self._rpcs.begin(request)
-            rpc.run(self._relay(rpc, request, substitutes, message))
+            rpc.run(self._relay(rpc, request, substitutes, message, on_item))
         return bool(substitutes)
 
-    def _relay(self, rpc: Rpc, request: Request, owners: tuple[int, ...], message: Any) -> Steps:
-        """Forward a request to the first reachable replica, and relay the reply to the client."""
+    def _relay(self, rpc: Rpc, request: Request, nodes: tuple[int, ...], message: Any, on_item: OnItem | None) -> Steps:
+        """Forward a request to the first reachable one of `nodes`, and relay the reply to the client."""
         if isinstance(message, m.SessionGet):  # only the replica that the client asked may answer from its own copy
             message = _as_strong_read(message)
         # A strong write has a deadline, so `_timeout_s` has already subtracted the time for which it has waited here.
@@ -598,11 +599,13 @@ class Admission:
         has_effect = isinstance(message, m.Mutate | m.Write | m.Merge)
         request.weigh(_content(message))
         request.traffic = None  # the replica counts the request, even if it first began here (R134)
-        for target in owners:
+        for target in nodes:
             request.may_have_effect = has_effect
-            rpc.send((target,), until_s, _forward, m.for_version(message, self._peers.nodes[target].version))
+            rpc.send((target,), until_s, m.forward, message)
             _, reply = yield NEXT_REPLY
             if isinstance(reply, m.ForwardReply):
+                if on_item is not None and isinstance(reply.answer, m.ItemReply):
+                    on_item(target, reply.answer.body)
                 reply.answer.number = request.number
                 request.reply(reply.answer)
             elif reply is UNSENT:
@@ -665,19 +668,11 @@ def _reply_after_fallback(request: Request, why: str, result: Result) -> None:
     request.reply_result(result)
 
 
-def _forward(number: int, epoch: int, message: Any) -> m.Forward:
-    """Wrap a client's request in a Forward message for another node.
-
-    `epoch` is ignored, because the receiver looks up the key's replicas itself.
-    """
-    return m.Forward(number, message)
-
-
 def _timeout_s(message: Any, now_ms: int) -> float:
     if isinstance(message, _MUTATE):
         remaining_ms = message.deadline_ms - now_ms
     else:
-        remaining_ms = 5000 if isinstance(message, _EXPLAIN) else message.timeout_ms
+        remaining_ms = 5000 if isinstance(message, m.Explain) else message.timeout_ms
     return min(max(remaining_ms, 0), 3_600_000) / 1000
 
 
@@ -703,9 +698,7 @@ def _is_only_attempt(message: Any) -> bool:
 
 
 _MUTATE: Final = m.Mutate
-_CONVERTED_SEQUENCE: Final[int] = m.CONVERTED_SEQUENCE
 _WRITES: Final = frozenset((m.Mutate, m.Write, m.Merge))
-_EXPLAIN: Final = m.Explain
 _PLAIN_TYPE: Final = StoreConfig.type
 _RETRY_S: Final = 5.0
 _FUTURE_MS: Final = 3_600_000

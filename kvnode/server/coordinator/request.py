@@ -27,6 +27,7 @@ WEIGHED_BYTES: Final = 1024
 _SHORT_BYTES: Final = 512
 _APPLIED: Final = m.Applied
 _ITEM_REPLY: Final = m.ItemReply
+_TIMESTAMP_REPLY: Final = m.TimestampReply
 _FAILURES: Final = frozenset((m.Failed, m.Conflict, m.Fenced))
 
 _UNREAD: Final = "too many unread replies are queued for this connection; request fewer large values at once"
@@ -257,6 +258,11 @@ class Request:
         """Reply that nothing was applied because fewer than `needed` replicas are reachable."""
         result = no_quorum_result(peers, placement, needed)
         self.fail(codes.QUORUM_UNREACHABLE, error_text(result, is_write=is_write))
+
+    def reply_stamp(self, stamp: bytes) -> None:
+        """Reply with the stamp of an eventual write, or refuse that write with an empty one (R224)."""
+        self.kind = STATUS  # the write that follows is counted instead
+        self.reply(_TIMESTAMP_REPLY(self.number, stamp))
 
     def reply_unknown(self, why: str = codes.IN_DOUBT) -> None:
         """Reply that the operation may or may not have taken effect.

@@ -92,6 +92,7 @@ def test_a_late_reply_is_received_on_the_loop_without_sending_again(
         served.loop.call_soon_threadsafe(node.release)
         assert call.result() == warm.get("k")
     assert (len(served.requests(m.GetTimestamp)), len(served.requests(m.Write))) == (1, 1)
+    assert served.requests(m.Write)[0].number < 0, "the write is no longer convertible"
     assert idle(warm)
 
 

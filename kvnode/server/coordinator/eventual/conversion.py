@@ -3,7 +3,7 @@
 A strong write hides every eventual write with an older base, including one that its round did not see. A delete that
 got its version just before an `update` would thus be acknowledged and lost, although the `update` saw the old value.
 
-    GetTimestamp, Write or Merge arrives, and its key is *contested*
+    a convertible GetTimestamp, Write or Merge arrives, and its key is *contested*
       1. The node stores nothing, and replies with an empty `TimestampReply`.
       2. The client sends the same change as a `Mutate`, which Paxos orders with the key's other strong writes.
       3. If that is certainly not applied, the client sends the eventual write again, and the node must take it.
@@ -18,7 +18,6 @@ from kvnode.core.eventual_write import is_contested
 from kvnode.core.marks import mark
 from kvnode.core.model.operation import APPLIED, Result
 from kvnode.core.model.record import KeyState
-from kvnode.core.paxos.register import Digest
 from kvnode.core.read_quorum import must_include_strong_writes
 from kvnode.server import messages as m
 from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps
@@ -26,8 +25,8 @@ from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.eventual.replication import PendingWrite
 from kvnode.server.coordinator.request import Request
 from kvnode.server.coordinator.strong.commits import Commits
+from kvnode.server.coordinator.strong.recovery import parse_digests
 from kvnode.server.coordinator.strong.rounds import Strong
-from kvnode.server.metrics import STATUS
 from kvnode.server.replica.register_cache import Registers
 
 
@@ -45,19 +44,18 @@ class Conversion:
 
     def refuses(self, write: PendingWrite, key_state: KeyState, version: Version = NO_VERSION) -> bool:
         """Refuse a convertible write if a strong write could hide it unseen, and return whether it was refused."""
-        has_record = len(key_state.committed_ballot) + len(key_state.accepted_ballot) > 0  # most keys have none
-        is_at_risk = has_record and is_contested(key_state, version, self._batcher.now_ms())
-        if not (is_at_risk or self._strong.is_writing(write.key)):
+        if write.request.number >= 0:  # it is not `CONVERTIBLE`
             return False
-        if not write.request.message.is_convertible:
+        has_record = len(key_state.committed_ballot) + len(key_state.accepted_ballot) > 0  # most keys have none
+        is_writing = self._strong.is_writing(write.key)  # this comes first, because it decodes no record
+        if not (is_writing or (has_record and is_contested(key_state, version, self._batcher.now_ms()))):
             return False
         # Without a quorum the strong write would fail, and a default write must not depend on one.
         if not write.placement.voters.can_complete_round(self._rpcs.peers.responsive):
             mark("contested-write-lacks-quorum")
             return False
         mark("contested-write-refused")
-        write.request.kind = STATUS  # the `Mutate` that follows is counted instead
-        write.request.reply(m.TimestampReply(write.request.number, b""))
+        write.request.reply_stamp(b"")
         return True
 
     def reply(self, request: Request, key: bytes, placement: Placement, w: int, result: Result) -> None:
@@ -80,18 +78,10 @@ class Conversion:
         shown = self._rpcs.peers.view.local_bit
         for _ in placement.others:
             index, reply = yield NEXT_REPLY
-            if isinstance(reply, m.BatchReply) and _has_committed(rpc, reply, ballot):
+            digests = parse_digests(rpc, reply, 1) if isinstance(reply, m.BatchReply) else []
+            if digests and digests[0].committed_ballot >= ballot:
                 shown |= 1 << index
             if placement.voters.includes_at_least(shown, w):
                 request.reply_result(result)
                 return
         request.reply_unknown()  # the client retries with the same operation id
-
-
-def _has_committed(rpc: Rpc, reply: m.BatchReply, ballot: bytes) -> bool:
-    try:
-        (digest,) = reply.acks
-        return Digest(digest or b"").committed_ballot >= ballot
-    except ValueError as error:
-        rpc.protocol_error = m.MessageError(str(error))
-        return False

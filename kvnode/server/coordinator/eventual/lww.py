@@ -61,12 +61,10 @@ from kvnode.server.coordinator.request import Request, error_text
 from kvnode.server.coordinator.ring_change import guarded_rpc
 from kvnode.server.coordinator.strong.recovery import Recovery
 from kvnode.server.coordinator.strong.rounds import Strong
-from kvnode.server.metrics import STATUS
 from kvnode.server.replica.cached_register import CachedRegister
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Runtime
 
-_TIMESTAMP_REPLY: Final = m.TimestampReply
 _UNDECIDED_STEP_S: Final = 0.005
 
 
@@ -199,7 +197,7 @@ class Eventual:
             write.state = State.REPLICATE
             version, is_absent = self._new_version(register, write.token)
             if write.only_needs_version:
-                return _reply_version(write.request, version, is_absent)
+                return write.request.reply_stamp(stamp_pack(version, is_absent))
             write.assign(version, is_absent)
 
         if write.state is State.CONFIRM_VERSION:
@@ -215,7 +213,7 @@ class Eventual:
             # node can only offer a new version. That exceeds the old one, so no second query is needed (R224).
             mark("overtaken-write-gets-offer")
             version, is_absent = self._new_version(register, write.version)
-            return _reply_version(write.request, version, is_absent)
+            return write.request.reply_stamp(stamp_pack(version, is_absent))
         return self._replication.submit(write)
 
     def _wait(self, write: EventualWrite, steps: Callable[[Rpc, EventualWrite], Steps]) -> None:
@@ -270,9 +268,8 @@ class Eventual:
             if now_s > write.deadline_s:
                 mark("write-expires-before-commit")
                 write.request.fail(codes.DEADLINE_EXCEEDED)
-            if not (write.request.is_open and self._can_reach(write)) or self.conversion.refuses(
-                write, register.latest
-            ):
+            may_wait = write.request.is_open and self._can_reach(write)
+            if not may_wait or self.conversion.refuses(write, register.latest):
                 return
 
     def _read_strongly(self, rpc: Rpc, write: EventualWrite) -> Waiting[Version]:
@@ -389,8 +386,3 @@ class Eventual:
             request.reply(m.Applied(request.number, version, 0))
         else:
             request.reply_unknown()
-
-
-def _reply_version(request: Request, version: Version, is_absent: bool) -> None:
-    request.kind = STATUS  # the `Write` that follows is counted instead
-    request.reply(_TIMESTAMP_REPLY(request.number, stamp_pack(version, is_absent)))

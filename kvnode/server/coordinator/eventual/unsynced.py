@@ -4,10 +4,10 @@ A replica exposes only durable state (R6), so until its disk catches up it would
 previous value. The read is therefore forwarded to a replica that acknowledged the write. The read instead waits for the
 local disk, until its deadline, if no such replica replies or if another node has already forwarded it.
 
-If the local disk hangs for long enough, its backlog fills up and the local replica rejects writes. A CRDT operation is
-then forwarded too, because it needs a replica that accepts it (R88). Each rejected write returns to this replica as a
-hint, some time after the disk has caught up. Until the hint arrives, reads of the key are still forwarded, but they do
-not wait if no other replica replies.
+If the local disk hangs for long enough, its backlog fills up and the local replica rejects writes. `Admission` then
+forwards CRDT operations, because they need a replica that accepts them (R88). Each rejected write returns to this
+replica as a hint, some time after the disk has caught up. Until the hint arrives, reads of the key are still forwarded,
+but they do not wait if no other replica replies.
 
 At most `KEYS_MAX` keys are tracked while they wait for the disk, and as many while they wait for hints. Beyond that,
 the key that was written longest ago is read locally again.
@@ -18,15 +18,14 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from kvclient.wire import codes
 from kvclient.wire.values import Version, body_version
 from kvnode.core.marks import mark
 from kvnode.core.paxos.register import exposed_body
 from kvnode.server import messages as m
-from kvnode.server.cluster.rpc import NEXT_REPLY, UNSENT, Rpc, RpcTable, Steps, sleep
-from kvnode.server.cluster.view import Placement
+from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps, sleep
 from kvnode.server.coordinator.request import Request
 from kvnode.server.replica.register_cache import Registers
 from kvnode.server.runtime import Clock
@@ -91,6 +90,11 @@ class UnsyncedWrites:
             keys.popitem(last=False)
         if is_first:  # otherwise a barrier is running, and its end begins the next
             self._begin_barrier()
+
+    def add_merged(self, key: bytes, holder: int, body: bytes) -> None:
+        """Record the result of a CRDT operation that this replica has forwarded to the replica `holder` (R88)."""
+        mark("merge-forwarded")
+        self.add(key, body_version(body), 1 << holder)
 
     def _begin_barrier(self) -> None:
         self._barriers += 1
@@ -157,9 +161,10 @@ class UnsyncedWrites:
                 yield from sleep(_POLL_S)
                 continue
             unsuspected = untried & ~self._peers.health_table.suspected
-            target = _last_node(unsuspected or untried)  # all of them have the write, so any will do
+            target = (unsuspected or untried).bit_length() - 1  # all of them have the write, so any will do
             tried |= 1 << target
-            rpc.send((target,), min(deadline_s, now_s + _REPLY_S + 2 * self._peers.round_trip_s(target)), _forward, get)
+            until_s = min(deadline_s, now_s + _REPLY_S + 2 * self._peers.round_trip_s(target))
+            rpc.send((target,), until_s, m.forward, get)
             _, reply = yield NEXT_REPLY
             if not isinstance(reply, m.ForwardReply):
                 continue
@@ -167,50 +172,8 @@ class UnsyncedWrites:
             is_final_failure = is_pending and isinstance(reply.answer, m.Failed)
             if isinstance(reply.answer, m.ItemReply) or is_final_failure:
                 mark("unsynced-read-relayed")
-                _relay(request, reply)
+                request.traffic = None  # the other replica has counted the request (R134)
+                reply.answer.number = request.number
+                request.reply(reply.answer)
                 return
         read_locally()
-
-    def merge_elsewhere(self, request: Request, key: bytes, placement: Placement, merge: m.Merge) -> bool:
-        """Forward a CRDT operation to another replica, because the local replica would reject it.
-
-        Return False if no other replica is healthy, or if the request was already forwarded once.
-        """
-        others = placement.voters.members & ~self._peers.view.local_bit
-        healthy = others & self._peers.up & ~self._peers.health_table.avoided
-        if request.is_forwarded or not healthy:
-            return False
-        mark("merge-forwarded")
-        rpc = self._rpcs.begin(request)
-        rpc.run(self._merge(rpc, request, key, _last_node(healthy), merge))
-        return True
-
-    def _merge(self, rpc: Rpc, request: Request, key: bytes, target: int, merge: m.Merge) -> Steps:
-        request.may_have_effect = True
-        message = m.for_version(merge, self._peers.nodes[target].version)
-        rpc.send((target,), request.started_s + merge.timeout_ms / 1000, _forward, message)
-        _, reply = yield NEXT_REPLY
-        if isinstance(reply, m.ForwardReply):
-            if isinstance(reply.answer, m.ItemReply):
-                self.add(key, body_version(reply.answer.body), 1 << target)
-            _relay(request, reply)
-        elif reply is UNSENT:
-            request.fail(codes.OVERLOADED)
-        else:
-            # The other replica may have applied it, and a retry would apply it twice (R88).
-            mark("forwarded-merge-unanswered")
-            request.reply_unknown(codes.NOT_RETRYABLE)
-
-
-def _last_node(nodes: int) -> int:
-    return nodes.bit_length() - 1
-
-
-def _relay(request: Request, reply: m.ForwardReply) -> None:
-    request.traffic = None  # the other replica has counted the request (R134)
-    reply.answer.number = request.number
-    request.reply(reply.answer)
-
-
-def _forward(number: int, epoch: int, request: Any) -> m.Forward:
-    return m.Forward(number, request)

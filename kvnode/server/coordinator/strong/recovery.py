@@ -183,7 +183,7 @@ class Recovery:
                 break
             index, reply = yield NEXT_REPLY
             outstanding -= 1
-            if isinstance(reply, m.BatchReply) and (digests := _parse_digests(rpc, reply, len(keys))):
+            if isinstance(reply, m.BatchReply) and (digests := parse_digests(rpc, reply, len(keys))):
                 replies[index] = digests
                 responders |= 1 << index
         for key in left:
@@ -328,7 +328,7 @@ class Recovery:
             self._send_queries()
 
 
-def _parse_digests(rpc: Rpc, reply: m.BatchReply, count: int) -> list[Digest]:
+def parse_digests(rpc: Rpc, reply: m.BatchReply, count: int) -> list[Digest]:
     """Parse a reply with `count` digests. If it is malformed, set the RPC's protocol error and return an empty list."""
     try:
         digests = [Digest(ack) for ack in reply.acks if ack is not None]

@@ -152,7 +152,7 @@ def crdt_op_is_replicated_without_local_store(patch: Patcher) -> None:
 
 def client_retries_crdt_op(patch: Patcher) -> None:
     async def merge(context: Any, message: Any, timeout_s: float) -> Any:
-        deadline_s, message.is_convertible = context.loop.time() + timeout_s, 0
+        deadline_s, message.number = context.loop.time() + timeout_s, 0
         again = retry.WriteRetryLoop(context, message, deadline_s, may_repeat=True)
         return await again.run(None, UNSENT, ItemReply, Conflict)
 

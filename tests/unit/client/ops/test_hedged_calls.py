@@ -277,7 +277,7 @@ def contest(node: Any, strong_reply: Any = lambda message: None) -> None:
     """Make `node` refuse every convertible write, and answer strong writes with `strong_reply`."""
 
     def rule(message: m.Message) -> m.Message | None:
-        if isinstance(message, m.Write) and message.is_convertible:
+        if isinstance(message, m.Write) and message.number < 0:
             return m.TimestampReply(message.number, b"")
         return strong_reply(message) if isinstance(message, m.Mutate) else None
 
@@ -311,7 +311,7 @@ async def test_a_converted_write_that_is_not_applied_becomes_eventual_again(
 ) -> None:
     contest(cluster.primary("k"), lambda message: m.Failed(message.number, error.code, "not applied", 1, "no"))
     await kv.put("k", 1, exactly_once=exactly_once)
-    assert [write.is_convertible for write in cluster.requests(m.Write)] == [1, 0]
+    assert [write.number < 0 for write in cluster.requests(m.Write)] == [True, False]
     assert (await kv.get("k")).value == 1
 
 
@@ -335,4 +335,5 @@ async def test_a_converted_write_leaves_time_for_an_eventual_one(
 
 async def test_a_write_to_any_node_is_not_convertible(cluster: Any, kv: kvclient.Kv) -> None:
     await kv.put("k", 1, w="any")
-    assert [each.is_convertible for each in (*cluster.requests(m.GetTimestamp), *cluster.requests(m.Write))] == [0, 0]
+    requests = [*cluster.requests(m.GetTimestamp), *cluster.requests(m.Write)]
+    assert [request.number < 0 for request in requests] == [False, False]

@@ -1,4 +1,4 @@
-"""`Admission` unpacks some messages by position, which mypy cannot check against their fields (decision 0006)."""
+"""Some messages are unpacked by position, which mypy cannot check against their fields (decision 0006)."""
 
 import ast
 from pathlib import Path
@@ -7,14 +7,23 @@ import pytest
 
 from kvnode.server import messages as m
 
-SOURCE = Path(__file__).parents[4] / "kvnode/server/coordinator/admission.py"
+ROOT = Path(__file__).parents[4]
+ADMISSION, CALL = "kvnode/server/coordinator/admission.py", "client/kvclient/ops/call.py"
 
 
-@pytest.mark.parametrize("message", [m.Get, m.Mutate, m.Write])
-def test_the_unpacked_names_are_the_fields_of_the_message_in_order(message):
+@pytest.mark.parametrize(
+    ("source", "expression", "message"),
+    [
+        (ADMISSION, "cast(_GetFields,", m.Get),
+        (ADMISSION, "cast(_MutateFields,", m.Mutate),
+        (ADMISSION, "cast(_WriteFields,", m.Write),
+        (CALL, "_fields(", m.Write),
+    ],
+)
+def test_the_unpacked_names_are_the_fields_of_the_message_in_order(source, expression, message):
     (names,) = [
         tuple(name.id.lstrip("_") for name in node.targets[0].elts)
-        for node in ast.walk(ast.parse(SOURCE.read_text()))
-        if isinstance(node, ast.Assign) and ast.unparse(node.value).startswith(f"cast(_{message.__name__}Fields,")
+        for node in ast.walk(ast.parse((ROOT / source).read_text()))
+        if isinstance(node, ast.Assign) and ast.unparse(node.value).startswith(expression)
     ]
     assert names == message.__struct_fields__

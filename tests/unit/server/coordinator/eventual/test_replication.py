@@ -215,7 +215,7 @@ def test_a_counter_add_is_applied_once_while_its_coordinator_has_a_hanging_disk(
     assert (sum(each.requests for each in traffic), sum(each.hits for each in traffic)) == (4, 1), "R134"
 
 
-@pytest.mark.reaches("forwarded-merge-unanswered")
+@pytest.mark.reaches("forwarded-write-unanswered")
 def test_a_forwarded_counter_add_is_unknown_and_not_repeated_if_its_reply_is_lost() -> None:
     """R88."""
     world = World(3, merging=("counter",))
