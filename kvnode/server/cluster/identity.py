@@ -239,7 +239,7 @@ class Identities:
                 codes.WRONG_CLUSTER,
                 f"duplicate node name: another process also uses {name!r}; give each node a unique name",
             )
-        if _version(fields) < MIN_VERSION_PEER:
+        if fields.get("version", 1) < MIN_VERSION_PEER:
             # Not IDENTITY_REJECTED, which would let one new node stop all the old ones.
             return codes.PROTOCOL_ERROR, (
                 f"{name} runs a release older than 0.8, which cannot share a cluster with 0.9; upgrade every node to"
@@ -423,6 +423,8 @@ class Identities:
         The identity includes the peer's node id and start count (incarnation).
         """
         other = ProcessIdentity(fields["name"], fields["node_id"], fields["incarnation"], fields["process"])
+        if other.name in self._others and fields["version"] != self.last_version(other.name):
+            self._engine.put_meta(f"version/{other.name}", b"%d" % fields["version"], sync=True, callback=None)
         is_unverified = fields["epoch"] > self._view.membership.number or self.is_foreign(fields)
         if self._durable.get(other.name) == other or other.name not in self._others or is_unverified:
             callback()
@@ -432,8 +434,6 @@ class Identities:
             self._durable[other.name] = other
             callback()
 
-        if _version(fields) != self.last_version(other.name):
-            self._engine.put_meta(f"version/{other.name}", b"%d" % _version(fields), sync=True, callback=None)
         self._put(other, callback=on_durable)
 
     def last_version(self, name: str) -> int:
@@ -455,11 +455,6 @@ def describe_other_types(name: str) -> str:
         f"{name} has a different cluster file than the members: a store has another type or hash_tags; copy the"
         f" [stores] tables from a member's file and restart {name}"
     )
-
-
-def _version(fields: dict[str, Any]) -> int:
-    version = fields.get("version")
-    return version if type(version) is int else 1
 
 
 def _types(fields: dict[str, Any]) -> int | None:

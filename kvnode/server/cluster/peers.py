@@ -24,7 +24,7 @@ from kvnode.core.load import Load, busy_nodes
 from kvnode.server.cluster.generation import DirectoryGeneration
 from kvnode.server.cluster.timings import TICK_S
 from kvnode.server.cluster.view import View
-from kvnode.server.messages import VERSION, Chunk, ChunkAck, Message
+from kvnode.server.messages import Chunk, ChunkAck, Message
 from kvnode.server.metrics import Statistics
 
 _SMOOTHING: Final = 0.05
@@ -118,7 +118,6 @@ class Peer:
         "name",
         "refuses_until_s",
         "transfers_until_s",
-        "version",
     )
 
     def __init__(self, name: str) -> None:
@@ -135,8 +134,6 @@ class Peer:
         """Number of chunks of the node's own requests, such as writes. Its replies, on `link`, do not count."""
         self.load: Load | None = None
         self.epoch: int | None = None
-        self.version = VERSION
-        """The protocol version that the node supports."""
 
 
 class Peers:

@@ -597,7 +597,6 @@ class Node:
         self.identities.bind(link.greeting, lambda: None)
         self.identities.on_bound_by(name)
         self.peers.on_up(index, link)
-        self.peers.nodes[index].version = link.greeting["version"]
         self.health.on_peer_up(index, link)
         self.background.anti_entropy.on_peer_up(index)
         link.send(m.GenerationUpdate(self.identities.own.process, self.generation.durable))

@@ -116,7 +116,6 @@ class StoreChanges:
         audit: Audit,
     ) -> None:
         self._rpcs = rpcs
-        self._peers = rpcs.peers
         self._view = rpcs.peers.view
         self._reconfiguration = reconfiguration
         self._identities = identities
@@ -301,12 +300,8 @@ class StoreChanges:
 
     def _outdated(self, version: int) -> list[str]:
         """Return the names of the peers whose protocol version, as of their latest handshake, is below `version`."""
-        peers = [self._peers.nodes[index] for index in self._view.others]
-        return [
-            peer.name
-            for peer in peers
-            if (peer.version if peer.link is not None else self._identities.last_version(peer.name)) < version
-        ]
+        names = [self._view.names[index] for index in self._view.others]
+        return [name for name in names if self._identities.last_version(name) < version]
 
     def _missing(self, reports: Reports) -> list[str]:
         return [node.id for node in self._view.membership.live_nodes if node.id not in reports]

@@ -257,7 +257,10 @@ def test_an_existing_directory_does_not_wait_indefinitely_for_a_silent_node() ->
 def test_a_node_older_than_the_previous_release_is_refused_but_not_stopped(version: int | None, epoch: int) -> None:
     """R137: release 0.2 has version 5, which it sends in WELCOME but not in HELLO."""
     fixture = Fixture()
-    refusal = fixture.members.check_handshake(fixture.handshake_fields(version=version, epoch=epoch))
+    fields = fixture.handshake_fields(version=version, epoch=epoch)
+    if version is None:
+        del fields["version"]
+    refusal = fixture.members.check_handshake(fields)
     assert refusal is not None
     assert refusal[0] == "protocol"
     assert "upgrade every node to 0.8 first" in refusal[1]
