@@ -59,6 +59,8 @@ from kvclient.wire.values import (
 
 T = TypeVar("T")
 _STRONG: Final = ReadPlan(1, 0)
+_APPLIED: Final = Applied
+_WRITE_MESSAGE: Final = Write
 _fields: Final = astuple
 CONVERTED_S_MIN: Final = 0.5
 """A converted write gets at least this much of its remaining time (R224).
@@ -100,7 +102,7 @@ def send_write(
     """
     if not may_repeat:
         return send(context, link, message, deadline_s, len(message.content), NEVER, True)
-    if type(message) is not Write:
+    if type(message) is not _WRITE_MESSAGE:
         hedge = TRANSACTION if cast(Mutate, message).action == ATOMIC else WRITE
         return send(context, link, message, deadline_s, len(message.content), hedge)
     number, name, w, timeout_ms, content, _ttl_ms, token, stamp = _fields(message)  # faster than attributes
@@ -280,7 +282,7 @@ class StrongWrite(Call[T]):
         It is then not final, provided that the write can be restarted under a new operation id.
         """
         kind, is_atomic = type(reply), self.change.action == ATOMIC
-        if kind is (Committed if is_atomic else Applied):
+        if kind is (Committed if is_atomic else _APPLIED):
             return True
         if kind is not (ConflictAt if is_atomic else Conflict):
             return False
@@ -420,7 +422,7 @@ class EventualWrite(Call[Item]):
         self.may_repeat = exactly_once and can_get_timestamp(context, name, w)
         self._token = token = context.seen.version_by_hash(self.hashed)
         number = CONVERTIBLE if w else 0  # w="any" must never depend on a quorum
-        self.message = Write(number, name, w, int(timeout_s * 1000) or 1, content, ttl_ms, token, b"")
+        self.message = _WRITE_MESSAGE(number, name, w, int(timeout_s * 1000) or 1, content, ttl_ms, token, b"")
         self.converted: RawWrite | None = None
         """The strong write that has taken this write's place, if one has (R224)."""
 
@@ -433,7 +435,7 @@ class EventualWrite(Call[Item]):
 
     def is_answer(self, reply: Reply) -> bool:
         """Return whether the write was acknowledged."""
-        return type(reply) is Applied
+        return type(reply) is _APPLIED
 
     def finish(self, reply: Reply) -> Item:
         """Update the cache, and return the item that was written."""

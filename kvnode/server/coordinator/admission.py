@@ -540,7 +540,7 @@ class Admission:
         if not 0 <= count <= max(replicas, self._counts.most):
             raise BadField(f"invalid {name}={count}: this store has {replicas} replicas")
         count = min(count, max(replicas, voters.joining_quorums.n))
-        raised = self._counts.raised(store.name, voters, count)
+        raised = self._counts.raised(store.name, voters, count) if self._counts.grown else count
         # If N was 1, a count of 1 may mean "quorum" or the default level, which must work without a majority.
         may_be_default = count == 1 and store.consistency != "quorum"
         return count if may_be_default and not voters.includes_at_least(self._peers.responsive, raised) else raised

@@ -36,7 +36,6 @@ class Conversion:
     def __init__(self, rpcs: RpcTable, registers: Registers, strong: Strong, commits: Commits, wait_s: float) -> None:
         """`wait_s` limits the wait for replicas to show a converted write."""
         self._rpcs = rpcs
-        self._batcher = rpcs.batcher
         self._registers = registers
         self._strong = strong
         self._commits = commits
@@ -48,7 +47,7 @@ class Conversion:
             return False
         has_record = len(key_state.committed_ballot) + len(key_state.accepted_ballot) > 0  # most keys have none
         is_writing = self._strong.is_writing(write.key)  # this comes first, because it decodes no record
-        if not (is_writing or (has_record and is_contested(key_state, version, self._batcher.now_ms()))):
+        if not (is_writing or (has_record and is_contested(key_state, version, self._rpcs.batcher.now_ms()))):
             return False
         # Without a quorum the strong write would fail, and a default write must not depend on one.
         if not write.placement.voters.can_complete_round(self._rpcs.peers.responsive):
@@ -74,7 +73,7 @@ class Conversion:
     def _reply_when_shown(self, rpc: Rpc, request: Request, key: bytes, w: int, result: Result) -> Steps:
         placement, ballot = rpc.place(key), self._registers.get(key).latest.committed_ballot
         self._commits.flush()  # each link delivers the commit ahead of the query
-        rpc.send(placement.others, self._batcher.now_s() + self._wait_s, m.ReadBatch, [(key,)])
+        rpc.send(placement.others, self._rpcs.batcher.now_s() + self._wait_s, m.ReadBatch, [(key,)])
         shown = self._rpcs.peers.view.local_bit
         for _ in placement.others:
             index, reply = yield NEXT_REPLY

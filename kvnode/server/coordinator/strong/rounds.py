@@ -250,7 +250,7 @@ class Strong(QueueOwner):
 
     def is_writing(self, key: bytes) -> bool:
         """Return whether a write of `key` is in a round, or awaits its retry. Converted ones do not count (R244)."""
-        queue = self._queues.get(key)
+        queue = self._queues.get(key) if self._queues else None
         if queue is None or (queue.round is None and not queue.attempts):
             return False
         begun = [*queue.batch, *queue.waiting, *queue.prewrites.values()] if queue.attempts else queue.batch
