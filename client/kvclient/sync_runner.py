@@ -26,7 +26,7 @@ from contextlib import suppress
 from math import inf
 from typing import Any, Final, Generic, TypeVar
 
-from kvclient import recording, runtime
+from kvclient import runtime
 from kvclient.client import Connecting, Kv
 from kvclient.errors import ConfigError, DeadlineExceeded, InvalidRequest, KvError, NotConnected, OutcomeUnknown
 from kvclient.first_connection import CLOSED, FirstConnection, limit_s, wait_for_first_connection
@@ -151,8 +151,13 @@ class Thread:
         `timeout` is the time within which `work` should end by itself. If the loop is unresponsive after that, this
         raises OutcomeUnknown if `has_effect` is set, and DeadlineExceeded otherwise.
         """
-        context = None if recording.copy_context is None else recording.copy_context()
-        return self._wait(self._submit(work, context), timeout, has_effect=has_effect)
+        return self._wait(self._submit(work, self.recorded_context()), timeout, has_effect=has_effect)
+
+    def recorded_context(self) -> contextvars.Context | None:
+        """Return the context for a call that moves to another thread, or None if the client is not recorded."""
+        kv = self.connection.client
+        observer = None if kv is None else kv._context.hook.observer
+        return None if observer is None else observer.copy_context()
 
     def call(self, function: Callable[[], T]) -> T:
         """Run a plain function on the loop's thread and return its result."""

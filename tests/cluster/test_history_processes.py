@@ -159,9 +159,9 @@ def test_a_backend_and_its_async_calls_are_recorded(url):
     cache = history.record(cachelib.KvnodeCache(url))
 
     async def sell():
-        stock = await to_thread(cache.get, "cups")
+        stock = await to_thread(cache._kv, cache.get, "cups")
         await asyncio.to_thread(cache.inc, "cups")  # another thread
-        await to_thread(cache.set, "cups", stock - 1)
+        await to_thread(cache._kv, cache.set, "cups", stock - 1)
 
     cache.set("cups", 10)
     asyncio.run(sell())

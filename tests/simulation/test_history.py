@@ -14,7 +14,7 @@ from kvclient.calls import CALLS
 from kvnode.config import local
 from kvnode.testing.checker.check import check_history
 from kvnode.testing.checker.ordering import Ordering, Verdict
-from kvnode.testing.history.calls import TRANSLATIONS
+from kvnode.testing.history.calls import ONE_KEY, OTHERS
 from kvnode.testing.simulated import Simulator
 
 
@@ -35,9 +35,8 @@ async def count_to_ten(sim, kv, other, history):
 
 
 def test_every_call_of_a_store_is_recorded_or_counted():
-    built_on = {"get_many": "get", "put_many": "put", "delete_many": "delete", "lock": "_lock"}
-    built_on |= {"atomically": "_txn_retry_loop", "snapshot": "_txn_retry_loop", "get_or_compute": "_begin_computing"}
-    assert {built_on.get(name, name) for name in CALLS if name != "explain"} == set(TRANSLATIONS) - {"_pipeline"}
+    through_the_hook = {"get_many", "put_many", "delete_many", "lock", "atomically", "snapshot", "get_or_compute"}
+    assert set(CALLS) - {"explain"} == {*ONE_KEY, *OTHERS, *through_the_hook}
 
 
 def test_earlier_and_later_handles_sessions_batches_and_lazy_clients_are_recorded():

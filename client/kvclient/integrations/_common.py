@@ -129,7 +129,7 @@ def read_many(kv: sync.Store, keys: Iterable[str], timeout_s: float | None = Non
 def in_thread(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
     """Return an async wrapper that calls the blocking `method` in a thread.
 
-    The wrapper calls the method of the same name on the object `self._blocking`.
+    The wrapper calls the method of the same name on the object `self._blocking`, whose client is `_kv`.
 
     An async client is not used, because it is tied to one event loop. Under WSGI, Django and Flask run each async view
     in a new loop, so such a client would have to reconnect for each view.
@@ -137,7 +137,8 @@ def in_thread(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[
 
     @wraps(method)
     async def call(self: Any, /, *arguments: P.args, **options: P.kwargs) -> T:
-        work: Callable[[], T] = partial(getattr(self._blocking, method.__name__), *arguments, **options)
-        return await to_thread(work)
+        blocking = self._blocking
+        work: Callable[[], T] = partial(getattr(blocking, method.__name__), *arguments, **options)
+        return await to_thread(blocking._kv, work)
 
     return call

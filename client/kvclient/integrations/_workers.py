@@ -18,7 +18,7 @@ from contextvars import copy_context
 from functools import cache, partial
 from typing import Any, Final, ParamSpec, TypeVar
 
-from kvclient import recording
+from kvclient import sync
 
 THREADS_MAX: Final = 256
 """The number of async calls that run at once. Further calls wait for a thread."""
@@ -27,11 +27,13 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-async def to_thread(function: Callable[P, T], /, *arguments: P.args, **options: P.kwargs) -> T:
-    """Run a blocking function in the backends' pool of threads."""
-    context = (recording.copy_context or copy_context)()
+async def to_thread(kv: sync.Store, function: Callable[P, T], /, *arguments: P.args, **options: P.kwargs) -> T:
+    """Run a blocking function that uses the client `kv` in the backends' pool of threads."""
+    thread = kv._shared.connected()
+    context = None if thread is None else thread.recorded_context()
+    run = (copy_context() if context is None else context).run
     work = partial(function, *arguments, **options)
-    return await asyncio.wrap_future(_workers(os.getpid()).submit(lambda: context.run(work)))
+    return await asyncio.wrap_future(_workers(os.getpid()).submit(lambda: run(work)))
 
 
 class _Workers:

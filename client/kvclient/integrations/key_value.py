@@ -58,16 +58,16 @@ class KvnodeStore(
         return text.encode()
 
     async def _get_managed_entry(self, *, collection: str, key: str) -> ManagedEntry | None:
-        return self._load(await to_thread(self._kv.get, _key(collection, key)))
+        return self._load(await to_thread(self._kv, self._kv.get, _key(collection, key)))
 
     async def _get_managed_entries(self, *, collection: str, keys: Sequence[str]) -> list[ManagedEntry | None]:
         names = [_key(collection, key) for key in keys]
-        items = await to_thread(read_many, self._kv, names)
+        items = await to_thread(self._kv, read_many, self._kv, names)
         return [self._load(items[name]) for name in names]
 
     async def _put_managed_entry(self, *, collection: str, key: str, managed_entry: ManagedEntry) -> None:
         value = self._dump(collection, key, managed_entry)
-        await to_thread(self._kv.put, _key(collection, key), value, ttl=_ttl(managed_entry.ttl))
+        await to_thread(self._kv, self._kv.put, _key(collection, key), value, ttl=_ttl(managed_entry.ttl))
 
     async def _put_managed_entries(
         self,
@@ -81,10 +81,10 @@ class KvnodeStore(
     ) -> None:
         entries = zip(keys, managed_entries, strict=True)
         values = {_key(collection, key): self._dump(collection, key, entry) for key, entry in entries}
-        await to_thread(self._kv.put_many, values, ttl=_ttl(ttl), raise_errors=True)
+        await to_thread(self._kv, self._kv.put_many, values, ttl=_ttl(ttl), raise_errors=True)
 
     async def _delete_managed_entry(self, *, key: str, collection: str) -> bool:
-        return await to_thread(self._kv.pop, _key(collection, key)) is not None
+        return await to_thread(self._kv, self._kv.pop, _key(collection, key)) is not None
 
     async def _delete_managed_entries(self, *, keys: Sequence[str], collection: str) -> int:
         deletes = [tasks.start(self._delete_managed_entry(key=key, collection=collection)) for key in keys]
@@ -92,11 +92,12 @@ class KvnodeStore(
 
     async def _get_collection_keys(self, *, collection: str, limit: int | None = None) -> list[str]:
         return await to_thread(
-            lambda: [_name(item, "key") for item in self._kv.scan(_prefix(collection), limit=limit or LISTED_MAX)]
+            self._kv,
+            lambda: [_name(item, "key") for item in self._kv.scan(_prefix(collection), limit=limit or LISTED_MAX)],
         )
 
     async def _get_collection_names(self, *, limit: int | None = None) -> list[str]:
-        return await to_thread(self._collections, limit or LISTED_MAX)
+        return await to_thread(self._kv, self._collections, limit or LISTED_MAX)
 
     def _collections(self, limit: int) -> list[str]:
         """List the collections by reading the first key of each."""
@@ -108,10 +109,10 @@ class KvnodeStore(
         return names
 
     async def _delete_collection(self, *, collection: str) -> bool:
-        return await to_thread(self._kv.delete_prefix, _prefix(collection)) > 0
+        return await to_thread(self._kv, self._kv.delete_prefix, _prefix(collection)) > 0
 
     async def _delete_store(self) -> bool:
-        await to_thread(self._kv.delete_prefix, NAMESPACE)
+        await to_thread(self._kv, self._kv.delete_prefix, NAMESPACE)
         return True
 
 

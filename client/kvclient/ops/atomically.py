@@ -32,6 +32,7 @@ from kvclient.ops.transact import KeySteps, Step
 from kvclient.ops.txn_lease import LeaseCondition
 from kvclient.ops.update import RACE_PAUSE_S
 from kvclient.options import PutTtl
+from kvclient.recording import TransactionObserver
 from kvclient.state.session import SessionVersions
 from kvclient.transaction import OPERATIONS_MAX, Delete, Operation, Put
 from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, KEEP, Get
@@ -93,6 +94,11 @@ class _Touched:
         if written is None:
             return item_from_body(self.part.key, self.body or b"")
         return Item(self.part.key, NO_VERSION, written.content, 0, 0) if written.content else None
+
+    @property
+    def is_sent(self) -> bool:
+        """Whether the commit includes this key."""
+        return self.is_checked or bool(self.part.steps)
 
     @property
     def sent(self) -> KeySteps:
@@ -242,8 +248,10 @@ class TxnRetryLoop:
         make_steps: MakeSteps,
         timeout_s: float,
         lease: LeaseCondition | None,
+        observer: TransactionObserver | None,
     ) -> None:
         self._lease = lease
+        self._observer = observer
         self._context = context
         self._seen = seen
         self._make_steps = make_steps
@@ -259,8 +267,6 @@ class TxnRetryLoop:
 
         They are a consistent snapshot.
         """
-        self.written: dict[Any, Item | None] = {}
-        """The items that the commit has made, by the labels of their keys, for `kvnode.History`."""
         self._conflicts = 0
         self._self_conflicts = 0
         self._last_conflict: EtagMismatch | None = None
@@ -340,30 +346,37 @@ class TxnRetryLoop:
 
         Return False after a conflict; the function must then run again. Raises the same errors as a strong write.
         """
+        if self._observer is None:
+            return await self._commit() is not None
+        bodies = {touched.sent: touched.body for touched in self._run.values() if touched.is_sent}
+        return await self._observer.commit(bodies, self._commit) is not None
+
+    async def _commit(self) -> dict[Any, Item | None] | None:
+        """Return the items that the commit has made, by the labels of their keys, or None after a conflict."""
         self._run.is_over = True
         self._check_lease()
         if not any(touched.part.steps for touched in self._run.values()):
-            return await self._validate_reads()
-        parts = [touched.sent for touched in self._run.values() if touched.is_checked or touched.part.steps]
+            return {} if await self._validate_reads() else None
+        parts = [touched.sent for touched in self._run.values() if touched.is_sent]
         left_s = self._left_s()
         if left_s <= self._took_s:
             raise self._deadline_error() from self._last_conflict
         try:
             if self._lease is None:
-                self.written = await transact.run(self._context, self._seen, parts, left_s, since_s=self._began_s)
+                written = await transact.run(self._context, self._seen, parts, left_s, since_s=self._began_s)
             else:
-                self.written = await self._lease.run(parts, left_s, None, self._began_s)
+                written = await self._lease.run(parts, left_s, None, self._began_s)
         except EtagMismatch as lost:
             self._last_conflict, self._conflicts, self._took_s = lost, self._conflicts + 1, left_s - self._left_s()
             name = next(part.name for part in parts if part.label == lost.key)
             if not await self._acquire_key_lock(self._context.locks.keys.setdefault(name, asyncio.Lock())):
                 await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S / self._conflicts)
-            return False
+            return None
         except OutcomeUnknown as error:
             text = f"the transaction may or may not be applied ({error.__cause__ or error}): read its keys to check"
             raise OutcomeUnknown(text, retryable=False) from error
         note_writes(self._context, parts)
-        return True
+        return written
 
     async def handle_error(self, error: Exception) -> None:
         """Re-raise the transaction function's exception if the function read a consistent snapshot.
@@ -439,7 +452,10 @@ class TxnRetryLoop:
             self._key_lock.release()
         self._key_lock, self._holds_key_lock = None, False
 
-    async def _fetch(self, name: bytes) -> bytes:
+    def _fetch(self, name: bytes) -> Awaitable[bytes]:
+        return self._get(name) if self._observer is None else self._observer.read(name, partial(self._get, name))
+
+    async def _get(self, name: bytes) -> bytes:
         """Read a key strongly and return its encoded version and value, which may be a tombstone."""
         message = Get(0, name, 1, 0, max(1, int(self._left_s() * 1000)), 0)
         try:

@@ -10,8 +10,8 @@ from kvclient.net.pool import ConnectionPool
 from kvclient.net.store_names import StoreNames
 from kvclient.operation_ids import IssuedIds
 from kvclient.options import Options
+from kvclient.recording import Hook
 from kvclient.state.batch_warnings import BatchWarnings
-from kvclient.state.handles import Handles
 from kvclient.state.hot_keys import IN_FLIGHT_MAX, HotKeys
 from kvclient.state.large_values import LargeValues
 from kvclient.state.locks import Locks
@@ -43,7 +43,7 @@ class ClientContext:
         self.large_values = LargeValues(BULK_BYTES)
         self.locks = Locks()
         self.store_names = StoreNames()
-        self.handles = Handles()
+        self.hook = Hook()
         self.batch_warnings = BatchWarnings()
         self.warned_counters: set[str] = set()
         """The counter stores in which `incr` has warned that its sums can repeat."""

@@ -8,7 +8,7 @@ deadline is less than `gc_grace` after the last one.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
@@ -21,6 +21,7 @@ from kvclient.ops.context import ClientContext
 from kvclient.ops.mutation import Mutation
 from kvclient.ops.read import read_body
 from kvclient.options import ReadPlan
+from kvclient.recording import Step
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import CHECK_STILL_ABSENT, MIN_VERSION_STILL_ABSENT, PUT
 from kvclient.wire.values import NO_VERSION, Version, body_version, format_etag
@@ -41,6 +42,8 @@ class FillLease:
         self._until_s = 0.0
         self._has_ended = False
         """Whether the lease was found to have expired, or its key to have changed."""
+        self.record: Callable[[Mutation, Step[Item | None]], Awaitable[Item | None]] | None = None
+        """Runs `fill` for a recorded client."""
 
     @tasks.context_manager
     async def observed(self) -> AsyncIterator[FillLease]:

@@ -88,6 +88,8 @@ class Update:
         """The operation id of the write that stores this call's result. It is set while that write is in flight."""
         self.lost: EtagMismatch | None = None
         self.races = 0
+        self.on_applied: Callable[[Item | None, bytes], None] | None = None
+        """An observer's callback, which gets the arguments of each successful `apply`."""
         self._context = contextvars.copy_context()
 
     def apply(self, base: Item | None, earlier: bytes = b"") -> bytes:
@@ -109,6 +111,8 @@ class Update:
                     "the update function modified the value in place and returned None: return the value"
                 )
         self.made = self.encode(made)
+        if self.on_applied is not None:
+            self.on_applied(base, earlier)
         return self.made
 
     def change(self, base: Item | None, earlier: Sequence[Update] = ()) -> Mutation:
@@ -189,7 +193,8 @@ async def run(
     If the update with `operation_id` was already applied, return the key's current item instead.
     """
     if operation_id is None:
-        return await submit(call)
+        observer = context.hook.observer
+        return await (submit(call) if observer is None else observer.update(submit, call))
     operation = parse_operation_id(operation_id)
     try:
         if operation.part:

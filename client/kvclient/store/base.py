@@ -55,7 +55,7 @@ class StoreBase(StoreHandle[V]):
         if options.tracing:
             self._tracer = Tracer(defaults.table.cluster, name, self._level, with_keys=options.tracing == "keys")
             self._tracer.instrument(self)
-        context.handles.add(self)
+        context.hook.add(self)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._name!r})"

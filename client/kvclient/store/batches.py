@@ -27,7 +27,7 @@ class BatchCalls(KeyCalls[V]):
     """The part of `Store` that repeats a single-key call for many keys."""
 
     _recorded: tuple[object, ...] = ()
-    """The wrappers of `kvnode.History` that a batch need not call, because it also wraps `_pipeline`."""
+    """The observer's wrappers that a batch need not call, because the observer gets the whole batch."""
 
     @overload
     async def get_many(
@@ -239,7 +239,9 @@ class BatchCalls(KeyCalls[V]):
     async def _pipeline(
         self, keys: Iterable[str], prepare: Callable[[str], Call[Result]], method: str, options: Mapping[str, Any]
     ) -> dict[str, Result | KvError]:
-        """Run a batch. `method` and `options` tell `kvnode.History` which single-key call each key stands for."""
+        """Run a batch. `method` and `options` tell an observer which single-key call each key stands for."""
+        if (observer := self._context.hook.observer) is not None:
+            return await observer.batch(self, keys, prepare, method, options)
         return await pipeline(keys, prepare)
 
     async def _write_many(

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from inspect import isawaitable
 from typing import Final, NamedTuple, cast
 
@@ -168,6 +169,8 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
         name, timeout_s = self._defaults.row_name(call.key), self._defaults.timeout(call.timeout)
         fill_lease = await held.enter_async_context(FillLease(self._context, self._seen, name, timeout_s).observed())
         item = await self._read_again(call)  # another caller may have just finished
+        if (observer := self._context.hook.observer) is not None:
+            fill_lease.record = observer.computation()
         return fill_lease if item is None else item
 
     def _end_turn(self, call: Computation, turn: Turn) -> None:
@@ -228,7 +231,8 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
         put = self._defaults.put(key, value, None, True, "strong", None, None, None, call.ttl, call.timeout, None, None)
         create = cast(StrongKeyWrite, put).change
         with self._span("put", key, create=True):
-            item = await fill_lease.fill(key, create, put.deadline_s - put.began_s)
+            fill = partial(fill_lease.fill, key, create, put.deadline_s - put.began_s)
+            item = await (fill() if fill_lease.record is None else fill_lease.record(create, fill))
         if item is not None:
             self._context.cache.discard(create.name)  # a cached miss may have a purged tombstone's greater version
             note_write(self._context, create.name)

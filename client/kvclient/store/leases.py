@@ -96,6 +96,8 @@ class LeaseCalls(StoreBase[V]):
         The current task owns the lock by default. The sync client passes `thread`, so that the calling thread owns it.
         """
         hold = lock.hold(self._context, self._plain(), self._lock_request(key, ttl, wait, value, thread))
+        if (observer := self._context.hook.observer) is not None:
+            hold = observer.lock(self._defaults.row_name(key), hold)
         async with AsyncExitStack() as held:
             with self._span("lock", key):
                 lease = await held.enter_async_context(hold)

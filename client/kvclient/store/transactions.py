@@ -256,8 +256,10 @@ class TransactionCalls(KeyCalls[V]):
         return await self.atomically(lambda transaction: transaction.get_many(listed), timeout=timeout)
 
     def _txn_retry_loop(self, timeout: Seconds | None, lease: Lease | None) -> TxnRetryLoop:
-        timeout_s = self._defaults.timeout(timeout)
-        return TxnRetryLoop(self._context, self._seen, self._part, timeout_s, self._condition(lease))
+        timeout_s, condition = self._defaults.timeout(timeout), self._condition(lease)
+        observer = self._context.hook.observer
+        recorded = None if observer is None else observer.transaction(lease)
+        return TxnRetryLoop(self._context, self._seen, self._part, timeout_s, condition, recorded)
 
     def _condition(self, lease: Lease | None) -> LeaseCondition | None:
         """Validate the argument `lease`. It may come from any client of this cluster. Raises InvalidRequest."""

@@ -1,12 +1,12 @@
 """`kvnode.History`: records the calls of a user's program, and checks them. Its stages are, in order:
 
-1. `connections` finds the asyncio client behind any client, `calls` wraps the methods of its stores, and `callers`
+1. `connections` finds the asyncio client behind any client, `calls` observes it through its hook, and `callers`
    finds the program's line. `recorder` makes `records` of the calls, with short names for `values`.
 2. `log` keeps the records of one process. Other processes send theirs through a `journal`, and `merge` joins them.
 3. `origins` prepares each key for `kvnode.testing.checker`, which finds broken promises. `segments` divides a busy key.
    `locks` checks the holders of locks, and `transactions` the order across keys.
 4. `anomalies` finds the stale reads and lost updates that the promises allow, and `costs` what each fault cost.
-5. `report` presents the results, in the sentences of `wording`. Its `page` has `charts` of `client_stats`.
+5. `report` presents the results, in the text of `wording`. Its `page` has `charts` of `client_stats`.
 
 `history` starts and ends a recording, and `check` runs stages 3 and 4.
 """

@@ -33,29 +33,40 @@ _SCRIPTS: Final = sysconfig.get_path("scripts") + os.sep
 inherited: Final[ContextVar[Origin | None]] = ContextVar("origin of the recorded call", default=None)
 """The origin of the calls that the client makes on the program's behalf, in its own threads and tasks."""
 _numbers: Final[WeakKeyDictionary[object, int]] = WeakKeyDictionary()
-_waiters: Final[WeakKeyDictionary[object, list[tuple[int, ref[Any]]]]] = WeakKeyDictionary()
+_chains: Final[WeakKeyDictionary[object, tuple[tuple[int, ...], list[ref[Any]]]]] = WeakKeyDictionary()
 _counter: Final = count(1)
 
 
 def origin() -> Origin:
-    """Return the origin of the call that is being made."""
+    """Return the origin of the call that this function's caller is recording."""
     given = inherited.get()
     if given is not None and given.is_lock:
         return given
-    task = asyncio.current_task() if asyncio._get_running_loop() else None
-    if task is None:
-        site, callers = _site(_running(sys._getframe(1), None)), [_number(threading.current_thread())]
-    else:
-        last = getattr(task.get_coro(), "cr_frame", None)
-        frames = _running(sys._getframe(1), last)
-        if last is None:  # a compiled coroutine has no frame that would mark the event loop's
-            frames = (frame for frame in frames if frame.f_code.co_flags & CO_COROUTINE)
-        site, callers = _site(frames), [_number(task)]
-        for number, reference in _waiting_for(task):
-            callers.append(number)
-            if not site and isinstance(waiter := reference(), asyncio.Task):
-                site = _site(_suspended(waiter))
-    return given if given is not None and not site else Origin(tuple(callers), site)
+    loop = asyncio._get_running_loop()
+    task = None if loop is None else asyncio.current_task(loop)
+    caller = threading.current_thread() if task is None else task
+    callers, waiters = _chains.get(caller) or _chain(caller)
+    frame = sys._getframe(1)
+    outer = frame.f_back
+    # Usually the program itself has called. In a task, a frame that is no coroutine may be the event loop's.
+    if outer is not None and (task is None or outer.f_code.co_flags & CO_COROUTINE):
+        file, is_installed = _source(outer.f_code.co_filename)
+        if file and not is_installed:
+            return Origin(callers, f"{file}:{outer.f_lineno}")
+    site = _site(_running(frame, None)) if task is None else _site_in_task(frame, task, waiters)
+    return given if given is not None and not site else Origin(callers, site)
+
+
+def _site_in_task(frame: FrameType, task: asyncio.Task[Any], waiters: list[ref[Any]]) -> str:
+    last = getattr(task.get_coro(), "cr_frame", None)
+    frames = _running(frame, last)
+    if last is None:  # a compiled coroutine has no frame that would mark the event loop's
+        frames = (frame for frame in frames if frame.f_code.co_flags & CO_COROUTINE)
+    site = _site(frames)
+    for reference in waiters:
+        if not site and isinstance(waiter := reference(), asyncio.Task):
+            site = _site(_suspended(waiter))
+    return site
 
 
 def context_with_origin() -> Context:
@@ -69,15 +80,17 @@ def _number(caller: object) -> int:
     return _numbers.get(caller) or _numbers.setdefault(caller, next(_counter))
 
 
-def _waiting_for(task: asyncio.Task[Any]) -> list[tuple[int, ref[Any]]]:
-    """Return the groups and tasks that wait for `task` at its first call, innermost first, each with its number."""
-    if (chain := _waiters.get(task)) is None:
-        chain = _waiters[task] = []
-        waiter = _waiter(task)
-        while waiter is not None and len(chain) < WAITERS_MAX:
-            number = _number(waiter)
-            chain.append((number if isinstance(waiter, asyncio.Task) else -number, ref(waiter)))
-            waiter = _waiter(waiter)
+def _chain(caller: object) -> tuple[tuple[int, ...], list[ref[Any]]]:
+    """Return `Origin.callers` for a thread or task, and the groups and tasks that wait for it at its first call."""
+    numbers = [_number(caller)]
+    waiters: list[ref[Any]] = []
+    waiter = _waiter(caller) if isinstance(caller, asyncio.Task) else None
+    while waiter is not None and len(waiters) < WAITERS_MAX:
+        number = _number(waiter)
+        numbers.append(number if isinstance(waiter, asyncio.Task) else -number)
+        waiters.append(ref(waiter))
+        waiter = _waiter(waiter)
+    chain = _chains[caller] = tuple(numbers), waiters
     return chain
 
 

@@ -1,34 +1,34 @@
-"""Translates each call of a store into the checker's operations.
+"""Translates each call of a store into the checker's operations, as the observer of `kvclient.recording`.
 
-As with tracing, a store's methods are replaced by wrappers, so other clients run no code of this module. The blocking
-and lazy clients call the same methods. Batches keep their fast path, so that the history also checks it.
-
-Where a call runs the program's function, the wrapper goes around the step that writes, because only there are the
-values known. docs/development/formats.md describes the operations.
+The public methods of a store are wrapped, and the blocking and lazy clients call the same methods. Batches keep their
+fast path, so that the history also checks it. Where a call runs the program's function, the client reports the step
+that writes, because only there are the values known. docs/development/formats.md describes the operations.
 """
 
 from __future__ import annotations
 
 from asyncio import CancelledError
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, suppress
 from functools import partial, wraps
 from inspect import iscoroutinefunction, signature
 from math import ceil
 from typing import Any, Final
 
 from kvclient import EtagMismatch, Item, KvError, Lease, Store, tasks
-from kvclient.internal import item_from_body
+from kvclient.internal import item_content, item_from_body
+from kvclient.ops.batch import pipeline
 from kvclient.ops.mutation import Mutation
 from kvclient.ops.transact import KeySteps
 from kvclient.ops.update import Update
 from kvclient.options import SESSION_READ, parse_max_age_s
+from kvclient.recording import Step
 from kvclient.wire.client_messages import ADD, CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, DELETE, KEEP, PUT_KEEP_TTL
 from kvnode.testing.checker.operation import ANY_ETAG, KEEP_TTL, Function
 from kvnode.testing.history import callers
 from kvnode.testing.history.origins import ANY_TTL_MS
 from kvnode.testing.history.recorder import CRDTS, Pending, Recorder
-from kvnode.testing.history.records import Reason
+from kvnode.testing.history.records import Origin, Reason
 from kvnode.testing.history.values import short_value
 
 Run = Callable[[], Awaitable[Any]]
@@ -41,34 +41,53 @@ _STEPS: Final = Reason("steps", "a transaction with Add or several steps on one 
 _KEEP_ALIVE: Final = Reason("keep_alive", "the keys of keep_alive are not checked")
 
 
-class Wrappers:
-    """Wraps each store that it is called with. `recorder` changes if another history takes over the client."""
+class CallObserver:
+    """The `kvclient.recording.Observer` of one client. `recorder` changes if another history takes over the client."""
 
-    def __init__(self, recorder: Recorder, first: Store) -> None:
+    def __init__(self, recorder: Recorder) -> None:
         self.recorder = recorder
-        take = first._updates.take
-        vars(first._updates)["take"] = lambda update: _queued_update(self.recorder, update, partial(take, update))
 
-    def __call__(self, store: Store) -> None:
-        """Replace the methods of `store`."""
+    copy_context = staticmethod(callers.context_with_origin)
+
+    def instrument(self, store: Store) -> None:
+        """Replace the public methods of `store`."""
         batched = [each.__name__ for each in (Store.get, Store.put, Store.delete) if store._is_inherited(each)]
-        for method, translate in TRANSLATIONS.items():
-            setattr(store, method, self._wrapped(store, method, translate))
+        for method in ONE_KEY:
+            setattr(store, method, self._wrap_one_key(store, method))
+        for method in OTHERS:
+            setattr(store, method, self._wrap_other(store, method))
         store._recorded = tuple(getattr(store, method) for method in batched)
 
-    def _wrapped(self, store: Store, method: str, translate: Callable[..., Any]) -> Callable[..., Any]:
-        real = getattr(store, method)
+    def _wrap_one_key(self, store: Store, method: str) -> Callable[..., Any]:
+        """Wrap one of the frequent calls. `scripts/bench.py recording` measures this path."""
+        real, (begin, end), second = getattr(store, method), ONE_KEY[method], _SECOND_PARAMETERS.get(method, "")
+
+        @wraps(real)
+        async def call(*arguments: Any, **options: Any) -> Any:
+            key = arguments[0] if arguments else options.get("key")
+            operand = arguments[1] if len(arguments) > 1 else options.get(second)
+            pending = _begun(begin, self.recorder, store, method, key, operand, options, callers.origin())
+            if pending is None:
+                return await real(*arguments, **options)
+            try:
+                result = await real(*arguments, **options)
+            except BaseException as error:
+                pending.raised(error)
+                raise
+            end(pending, result)
+            return result
+
+        return call
+
+    def _wrap_other(self, store: Store, method: str) -> Callable[..., Any]:
+        real, translate, parameters = getattr(store, method), OTHERS[method], _PARAMETERS[method]
 
         def call(*arguments: Any, **options: Any) -> Any:
-            run = partial(real, *arguments, **options)
-            given = _PARAMETERS[method] | dict(zip(_PARAMETERS[method], arguments, strict=False)) | options
-            try:
-                if store._is_internal(given.get("key")):
-                    work = run
-                else:
+            work = run = partial(real, *arguments, **options)
+            given = parameters | dict(zip(parameters, arguments, strict=False)) | options
+            with suppress(KvError):  # the call itself reports an invalid argument, and sends nothing
+                if not store._is_internal(given.get("key")):
                     work = translate(self.recorder, store, method, given, run)
-            except KvError:  # the call itself reports an invalid argument, and sends nothing
-                work = run
             return work()
 
         async def call_later(*arguments: Any, **options: Any) -> Any:
@@ -76,17 +95,140 @@ class Wrappers:
 
         return wraps(real)(call_later if iscoroutinefunction(real) else call)
 
+    async def batch(
+        self, store: Store, keys: Any, prepare: Callable[[str], Any], method: str, options: Arguments
+    ) -> dict[str, Any]:
+        """Record each key of a batch as a call that begins when it is sent, and ends with the batch."""
+        (begin, end), origin = ONE_KEY[method], callers.origin()  # later keys are sent from callbacks
+        begun: dict[str, Pending | None] = {}
 
-def _ending(pending: Pending, run: Run, end: Callable[[Any], None]) -> Run:
-    """Return a function that makes a call on one key, and passes its result to `end`."""
+        def begin_and_prepare(key: str) -> Any:
+            if key not in begun:  # an overloaded call is prepared again
+                value = keys[key] if method == "put" else None
+                begun[key] = _begun(begin, self.recorder, store, method, key, value, options, origin)
+            return prepare(key)
 
-    async def work() -> Any:
-        with pending:
-            result = await run()
-        end(result)
-        return result
+        results: dict[str, Any] = await pipeline(keys, begin_and_prepare)
+        for key, pending in begun.items():
+            if pending is None:
+                continue
+            if isinstance(results[key], KvError):
+                pending.raised(results[key])
+            else:
+                end(pending, None if method == "delete" else results[key])
+        return results
 
-    return work
+    async def update(self, submit: Callable[[Any], Awaitable[Any]], call: Update) -> Any:
+        """Record an update without an operation id, with the value of the last run of its function."""
+        pending = self.recorder.begin("update", "update", call.name, ttl_ms=_ttl_ms(call.ttl_ms, call.keeps_ttl))
+        replaced: dict[str, Any] = {}
+
+        def on_applied(base: Item | None, earlier: bytes) -> None:
+            nonlocal replaced
+            replaced = {"saw": short_value(earlier)} if earlier else {"found": base}
+            pending.amend(value=short_value(call.made))
+
+        call.on_applied = on_applied
+        try:
+            item = await submit(call)
+        except (Exception, CancelledError) as error:
+            if error is call.raised:
+                pending.discard()
+            else:
+                pending.fail(error)
+            raise
+        pending.end(wrote=item, **replaced)
+        return item
+
+    @tasks.context_manager
+    async def lock(self, name: bytes, hold: AbstractAsyncContextManager[Lease]) -> AsyncIterator[Lease]:
+        """Record the time for which a lock is held. The writes of its key are recorded like any others."""
+        recorder, origin = self.recorder, callers.origin()
+        asked_ns = recorder.log.now_ns()
+        async with AsyncExitStack() as stack:
+            outer = callers.inherited.get()
+            callers.inherited.set(origin._replace(is_lock=True))  # the task that renews the lease gets a copy
+            try:
+                lease = await stack.enter_async_context(hold)
+            finally:
+                callers.inherited.set(outer)
+            if (record := recorder.hold(name, lease, origin, asked_ns)) is not None:
+                stack.callback(recorder.leave, record)
+            yield lease
+
+    def computation(self) -> Callable[[Mutation, Step[Item | None]], Awaitable[Item | None]]:
+        """Record the write of `get_or_compute`. It begins with the function, because a later delete voids it."""
+        recorder = self.recorder
+        call_ns = recorder.log.now_ns()
+
+        async def fill(create: Mutation, step: Step[Item | None]) -> Item | None:
+            fields: dict[str, Any] = {"value": short_value(create.content), "ttl_ms": create.ttl_ms}
+            with recorder.begin("get_or_compute", "compute", create.name, call_ns=call_ns, **fields) as pending:
+                item = await step()
+            if item is None:
+                pending.discard()
+            else:
+                pending.end(wrote=item)
+            return item
+
+        return fill
+
+    def transaction(self, lease: Lease | None) -> _Transaction:
+        """Record an `atomically` or a `snapshot`."""
+        return _Transaction(self.recorder, lease)
+
+
+class _Transaction:
+    """Records each read of `atomically` or `snapshot` as a strong get, and each commit as a `transact`."""
+
+    def __init__(self, recorder: Recorder, lease: Lease | None) -> None:
+        self._recorder, self._lease, self._began_ns = recorder, lease, recorder.log.now_ns()
+
+    async def read(self, name: bytes, step: Step[bytes]) -> bytes:
+        with self._recorder.begin("tx.get", "read", name) as pending:
+            body = await step()
+        pending.end(found=item_from_body("", body))
+        return body
+
+    async def commit(self, bodies: Mapping[KeySteps, bytes | None], step: Step[Any]) -> Any:
+        if all(part.last_write is None for part in bodies):  # such a commit only repeats its reads
+            written = await step()
+            if written is not None and len(bodies) > 1:
+                self._snapshot(bodies)
+            return written
+        with _transaction(self._recorder, "atomically", list(bodies), self._lease) as begun:
+            written = await step()
+        for part, pending in begun.items():
+            if written is None:
+                pending.discard()
+            else:
+                _end_part(part, pending, written)
+        return written
+
+    def _snapshot(self, bodies: Mapping[KeySteps, bytes | None]) -> None:
+        """Record that the keys had these values at one moment since the call began."""
+        number = self._recorder.new_transaction()
+        fields: dict[str, Any] = {"call_ns": self._began_ns, "transaction": number, "is_extra": True}
+        for part, body in bodies.items():
+            self._recorder.begin("snapshot", "read", part.name, **fields).end(found=item_from_body("", body or b""))
+
+
+Begin = Callable[[Recorder, Store, str, bytes, Any, Arguments, Origin], Pending | None]
+"""Records the beginning of a call on one key, unless the call will refuse its arguments.
+
+It gets the method, the key's name, the second argument, the keyword arguments and the origin.
+"""
+
+
+def _begun(
+    begin: Begin, recorder: Recorder, store: Store, method: str, key: Any, operand: Any, given: Arguments, by: Origin
+) -> Pending | None:
+    try:
+        if store._is_internal(key):
+            return None
+        return begin(recorder, store, method, store._defaults.row_name(key), operand, given, by)
+    except KvError:  # the call itself reports an invalid argument, and sends nothing
+        return None
 
 
 def _session(recorder: Recorder, store: Store, given: Arguments) -> str:
@@ -101,105 +243,85 @@ def _ttl_ms(ttl_ms: int, is_kept: bool) -> int:
     return ANY_TTL_MS if ttl_ms else KEEP_TTL
 
 
-def _read(recorder: Recorder, store: Store, method: str, given: Arguments, run: Run) -> Run:
+def _read(recorder: Recorder, store: Store, method: str, name: bytes, _: Any, given: Arguments, by: Origin) -> Pending:
     defaults = store._defaults
-    name = defaults.row_name(given["key"])
     plan = defaults.plans.for_read(given.get("consistency"), given.get("r"))
     max_age_s = defaults.max_age_s if given.get("max_age") is None else parse_max_age_s(given["max_age"])
-    max_age_ms = 0 if method == "exists" or given.get("explain") else ceil(max_age_s * 1000)
-    level: dict[str, Any] = {"session": _session(recorder, store, given)}
+    max_age_ms = ceil(max_age_s * 1000) if max_age_s and method == "get" and not given.get("explain") else 0
+    entry = recorder.entry(method, "read" if method == "get" else "exists", name, by)
+    entry.session = _session(recorder, store, given)
     if not plan.strong:  # a cached answer may come from no replica
-        level |= {"mode": "eventual", "copies": 0 if max_age_ms else plan.r}
+        entry.mode, entry.copies = "eventual", 0 if max_age_ms else plan.r
     elif max_age_ms or plan == SESSION_READ:
-        level |= {"mode": "eventual", "max_age_ms": max_age_ms}
-    pending = recorder.begin(method, "read" if method == "get" else "exists", name, None, given.get("origin"), **level)
-    if method == "exists":
-        return _ending(pending, run, lambda exists: pending.end(saw=int(exists)))
-    return _ending(pending, run, lambda item: pending.end(found=item))
+        entry.mode, entry.max_age_ms = "eventual", max_age_ms
+    return recorder.add(entry, name)
 
 
-def _write(recorder: Recorder, store: Store, method: str, given: Arguments, run: Run) -> Run:
-    defaults = store._defaults
-    name, plan = defaults.row_name(given["key"]), defaults.write_plan(given)
-    f = _PUTS[plan.check] if method == "put" else "delete"
-    etag = given.get("etag")
-    if not isinstance(etag, str | None):  # the call refuses it
-        return run
-    fields: dict[str, Any] = {"etag": etag, "session": _session(recorder, store, given)}
-    if method == "put" and store.type == "value":
-        fields["value"] = short_value(defaults.encode(given["value"]))
-        fields["ttl_ms"] = _ttl_ms(*defaults.put_ttl(given.get("ttl")))
+def _write(
+    recorder: Recorder, store: Store, method: str, name: bytes, value: Any, given: Arguments, by: Origin
+) -> Pending | None:
+    defaults, etag = store._defaults, given.get("etag")
+    plan = defaults.write_plan(given) if given else defaults.plans.write
+    if etag is not None and not isinstance(etag, str):
+        return None
+    entry = recorder.entry(method, _PUTS[plan.check] if method == "put" else "delete", name, by)
+    entry.etag, entry.session = etag, _session(recorder, store, given)
+    if method == "put" and defaults.settings.type == "value":
+        entry.value = short_value(defaults.encode(value))
+        entry.ttl_ms = _ttl_ms(*defaults.put_ttl(given["ttl"])) if "ttl" in given else defaults.ttl_ms
     if not plan.strong:
-        fields |= {"mode": "eventual", "copies": plan.w}
-    elif (f == "create" or fields["etag"]) and 1 < defaults.settings.w <= plan.checked_w:
-        fields["copies"] = defaults.settings.w  # of the strong writes, only conditions promise this to readers (R215)
-    pending = recorder.begin(method, f, name, given.get("operation_id"), given.get("origin"), **fields)
-    return _ending(pending, run, lambda item: pending.end(wrote=item))
+        entry.mode, entry.copies = "eventual", plan.w
+    elif (entry.f == "create" or etag) and 1 < defaults.settings.w <= plan.checked_w:
+        entry.copies = defaults.settings.w  # of the strong writes, only conditions promise this to readers (R215)
+    return recorder.add(entry, name, given.get("operation_id"))
 
 
-def _batch(recorder: Recorder, store: Store, method: str, given: Arguments, run: partial[Any]) -> Run:
-    """Record each key of a batch as a call that begins when it is sent, and ends with the batch."""
-    single, keys = given["method"], given["keys"]
-    options = {**given["options"], "origin": callers.origin()}  # later keys are sent from callbacks
-    endings: dict[str, Run] = {}
-    results: dict[str, Any] = {}
-
-    def prepare(key: str) -> Any:
-        if key not in endings and not store._is_internal(key):  # an overloaded call is prepared again
-            arguments = {**options, "key": key, "value": keys[key] if single == "put" else None}
-            endings[key] = TRANSLATIONS[single](recorder, store, single, arguments, partial(result, key))
-        return given["prepare"](key)
-
-    async def result(key: str) -> Any:
-        if isinstance(results[key], KvError):
-            raise results[key]
-        return None if single == "delete" else results[key]
-
-    async def work() -> Any:
-        results.update(await run.func(**{**given, "prepare": prepare}))
-        for end in endings.values():
-            with suppress(KvError):
-                await end()
-        return results
-
-    return work
+def _increment(
+    recorder: Recorder, store: Store, method: str, name: bytes, amount: Any, given: Arguments, by: Origin
+) -> Pending | None:
+    if store.type != "value":  # of a CRDT, only the errors and the duration matter; `incr` calls `add`
+        return None if method == "incr" else recorder.begin(method, "write", name, origin=by, excluded=CRDTS)
+    if amount is None and method == "incr":
+        amount = 1
+    if method == "remove" or type(amount) is not int:
+        return None
+    entry = recorder.entry(method, "incr", name, by)
+    entry.value, entry.etag = amount, None if given.get("create", True) else ANY_ETAG
+    entry.ttl_ms, _ = store._defaults.put_ttl(given.get("ttl"))
+    return recorder.add(entry, name, given.get("operation_id"))
 
 
-def _increment(recorder: Recorder, store: Store, method: str, given: Arguments, run: Run) -> Run:
-    name, amount = store._defaults.row_name(given["key"]), given.get("amount")
-    if store.type != "value":
-        return run if method == "incr" else _unchecked(recorder, method, name, run)  # `incr` calls `add`
-    if method == "remove" or type(amount) is not int:  # the call refuses these
-        return run
-    etag = None if given.get("create", True) else ANY_ETAG
-    ttl_ms, _ = store._defaults.put_ttl(given.get("ttl"))
-    pending = recorder.begin(method, "incr", name, given.get("operation_id"), value=amount, etag=etag, ttl_ms=ttl_ms)
-    return _ending(pending, run, lambda item: pending.end(wrote=item, saw=item.value))
+def _end_increment(pending: Pending, item: Item) -> None:
+    if item.state:
+        pending.end()
+    else:
+        pending.end(wrote=item, saw=short_value(item_content(item)))
 
 
-def _unchecked(recorder: Recorder, method: str, name: bytes, run: Run) -> Run:
-    """Record a change of a CRDT, of which only the errors and the duration matter."""
-    pending = recorder.begin(method, "write", name, excluded=CRDTS)
-    return _ending(pending, run, lambda _: pending.end())
+def _touch(
+    recorder: Recorder, store: Store, method: str, name: bytes, ttl: Any, given: Arguments, by: Origin
+) -> Pending:
+    ttl_ms, _ = store._defaults.put_ttl(ttl)
+    return recorder.begin(method, "touch", name, given.get("operation_id"), by, ttl_ms=ttl_ms)
 
 
-def _touch(recorder: Recorder, store: Store, method: str, given: Arguments, run: Run) -> Run:
-    name, (ttl_ms, _) = store._defaults.row_name(given["key"]), store._defaults.put_ttl(given["ttl"])
-    pending = recorder.begin(method, "touch", name, given.get("operation_id"), ttl_ms=ttl_ms)
-    return _ending(pending, run, lambda exists: pending.end(result=exists))
+def _pop(recorder: Recorder, store: Store, method: str, name: bytes, _: Any, given: Arguments, by: Origin) -> Pending:
+    return recorder.begin(method, "pop", name, origin=by)
 
 
-def _pop(recorder: Recorder, store: Store, method: str, given: Arguments, run: Run) -> Run:
-    pending = recorder.begin(method, "pop", store._defaults.row_name(given["key"]))
-    return _ending(pending, run, lambda item: pending.end(found=item, result=item is not None))
+async def _update_crdt(pending: Pending, run: Run) -> Any:
+    with pending:
+        item = await run()
+    pending.end()
+    return item
 
 
 def _update(recorder: Recorder, store: Store, method: str, given: Arguments, run: partial[Any]) -> Run:
-    """Record the updates that bypass `_queued_update`. A store with a model passes its own on to a plain store."""
+    """Record the updates that bypass the queue. A store with a model passes its own on to a plain store."""
     defaults = store._defaults
     name, ttl_ms = defaults.row_name(given["key"]), _ttl_ms(*defaults.put_ttl(given["ttl"]))
     if store.type != "value":
-        return _unchecked(recorder, method, name, run)
+        return partial(_update_crdt, recorder.begin(method, "write", name, excluded=CRDTS), run)
     if given["operation_id"] is None or defaults.to_json is not None:
         return run
 
@@ -217,55 +339,6 @@ def _update(recorder: Recorder, store: Store, method: str, given: Arguments, run
     return partial(run.func, **{**given, "function": function})
 
 
-async def _queued_update(recorder: Recorder, update: Update, run: Run) -> Item:
-    pending = recorder.begin("update", "update", update.name, ttl_ms=_ttl_ms(update.ttl_ms, update.keeps_ttl))
-    apply, replaced = update.apply, dict[str, Any]()
-
-    def apply_and_record(base: Item | None, earlier: bytes = b"") -> bytes:
-        nonlocal replaced
-        made = apply(base, earlier)
-        replaced = {"saw": short_value(earlier)} if earlier else {"found": base}
-        pending.amend(value=short_value(made))
-        return made
-
-    vars(update)["apply"] = apply_and_record
-    try:
-        item: Item = await run()
-    except (Exception, CancelledError) as error:
-        if error is update.raised:
-            pending.discard()
-        else:
-            pending.fail(error)
-        raise
-    pending.end(wrote=item, **replaced)
-    return item
-
-
-def _compute(recorder: Recorder, store: Store, method: str, given: Arguments, run: Run) -> Run:
-    """Record the write of `get_or_compute`. It begins with the program's function, because a later delete voids it."""
-
-    async def work() -> Any:
-        lease = await run()
-        if isinstance(lease, Item):
-            return lease
-        fill, call_ns = lease.fill, recorder.log.faults.now_ns()
-
-        async def fill_and_record(key: str, create: Mutation, timeout_s: float) -> Any:
-            fields: dict[str, Any] = {"value": short_value(create.content), "ttl_ms": create.ttl_ms}
-            with recorder.begin("get_or_compute", "compute", create.name, call_ns=call_ns, **fields) as pending:
-                item = await fill(key, create, timeout_s)
-            if item is None:
-                pending.discard()
-            else:
-                pending.end(wrote=item)
-            return item
-
-        lease.fill = fill_and_record
-        return lease
-
-    return work
-
-
 def _transact(recorder: Recorder, store: Store, method: str, given: Arguments, run: Run) -> Run:
     key = given["key"]
     steps = key.items() if isinstance(key, Mapping) else [(key, given["operations"])]
@@ -280,44 +353,6 @@ def _transact(recorder: Recorder, store: Store, method: str, given: Arguments, r
         return result
 
     return work
-
-
-def _atomically(recorder: Recorder, store: Store, method: str, given: Arguments, run: Callable[[], Any]) -> Any:
-    """Record each read of `atomically` or `snapshot` as a strong get, and each commit as a `transact`."""
-    loop = run()
-    fetch, commit, began_ns = loop._fetch, loop.commit, recorder.log.faults.now_ns()
-
-    async def fetch_and_record(name: bytes) -> Any:
-        with recorder.begin("tx.get", "read", name) as pending:
-            body = await fetch(name)
-        pending.end(found=item_from_body("", body))
-        return body
-
-    async def commit_and_record() -> Any:
-        parts = [touched.sent for touched in loop._run.values() if touched.is_checked or touched.part.steps]
-        if all(part.last_write is None for part in parts):  # such a commit only repeats its reads
-            is_consistent = await commit()
-            if is_consistent and len(parts) > 1:
-                _snapshot(recorder, {part.name: loop._run[part.name].body for part in parts}, began_ns)
-            return is_consistent
-        with _transaction(recorder, "atomically", parts, given.get("lease")) as begun:
-            is_committed = await commit()
-        for part, pending in begun.items():
-            if not is_committed:
-                pending.discard()
-            else:
-                _end_part(part, pending, loop.written)
-        return is_committed
-
-    loop._fetch, loop.commit = fetch_and_record, commit_and_record
-    return lambda: loop
-
-
-def _snapshot(recorder: Recorder, bodies: Mapping[bytes, bytes], began_ns: int) -> None:
-    """Record that the keys had these values at one moment since `began_ns`."""
-    fields: dict[str, Any] = {"call_ns": began_ns, "transaction": recorder.new_transaction(), "is_extra": True}
-    for name, body in bodies.items():
-        recorder.begin("snapshot", "read", name, **fields).end(found=item_from_body("", body))
 
 
 def _end_part(part: KeySteps, pending: Pending, items: Mapping[Any, Item | None]) -> None:
@@ -362,27 +397,6 @@ def _transaction(
         raise
 
 
-def _lock(recorder: Recorder, store: Store, method: str, given: Arguments, run: Callable[[], Any]) -> Any:
-    """Record the time for which a lock is held. The writes of its key are recorded like any others."""
-    name, origin = store._defaults.row_name(given["key"]), callers.origin()
-
-    @tasks.context_manager
-    async def holding() -> AsyncIterator[Lease]:
-        asked_ns = recorder.log.faults.now_ns()
-        async with AsyncExitStack() as stack:
-            outer = callers.inherited.get()
-            callers.inherited.set(origin._replace(is_lock=True))  # the task that renews the lease gets a copy
-            try:
-                lease = await stack.enter_async_context(run())
-            finally:
-                callers.inherited.set(outer)
-            if (hold := recorder.hold(name, lease, origin, asked_ns)) is not None:
-                stack.callback(recorder.leave, hold)
-            yield lease
-
-    return holding
-
-
 def _keep_alive(recorder: Recorder, store: Store, method: str, given: Arguments, run: Run) -> Run:
     recorder.begin(method, "write", store._defaults.row_name(given["key"]), excluded=_KEEP_ALIVE, is_extra=True)
     return run
@@ -402,20 +416,21 @@ def _defaults(method: str) -> dict[str, Any]:
     return {each.name: each.default for each in parameters}
 
 
-TRANSLATIONS: Final[dict[str, Callable[..., Any]]] = {
-    **dict.fromkeys(("get", "exists"), _read),
-    **dict.fromkeys(("put", "delete"), _write),
-    **dict.fromkeys(("incr", "add", "remove"), _increment),
+ONE_KEY: Final[dict[str, tuple[Begin, Callable[[Pending, Any], None]]]] = {
+    "get": (_read, Pending.end),
+    "exists": (_read, lambda pending, exists: pending.end(saw=int(exists))),
+    **dict.fromkeys(("put", "delete"), (_write, lambda pending, item: pending.end(None, item))),
+    **dict.fromkeys(("incr", "add", "remove"), (_increment, _end_increment)),
+    "touch": (_touch, lambda pending, exists: pending.end(result=exists)),
+    "pop": (_pop, lambda pending, item: pending.end(item, result=item is not None)),
+}
+"""For each call that is one operation, the functions that record its beginning and its result."""
+_SECOND_PARAMETERS: Final = {"put": "value", "incr": "amount", "add": "amount", "touch": "ttl"}
+OTHERS: Final[dict[str, Callable[..., Any]]] = {
     **dict.fromkeys(("scan", "ls", "count", "delete_prefix", "watch", "watch_prefix"), _listing),
-    "_lock": _lock,
     "keep_alive": _keep_alive,
-    "touch": _touch,
-    "pop": _pop,
     "update": _update,
     "transact": _transact,
-    "_pipeline": _batch,
-    "_txn_retry_loop": _atomically,
-    "_begin_computing": _compute,
 }
-"""For each wrapped method, a function that records the beginning of a call, and returns a function that makes it."""
-_PARAMETERS: Final = {method: _defaults(method) for method in TRANSLATIONS}
+"""For each other wrapped method, a function that records its beginning, and returns a function that makes the call."""
+_PARAMETERS: Final = {method: _defaults(method) for method in OTHERS}

@@ -7,10 +7,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from kvclient import Store, recording, sync
+from kvclient import Store, sync
 from kvclient.lazy import LazyStore
-from kvnode.testing.history import callers
-from kvnode.testing.history.calls import Wrappers
+from kvnode.testing.history.calls import CallObserver
 from kvnode.testing.history.journal import Journal
 from kvnode.testing.history.log import Log, WorkerLog
 from kvnode.testing.history.recorder import SWITCHED, Recorder
@@ -69,18 +68,17 @@ def _here(log: Log) -> Log:
         return log
     try:
         return _log_of(log.journal.directory)
-    except OSError:  # the history no longer exists, so nobody reads what is recorded
+    except OSError:  # the history no longer exists, so the records are never read
         return Log(0)
 
 
 def _attach_connected(store: Store, log: Log) -> None:
     context = store._context
-    wrappers = context.handles.observer
-    recording.copy_context = callers.context_with_origin
-    if not isinstance(wrappers, Wrappers):
-        context.handles.observe(Wrappers(Recorder(context, log), store))
-    elif (earlier := wrappers.recorder.log) is not log:
-        wrappers.recorder = Recorder(context, log)
+    observer = context.hook.observer
+    if not isinstance(observer, CallObserver):
+        context.hook.attach(CallObserver(Recorder(context, log)))
+    elif (earlier := observer.recorder.log) is not log:
+        observer.recorder = Recorder(context, log)
         earlier.stop(_TAKEN_OVER)  # it would miss this client's writes
 
 

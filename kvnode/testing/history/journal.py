@@ -4,19 +4,22 @@
     cluster         the addresses of its cluster, from the first client of any process
     records         one line for each record, and another whenever it changes
 
-A line is appended with one unbuffered write, before the request is sent and after the reply has arrived. A process that
+Each process appends blocks of zeros to `records`, maps them into its memory, and copies its lines there, before the
+request is sent and after the reply has arrived. That needs no system call, and the lines outlive the process. One that
 is killed therefore leaves its calls in progress with unknown outcomes. The kill can also cut a line short, so each
 line begins with a line break. All processes of a machine share the monotonic clock.
 """
 
 from __future__ import annotations
 
+import mmap
 import os
 import shutil
 import tempfile
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from math import ceil
 from pathlib import Path
 from typing import Final
 
@@ -29,6 +32,7 @@ from kvnode.testing.history.records import Record
 BYTES_PER_CALL: Final = 2000
 """The file's limit for each call of `calls_max`. The two lines of a call usually take a quarter of this."""
 _BYTES_MIN: Final = 1 << 20
+_BLOCK_BYTES_MAX: Final = 1 << 17
 
 _encode: Final = msgspec.json.Encoder().encode
 _decode: Final = msgspec.json.Decoder(tuple[str, Record]).decode
@@ -44,7 +48,10 @@ class Journal:
         if version != __version__:
             raise ValueError(f"it has kvnode {__version__}, but the history has {version}")
         self._writer = os.urandom(6).hex()  # unlike a process id, this is never reused
-        self._file = os.open(directory / "records", os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW)
+        self._file = os.open(directory / "records", os.O_RDWR | os.O_APPEND | os.O_NOFOLLOW)
+        self._block: mmap.mmap
+        self._block_bytes = self._free_bytes = 0
+        self._has_room = True
         weakref.finalize(self, os.close, self._file).atexit = False  # the program's exit hooks may still make calls
 
     @classmethod
@@ -78,11 +85,24 @@ class Journal:
             return []
 
     def append(self, record: Record) -> bool:
-        """Write a record, and return whether there is room for more. Raises OSError or UnicodeError."""
+        """Write a record, and return whether there is room for more. Raises OSError or ValueError."""
         line = b"\n" + _encode((self._writer, record))
-        if os.write(self._file, line) < len(line):
+        self._free_bytes -= len(line)
+        if self._free_bytes < 0:
+            self._add_block(len(line))
+        self._block.write(line)
+        return self._has_room
+
+    def _add_block(self, line_bytes: int) -> None:
+        """Continue in a new block, of which `line_bytes` are taken. Blocks grow, so a short process wastes little."""
+        wanted = max(line_bytes, min(2 * self._block_bytes, _BLOCK_BYTES_MAX))
+        size = ceil(wanted / mmap.ALLOCATIONGRANULARITY) * mmap.ALLOCATIONGRANULARITY
+        if os.write(self._file, bytes(size)) < size:  # in a sparse file, a full disk would crash the program
             raise OSError("the disk is full")
-        return os.lseek(self._file, 0, os.SEEK_CUR) < _BYTES_MIN + BYTES_PER_CALL * self.calls_max
+        end = os.lseek(self._file, 0, os.SEEK_CUR)
+        self._block = mmap.mmap(self._file, size, offset=end - size)
+        self._block_bytes, self._free_bytes = size, size - line_bytes
+        self._has_room = end < _BYTES_MIN + BYTES_PER_CALL * self.calls_max
 
     @property
     def is_empty(self) -> bool:
@@ -94,7 +114,7 @@ class Journal:
         with (self.directory / "records").open("rb") as lines:
             for line in lines:
                 with suppress(msgspec.DecodeError, UnicodeError):
-                    yield _decode(line)
+                    yield _decode(line.rstrip(b"\0\n"))
 
     def notes(self) -> list[list[str]]:
         """Return the addresses that each unrecorded client has noted. A note that is cut short has none."""

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvclient import recording
+from kvclient.internal import runtime
 from kvnode.local import fault_log
 from kvnode.local.fault_log import FaultLog
 from kvnode.testing.history.journal import Journal
@@ -30,7 +31,7 @@ class Log:
         self._addresses: Sequence[str] = ()
         self.lock = RLock()  # the native one, because gevent's cannot be shared with a blocking client's thread
         self.faults = FaultLog()
-        self.zero_ns = self.faults.now_ns()
+        self.zero_ns = self.now_ns()
         self.journal: Journal | None = None
         self.records: list[Entry | Hold] = []
         self.named: dict[tuple[str, str], Entry] = {}
@@ -42,6 +43,10 @@ class Log:
         self.is_auditing = False
         """Whether further calls are the final reads of `kvnode chaos`, rather than the program's."""
 
+    def now_ns(self) -> int:
+        """Return the time by the clock of the cluster's faults."""
+        return self.faults.now_ns()
+
     def add_client(self, cluster: str, addresses: Sequence[str]) -> str:
         """Return the name of a further client. Raises ValueError if it belongs to another cluster than the first."""
         faults = self._find_faults(addresses)
@@ -51,7 +56,7 @@ class Log:
                 self._claim()
                 self.faults = faults or self.faults
                 if self.journal is None or self.journal.is_empty:
-                    self.zero_ns = self.faults.now_ns()
+                    self.zero_ns = self.now_ns()
             elif self._cluster != (faults or cluster):
                 raise ValueError("this History has recorded another cluster: create one for each cluster, test or seed")
             if self.is_auditing:
@@ -93,7 +98,7 @@ class Log:
     def stop(self, reason: Reason) -> None:
         """Record no further calls."""
         with self.lock:
-            self.stopped = self.stopped or Stop(self.faults.now_ns(), reason)
+            self.stopped = self.stopped or Stop(self.now_ns(), reason)
 
     def skip(self, reason: Reason) -> None:
         """Count a call that cannot be checked."""
@@ -118,6 +123,10 @@ class WorkerLog(Log):
         super().__init__(journal.calls_max)
         self.journal = journal
 
+    def now_ns(self) -> int:
+        """Return the time of a real cluster. Its calls take time, so this needs no lock that makes it increase."""
+        return round(runtime.monotonic_s() * 1e9)
+
     def _find_faults(self, addresses: Sequence[str]) -> None:
         """Find none. After a fork, the log of faults is an outdated copy whose lock may be held."""
 
@@ -135,12 +144,12 @@ class WorkerLog(Log):
         """Record no further calls, and tell the history from when."""
         with self.lock:
             if not self.stopped:
-                self.stopped = Stop(self.faults.now_ns(), reason)
+                self.stopped = Stop(self.now_ns(), reason)
                 self._write(self.stopped)
 
     def _write(self, record: Record) -> bool:
         try:
             return self.journal.append(record)
-        except (OSError, UnicodeError):  # the program's call must not fail for this
+        except (OSError, ValueError):  # the program's call must not fail for this
             recording.leave_note(self.journal.directory, ())  # an empty file fits on a full disk
             return False

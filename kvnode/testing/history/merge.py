@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Final
 
+from kvclient.wire.values import Version, format_etag
 from kvnode.testing.checker.keyed import NEVER_NS
 from kvnode.testing.checker.operation import Operation
 from kvnode.testing.history.log import Log
@@ -22,7 +23,7 @@ from kvnode.testing.history.records import Entry, Hold, OtherCluster, Reason, Se
 
 _CLIENT: Final = re.compile(r"^client \d+")
 _CHANGED: Final = Reason("settings", "the store's replicas, quorums or eviction changed during the recording")
-_RESULT: Final = ("status", "ended_ns", "result", "saw", "saw_etag", "found", "wrote", "has_expiry")
+_RESULT: Final = ("status", "ended_ns", "result", "saw", "is_exact", "found", "wrote", "has_expiry")
 _OWN: Final = ""
 """The name of the history's own process."""
 
@@ -95,7 +96,7 @@ def call_of(entry: Entry, key: str) -> Call:
         status=entry.status,
         result=entry.result,
         saw=entry.saw,
-        saw_etag=entry.saw_etag,
+        saw_etag=(format_etag(Version(entry.wrote or entry.found)) or None) if entry.is_exact else None,
         ttl_ms=entry.ttl_ms,
         error=entry.error,
         client=entry.client,
@@ -110,7 +111,7 @@ def call_of(entry: Entry, key: str) -> Call:
 def merged(log: Log) -> Recording:
     """Return what all processes have recorded so far. They may go on meanwhile."""
     with log.lock:
-        end_ns, skipped, others = log.faults.now_ns(), log.skipped.copy(), set(log.other_clusters)
+        end_ns, skipped, others = log.now_ns(), log.skipped.copy(), set(log.other_clusters)
         latest = {(_OWN, record.number): copy(record) for record in log.records}
         stops = [log.stopped] if log.stopped else []
     has_unrecorded_client = False
@@ -178,7 +179,7 @@ def _renumber(records: list[tuple[str, Entry | Hold]], own_clients: int) -> None
 def _as_of(entry: Entry, at_ns: int) -> Entry:
     if entry.ended_ns is not None and entry.ended_ns > at_ns:
         entry.status, entry.ended_ns, entry.error, entry.result = "info", None, "", True
-        entry.saw, entry.saw_etag, entry.found, entry.wrote = None, None, b"", b""
+        entry.saw, entry.is_exact, entry.found, entry.wrote = None, False, b"", b""
     return entry
 
 

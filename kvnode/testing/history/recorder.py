@@ -7,7 +7,7 @@ from typing import Any, Final, Self
 from kvclient import EtagMismatch, Item, KvError, Lease, OperationRefused, OutcomeUnknown
 from kvclient.internal import item_content, item_expires_ms
 from kvclient.ops.context import ClientContext
-from kvnode.testing.checker.operation import Function
+from kvnode.testing.checker.operation import Function, Value
 from kvnode.testing.checker.rules import CLOCK_ERROR_S
 from kvnode.testing.history import callers
 from kvnode.testing.history.log import Log
@@ -47,6 +47,44 @@ class Recorder:
             self.log.transactions += 1
             return self.log.transactions
 
+    def entry(self, method: str, f: Function, name: bytes, origin: Origin) -> Entry:
+        """Return the entry of a call, which the caller completes and passes to `add`."""
+        if self.context.router.table is not self._table:
+            self._follow_table()
+        text = name.decode()
+        store = text.partition("\0")[0]
+        settings, excluded = self._stores.get(store) or self._settings(store)
+        entry = Entry(0, text, settings, origin, self._client, method, f, 0)
+        entry.excluded = excluded
+        return entry
+
+    def add(self, entry: Entry, name: bytes, operation_id: object = None) -> Pending:
+        """Record that a call begins, now or at `entry.call_ns`."""
+        log = self.log
+        with log.lock:
+            if not log.has_room():
+                return Pending(self, name, None)
+            # A client that has forgotten a key cannot order its calls by it (R50), so it counts as another client.
+            lapses = self._lapses.get(name)
+            if lapses is None:
+                lapses = self._lapses[name] = 0
+            elif self.context.seen.is_forgotten(name):
+                lapses = self._lapses[name] = lapses + 1
+            if lapses:
+                entry.client = f"{self._client}.{lapses}"
+            entry.number, entry.call_ns = log.calls + 1, entry.call_ns or log.now_ns()
+            entry.is_extra |= log.is_auditing
+            if operation_id is not None:
+                entry.operation_id = str(operation_id)
+                first = log.named.get((entry.name, entry.operation_id))
+                if first is not None and first.status != "fail":
+                    continue_call(first, entry)
+                    log.save(first)
+                    return Pending(self, name, first, is_retry=True)
+                log.named[entry.name, entry.operation_id] = entry
+            log.add(entry)
+        return Pending(self, name, entry)
+
     def begin(
         self,
         method: str,
@@ -54,31 +92,15 @@ class Recorder:
         name: bytes,
         operation_id: object = None,
         origin: Origin | None = None,
-        call_ns: int | None = None,
+        excluded: Reason | None = None,
         **fields: Any,
     ) -> Pending:
-        """Record that a call begins, by default now and in this task or thread. `fields` are those of `Entry`."""
-        log, text = self.log, name.decode()
-        with log.lock:
-            self._follow_table()
-            if not log.has_room():
-                return Pending(self, name, None)
-            settings, excluded = self._settings(text.partition("\0")[0])
-            origin, client = origin or callers.origin(), self._client_for(name)
-            call_ns = log.faults.now_ns() if call_ns is None else call_ns
-            entry = Entry(log.calls + 1, text, settings, origin, client, method, f, call_ns, **fields)
-            entry.excluded = excluded or entry.excluded
-            entry.is_extra |= log.is_auditing
-            if operation_id is not None:
-                entry.operation_id = str(operation_id)
-                first = log.named.get((text, entry.operation_id))
-                if first is not None and first.status != "fail":
-                    continue_call(first, entry)
-                    log.save(first)
-                    return Pending(self, name, first, is_retry=True)
-                log.named[text, entry.operation_id] = entry
-            log.add(entry)
-            return Pending(self, name, entry)
+        """Record that a call begins, by default in this task or thread. `fields` are those of `Entry`."""
+        entry = self.entry(method, f, name, origin or callers.origin())
+        entry.excluded = entry.excluded or excluded
+        for field, value in fields.items():
+            setattr(entry, field, value)
+        return self.add(entry, name, operation_id)
 
     def hold(self, name: bytes, lease: Lease, origin: Origin, asked_ns: int) -> Hold | None:
         """Record that a lock was granted, and follow its lease. Return None if the log has no room."""
@@ -86,13 +108,13 @@ class Recorder:
         with log.lock:
             if not log.has_room():
                 return None
-            now_ns = log.faults.now_ns()
+            now_ns = log.now_ns()
             hold = Hold(log.calls + 1, name.decode(), origin, self._client, lease.token, asked_ns, now_ns, now_ns)
             log.add(hold)
 
         def follow() -> None:
             with log.lock:
-                now_ns = log.faults.now_ns()
+                now_ns = log.now_ns()
                 until_ns = min(hold.until_ns, now_ns) if lease.lost else now_ns + int(lease.lost.remaining_s * 1e9)
                 hold.until_ns = min(until_ns, hold.left_ns)
                 log.save(hold)
@@ -104,26 +126,20 @@ class Recorder:
     def leave(self, hold: Hold) -> None:
         """Record that the program begins to release a lock."""
         with self.log.lock:
-            hold.left_ns = self.log.faults.now_ns()
+            hold.left_ns = self.log.now_ns()
             hold.until_ns = min(hold.until_ns, hold.left_ns)
             self.log.save(hold)
 
-    def _client_for(self, name: bytes) -> str:
-        """Return the client's name. It gets a new one for a key that it has forgotten, and so cannot order by (R50)."""
-        if name in self._lapses and self.context.seen.is_forgotten(name):
-            self._lapses[name] += 1
-        lapses = self._lapses.setdefault(name, 0)
-        return f"{self._client}.{lapses}" if lapses else self._client
-
     def _follow_table(self) -> None:
-        if (table := self.context.router.table) is not self._table:
+        with self.log.lock:
+            table = self.context.router.table
             if table.era != self._table.era:
                 self.log.stop(SWITCHED)
             self._table, self._stores = table, {}
 
     def _settings(self, store: str) -> tuple[Settings, Reason | None]:
         """Return the settings of a store, and why its keys cannot be checked."""
-        if store not in self._stores:
+        with self.log.lock:
             given = self._table.all_settings(store)
             settings = Settings(
                 given["replicas"],
@@ -134,7 +150,7 @@ class Recorder:
                 is_durable=given.get("durability") != "os",
             )
             self._stores[store] = settings, None if self._table.settings(store).type == "value" else CRDTS
-        return self._stores[store]
+            return self._stores[store]
 
 
 def continue_call(first: Entry, retry: Entry) -> None:
@@ -163,8 +179,10 @@ class Pending:
                     setattr(entry, field, value)
                 self._log.save(entry)
 
-    def end(self, *, found: Item | None = None, wrote: Item | None = None, result: bool = True, **fields: Any) -> None:
-        """Record a definite answer, with the item that the call found and the one that it wrote."""
+    def end(
+        self, found: Item | None = None, wrote: Item | None = None, *, result: bool = True, saw: Value = None
+    ) -> None:
+        """Record a definite answer, with the item that the call found or the value that it saw, and what it wrote."""
         log, entry = self._log, self._entry
         if entry is None:
             return
@@ -173,23 +191,24 @@ class Pending:
                 if wrote is not None and wrote.version != entry.wrote:
                     log.skip(_OTHER_VERSION)
                 return
-            entry.status, entry.ended_ns, entry.result = "ok", log.faults.now_ns(), result
-            has_changed = result and entry.f not in ("read", "exists", "touch")
+            entry.status, entry.ended_ns, entry.result, entry.saw = "ok", log.now_ns(), result, saw
             if found is not None:
                 entry.saw, entry.found = short_value(item_content(found)), found.version
-                entry.has_expiry = bool(item_expires_ms(found))
-            if has_changed:
-                entry.wrote = wrote.version if wrote is not None else self._seen.version(self._name)
-                entry.has_expiry |= wrote is not None and bool(item_expires_ms(wrote))
-            if (shown := wrote if has_changed else found) is not None:
-                entry.saw_etag = shown.etag or None
-            entry.saw = fields.get("saw", entry.saw)
+                entry.has_expiry = item_expires_ms(found) > 0
+            if not result or entry.f in ("read", "exists", "touch"):
+                entry.is_exact = found is not None
+            elif wrote is None:
+                entry.wrote = self._seen.version(self._name)
+            else:
+                entry.wrote = version = wrote.version
+                entry.is_exact = bool(version)
+                entry.has_expiry |= item_expires_ms(wrote) > 0
             log.save(entry)
 
     def discard(self, error: str = "") -> None:
         """Record that the call had no effect."""
         if not self._is_retry:  # a retry can fail for reasons that say nothing about the first attempt
-            self.amend(status="fail", ended_ns=self._log.faults.now_ns(), error=error)
+            self.amend(status="fail", ended_ns=self._log.now_ns(), error=error)
 
     def fail(self, error: BaseException) -> None:
         """Record an error other than a failed condition. A cancelled call may still take effect."""
@@ -201,13 +220,18 @@ class Pending:
                 operation_id = error.operation_id
                 self._log.named[entry.name, operation_id] = entry
             name = type(error).__name__ if isinstance(error, KvError) else ""
-            self.amend(ended_ns=self._log.faults.now_ns(), error=name, operation_id=operation_id)
+            self.amend(ended_ns=self._log.now_ns(), error=name, operation_id=operation_id)
+
+    def raised(self, error: BaseException) -> None:
+        """Record any error. A failed condition is a definite answer."""
+        if isinstance(error, EtagMismatch | OperationRefused):
+            self.end(found=error.current, result=False)
+        elif not isinstance(error, GeneratorExit):  # the garbage collector runs at any time
+            self.fail(error)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if isinstance(error, EtagMismatch | OperationRefused):
-            self.end(found=error.current, result=False)
-        elif error is not None and not isinstance(error, GeneratorExit):  # the garbage collector runs at any time
-            self.fail(error)
+        if error is not None:
+            self.raised(error)

@@ -90,7 +90,8 @@ class Entry(Struct, array_like=True, tag=True, gc=False):
     error: str = ""
     result: bool = True
     saw: Value = None
-    saw_etag: str | None = None
+    is_exact: bool = False
+    """Whether the reply had the version in `wrote`, or else the one in `found`."""
     found: bytes = b""
     wrote: bytes = b""
     has_expiry: bool = False

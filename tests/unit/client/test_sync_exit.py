@@ -73,7 +73,8 @@ def work():
             print(kv.incr("n").value)
     async def main():
         print((await kvclient.connect(address, lazy=True, timeout=30).incr("n")).value)
-        print((await _common.to_thread(_common.connect(f"kvnode://{address}?timeout=30").incr, "n")).value)
+        kv = _common.connect(f"kvnode://{address}?timeout=30")
+        print((await _common.to_thread(kv, kv.incr, "n")).value)
     asyncio.run(main())
 threading.Thread(target=work).start()
 """
@@ -86,7 +87,7 @@ def write():
     threading.main_thread().join()
     print([kv.incr("n").value for _ in range(100)][-1])
 async def main():
-    task = asyncio.create_task(_common.to_thread(write))
+    task = asyncio.create_task(_common.to_thread(kv, write))
     await asyncio.sleep(0)
     started.wait()
 asyncio.run(main())

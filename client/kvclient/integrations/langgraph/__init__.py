@@ -234,8 +234,8 @@ class KvnodeSaver(BaseCheckpointSaver):
         limit: int | None = None,
     ) -> AsyncIterator[CheckpointTuple]:
         """Iterate as `list` does, without blocking the event loop."""
-        found = await to_thread(self.list, config, filter=filter, before=before, limit=limit)
-        while (each := await to_thread(lambda: next(found, None))) is not None:
+        found = await to_thread(self._kv, self.list, config, filter=filter, before=before, limit=limit)
+        while (each := await to_thread(self._kv, lambda: next(found, None))) is not None:
             yield each
 
     def _candidates(self, config: Config) -> Iterator[Saved]:

@@ -1,0 +1,65 @@
+"""When each client last sent a write to a test cluster, so that `kvnode.History` knows of a writer that it has missed.
+
+Each node has a table of client ids and times. It is a file that the node and the owner of the cluster map into their
+memory, so a write costs no system call, and the table outlives a node that is killed. The node notes a write before it
+handles it. All processes of a machine share the monotonic clock.
+"""
+
+from __future__ import annotations
+
+import mmap
+import struct
+import tempfile
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from kvclient.internal import runtime
+
+VARIABLE: Final = "KVNODE_WRITERS"
+"""Environment variable that names the directory of the tables."""
+CLIENTS_MAX: Final = 16_384
+"""The number of clients in a table. A full table starts again, and counts that as a write of an unknown client."""
+_ROW: Final = struct.Struct("16sd")
+_UNKNOWN: Final = ""
+"""Stands for the clients without an id, such as those of release 0.8."""
+
+
+class WriterTable:
+    """One node's table."""
+
+    def __init__(self, path: Path) -> None:
+        """Open an existing table. Raises OSError."""
+        with path.open("r+b") as file:
+            self._memory = mmap.mmap(file.fileno(), 0)
+        self._offsets = {client: row * _ROW.size for row, (client, _) in enumerate(self.last_writes())}
+
+    def note(self, client: str) -> None:
+        """Record that the client with this id writes now."""
+        if client not in self._offsets:
+            if len(self._offsets) == CLIENTS_MAX:
+                self._memory[:] = bytes(len(self._memory))
+                self._offsets.clear()
+                self.note(_UNKNOWN)
+            self._offsets.setdefault(client, len(self._offsets) * _ROW.size)
+        offset = self._offsets[client]
+        # `pack_into` would clear the row first, which a reader could see.
+        self._memory[offset : offset + _ROW.size] = _ROW.pack(client.encode(), runtime.monotonic_s())
+
+    def last_writes(self) -> Iterator[tuple[str, float]]:
+        """Yield the id of each client that has written, with the time of its last write in seconds."""
+        for client, at_s in _ROW.iter_unpack(self._memory):
+            if not at_s:
+                return
+            yield client.rstrip(b"\0").decode(), at_s
+
+
+@contextmanager
+def tables(nodes: Iterable[str]) -> Iterator[tuple[dict[str, str], list[WriterTable]]]:
+    """Yield the environment variables for the nodes, and their empty tables, which stay readable after the block."""
+    with tempfile.TemporaryDirectory(prefix="kvnode-writers-") as directory:
+        paths = [Path(directory, node) for node in nodes]
+        for path in paths:
+            path.write_bytes(bytes(CLIENTS_MAX * _ROW.size))  # in a sparse file, a full disk would crash the node
+        yield {VARIABLE: directory}, [WriterTable(path) for path in paths]
