@@ -245,7 +245,7 @@ class Connecting(AsyncOnly):
         pool = await ConnectionPool.open(
             self._seeds,
             self._connect_timeout_s,
-            self._credentials,
+            credentials.with_field(self._credentials, "client", runtime.new_client_id()),
             keep_trying=self._keep_trying,
             outage=outage or Outage(self._fail_fast_after_s),
             wait_s=wait_s,

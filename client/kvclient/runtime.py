@@ -87,3 +87,8 @@ def fraction() -> float:
 def random_bytes(count: int) -> bytes:
     """Return `count` bytes from the operating system's random source."""
     return os.urandom(count)
+
+
+def new_client_id() -> str:
+    """Return the id that a new client sends in its handshakes, or "" to send none."""
+    return os.urandom(8).hex()

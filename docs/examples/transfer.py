@@ -11,10 +11,15 @@ Start a cluster with `kvnode up`, then run this.
 """
 
 import asyncio
+import sys
+import time
 import uuid
-from contextlib import suppress
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 import kvclient
+
+T = TypeVar("T")
 
 
 async def transfer(kv: kvclient.Kv, name: str, sender: str, to: str, cents: int) -> None:
@@ -31,19 +36,31 @@ async def transfer(kv: kvclient.Kv, name: str, sender: str, to: str, cents: int)
         accounts.put(to, balances[to] + cents)
         transfers.put(name, {"from": sender, "to": to, "cents": cents}, ttl=86_400)
 
+    await retry(lambda: kv.atomically(move))  # safe because of the idempotency key
+
+
+async def retry(call: Callable[[], Awaitable[T]]) -> T:
+    """Repeat an idempotent call while the cluster is unavailable or the outcome is unknown, for up to a minute."""
+    until = time.monotonic() + 60
     while True:
-        with suppress(kvclient.OutcomeUnknown):  # safe to retry because of the idempotency key
-            return await kv.atomically(move)
+        try:
+            return await call()
+        except kvclient.KvError as error:
+            if not (error.retryable or error.outcome == "unknown") or time.monotonic() > until:
+                raise
+            print("retrying:", error, file=sys.stderr)
+            await asyncio.sleep(0.1)
 
 
 async def main() -> None:
-    async with kvclient.connect() as kv:  # KVNODE_URL, or else 127.0.0.1:7401
+    async with kvclient.connect(lazy=True) as kv:  # KVNODE_URL, or else 127.0.0.1:7401
         accounts = kv.store("accounts")
-        await accounts.transact({"ada": kvclient.Put(100), "bob": kvclient.Put(100)})
+        await retry(lambda: accounts.transact({"ada": kvclient.Put(100), "bob": kvclient.Put(100)}))
         name = str(uuid.uuid4())
         for _ in range(2):
             await transfer(kv, name, "ada", "bob", 30)
-        for account, item in (await accounts.snapshot(["ada", "bob"])).items():  # a consistent snapshot
+        snapshot = await retry(lambda: accounts.snapshot(["ada", "bob"]))  # consistent across both keys
+        for account, item in snapshot.items():
             print(account, "has", item.value)
 
 

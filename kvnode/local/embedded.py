@@ -25,6 +25,7 @@ from kvnode.local.faults import Faults
 from kvnode.local.process_faults import ProcessFaults
 from kvnode.local.replication import Replication
 from kvnode.local.statefile import LocalError
+from kvnode.server.process import writers
 
 PROXIED_NODES_MAX = 7
 """The size up to which nodes connect through proxies, whose open files grow with the square of that size."""
@@ -113,11 +114,14 @@ class LocalCluster:
             directory = self._given or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvnode-")))
             config = self._config(directory)
             is_proxied = len(config.nodes) <= PROXIED_NODES_MAX
-            stack.enter_context(daemon.cluster(config, *self._options, *(["--proxied"] if is_proxied else [])))
+            options = [*self._options, *(["--proxied"] if is_proxied else [])]
+            variables, tables = stack.enter_context(writers.tables(node.id for node in config.nodes))
+            stack.enter_context(daemon.cluster(config, *options, variables=variables))
             self._running = stack.pop_all()
         if self._fault_log is None or self._given is None:  # with the same data, a history goes on after a restart
             self._fault_log = FaultLog(node.address for node in config.nodes)
         self._fault_log.end_all()
+        self._fault_log.writers += [table.last_writes for table in tables]
         self._faults = ProcessFaults(
             [node.id for node in config.nodes],
             partial(statefile.send_request, directory, daemon.START_TIMEOUT_S),

@@ -1,6 +1,7 @@
 """Remembers when each fault of a test cluster began and ended, so that a `kvnode.History` can name it.
 
-A history finds the log by its client's addresses, and takes its own times from the log's clock.
+A history finds the log by its client's addresses, and takes its own times from the log's clock. The log also
+leads to the nodes' notes of which clients have written.
 """
 
 from __future__ import annotations
@@ -41,6 +42,8 @@ class FaultLog:
         self.faults: deque[Fault] = deque(maxlen=FAULTS_MAX)
         self.kinds: set[Kind] = set()
         """The kinds of fault that the cluster has ever had."""
+        self.writers: list[Callable[[], Iterable[tuple[str, float]]]] = []
+        """Functions that return the ids of clients, each with the time in seconds of its last write to a node."""
         _by_address.update(dict.fromkeys(addresses, self))
 
     def now_ns(self) -> int:
@@ -48,6 +51,11 @@ class FaultLog:
         with self._lock:
             self._last_ns = max(round(self._clock_s() * 1e9), self._last_ns + 1)
             return self._last_ns
+
+    def last_writes_ns(self) -> dict[str, int]:
+        """Return when the cluster last got a write from each client, by the client's id."""
+        rows = sorted((at_s, client) for table in self.writers for client, at_s in table())
+        return {client: round(at_s * 1e9) for at_s, client in rows}
 
     def begin(self, kind: Kind, node: str, text: str) -> None:
         """Record a fault, which replaces another of its kind on `node`. A fault of the network has no node."""

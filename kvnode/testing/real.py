@@ -25,6 +25,7 @@ from kvnode.local.chaos import Chaos
 from kvnode.local.fault_log import FaultLog
 from kvnode.local.faults import Faults
 from kvnode.local.process_faults import ProcessFaults, running_nodes
+from kvnode.server.process import writers
 from kvnode.testing.simulated import SimulatedFaults
 
 __all__ = ["Cluster", "Faults", "Processes", "RealFaults"]
@@ -80,6 +81,7 @@ class Processes:
         self._address = ",".join(node.address for node in self._config.nodes)
         self._running = ExitStack()
         self._starts = 0
+        self._writers: list[writers.WriterTable] = []
         self.nodes = tuple(node.id for node in config.nodes)
         self.is_reusable = False
         self.fault_log = FaultLog()
@@ -92,10 +94,12 @@ class Processes:
             self._config = replace(self._config, data_dir=self._directory / str(self._starts))
             for node in self.nodes:  # delete the data on close, but keep the logs for debugging
                 self._running.callback(shutil.rmtree, self._config.data_dir / node, ignore_errors=True)
-            self._running.enter_context(daemon.cluster(self._config, "--proxied"))
+            variables, self._writers = self._running.enter_context(writers.tables(self.nodes))
+            self._running.enter_context(daemon.cluster(self._config, "--proxied", variables=variables))
             self._running.callback(RealFaults(self).kill, *self.nodes)  # a graceful drain would only waste time
             self.is_reusable = True
         self.fault_log = FaultLog(node.address for node in self._config.nodes)
+        self.fault_log.writers = [table.last_writes for table in self._writers]
         _by_directory[self._config.data_dir] = self
         return Cluster(self._address, self.nodes, self._config.data_dir)
 

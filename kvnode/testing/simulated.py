@@ -51,6 +51,7 @@ class SimulatedFaults(Faults):
 
     def __init__(self, world: SimWorld, note: Callable[[str], None]) -> None:
         log = FaultLog((node.address for node in world.config.nodes), lambda: world.loop.now_s)
+        log.writers.append(world.last_writes_s.items)
         super().__init__([host.name for host in world.hosts], log)
         self._world, self._note = world, note
 
@@ -340,6 +341,7 @@ class Simulator:
         config = _virtual(self.config)
         for seed in chosen:
             with _seeded(seed), closing(SimWorld(seed, config, fifo=True)) as world:
+                world.notes_writers = True
                 for host in world.hosts:
                     world.start(host.index)
                 world.run(world.serving())

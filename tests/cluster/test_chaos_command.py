@@ -67,8 +67,19 @@ def test_a_program_that_is_stopped_before_it_has_started_gets_no_message_about_a
 
 
 def test_a_failed_program_has_its_own_exit_code(tmp_path):
-    report = chaos(tmp_path, *QUICK, "--", "sh", "-c", "exit 3")
+    program = "import kvclient.sync; kvclient.sync.connect(timeout=30).incr('n'); exit(3)"
+    report = chaos(tmp_path, *QUICK, "--", sys.executable, "-c", program)
     assert (report["exit_code"], report["problem"]) == (6, "The program failed, with exit code 3.")
+
+
+def test_a_program_that_cannot_start_gets_only_that_message_and_leaves_the_earlier_page(tmp_path):
+    (tmp_path / "kvnode-chaos.html").write_text("earlier")
+    done = kvnode("chaos", *QUICK, "--", sys.executable, "missing.py", cwd=tmp_path)
+    assert (done.returncode, done.stdout) == (6, "")
+    *_, cause, message = done.stderr.splitlines()
+    assert "can't open file" in cause
+    assert "the program failed before its first call, with exit code 2" in message
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {"kvnode-chaos.html": "earlier"}
 
 
 def test_a_program_that_ends_before_the_first_fault_proves_nothing(tmp_path):
@@ -79,14 +90,15 @@ def test_a_program_that_ends_before_the_first_fault_proves_nothing(tmp_path):
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_no_process_outlives_the_command(tmp_path, number):
-    program = ("sh", "-c", "sleep 600 & echo $!; wait")
+    call = "import kvclient.sync; kvclient.sync.connect(timeout=30).incr('n')"
+    program = ("sh", "-c", '"$0" -c "$1"; sleep 600 & echo $!; wait', sys.executable, call)
     command = [sys.executable, "-c", PROGRAM, "chaos", *QUICK, "--", *program]
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     with subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True) as process:
         child = int(process.stdout.readline())
         process.send_signal(number)
         output = process.stdout.read()  # the pipe ends with the last process that has it
-    assert output.startswith("Incomplete") == (number == signal.SIGINT)
+    assert output.startswith("Passed") == (number == signal.SIGINT)
     with pytest.raises(ProcessLookupError):
         os.kill(child, 0)
 

@@ -102,6 +102,34 @@ def test_a_process_without_the_package_runs_on_and_makes_the_verdict_incomplete(
     report.assert_passed(allow_unchecked=["unrecorded"])
 
 
+@pytest.mark.parametrize("prelude", ["", "import kvclient.runtime as r; r.new_client_id = str"], ids=["id", "no id"])
+def test_a_writer_that_leaves_no_trace_makes_the_verdict_incomplete_although_its_node_is_killed(prelude):
+    cluster = kvnode.LocalCluster()
+    with cluster as url, kvnode.History() as history, kvclient.sync.connect(url, timeout=30) as kv:
+        kv.put("ticket", 1, consistency="strong")
+        done = python(url, "kv.delete('ticket')", f"import os; del os.environ['KVNODE_RECORDING']\n{prelude}")
+        cluster.faults.kill("n1")
+        cluster.faults.restart("n1")
+        assert kv.get("ticket", consistency="strong") is None, done.stderr
+        kv.put("other", 1)
+    report = history.check()
+    assert report.verdict == "incomplete"
+    assert "A client that is not recorded has written" in report.unchecked[0]
+
+
+def test_a_client_that_is_not_recorded_runs_no_code_of_the_recorder(url):
+    files = set()
+    with kvnode.History().record(kvclient.sync.connect(url)), kvclient.sync.connect(url) as kv:
+        sys.setprofile(lambda frame, *_: files.add(Path(frame.f_code.co_filename).parent.name))
+        try:
+            kv.put_many({"a": 1})
+            asyncio.run(to_thread(kv, kv.get, "a"))
+        finally:
+            sys.setprofile(None)
+    assert "kvclient" in files
+    assert "history" not in files
+
+
 def test_the_limit_holds_for_all_processes_together(url):
     with kvnode.History(calls_max=10) as history, kvclient.sync.connect(url) as kv:
         in_two_forks(lambda _: [kv.incr("visits") for _ in range(8)])

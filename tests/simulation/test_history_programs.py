@@ -10,6 +10,7 @@ import pytest
 
 import kvclient
 import kvnode
+from kvclient.wire.integers import operand_pack
 from kvnode.config import local
 from kvnode.testing.checker.ordering import Ordering
 from kvnode.testing.simulated import Simulator
@@ -212,6 +213,39 @@ def test_a_contradiction_is_no_violation_if_a_writer_is_not_recorded():
     report = history.check()
     assert report.verdict == "incomplete"
     assert "The calls on 'job' contradict a guarantee" in report.unchecked[-1]
+
+
+def verdict_beside(before, during, *, is_recorded_later=False):
+    """Return the verdict on a put and a read, beside the calls of a client that is not recorded."""
+    history = kvnode.History()
+
+    async def scenario(sim):
+        connecting = kvclient.connect(sim.address, consistency="strong")
+        async with await connecting as kv, await connecting as other:
+            await before(other)
+            await history.record(kv).put("n", 1)
+            await during(other)
+            if is_recorded_later:
+                history.record(other)
+            await kv.incr("n")
+
+    Simulator(local(1))(scenario, seeds=1)
+    return history.check().verdict
+
+
+@pytest.mark.parametrize("is_recorded_later", [False, True])
+@pytest.mark.parametrize("write", [lambda kv: kv.delete("n"), lambda kv: kv.incr("n"), lambda kv: kv.put("n", 7)])
+def test_a_write_that_no_result_shows_is_no_violation(write, is_recorded_later):
+    assert verdict_beside(lambda kv: kv.get("n"), write, is_recorded_later=is_recorded_later) == "incomplete"
+
+
+def test_a_client_that_the_test_has_left_out_may_write_other_keys():
+    assert verdict_beside(lambda kv: kv.get("n"), lambda kv: kv.put("m", 1)) == "passed"
+
+
+def test_a_client_that_only_prepares_the_keys_and_reads_hides_no_violation(monkeypatch):
+    monkeypatch.setattr("kvclient.ops.add.make_operand", lambda *_, **__: operand_pack(2, 0))
+    assert verdict_beside(lambda kv: kv.put("n", 0), lambda kv: kv.get("n")) == "violated"
 
 
 def test_a_block_names_another_cluster_and_leaves_it_unrecorded():

@@ -55,15 +55,23 @@ class Credentials(NamedTuple):
         return {"token": self.token} if self.token else {}
 
 
-class CredentialsInZone(Credentials):
-    """Credentials that also hold the client's zone. The client reports that zone on each of its connections (R126)."""
+class _WithFields(Credentials):
+    """Credentials with further fields for each of the client's handshakes, such as its zone (R126)."""
 
-    zone = ""
+    fields: dict[str, str]
 
     @property
     def hello_fields(self) -> dict[str, str]:
-        """The fields that the client adds to its handshake message (HELLO): its zone, and its token if it has one."""
-        return {**super().hello_fields, "zone": self.zone}
+        return self.fields
+
+
+def with_field(credentials: Credentials, name: str, value: str) -> Credentials:
+    """Return `credentials` with a further field for HELLO, or unchanged if `value` is empty."""
+    if not value:
+        return credentials
+    extended = _WithFields(*credentials)
+    extended.fields = {**credentials.hello_fields, name: value}
+    return extended
 
 
 ANONYMOUS = Credentials()
@@ -101,11 +109,7 @@ def with_zone(credentials: Credentials, zone: object) -> Credentials:
             f"{source} must be the zone of some [[nodes]] in the cluster file, which is text of at most"
             f" {ZONE_CHARACTERS_MAX} characters, not {found!r:.80}"
         )
-    if not found:
-        return credentials
-    located = CredentialsInZone(*credentials)
-    located.zone = found
-    return located
+    return with_field(credentials, "zone", found)
 
 
 def token_in_file(variable: str) -> str:

@@ -167,6 +167,11 @@ class ConnectionPool:
         return self.router.table
 
     @property
+    def client_id(self) -> str:
+        """The id by which the nodes know all connections of this client, or "" if it has none."""
+        return self._credentials.hello_fields.get("client", "")
+
+    @property
     def links(self) -> dict[str, NodeConnection]:
         """The open connections by node name."""
         return {} if self._router is None else self._router.links

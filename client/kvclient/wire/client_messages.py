@@ -204,8 +204,8 @@ class Contended(Message, tag=165):
 HELLO_FIELDS: Final = {"protocol": int, "cluster": str, "role": str}
 """Required fields of `Hello`. `role` is "client" or "node".
 
-A client may send "" as `cluster` to accept any, and may add a `token` string. A node adds
-`kvnode.server.messages.NODE_FIELDS`.
+A client may send "" as `cluster` to accept any, and may add a `token` string. Its field `client` is a random id of
+16 hex digits, by which a test cluster tells its writers apart. A node adds `kvnode.server.messages.NODE_FIELDS`.
 """
 IDENTITY_FIELDS: Final = {"name": str, "node_id": int, "incarnation": int, "process": int, "epoch": int}
 WELCOME_FIELDS: Final = {"protocol": int, "cluster": str, "time_ms": int, **IDENTITY_FIELDS}

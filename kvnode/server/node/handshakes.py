@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -16,12 +17,16 @@ from kvnode.server.cluster.restore_time import RestoreTime
 from kvnode.server.cluster.view import EPOCH
 from kvnode.server.coordinator.client_updates import ClientUpdates
 from kvnode.server.coordinator.contention import Contention
+from kvnode.server.messages import Merge, Message, Mutate, Write
 from kvnode.server.net.connection import Refusal, SocketLink
 from kvnode.server.net.dialer import Dialer
 from kvnode.server.net.listener import Listener
 from kvnode.server.node.incumbents import Incumbents
 from kvnode.server.rebalance.store_file import StoreFile
 
+Handler = Callable[[Any, Any], None]
+
+_CLIENT_ID: Final = re.compile("[0-9a-f]{16}")
 _log: Final = logging.getLogger("kvnode")
 
 
@@ -164,3 +169,15 @@ class Handshakes:
                 self._dialer.follow(self._addresses())
                 self._clients.update()
         self._clients.confirm_address(name)
+
+
+def reporting_writes(handlers: Mapping[type[Message], Handler], on_write: Callable[[str], None]) -> dict[Any, Handler]:
+    """Return handlers for the clients' writes that first pass the id from the client's HELLO to `on_write`."""
+
+    def report(handle: Handler, link: SocketLink, message: Message) -> None:
+        client = link.greeting.get("client")
+        is_valid = type(client) is str and _CLIENT_ID.fullmatch(client)
+        on_write(str(client) if is_valid else "")
+        handle(link, message)
+
+    return {kind: partial(report, handlers[kind]) for kind in (Mutate, Write, Merge)}

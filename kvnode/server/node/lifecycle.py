@@ -88,6 +88,8 @@ class ProcessHooks:
     """Returns the process's fields of STATUS."""
     read_file: Callable[[], Config] | None = None
     """A callback that returns the current content of the cluster file. `FileWatch` calls it to detect edits."""
+    on_write: Callable[[str], None] | None = None
+    """In a test cluster, called with the client's id, or with "", before the node handles a client's write."""
 
 
 class Lifecycle:

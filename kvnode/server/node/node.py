@@ -74,7 +74,7 @@ from kvnode.server.net.connection import Refusal, SocketLink
 from kvnode.server.net.dialer import Dialer
 from kvnode.server.net.listener import Listener
 from kvnode.server.node.background import BackgroundTasks
-from kvnode.server.node.handshakes import Handshakes
+from kvnode.server.node.handshakes import Handshakes, reporting_writes
 from kvnode.server.node.incumbents import Incumbents
 from kvnode.server.node.lifecycle import Lifecycle, NodeState, ProcessHooks
 from kvnode.server.node.readiness import Readiness
@@ -173,6 +173,8 @@ class Node:
         )
         self._table.update(self._handlers())
         self._table.update(sliced(self._table, self.rpcs, self.registers, self.background.streaming.is_filling))
+        if (on_write := hooks.on_write) is not None:
+            self._table.update(reporting_writes(self._table, on_write))
         self.lifecycle = Lifecycle(
             identities=self.identities,
             restore_time=self.restore_time,

@@ -38,7 +38,7 @@ from kvnode.server.net.listener import AddressError
 from kvnode.server.node.incumbents import IS_CLONE
 from kvnode.server.node.lifecycle import NodeState, ProcessHooks
 from kvnode.server.node.node import Node
-from kvnode.server.process import bootstrap, mark_log, systemd
+from kvnode.server.process import bootstrap, mark_log, systemd, writers
 from kvnode.server.process.fatal import ExceptionHandler, die
 from kvnode.server.process.fd_limits import fit_limits
 from kvnode.server.process.memory_limit import tune_allocator, warn_of_memory_limit
@@ -157,6 +157,7 @@ async def run(
             on_left=partial(_leave, stopped),
             stats=lambda: process_stats() | _security_stats(config, credentials),
             read_file=reread,
+            on_write=_writer_table(node_id),
         )
         built: Node = Node(
             config, identity, engine, runtime, credentials, hooks,
@@ -364,6 +365,14 @@ async def _serve(
     systemd.notify(STOPPING=1, STATUS="draining")
     await node.lifecycle.stop()
     mark_log.log_new_marks()  # the process may exit before the next period ends
+
+
+def _writer_table(node_id: str) -> Callable[[str], None] | None:
+    """Return the function that notes a client's write, if the owner of a test cluster has made a table for that."""
+    directory = os.environ.get(writers.VARIABLE)
+    if not directory or not Path(directory, node_id).exists():
+        return None
+    return writers.WriterTable(Path(directory, node_id)).note
 
 
 def _log_start(node: Node) -> None:

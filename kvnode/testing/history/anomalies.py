@@ -222,8 +222,8 @@ def _sources(calls: Sequence[Call], setup: Setup) -> Iterator[tuple[Value, float
     touched_ns = min((at_ns for call, at_ns in expiries.items() if call.operation.f == "touch"), default=NEVER_NS)
     for call in effective:
         operation = call.operation
-        is_initial_absence = not call.method and operation.f == "delete"
-        if not operation.may_change or is_initial_absence:
+        is_initially_absent = not call.method and operation.f == "delete"
+        if not operation.may_change or is_initially_absent:
             continue
         value = _SUM if operation.f == "incr" and not operation.is_ok else value_after(operation)
         yield value, operation.call_ns, call

@@ -24,6 +24,11 @@ from kvnode.testing.history.wording import Finding, Wording, counted, listed
 KEY_CALLS_MAX: Final = 10_000
 """The number of calls in one search. Its time and memory grow with their square."""
 _NOT_DURABLE: Final = Reason("settings", 'a store with durability = "os" promises nothing after a power cut')
+_UNRECORDED_WRITE: Final = Reason(
+    "unrecorded",
+    "A client that is not recorded has written to the cluster: pass it to record(), or connect it during the recording"
+    " with this release of kvnode.",
+)
 
 
 @dataclass(frozen=True)
@@ -46,8 +51,11 @@ class Results:
     faults: Sequence[Cost]
 
 
-def check(recording: Recording, faults: FaultLog, exempt: Collection[str]) -> Results:
-    """Check a recording. The stores and prefixes in `exempt` get no anomalies."""
+def check(recording: Recording, faults: FaultLog, exempt: Collection[str], *, is_of_all_clients: bool) -> Results:
+    """Check a recording. The stores and prefixes in `exempt` get no anomalies.
+
+    Unless the recording `is_of_all_clients`, the test has chosen some, and the others may well write other keys.
+    """
     keys = recording.keys()
     calls: dict[str, Sequence[Call]] = {}
     setups: dict[str, Setup] = {}
@@ -70,7 +78,10 @@ def check(recording: Recording, faults: FaultLog, exempt: Collection[str]) -> Re
     violations = promises.violations
     # No setting would have prevented the anomalies of a violated key.
     skipped = {finding.key for finding in violations} | {shown(name) for name in keys if _is_exempt(name, exempt)}
-    if violations and (recording.has_unrecorded_client or origins.FOREIGN in excluded):
+    is_known = recording.has_unrecorded_client or origins.FOREIGN in excluded
+    if recording.has_unrecorded_write and not is_known and (is_of_all_clients or violations):
+        unchecked.append(_UNRECORDED_WRITE)
+    if violations and (recording.has_unrecorded_write or is_known):
         # A delete or an increment leaves no trace of its writer, so that client can explain any of them.
         names = listed(list(dict.fromkeys(finding.key for finding in violations)))
         text = f"The calls on {names} contradict a guarantee, unless the client that is not recorded has changed them."
@@ -186,7 +197,7 @@ def _is_exempt(name: str, exempt: Collection[str]) -> bool:
 
 
 def _unchecked(recording: Recording, excluded: Mapping[Reason, Sequence[Key]]) -> Iterator[Reason]:
-    """Yield each reason with a whole sentence."""
+    """Yield each reason with its message."""
     for (name, why), keys in excluded.items():
         calls = counted(sum(len(key.calls) for key in keys), "call")
         yield Reason(name, f"{calls} on {counted(len(keys), 'key')} ({listed([key.name for key in keys])}): {why}.")

@@ -93,7 +93,8 @@ class History:
             The report. A violation raises no exception until you call its `assert_passed`.
         """
         found = self._ended or self._merged()
-        return HistoryReport(check(found, self._log.faults, [exempt] if isinstance(exempt, str) else list(exempt)))
+        names = [exempt] if isinstance(exempt, str) else list(exempt)
+        return HistoryReport(check(found, self._log.faults, names, is_of_all_clients=self._has_block))
 
     def _merged(self) -> Recording:
         log = self._log

@@ -2,6 +2,7 @@
 
     settings.json   the release and the limit of the history
     cluster         the addresses of its cluster, from the first client of any process
+    clients         the ids of the other processes' recorded clients, one on each line
     records         one line for each record, and another whenever it changes
 
 Each process appends blocks of zeros to `records`, maps them into its memory, and copies its lines there, before the
@@ -47,6 +48,7 @@ class Journal:
         version, self.calls_max = msgspec.json.decode((directory / "settings.json").read_bytes(), type=tuple[str, int])
         if version != __version__:
             raise ValueError(f"it has kvnode {__version__}, but the history has {version}")
+        self._bytes_max = _BYTES_MIN + BYTES_PER_CALL * self.calls_max
         self._writer = os.urandom(6).hex()  # unlike a process id, this is never reused
         self._file = os.open(directory / "records", os.O_RDWR | os.O_APPEND | os.O_NOFOLLOW)
         self._block: mmap.mmap
@@ -59,7 +61,8 @@ class Journal:
         """Make a directory, which is deleted at the latest when this process exits."""
         directory = Path(tempfile.mkdtemp(prefix="kvnode-history-")).absolute()
         (directory / "settings.json").write_bytes(_encode((__version__, calls_max)))
-        (directory / "records").touch(0o600)
+        for name in ("clients", "records"):
+            (directory / name).touch(0o600)
         journal = cls(directory)
         weakref.finalize(journal, _delete, directory, os.getpid())
         return journal
@@ -84,6 +87,16 @@ class Journal:
         except FileNotFoundError:
             return []
 
+    def add_client(self, client_id: str) -> None:
+        """Note that a client is recorded. If that fails, its writes make the history incomplete."""
+        with suppress(OSError), (self.directory / "clients").open("ab", buffering=0) as file:
+            if file.tell() < self._bytes_max:
+                file.write(f"\n{client_id}".encode())
+
+    def clients(self) -> list[str]:
+        """Return the ids that `add_client` has noted."""
+        return (self.directory / "clients").read_text().split()
+
     def append(self, record: Record) -> bool:
         """Write a record, and return whether there is room for more. Raises OSError or ValueError."""
         line = b"\n" + _encode((self._writer, record))
@@ -102,7 +115,7 @@ class Journal:
         end = os.lseek(self._file, 0, os.SEEK_CUR)
         self._block = mmap.mmap(self._file, size, offset=end - size)
         self._block_bytes, self._free_bytes = size, size - line_bytes
-        self._has_room = end < _BYTES_MIN + BYTES_PER_CALL * self.calls_max
+        self._has_room = end < self._bytes_max
 
     @property
     def is_empty(self) -> bool:

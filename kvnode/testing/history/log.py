@@ -37,6 +37,9 @@ class Log:
         self.named: dict[tuple[str, str], Entry] = {}
         """The calls that may be retried, by key and operation id."""
         self.calls = self.clients = self.transactions = 0
+        self.client_ids: set[str] = set()
+        self.missed_write_ns = 0
+        """The time of the last write that one of these clients made before it was recorded."""
         self.skipped: Counter[Reason] = Counter()
         self.other_clusters: set[str] = set()
         self.stopped: Stop | None = None
@@ -47,7 +50,7 @@ class Log:
         """Return the time by the clock of the cluster's faults."""
         return self.faults.now_ns()
 
-    def add_client(self, cluster: str, addresses: Sequence[str]) -> str:
+    def add_client(self, cluster: str, addresses: Sequence[str], client_id: str) -> str:
         """Return the name of a further client. Raises ValueError if it belongs to another cluster than the first."""
         faults = self._find_faults(addresses)
         with self.lock:
@@ -59,10 +62,16 @@ class Log:
                     self.zero_ns = self.now_ns()
             elif self._cluster != (faults or cluster):
                 raise ValueError("this History has recorded another cluster: create one for each cluster, test or seed")
+            self._note_client(client_id)
             if self.is_auditing:
                 return "kvnode chaos"
             self.clients += 1
             return f"client {self.clients}"
+
+    def _note_client(self, client_id: str) -> None:
+        if client_id not in self.client_ids:
+            self.client_ids.add(client_id)
+            self.missed_write_ns = max(self.missed_write_ns, self.faults.last_writes_ns().get(client_id, 0))
 
     def _find_faults(self, addresses: Sequence[str]) -> FaultLog | None:
         return fault_log.find(addresses)
@@ -126,6 +135,9 @@ class WorkerLog(Log):
     def now_ns(self) -> int:
         """Return the time of a real cluster. Its calls take time, so this needs no lock that makes it increase."""
         return round(runtime.monotonic_s() * 1e9)
+
+    def _note_client(self, client_id: str) -> None:
+        self.journal.add_client(client_id)
 
     def _find_faults(self, addresses: Sequence[str]) -> None:
         """Find none. After a fork, the log of faults is an outdated copy whose lock may be held."""

@@ -67,6 +67,9 @@ class Recording:
     stop: Reason | None
     other_clusters: set[str]
     has_unrecorded_client: bool
+    """Whether a process has noted that it cannot record its client."""
+    has_unrecorded_write: bool
+    """Whether a node has got a write from a client that is not recorded, since the first recorded call."""
 
     def keys(self) -> dict[str, Key]:
         """Return the keys by the `name` of their entries."""
@@ -150,7 +153,15 @@ def merged(log: Log) -> Recording:
     zero_ns = min([log.zero_ns, *(entry.call_ns - 1 for entry in entries[:1])])
     # A client that another history has taken over may never be used again. A worker does not count its further calls.
     why = stop.reason if stop and stop is not log.stopped else None
-    return Recording(zero_ns, cut_ns, entries, holds, skipped, why, others, has_unrecorded_client)
+    has_unrecorded_write = _last_unrecorded_write_ns(log) > (entries[0].call_ns if entries else zero_ns)
+    return Recording(zero_ns, cut_ns, entries, holds, skipped, why, others, has_unrecorded_client, has_unrecorded_write)
+
+
+def _last_unrecorded_write_ns(log: Log) -> int:
+    writes = log.faults.last_writes_ns()  # first, because a client is noted before it writes
+    with log.lock:
+        recorded = {*log.client_ids, *(log.journal.clients() if log.journal else ())} - {""}
+    return max([log.missed_write_ns, *(at_ns for client, at_ns in writes.items() if client not in recorded)])
 
 
 def _began(record: Entry | Hold) -> int:

@@ -28,7 +28,7 @@ class Recorder:
     def __init__(self, context: ClientContext, log: Log) -> None:
         self.context, self.log = context, log
         self._table = table = context.router.table
-        self._client = log.add_client(table.cluster, list(map(str, table.addresses)))
+        self._client = log.add_client(table.cluster, list(map(str, table.addresses)), context.pool.client_id)
         self._stores: dict[str, tuple[Settings, Reason | None]] = {}
         self._sessions: dict[object, str] = {}
         self._lapses: dict[bytes, int] = {}

@@ -35,13 +35,13 @@ class HistoryReport:
 
     def __init__(self, results: Results) -> None:
         self._results = results
-        self.violations: list[str] = list(map(_sentence, results.violations))
+        self.violations: list[str] = list(map(_description, results.violations))
         """The broken promises. Each is a bug in kvnode, provided that every writer of its key was recorded."""
-        self.stale_reads: list[str] = list(map(_sentence, results.stale_reads))
+        self.stale_reads: list[str] = list(map(_description, results.stale_reads))
         """The reads that returned an outdated value, as their level allows."""
-        self.lost_updates: list[str] = list(map(_sentence, results.lost_updates))
+        self.lost_updates: list[str] = list(map(_description, results.lost_updates))
         """The acknowledged writes that were lost to a call that had not seen them, as their level allows."""
-        self.unfenced_writes: list[str] = list(map(_sentence, results.unfenced_writes))
+        self.unfenced_writes: list[str] = list(map(_description, results.unfenced_writes))
         """For each holder that went on writing after it had lost its lock, the first such write."""
         self.unknown: list[str] = [f"Key {key}: {why}." for key, why in results.unknown.items()]
         """The keys whose check ran out of budget."""
@@ -207,7 +207,7 @@ class HistoryReport:
         yield '<p class="faint">This page holds keys and values of the program. Check them before you share it.</p>'
 
 
-def _sentence(finding: Finding) -> str:
+def _description(finding: Finding) -> str:
     return sanitize(f"Key {finding.key}: {finding.message}")
 
 

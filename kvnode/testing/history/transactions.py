@@ -94,7 +94,7 @@ def find_cycle(
     for name in calls:
         certain = list(filter(_is_certain, calls[name]))
         graph.order(_positions(calls[name], certain, setups[name]))
-        for earlier, later in _around_absences(calls[name], certain, setups[name]):
+        for earlier, later in _around_absent_reads(calls[name], certain, setups[name]):
             graph.connect(earlier, later)
         for call in certain:
             if call.entry and call.entry.lease:
@@ -125,7 +125,7 @@ def _positions(calls: Sequence[Call], certain: Sequence[Call], setup: Setup) -> 
             yield (call.wrote, _WRITES), call
 
 
-def _around_absences(calls: Sequence[Call], certain: Sequence[Call], setup: Setup) -> Iterator[tuple[Call, Call]]:
+def _around_absent_reads(calls: Sequence[Call], certain: Sequence[Call], setup: Setup) -> Iterator[tuple[Call, Call]]:
     """Yield pairs of calls in order, for each transaction that found the key absent when only one cause is possible."""
     finders = [call for call in certain if _transaction(call) and _found_nothing(call)]
     if not finders or setup.may_evict:

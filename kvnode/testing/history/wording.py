@@ -1,4 +1,4 @@
-"""Describes violations and anomalies in sentences: the calls, their times, the faults, and the remedy."""
+"""Describes violations and anomalies: the calls, their times, the faults, and the remedy."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvnode.testing.history.origins import shows_state
 from kvnode.testing.history.values import readable
 
 NAMED_MAX: Final = 5
-"""The number of faults or keys that one sentence names."""
+"""The number of faults or keys that one message names."""
 CALLS_NAMED_MAX: Final = 8
 _LOCK_METHODS: Final = (locks.HOLD, locks.ACQUIRE)
 
@@ -42,7 +42,7 @@ def listed(texts: Sequence[str], separator: str = ", ", most: int = NAMED_MAX) -
 
 
 class Wording:
-    """Writes the sentences of one report. Times count from `zero_ns`."""
+    """Writes the messages of one report. Times count from `zero_ns`."""
 
     def __init__(self, faults: Sequence[Fault], zero_ns: int) -> None:
         self.faults, self.zero_ns = faults, zero_ns

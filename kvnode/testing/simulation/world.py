@@ -32,6 +32,7 @@ from collections.abc import Callable, Coroutine, Generator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from itertools import count
 from random import Random
 from threading import get_ident
 from typing import Any, NamedTuple, TypeVar, cast
@@ -211,6 +212,7 @@ class SimHost:
             on_left=lambda text: self._on_left(process),
             stats=NodeStatus,
             read_file=lambda: self.config,
+            on_write=self.world.note_write if self.world.notes_writers else None,
         )
         self.node = Node(
             self.config, identity, self.engine, runtime, credentials, hooks,
@@ -333,6 +335,10 @@ class SimWorld:
         self.seed, self.config = seed, config
         self.is_repair_held = False
         """Whether the nodes that start from now on hold background repair (R182)."""
+        self.notes_writers = False
+        """Whether clients get ids, and the nodes that start from now on fill `last_writes_s`, for `kvnode.History`."""
+        self.last_writes_s: dict[str, float] = {}
+        self._client_numbers = count(1)
         self.rng = self.stream("world")
         # the methods that it does not implement raise
         self.loop = SimLoop(self.stream("loop"), fifo=fifo)  # type: ignore[abstract]
@@ -408,6 +414,10 @@ class SimWorld:
         for host in self.hosts:
             host.disk.on_durable, host.disk.on_written = on_durable, on_written
 
+    def note_write(self, client: str) -> None:
+        """Record that a node has got a write from the client with this id."""
+        self.last_writes_s[client] = self.loop.now_s
+
     def emit_event(self, kind: str, *details: str) -> None:
         """Report an event to `on_event`, if it is set."""
         if self.on_event is not None:
@@ -443,7 +453,11 @@ class SimWorld:
         def random_bytes(count: int) -> bytes:
             return loop.current.rng.randbytes(count)
 
+        def new_client_id() -> str:
+            return f"{next(self._client_numbers):016x}" if self.notes_writers else ""
+
         with (
+            patch.object(client_runtime, "new_client_id", on_this_thread(client_runtime.new_client_id, new_client_id)),
             patch.object(client_runtime, "fraction", on_this_thread(client_runtime.fraction, fraction)),
             patch.object(client_runtime, "random_bytes", on_this_thread(client_runtime.random_bytes, random_bytes)),
             patch.object(client_runtime, "now_s", on_this_thread(client_runtime.now_s, loop.time)),

@@ -52,6 +52,12 @@ class Outcome(NamedTuple):
     exit_codes: Counter[int]
     """How often the program ended by itself with each code."""
 
+    @property
+    def has_calls(self) -> bool:
+        """Whether the program has made a call that was recorded or counted."""
+        recording = self.report._results.recording
+        return bool(recording.entries or recording.skipped)
+
 
 def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: Callable[[str], None]) -> Outcome:
     """Run the program until it ends, its time is over or `interrupted` is set. Raises LocalError or ConfigError."""
@@ -71,7 +77,8 @@ def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: C
                 exit_codes = _supervise(
                     plan, url, interrupted, lambda: not journal.is_empty, lambda: faults.enter_context(chaos)
                 )
-                tell("healing the cluster, and checking the calls")
+                if not journal.is_empty:
+                    tell("healing the cluster, and checking the calls")
             names = dict.fromkeys(record.name for _, record in journal.records() if isinstance(record, Entry))
             history._log.is_auditing = True
             asyncio.run(_read_all(url, list(names)))

@@ -35,7 +35,7 @@ async def count_order(kv: kvclient.Kv) -> None:
     await kv.incr(f"orders/{random.choice(PRODUCTS)}")
 
 
-async def pay(kv: kvclient.Kv) -> None:
+async def transfer(kv: kvclient.Kv) -> None:
     """Move money between two accounts in a transaction."""
     sender, receiver = (f"account/{name}" for name in random.sample(ACCOUNTS, 2))
     cents = random.randrange(1, 1000)
@@ -59,7 +59,9 @@ async def repeat(step: Callable[[kvclient.Kv], Awaitable[None]], kv: kvclient.Kv
 async def main() -> None:
     """Let each client take each kind of step."""
     clients = [await kvclient.connect(timeout=2) for _ in range(CLIENTS)]
-    await asyncio.gather(*(repeat(step, kv) for kv in clients for step in (set_price, look_up_price, count_order, pay)))
+    await asyncio.gather(
+        *(repeat(step, kv) for kv in clients for step in (set_price, look_up_price, count_order, transfer))
+    )
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ import signal
 import sys
 import threading
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -34,6 +34,10 @@ PROGRAM_FAILED, VIOLATED, ANOMALIES, INCONCLUSIVE = 6, 7, 8, 9
 NODES = 3
 WORKLOAD_S = 12.0
 REPEAT_S = 30.0
+
+
+class _NothingToReportError(Exception):
+    """Abandons the draft of the page, so that the page of an earlier run remains."""
 
 
 def _split(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> list[str]:
@@ -161,17 +165,20 @@ def chaos(
         owns_stdout=as_json or destination.is_stdout(page),
     )
     interrupted = threading.Event()
-    with ExitStack() as stack:
+    with suppress(_NothingToReportError), ExitStack() as stack:
         file = stack.enter_context(destination.writing(page, "chaos"))  # a bad path fails before the run
         _catch_signals(interrupted, stack)
         outcome = run.run(cluster, plan, interrupted, output.notice)
-        code, problem = _judge(outcome, allow_unchecked, fail_on_anomalies=fail_on_anomalies)
+        code, problem = _exit_code(outcome, allow_unchecked, fail_on_anomalies=fail_on_anomalies)
+        if not outcome.has_calls:
+            raise _NothingToReportError
         file.write(outcome.report._page(problem if code in (PROGRAM_FAILED, INCONCLUSIVE) else "").encode())
     if as_json:
         output.echo(output.as_json(_as_json(outcome, plan.seed, page, code, problem)))
-    else:
+    elif outcome.has_calls:
         _print(outcome.report, is_clean=not code, err=destination.is_stdout(page))
-    output.notice(f"wrote the report to {page}; --seed {plan.seed} repeats these faults")
+    if outcome.has_calls:
+        output.notice(f"wrote the report to {page}; --seed {plan.seed} repeats these faults")
     if problem:
         output.notice(problem[0].lower() + problem[1:].removesuffix("."))
     sys.exit(code)
@@ -196,26 +203,24 @@ def _catch_signals(interrupted: threading.Event, stack: ExitStack) -> None:
             stack.callback(signal.signal, number, signal.signal(number, interrupt))
 
 
-def _judge(outcome: Outcome, allow_unchecked: Sequence[str], *, fail_on_anomalies: bool) -> tuple[int, str]:
-    """Return the exit code, and a sentence with its cause."""
+def _exit_code(outcome: Outcome, allow_unchecked: Sequence[str], *, fail_on_anomalies: bool) -> tuple[int, str]:
+    """Return the exit code, and a message with its cause."""
     report, runs = outcome.report, outcome.exit_codes
     if report.violations:
         return VIOLATED, "The calls violate a guarantee of kvnode; please report that with the page."
     if codes := [code for code in runs if code]:
         share = f" in {runs.total() - runs[0]:,} of {runs.total():,} runs" if runs.total() > 1 else ""
-        return PROGRAM_FAILED, f"The program failed{share}, with exit code {', '.join(map(str, codes))}."
+        when = "" if outcome.has_calls else " before its first call"
+        return PROGRAM_FAILED, f"The program failed{when}{share}, with exit code {', '.join(map(str, codes))}."
     if fail_on_anomalies and report._has_anomalies:
         return ANOMALIES, f"The history has {report._anomalies()}."
     reasons = report._refused_reasons(allow_unchecked)
+    if not outcome.has_calls:
+        return INCONCLUSIVE, f"The run proved nothing, because no call was recorded: {_why_no_calls(report)}."
     if not any(fault.calls for fault in report._results.faults):
-        if report._results.healthy.calls:
-            return (
-                INCONCLUSIVE,
-                "The run proved nothing, because no call met a fault: use --repeat, or a longer --duration.",
-            )
         return (
             INCONCLUSIVE,
-            "The run proved nothing, because no call was recorded: let the program connect to KVNODE_URL.",
+            "The run proved nothing, because no call met a fault: use --repeat, or a longer --duration.",
         )
     if report.unknown:
         return (
@@ -227,9 +232,19 @@ def _judge(outcome: Outcome, allow_unchecked: Sequence[str], *, fail_on_anomalie
     return 0, ""
 
 
+def _why_no_calls(report: HistoryReport) -> str:
+    recording = report._results.recording
+    if recording.has_unrecorded_client or recording.has_unrecorded_write:
+        return "install this release of kvnode for the program"
+    if recording.other_clusters:
+        return f"let the program connect to KVNODE_URL instead of {min(recording.other_clusters)}"
+    return "let the program connect to KVNODE_URL"
+
+
 def _as_json(outcome: Outcome, seed: int, page: Path, code: int, problem: str) -> dict[str, Any]:
     runs = [{"exit_code": exit_code, "runs": count} for exit_code, count in outcome.exit_codes.items()]
-    run = {"exit_code": code, "problem": problem or None, "seed": seed, "page": str(page), "program": runs}
+    written = str(page) if outcome.has_calls else None
+    run = {"exit_code": code, "problem": problem or None, "seed": seed, "page": written, "program": runs}
     return run | outcome.report._as_json()
 
 

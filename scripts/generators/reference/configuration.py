@@ -33,6 +33,7 @@ VARIABLES = {
     "KVNODE_FAULTS": "Nodes, for tests: a directory of files that inject clock and disk faults.",
     "KVNODE_PEERS": "Nodes, for tests: a JSON file that overrides peer addresses. `kvnode up --proxied` sets it.",
     "KVNODE_TAP": "Nodes, for the lab: a file in which the node records its messages.",
+    "KVNODE_WRITERS": "Nodes, for tests: a directory in which they note when each client last wrote.",
     "KVNODE_COMPILE": "Builds: `0` installs pure Python, and `1` fails if the modules cannot be compiled.",
     "KVNODE_PYTHON": "`scripts/test`, `scripts/demo` and `.ci/run`: the Python with which they create `.venv-dev`.",
     "DAPR_API_TOKEN": "Gateway: the token that callers must send. It is required on a non-loopback address.",
