@@ -2,21 +2,25 @@
 
     settings.json   the release and the limit of the history
     cluster         the addresses of its cluster, from the first client of any process
+    clients         the ids of the other processes' recorded clients, one on each line
     records         one line for each record, and another whenever it changes
 
-A line is appended with one unbuffered write, before the request is sent and after the reply has arrived. A process that
+Each process appends blocks of zeros to `records`, maps them into its memory, and copies its lines there, before the
+request is sent and after the reply has arrived. That needs no system call, and the lines outlive the process. One that
 is killed therefore leaves its calls in progress with unknown outcomes. The kill can also cut a line short, so each
 line begins with a line break. All processes of a machine share the monotonic clock.
 """
 
 from __future__ import annotations
 
+import mmap
 import os
 import shutil
 import tempfile
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from math import ceil
 from pathlib import Path
 from typing import Final
 
@@ -29,6 +33,7 @@ from kvnode.testing.history.records import Record
 BYTES_PER_CALL: Final = 2000
 """The file's limit for each call of `calls_max`. The two lines of a call usually take a quarter of this."""
 _BYTES_MIN: Final = 1 << 20
+_BLOCK_BYTES_MAX: Final = 1 << 17
 
 _encode: Final = msgspec.json.Encoder().encode
 _decode: Final = msgspec.json.Decoder(tuple[str, Record]).decode
@@ -43,8 +48,12 @@ class Journal:
         version, self.calls_max = msgspec.json.decode((directory / "settings.json").read_bytes(), type=tuple[str, int])
         if version != __version__:
             raise ValueError(f"it has kvnode {__version__}, but the history has {version}")
+        self._bytes_max = _BYTES_MIN + BYTES_PER_CALL * self.calls_max
         self._writer = os.urandom(6).hex()  # unlike a process id, this is never reused
-        self._file = os.open(directory / "records", os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW)
+        self._file = os.open(directory / "records", os.O_RDWR | os.O_APPEND | os.O_NOFOLLOW)
+        self._block: mmap.mmap
+        self._block_bytes = self._free_bytes = 0
+        self._has_room = True
         weakref.finalize(self, os.close, self._file).atexit = False  # the program's exit hooks may still make calls
 
     @classmethod
@@ -52,7 +61,8 @@ class Journal:
         """Make a directory, which is deleted at the latest when this process exits."""
         directory = Path(tempfile.mkdtemp(prefix="kvnode-history-")).absolute()
         (directory / "settings.json").write_bytes(_encode((__version__, calls_max)))
-        (directory / "records").touch(0o600)
+        for name in ("clients", "records"):
+            (directory / name).touch(0o600)
         journal = cls(directory)
         weakref.finalize(journal, _delete, directory, os.getpid())
         return journal
@@ -77,12 +87,35 @@ class Journal:
         except FileNotFoundError:
             return []
 
+    def add_client(self, client_id: str) -> None:
+        """Note that a client is recorded. If that fails, its writes make the history incomplete."""
+        with suppress(OSError), (self.directory / "clients").open("ab", buffering=0) as file:
+            if file.tell() < self._bytes_max:
+                file.write(f"\n{client_id}".encode())
+
+    def clients(self) -> list[str]:
+        """Return the ids that `add_client` has noted."""
+        return (self.directory / "clients").read_text().split()
+
     def append(self, record: Record) -> bool:
-        """Write a record, and return whether there is room for more. Raises OSError or UnicodeError."""
+        """Write a record, and return whether there is room for more. Raises OSError or ValueError."""
         line = b"\n" + _encode((self._writer, record))
-        if os.write(self._file, line) < len(line):
+        self._free_bytes -= len(line)
+        if self._free_bytes < 0:
+            self._add_block(len(line))
+        self._block.write(line)
+        return self._has_room
+
+    def _add_block(self, line_bytes: int) -> None:
+        """Continue in a new block, of which `line_bytes` are taken. Blocks grow, so a short process wastes little."""
+        wanted = max(line_bytes, min(2 * self._block_bytes, _BLOCK_BYTES_MAX))
+        size = ceil(wanted / mmap.ALLOCATIONGRANULARITY) * mmap.ALLOCATIONGRANULARITY
+        if os.write(self._file, bytes(size)) < size:  # in a sparse file, a full disk would crash the program
             raise OSError("the disk is full")
-        return os.lseek(self._file, 0, os.SEEK_CUR) < _BYTES_MIN + BYTES_PER_CALL * self.calls_max
+        end = os.lseek(self._file, 0, os.SEEK_CUR)
+        self._block = mmap.mmap(self._file, size, offset=end - size)
+        self._block_bytes, self._free_bytes = size, size - line_bytes
+        self._has_room = end < self._bytes_max
 
     @property
     def is_empty(self) -> bool:
@@ -94,7 +127,7 @@ class Journal:
         with (self.directory / "records").open("rb") as lines:
             for line in lines:
                 with suppress(msgspec.DecodeError, UnicodeError):
-                    yield _decode(line)
+                    yield _decode(line.rstrip(b"\0\n"))
 
     def notes(self) -> list[list[str]]:
         """Return the addresses that each unrecorded client has noted. A note that is cut short has none."""

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvclient import recording
+from kvclient.internal import runtime
 from kvnode.local import fault_log
 from kvnode.local.fault_log import FaultLog
 from kvnode.testing.history.journal import Journal
@@ -30,19 +31,26 @@ class Log:
         self._addresses: Sequence[str] = ()
         self.lock = RLock()  # the native one, because gevent's cannot be shared with a blocking client's thread
         self.faults = FaultLog()
-        self.zero_ns = self.faults.now_ns()
+        self.zero_ns = self.now_ns()
         self.journal: Journal | None = None
         self.records: list[Entry | Hold] = []
         self.named: dict[tuple[str, str], Entry] = {}
         """The calls that may be retried, by key and operation id."""
         self.calls = self.clients = self.transactions = 0
+        self.client_ids: set[str] = set()
+        self.missed_write_ns = 0
+        """The time of the last write that one of these clients made before it was recorded."""
         self.skipped: Counter[Reason] = Counter()
         self.other_clusters: set[str] = set()
         self.stopped: Stop | None = None
         self.is_auditing = False
         """Whether further calls are the final reads of `kvnode chaos`, rather than the program's."""
 
-    def add_client(self, cluster: str, addresses: Sequence[str]) -> str:
+    def now_ns(self) -> int:
+        """Return the time by the clock of the cluster's faults."""
+        return self.faults.now_ns()
+
+    def add_client(self, cluster: str, addresses: Sequence[str], client_id: str) -> str:
         """Return the name of a further client. Raises ValueError if it belongs to another cluster than the first."""
         faults = self._find_faults(addresses)
         with self.lock:
@@ -51,13 +59,19 @@ class Log:
                 self._claim()
                 self.faults = faults or self.faults
                 if self.journal is None or self.journal.is_empty:
-                    self.zero_ns = self.faults.now_ns()
+                    self.zero_ns = self.now_ns()
             elif self._cluster != (faults or cluster):
                 raise ValueError("this History has recorded another cluster: create one for each cluster, test or seed")
+            self._note_client(client_id)
             if self.is_auditing:
                 return "kvnode chaos"
             self.clients += 1
             return f"client {self.clients}"
+
+    def _note_client(self, client_id: str) -> None:
+        if client_id not in self.client_ids:
+            self.client_ids.add(client_id)
+            self.missed_write_ns = max(self.missed_write_ns, self.faults.last_writes_ns().get(client_id, 0))
 
     def _find_faults(self, addresses: Sequence[str]) -> FaultLog | None:
         return fault_log.find(addresses)
@@ -93,7 +107,7 @@ class Log:
     def stop(self, reason: Reason) -> None:
         """Record no further calls."""
         with self.lock:
-            self.stopped = self.stopped or Stop(self.faults.now_ns(), reason)
+            self.stopped = self.stopped or Stop(self.now_ns(), reason)
 
     def skip(self, reason: Reason) -> None:
         """Count a call that cannot be checked."""
@@ -118,6 +132,13 @@ class WorkerLog(Log):
         super().__init__(journal.calls_max)
         self.journal = journal
 
+    def now_ns(self) -> int:
+        """Return the time of a real cluster. Its calls take time, so this needs no lock that makes it increase."""
+        return round(runtime.monotonic_s() * 1e9)
+
+    def _note_client(self, client_id: str) -> None:
+        self.journal.add_client(client_id)
+
     def _find_faults(self, addresses: Sequence[str]) -> None:
         """Find none. After a fork, the log of faults is an outdated copy whose lock may be held."""
 
@@ -135,12 +156,12 @@ class WorkerLog(Log):
         """Record no further calls, and tell the history from when."""
         with self.lock:
             if not self.stopped:
-                self.stopped = Stop(self.faults.now_ns(), reason)
+                self.stopped = Stop(self.now_ns(), reason)
                 self._write(self.stopped)
 
     def _write(self, record: Record) -> bool:
         try:
             return self.journal.append(record)
-        except (OSError, UnicodeError):  # the program's call must not fail for this
+        except (OSError, ValueError):  # the program's call must not fail for this
             recording.leave_note(self.journal.directory, ())  # an empty file fits on a full disk
             return False
