@@ -8,6 +8,10 @@
 The watchdog needs no help to meet a deadline, so `kvnode lock` may be killed or stopped at any time. Deadlines are
 `now_s` values. The script uses only the standard library, so that it starts quickly.
 
+If the lease is not renewed, the command gets SIGTERM when 30% of the TTL is left (at most 6 s), and SIGKILL at 10% (at
+most 1 s). `kvnode lock` passes on HUP, INT, QUIT, TERM, USR1, USR2 and ALRM. It exits as a shell would: with 128 + N
+after signal N, 127 if the command is not found, and 126 if it cannot be started.
+
 `kvnode chaos` runs its program in the same way, but without a deadline.
 """
 

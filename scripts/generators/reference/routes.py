@@ -17,8 +17,8 @@ def page() -> Iterator[str]:
     yield "# HTTP routes"
     yield prose(document["info"]["description"])
     yield (
-        "A running gateway serves this reference at `/docs` and `/openapi.json`. [Dapr's state API](dapr.md) explains "
-        "the semantics, and [Monitoring a cluster](../how-to/monitor.md) the routes of the nodes."
+        "A running gateway serves this reference at `/docs` and `/openapi.json`. [Use Dapr](../how-to/use-dapr.md) "
+        "explains the semantics, and [Monitoring a cluster](../how-to/monitor.md) the routes of the nodes."
     )
     every = [item[method] for item in document["paths"].values() for method in METHODS if method in item]
     errors = repeated(row for operation in every for row in _responses(operation) if row[0] >= "400")

@@ -154,7 +154,7 @@ class Conditions:
 
 
 def _is_beyond_margin(error: KvError) -> bool:
-    """Return whether `error` reports a store that exceeds its budget by more than docs/reference/space.md allows."""
+    """Return whether `error` reports a store that exceeds its budget by more than the design of storage allows."""
     sizes = re.search(r"holds about (\d+) bytes.* bytes_max = (\d+)", str(error))
     if sizes is None or not isinstance(error, StoreFull):
         return False
