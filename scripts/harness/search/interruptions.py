@@ -110,12 +110,11 @@ def settings(store_type: StoreType) -> Iterator[Setting]:
     unshared = replace(missed, name="add" if store_type in ("counter", "set") else "put", level=None)
     unshared = replace(unshared, hold=("n3>n1", "n3>n2"))
     killed = Step("kill", "n3", ms=5)
-    skew = Step("set_clock", "n3", CLOCK_OFFSET_MS, ms=0), Step("set_clock", "n2", -CLOCK_OFFSET_MS, ms=0)
     yield Setting(value, "zone-n1")
     yield Setting(value, "only-n2", (missed,))
     yield Setting(value, "zone-n1", (replace(missed, level="strong"), Step("wait", ms=30)))
     yield Setting(value, "only-n3", (unshared,))
-    yield Setting(value, "only-n2", (*skew, replace(missed, hold=())))
+    yield Setting(value, "only-n2", (*_skew("n3", "n2"), replace(missed, hold=())))
     yield Setting(value, "only-n1", (killed,))
     yield Setting(absent, "zone-n2")
     yield Setting(uncached, "only-n1")
@@ -142,6 +141,10 @@ def settings(store_type: StoreType) -> Iterator[Setting]:
     yield Setting(Start("anchoring"), "only-n3")
     for step in ("settle", "remove"):
         yield Setting(settling, "only-n2", (Step("wait", hold=(f"n1>n2:{step}",), ms=100),))
+
+
+def _skew(ahead: str, behind: str) -> tuple[Step, Step]:
+    return Step("set_clock", ahead, CLOCK_OFFSET_MS, ms=0), Step("set_clock", behind, -CLOCK_OFFSET_MS, ms=0)
 
 
 def calls(store_type: StoreType) -> list[Step]:
@@ -287,7 +290,10 @@ class _Composer:
                 steps.insert(1, self._rival(value, [self._own, *self._peers]))
             else:
                 steps.append(self._rival(value, nodes))
-        return _in_start(self._start, *self._trace.setting.before, *steps, *self._ending(call, nodes))
+        steps[:0] = self._trace.setting.before
+        if call.hold and self._chance(0.4):  # a later write may then get a lower timestamp
+            steps[:0] = _skew(*self._rng.sample((self._own, self._other), 2))
+        return _in_start(self._start, *steps, *self._ending(call, nodes))
 
     def _chance(self, probability: float) -> bool:
         return self._rng.random() < probability
