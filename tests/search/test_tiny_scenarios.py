@@ -99,6 +99,7 @@ def test_a_listing_may_miss_a_write_only_if_it_warns(runner, monkeypatch, call) 
         ("accept_quorum_is_one", "put a value=1 by=only-n1 level=strong hold=n1>n2,n1>n3", "is not chosen"),
         ("entries_are_acknowledged_before_sync", "delete a by=only-n1 hold=disk-n1,n1>n2,n1>n3", "is not durable"),
         ("merkle_tree_misses_commits", "put a value=1 by=only-n1 level=strong", "does not match"),
+        ("commit_record_is_not_kept", "transact a,b value=1 by=only-n1 parts=put,put", "applied without a commit"),
         ("survivors_do_not_compare", "put a value=1 by=only-n1 hold=n1>n2\nkill n1", "visibility"),
     ],
 )
