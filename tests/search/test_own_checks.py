@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
 
+from kvclient.wire.values import format_etag
+from kvnode.core.model.version import ballot_make, version_strong
 from kvnode.server import messages as m
 from kvnode.testing.checker.guarantees import first_violation
 from kvnode.testing.checker.keyed import by_key
@@ -14,6 +17,7 @@ from kvnode.testing.checker.rules import Setup
 from scripts.harness.search.attempts import join_attempts
 from scripts.harness.search.crdt_rules import CrdtCheck
 from scripts.harness.search.one_order import Arrival, as_one_order
+from scripts.harness.search.version_order import check_version_order
 from scripts.harness.simulator.violation import Violation
 
 
@@ -104,3 +108,19 @@ def test_an_increment_may_hide_an_overlapping_put_only_after_a_race(other, is_al
     assert first_violation(history, Setup()) is None
     ordered = as_one_order(history, [Arrival("operator", "n1", m.Write, 20), other], ["n1", "n2"])
     assert (first_violation(ordered, Setup()) is None) == is_allowed
+
+
+@pytest.mark.parametrize(
+    ("modes", "numbers", "is_allowed"),
+    [
+        (("quorum", "quorum"), (1, 2), True),
+        (("quorum", "quorum"), (2, 1), False),
+        (("eventual", "quorum"), (2, 1), True),
+        (("eventual", "strong"), (2, 1), False),
+    ],
+)
+def test_a_write_needs_a_greater_version_than_a_write_that_it_must_follow(modes, numbers, is_allowed) -> None:
+    etags = [format_etag(version_strong(ballot_make(number << 32, 1, 1, number), 0)) for number in numbers]
+    history = in_sequence(*(call("write", at, modes[at], saw_etag=etags[at]) for at in range(2)))
+    with nullcontext() if is_allowed else pytest.raises(Violation, match="version order"):
+        check_version_order(history, Setup())

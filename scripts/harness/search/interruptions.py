@@ -114,7 +114,7 @@ def settings(store_type: StoreType) -> Iterator[Setting]:
     yield Setting(value, "only-n2", (missed,))
     yield Setting(value, "zone-n1", (replace(missed, level="strong"), Step("wait", ms=30)))
     yield Setting(value, "only-n3", (unshared,))
-    yield Setting(value, "only-n2", (*_skew("n3", "n2"), replace(missed, hold=())))
+    yield Setting(value, "only-n2", (*_skew("n3", "n2"), missed))
     yield Setting(value, "only-n1", (killed,))
     yield Setting(absent, "zone-n2")
     yield Setting(uncached, "only-n1")

@@ -33,6 +33,7 @@ from scripts.harness.search.holds import Chooser, Holds
 from scripts.harness.search.one_order import as_one_order
 from scripts.harness.search.script import Start, Step
 from scripts.harness.search.values import recorded, value_of
+from scripts.harness.search.version_order import check_version_order
 from scripts.harness.simulator.lock_check import LockChecker
 from scripts.harness.simulator.membership import REPLY_TIMEOUT_S
 from scripts.harness.simulator.node_check import check_node
@@ -221,6 +222,8 @@ class Scenario:
         await self._converge()
         arrivals = list(self.holds.arrivals)
         history = await self._final_read("strong")
+        if self.cluster.start.type == "value":
+            check_version_order(history, self.setup)
         if self._is_healthy:
             self._check_availability()
         for each in by_key(history) if self._is_healthy and self.cluster.start.type == "value" else ():
