@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from crc32c import crc32c
@@ -100,11 +100,6 @@ def verified(data: object, crc: object) -> bytes:
     if type(data) is not bytes or crc32c(data) != crc:
         raise ValueError("a block is missing or fails its checksum")
     return data
-
-
-def size_of(rows: Mapping[bytes, Stored]) -> int:
-    """Return the approximate size of `rows` in a block."""
-    return sum(_sizes(rows.items()))
 
 
 def split(block: Block) -> list[Block]:
