@@ -1,1 +1,1 @@
-"""A search of many tiny scenarios for a broken guarantee; see docs/development/search.md."""
+"""A search of many tiny scenarios for a broken guarantee; see docs/development/testing.md."""

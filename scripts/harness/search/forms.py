@@ -1,4 +1,4 @@
-"""The forms of each call that the enumeration combines. docs/development/search.md says which count as equivalent."""
+"""The forms of each call that the enumeration combines. docs/development/testing.md says which count as equivalent."""
 
 from __future__ import annotations
 
