@@ -76,8 +76,10 @@ class _ExitHandler:
     def __del__(self) -> None:
         # At a real exit there is no calling frame. A program that runs or clears its handlers itself may continue.
         if sys._getframe().f_back is None:
-            tasks.end_idle_loops()
-            _park_all()
+            try:
+                tasks.end_idle_loops()
+            finally:  # it waits for the nodes and runs the program's callbacks, so Ctrl-C may interrupt it
+                _park_all()
 
 
 atexit.register(_ExitHandler())

@@ -105,6 +105,14 @@ async def abandoned():
     except asyncio.CancelledError: print("resumed")
 """
 ACQUIRE = "loop = asyncio.new_event_loop(); loop.run_until_complete(acquire())\n"
+INTERRUPTED_EXIT = """
+import asyncio, signal
+async def connect(): return await kvclient.connect(sys.argv[1], timeout=30)
+loop = asyncio.new_event_loop()
+left_open = loop.run_until_complete(connect())
+signal.signal(signal.SIGINT, signal.default_int_handler)
+loop.call_soon(signal.raise_signal, signal.SIGINT)  # the loop next runs in the exit handler
+"""
 IN_THREAD = f"thread = threading.Thread(target=exec, args=({ACQUIRE!r}, globals())); thread.start(); thread.join()"
 
 
@@ -170,6 +178,13 @@ def test_the_exit_does_not_run_a_loop_that_may_still_be_in_use(served, code):
     assert (ended.returncode, ended.stdout) == (0, "True\n"), ended.stderr
     with kvclient.sync.connect(served.nodes[0].address, consistency="strong", timeout=30) as kv:
         assert kv.exists("lock")
+
+
+@pytest.mark.slow
+def test_an_interrupt_while_the_exit_closes_a_client_does_not_crash_the_process(served):
+    ended = run(PROGRAM.format(CONNECT + INTERRUPTED_EXIT), served)
+    assert "KeyboardInterrupt" in ended.stderr
+    assert ended.returncode == 0
 
 
 def test_the_loop_of_a_closed_client_is_forgotten(served):
