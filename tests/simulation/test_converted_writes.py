@@ -124,3 +124,20 @@ async def test_a_put_succeeds_beside_a_round_that_has_silently_lost_its_quorum(w
         await kv.put("k", 7, timeout=2)
         assert (await kv.get("k")).value == 7
         await asyncio.gather(stuck, return_exceptions=True)
+
+
+@inside(zoned)
+async def test_a_short_timeout_leaves_time_for_the_eventual_write_after_a_rejection(world: SimWorld) -> None:
+    _primary, *others = world.owners(b"default\0k")
+    async with kvclient.connect(world.addresses) as kv:
+        incrementing = asyncio.ensure_future(kv.incr("k", timeout=0.05))
+        before = refusals()
+        putting = asyncio.ensure_future(kv.put("k", 7, timeout=0.04))
+        while refusals() == before:
+            assert not putting.done(), "the put was not refused"
+            await asyncio.sleep(0.00005)
+        for other in others:
+            world.crash(world.hosts.index(other))
+        await putting
+        assert (await kv.get("k")).value == 7
+        await asyncio.gather(incrementing, return_exceptions=True)

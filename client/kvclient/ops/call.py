@@ -66,7 +66,7 @@ CONVERTED_S_MIN: Final = 0.5
 """A converted write gets at least this much of its remaining time (R224).
 
 With less, it could expire behind a round or a transaction on a healthy cluster, and that would then hide the eventual
-write that follows. A rejection comes at once, and so leaves time for that write with any timeout.
+write that follows. A write that the nodes reject early still leaves time for that one.
 """
 
 

@@ -61,6 +61,7 @@ from kvclient.state.series import Series
 from kvclient.wire.client_messages import (
     ADD,
     ATOMIC,
+    CONVERTED_SEQUENCE,
     PUT,
     Applied,
     Committed,
@@ -128,6 +129,8 @@ class Failover:
         """Maps connections to their overdue attempts, which are still awaited after a retry on another node."""
         self.retry_until_deadline = False
         """If True, retry until the deadline even if the nodes keep rejecting the request."""
+        self.refusals_max = REFUSALS_MAX
+        """How often each node may fail the request. With 1, the client never pauses to ask a node again."""
 
     def note(self, link: NodeConnection | None, reply: Reply) -> KvError:
         """Record a failed attempt and return it as an exception."""
@@ -205,7 +208,7 @@ class Failover:
                 await context.pool.wait_for_node(min(left_s, PAUSE_S) if self.overdue else left_s)
             elif refusals == 0 or paused:
                 return link
-            elif refusals >= REFUSALS_MAX and not self.retry_until_deadline and self._last is not None:
+            elif refusals >= self.refusals_max and not self.retry_until_deadline and self._last is not None:
                 raise self._last
             else:
                 await asyncio.sleep(min(left_s, PAUSE_S * (0.5 + runtime.fraction() / 2)))
@@ -492,6 +495,8 @@ class WriteRetryLoop:
 
     def __post_init__(self) -> None:
         self._failover = Failover(self.context, self.message.name, self.deadline_s, len(self.message.content))
+        if isinstance(self.message, Mutate) and self.message.first_incomplete > CONVERTED_SEQUENCE:
+            self._failover.refusals_max = 1  # a pause could use up the time that the eventual write needs (R224)
 
     @property
     def _is_in_doubt(self) -> bool:
