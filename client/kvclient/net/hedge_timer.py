@@ -47,7 +47,7 @@ class HedgeTimer:
         """How many of the connection's requests had been answered when a `GetMany` was last overdue."""
 
     def count(self) -> None:
-        """Count one completed request, which earns hedging budget and helps to clear the node's record of slowness.
+        """Count one request, which earns hedging budget and helps to clear the node's record of slowness.
 
         This method is thread-safe.
         """
@@ -55,13 +55,8 @@ class HedgeTimer:
         self._outlier.requests += 1
 
     def watch(self) -> None:
-        """Count a newly sent request, and start the timer that looks for overdue requests.
-
-        Each request adds to the budget for hedged requests. The count also decides when the node's earlier slow replies
-        stop counting against it.
-        """
-        self.policy.requests += 1
-        self._outlier.requests += 1
+        """Count a newly sent request, and start the timer that looks for overdue requests."""
+        self.count()
         if not self._is_running:
             self._is_running = True
             self._loop.call_later(CHECK_S, self.check)

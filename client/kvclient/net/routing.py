@@ -109,6 +109,10 @@ class Table:
         """Return the number of replicas of the store-qualified key `name`."""
         return self._settings_for(name).replicas
 
+    def replica_names(self, name: bytes) -> list[str]:
+        """Return the names of the nodes that hold the key `name`, in alphabetical order."""
+        return sorted(self.names[index] for index in self.preference[self.partition(name)][: self.copies(name)])
+
     def store_type(self, name: bytes) -> str:
         """Return the type of the store that holds the key `name`: "value", "counter", "set" or "siblings"."""
         return self._settings_for(name).type

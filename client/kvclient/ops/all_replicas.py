@@ -59,8 +59,7 @@ class AllReplicas:
             raise make_error(*replies[0]) if replies else make_error(None, UNSENT)
         replies = await self._ask([link for link in links if link.name not in bodies], name, strong=False)
         bodies |= {link.name: reply.body for link, reply in replies if isinstance(reply, ItemReply)}
-        owners = table.preference[table.partition(name)][: table.copies(name)]
-        self.missed |= {table.names[index] for index in owners} - bodies.keys()
+        self.missed |= set(table.replica_names(name)) - bodies.keys()
         return item_from_body(key, max(bodies.values(), key=lambda body: body[:VERSION_BYTES]))
 
     async def _ask(

@@ -165,7 +165,8 @@ class Failover:
         suspects = self.suspects()
         if not suspects and (stall := link.stalls.describe()):  # nothing points to a node
             return DeadlineExceeded(f"the request timed out; {stall}")
-        others = [name for name in suspects or self._replica_names() if name != link.name]
+        candidates = suspects or self._context.router.table.replica_names(self._name)
+        others = [name for name in candidates if name != link.name]
         if link.name in suspects or not others:
             return make_error(link, EXPIRED)
         return DeadlineExceeded(f"the request timed out at {link.name}, which may be waiting for {' or '.join(others)}")
@@ -173,12 +174,7 @@ class Failover:
     def suspects(self) -> list[str]:
         """Return the replicas of the key that this client cannot reach, or that report a problem."""
         healthy = {link.name for link in self._context.router.replicas(self._name) if not link.health.degraded}
-        return [name for name in self._replica_names() if name not in healthy]
-
-    def _replica_names(self) -> list[str]:
-        table = self._context.router.table
-        owners = table.preference[table.partition(self._name)][: table.copies(self._name)]
-        return sorted(table.names[index] for index in owners)
+        return [name for name in self._context.router.table.replica_names(self._name) if name not in healthy]
 
     async def next(self) -> NodeConnection:
         """Wait for any backoff, and return the connection for the next attempt. Raises KvError to end the retries."""

@@ -167,8 +167,7 @@ async def commit(
     context: ClientContext, change: Mutation, timeout_s: float, operation_id: str | OperationId | None = None
 ) -> tuple[Committed | ConflictAt, int]:
     """Run one multi-key (ATOMIC) write, and return a tuple of its reply and its issue time in server milliseconds."""
-    call = RawWrite(context, change, timeout_s, operation_id)
-    return cast("Committed | ConflictAt", await run(call)), call.issued_at_ms
+    return cast("tuple[Committed | ConflictAt, int]", await mutate(context, change, timeout_s, operation_id))
 
 
 async def _mutate_named(call: StrongWrite[Any], operation: OperationId, expected: tuple[type[Any], ...]) -> Reply:

@@ -447,6 +447,10 @@ class Identities:
         """Return the protocol feature version that node `name` reported in its latest accepted handshake, or 0."""
         return int(self._engine.load_meta(f"version/{name}") or b"0")
 
+    def older_than(self, version: int) -> list[str]:
+        """Return the names of the peers whose `last_version` is below `version`."""
+        return [name for name in sorted(self._others) if self.last_version(name) < version]
+
     def _put(self, binding: ProcessIdentity, callback: Callable[[], None] | None) -> None:
         self._bindings[binding.name] = binding
         self._engine.put_meta(f"binding/{binding.name}", msgpack.packb(list(binding)), sync=True, callback=callback)

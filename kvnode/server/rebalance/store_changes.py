@@ -294,16 +294,11 @@ class StoreChanges:
     def _check_versions(self, changes: list[Change]) -> None:
         """Raise ChangeRejected if some node is too old for a changed setting, which it would ignore (R197)."""
         for store, key, _, now in changes:
-            if (version := store_tables.needed_version(key, now)) and (outdated := self._outdated(version)):
+            if outdated := self._identities.older_than(store_tables.needed_version(key, now)):
                 raise ChangeRejected(
                     f'store "{store}" can have {key} only when every node supports it; upgrade and start'
                     f" {' and '.join(outdated)} first"
                 )
-
-    def _outdated(self, version: int) -> list[str]:
-        """Return the names of the peers whose protocol version, as of their latest handshake, is below `version`."""
-        names = [self._view.names[index] for index in self._view.others]
-        return [name for name in names if self._identities.last_version(name) < version]
 
     def _missing(self, reports: Reports) -> list[str]:
         return [node.id for node in self._view.membership.live_nodes if node.id not in reports]
