@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import pickle
@@ -18,6 +19,9 @@ import pytest
 from support.real_clusters import kvnode
 
 import kvclient.sync
+from kvclient.net.connection import NodeConnection
+from kvclient.wire import client_messages as m
+from kvclient.wire.values import NO_VERSION, stamp_replaceable
 from kvnode import __version__ as now
 from kvnode import config
 from kvnode.local import statefile
@@ -136,6 +140,44 @@ def test_a_node_of_either_release_is_rebuilt_by_nodes_of_the_other(
             some = dict(list(values.items())[:20])  # a read would repair the others
             assert {key: item.value for key, item in kv.get_many(some, consistency="strong").items()} == some
         assert all(stop_and_list(name) >= values.keys() for name in NAMES)
+
+
+async def test_either_release_relays_the_answer_to_a_convertible_write(
+    tmp_path: Path, install_release: Callable[[str], Path]
+) -> None:
+    """R224. Each key has one replica, so the other nodes forward. Only a new replica refuses an overtaken write."""
+    file = tmp_path / "cluster.toml"
+    write_cluster_file(file)
+    file.write_text(file.read_text() + "[stores.single]\nreplicas = 1\n")
+    versions = dict(zip(NAMES, (BEFORE, now, BEFORE), strict=True))
+    released = {"PYTHONPATH": str(install_release(BEFORE))}
+
+    async def overtaken_write(link: NodeConnection, key: str) -> Any:
+        name, deadline_s = f"single\0{key}".encode(), asyncio.get_running_loop().time() + 60
+        version: Any = await link.send_request(m.GetTimestamp(m.CONVERTIBLE, name, 60_000, NO_VERSION), deadline_s)
+        await kv.store("single").incr(key)
+        write = m.Write(m.CONVERTIBLE, name, 1, 60_000, b"", 0, NO_VERSION, stamp_replaceable(version.stamp))
+        return await link.send_request(write, deadline_s)
+
+    with ExitStack() as running:
+        for name, version in versions.items():
+            variables = os.environ | (released if version == BEFORE else {})
+            node = subprocess.Popen([sys.executable, "-m", "kvnode", "node", name], env=variables, cwd=tmp_path)
+            running.callback(running.enter_context(node).kill)
+        assert kvnode("status", "--wait", "100", cwd=tmp_path).returncode == 0
+        async with kvclient.connect([node.address for node in config.load(file).nodes], timeout=60) as kv:
+            answers = set()
+            for entry, link in kv._pool.links.items():
+                for key in (f"{entry}/{number}" for number in range(20)):
+                    (replica,) = kv._pool.table.replica_names(f"single\0{key}".encode())
+                    answer = "offer" if (await overtaken_write(link, key)).stamp else "refusal"
+                    answers.add((versions[entry], versions[replica], answer))
+    assert answers == {
+        (BEFORE, BEFORE, "offer"),
+        (BEFORE, now, "refusal"),
+        (now, BEFORE, "offer"),
+        (now, now, "refusal"),
+    }
 
 
 def test_a_local_cluster_is_controlled_and_stopped_after_its_release_was_replaced(
