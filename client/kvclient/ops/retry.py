@@ -61,6 +61,7 @@ from kvclient.state.series import Series
 from kvclient.wire.client_messages import (
     ADD,
     ATOMIC,
+    CONVERTED_SEQUENCE,
     PUT,
     Applied,
     Committed,
@@ -128,6 +129,8 @@ class Failover:
         """Maps connections to their overdue attempts, which are still awaited after a retry on another node."""
         self.retry_until_deadline = False
         """If True, retry until the deadline even if the nodes keep rejecting the request."""
+        self.refusals_max = REFUSALS_MAX
+        """How often each node may fail the request. With 1, the client never pauses to ask a node again."""
 
     def note(self, link: NodeConnection | None, reply: Reply) -> KvError:
         """Record a failed attempt and return it as an exception."""
@@ -162,7 +165,8 @@ class Failover:
         suspects = self.suspects()
         if not suspects and (stall := link.stalls.describe()):  # nothing points to a node
             return DeadlineExceeded(f"the request timed out; {stall}")
-        others = [name for name in suspects or self._replica_names() if name != link.name]
+        candidates = suspects or self._context.router.table.replica_names(self._name)
+        others = [name for name in candidates if name != link.name]
         if link.name in suspects or not others:
             return make_error(link, EXPIRED)
         return DeadlineExceeded(f"the request timed out at {link.name}, which may be waiting for {' or '.join(others)}")
@@ -170,12 +174,7 @@ class Failover:
     def suspects(self) -> list[str]:
         """Return the replicas of the key that this client cannot reach, or that report a problem."""
         healthy = {link.name for link in self._context.router.replicas(self._name) if not link.health.degraded}
-        return [name for name in self._replica_names() if name not in healthy]
-
-    def _replica_names(self) -> list[str]:
-        table = self._context.router.table
-        owners = table.preference[table.partition(self._name)][: table.copies(self._name)]
-        return sorted(table.names[index] for index in owners)
+        return [name for name in self._context.router.table.replica_names(self._name) if name not in healthy]
 
     async def next(self) -> NodeConnection:
         """Wait for any backoff, and return the connection for the next attempt. Raises KvError to end the retries."""
@@ -205,7 +204,7 @@ class Failover:
                 await context.pool.wait_for_node(min(left_s, PAUSE_S) if self.overdue else left_s)
             elif refusals == 0 or paused:
                 return link
-            elif refusals >= REFUSALS_MAX and not self.retry_until_deadline and self._last is not None:
+            elif refusals >= self.refusals_max and not self.retry_until_deadline and self._last is not None:
                 raise self._last
             else:
                 await asyncio.sleep(min(left_s, PAUSE_S * (0.5 + runtime.fraction() / 2)))
@@ -492,6 +491,8 @@ class WriteRetryLoop:
 
     def __post_init__(self) -> None:
         self._failover = Failover(self.context, self.message.name, self.deadline_s, len(self.message.content))
+        if isinstance(self.message, Mutate) and self.message.first_incomplete > CONVERTED_SEQUENCE:
+            self._failover.refusals_max = 1  # a pause could use up the time that the eventual write needs (R224)
 
     @property
     def _is_in_doubt(self) -> bool:
