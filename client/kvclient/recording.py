@@ -107,6 +107,15 @@ def join(client: object, addresses: Sequence[object]) -> None:
             leave_note(directory, addresses)
 
 
+def context_before_connecting() -> Context | None:
+    """Like `Observer.copy_context`, for a client that has yet to connect. Return None if nothing is recording."""
+    if os.environ.get(VARIABLE):
+        with suppress(Exception):  # `join` reports what is wrong with the package
+            context: Context = import_module("kvnode.testing.history.callers").context_with_origin()
+            return context
+    return None
+
+
 def leave_note(directory: Path, addresses: Sequence[object]) -> None:
     """Tell a recording that it lacks calls to the cluster with these addresses."""
     text = ",".join(map(str, addresses)).encode()

@@ -195,3 +195,17 @@ def test_a_backend_and_its_async_calls_are_recorded(url):
     asyncio.run(sell())
     [text] = history.check().lost_updates
     assert f"{Path(__file__).name}:{sell.__code__.co_firstlineno + 3})" in text
+
+
+def test_the_async_call_that_connects_a_backend_is_paired_with_a_later_write(url):
+    async def sell():
+        stock = await to_thread(lazy, lazy.get, "pots")
+        await asyncio.to_thread(kv.incr, "pots")
+        await to_thread(lazy, lazy.put, "pots", stock.value - 1)
+
+    with kvnode.History() as history, kvclient.sync.connect(url) as kv:
+        kv.put("pots", 10)
+        with closing(kvclient.sync.connect(url, lazy=True)) as lazy:
+            asyncio.run(sell())
+    [text] = history.check().lost_updates
+    assert f"{Path(__file__).name}:{sell.__code__.co_firstlineno + 1})" in text

@@ -18,7 +18,7 @@ from contextvars import copy_context
 from functools import cache, partial
 from typing import Any, Final, ParamSpec, TypeVar
 
-from kvclient import sync
+from kvclient import recording, sync
 
 THREADS_MAX: Final = 256
 """The number of async calls that run at once. Further calls wait for a thread."""
@@ -30,7 +30,7 @@ T = TypeVar("T")
 async def to_thread(kv: sync.Store, function: Callable[P, T], /, *arguments: P.args, **options: P.kwargs) -> T:
     """Run a blocking function that uses the client `kv` in the backends' pool of threads."""
     thread = kv._shared.connected()
-    context = None if thread is None else thread.recorded_context()
+    context = recording.context_before_connecting() if thread is None else thread.recorded_context()
     run = (copy_context() if context is None else context).run
     work = partial(function, *arguments, **options)
     return await asyncio.wrap_future(_workers(os.getpid()).submit(lambda: run(work)))
