@@ -243,6 +243,7 @@ def test_a_client_that_the_test_has_left_out_may_write_other_keys():
     assert verdict_beside(lambda kv: kv.get("n"), lambda kv: kv.put("m", 1)) == "passed"
 
 
+@pytest.mark.patches
 def test_a_client_that_only_prepares_the_keys_and_reads_hides_no_violation(monkeypatch):
     monkeypatch.setattr("kvclient.ops.add.make_operand", lambda *_, **__: operand_pack(2, 0))
     assert verdict_beside(lambda kv: kv.put("n", 0), lambda kv: kv.get("n")) == "violated"

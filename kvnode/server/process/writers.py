@@ -20,7 +20,7 @@ from kvclient.internal import runtime
 VARIABLE: Final = "KVNODE_WRITERS"
 """Environment variable that names the directory of the tables."""
 CLIENTS_MAX: Final = 16_384
-"""The number of clients in a table. A full table starts again, and counts that as a write of an unknown client."""
+"""The number of clients in a table. A full table counts the older half of its clients as one unknown client."""
 _ROW: Final = struct.Struct("16sd")
 _UNKNOWN: Final = ""
 """Stands for the clients without an id, such as those of release 0.8."""
@@ -33,15 +33,13 @@ class WriterTable:
         """Open an existing table. Raises OSError."""
         with path.open("r+b") as file:
             self._memory = mmap.mmap(file.fileno(), 0)
-        self._offsets = {client: row * _ROW.size for row, (client, _) in enumerate(self.last_writes())}
+        self._offsets = self._read_offsets()
 
     def note(self, client: str) -> None:
         """Record that the client with this id writes now."""
         if client not in self._offsets:
             if len(self._offsets) == CLIENTS_MAX:
-                self._memory[:] = bytes(len(self._memory))
-                self._offsets.clear()
-                self.note(_UNKNOWN)
+                self._drop_older_half()
             self._offsets.setdefault(client, len(self._offsets) * _ROW.size)
         offset = self._offsets[client]
         # `pack_into` would clear the row first, which a reader could see.
@@ -53,6 +51,18 @@ class WriterTable:
             if not at_s:
                 return
             yield client.rstrip(b"\0").decode(), at_s
+
+    def _read_offsets(self) -> dict[str, int]:
+        return {client: row * _ROW.size for row, (client, _) in enumerate(self.last_writes())}
+
+    def _drop_older_half(self) -> None:
+        """Keep the time of the last dropped write, so that only a history that began before it becomes incomplete."""
+        rows = sorted(self.last_writes(), key=lambda row: row[1])
+        middle = len(rows) // 2
+        kept = {_UNKNOWN: rows[middle][1]} | dict(rows[middle + 1 :])
+        packed = b"".join(_ROW.pack(client.encode(), at_s) for client, at_s in kept.items())
+        self._memory[:] = packed.ljust(len(self._memory), b"\0")
+        self._offsets = self._read_offsets()
 
 
 @contextmanager

@@ -1,6 +1,9 @@
 """The table in which a test cluster's node notes its clients' writes."""
 
+from itertools import count
 from pathlib import Path
+
+import pytest
 
 from kvnode.server.process import writers
 
@@ -12,9 +15,11 @@ def test_a_restarted_node_keeps_the_clients_of_its_table():
     assert [client for client, _ in table.last_writes()] == ["a" * 16, "", "b" * 16]
 
 
-def test_a_full_table_counts_the_clients_that_it_drops_as_an_unknown_one(monkeypatch):
-    monkeypatch.setattr(writers, "CLIENTS_MAX", 3)
-    with writers.tables(["n1"]) as (_, [table]):
-        for client in "abcd":
+@pytest.mark.patches
+def test_a_full_table_counts_its_older_clients_as_an_unknown_one_with_their_last_time(monkeypatch):
+    monkeypatch.setattr(writers, "CLIENTS_MAX", 4)
+    with writers.tables(["n1"]) as (_, [table]), monkeypatch.context() as patch:
+        patch.setattr(writers.runtime, "monotonic_s", count(1).__next__)
+        for client in "abcdae":
             table.note(client * 16)
-    assert [client for client, _ in table.last_writes()] == ["", "d" * 16]
+    assert dict(table.last_writes()) == {"": 4, "a" * 16: 5, "e" * 16: 6}
