@@ -46,7 +46,9 @@ async def retry(call: Callable[[], Awaitable[T]]) -> T:
         try:
             return await call()
         except kvclient.KvError as error:
-            if not (error.retryable or error.outcome == "unknown") or time.monotonic() > until:
+            # A call gets InternalError if two nodes die while it waits for them.
+            is_outage = error.retryable or isinstance(error, kvclient.OutcomeUnknown | kvclient.InternalError)
+            if not is_outage or time.monotonic() > until:
                 raise
             print("retrying:", error, file=sys.stderr)
             await asyncio.sleep(0.1)
