@@ -55,10 +55,16 @@ def test_the_built_in_workload_passes(tmp_path):
     assert (report["exit_code"], report["verdict"]) == (0, "passed")
 
 
-def test_a_short_program_is_repeated(tmp_path):
-    report = chaos(tmp_path, *QUICK, "--repeat", "--duration", "2", "--", "true")
-    assert report["exit_code"] == 9  # it has made no call
-    assert report["program"][0]["runs"] > 1
+def test_a_short_program_is_repeated_until_it_cannot_start(tmp_path):
+    program = ("sh", "-c", "echo >>runs; [ $(wc -l <runs) -lt 3 ]")
+    report = chaos(tmp_path, *QUICK, "--repeat", "--duration", "100", "--", *program)
+    assert report["program"] == [{"exit_code": 0, "runs": 2}, {"exit_code": 1, "runs": 1}]
+
+
+def test_a_repeated_program_outlasts_a_duration_in_which_it_can_neither_start_nor_meet_a_fault(tmp_path):
+    program = (sys.executable, "-c", "import kvclient.sync as s; kv = s.connect(timeout=30)\nwhile True: kv.get('n')")
+    report = chaos(tmp_path, *QUICK, "--repeat", "--duration", "0.001", "--", *program)
+    assert (report["exit_code"], report["problem"]) == (0, None)
 
 
 def test_a_program_that_is_stopped_before_it_has_started_gets_no_message_about_a_lock(capfd):
@@ -82,10 +88,13 @@ def test_a_program_that_cannot_start_gets_only_that_message_and_leaves_the_earli
     assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {"kvnode-chaos.html": "earlier"}
 
 
+@pytest.mark.patches
 def test_a_program_that_ends_before_the_first_fault_proves_nothing(tmp_path):
-    program = (sys.executable, str(ROOT / "docs/examples/transfer.py"))
-    report = chaos(tmp_path, "--nodes", "1", "--seed", "2", "--", *program)  # its first fault is due after 2.9 s
-    assert (report["exit_code"], report["verdict"]) == (9, "passed")
+    calm = f"import kvnode.local.chaos as chaos; chaos.CALM_S = 600, 600{PROGRAM}"
+    program = (sys.executable, ROOT / "docs/examples/transfer.py")
+    command = [sys.executable, "-c", calm, "chaos", "--json", "--nodes", "1", "--", *program]
+    done = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, timeout=120, check=False)
+    assert (done.returncode, json.loads(done.stdout)["verdict"]) == (9, "passed")
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])

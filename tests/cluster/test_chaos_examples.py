@@ -1,4 +1,7 @@
-"""`kvnode chaos` gives three of the examples a verdict, and finds the line of a race that is planted in each."""
+"""`kvnode chaos` gives three of the examples a verdict, and finds the line of a race that is planted in each.
+
+No run has a duration. Each program ends when it has seen enough, so the machine's speed does not matter.
+"""
 
 import json
 import shutil
@@ -6,28 +9,47 @@ import sys
 from typing import NamedTuple
 
 import pytest
-from applications import require
-from processes import ROOT, kvnode
+from support.applications import require
+from support.real_clusters import ROOT, kvnode
 
 pytestmark = pytest.mark.slow
 
 CUSTOMERS = """
-import socket, subprocess, sys, threading
+import socket, subprocess, sys
+from concurrent.futures import ThreadPoolExecutor
 import kvclient.sync, requests
 listener = socket.create_server(("127.0.0.1", 0))
 site = f"http://127.0.0.1:{listener.getsockname()[1]}"
 options = f"--bind fd://{listener.fileno()} --workers 2 --preload --no-control-socket --chdir django_shop wsgi"
 subprocess.Popen([sys.executable, "-m", "gunicorn", *options.split()], pass_fds=[listener.fileno()])
 requests.get(f"{site}/missing")  # it has started, but has made no call
-kvclient.sync.connect(consistency="strong", timeout=30).put("stock/cup", 10**6)
-def shop(name):
-    with requests.Session() as http:
-        http.post(f"{site}/login", {"name": name})
-        while True:
-            http.post(f"{site}/buy/cup")
-            http.get(site)
-threading.Thread(target=shop, args=["ada"], daemon=True).start()
-shop("bob")
+kv = kvclient.sync.connect(consistency="strong", timeout=60)
+kv.put("stock/cup", 10**6)
+customers = [requests.Session(), requests.Session()]
+for number, http in enumerate(customers):
+    while not http.post(f"{site}/login", {"name": number}).ok:
+        pass
+def buy(http):
+    http.get(site)
+    return http.post(f"{site}/buy/cup").ok
+sold = 0
+with ThreadPoolExecutor(2) as threads:
+    while sold < 20 or (sys.argv[1] == "racy" and kv.get("stock/cup").value <= 10**6 - sold):
+        sold += sum(threads.map(buy, customers))
+"""
+CANDIDATES = """
+import subprocess, sys, time
+import kvclient.sync
+kv = kvclient.sync.connect(consistency="strong", timeout=60)
+for arguments in (["ada"], ["bob"], []):
+    subprocess.Popen([sys.executable, "leader.py", *arguments])
+field = "by" if sys.argv[1] == "racy" else "steps"
+last, changes = None, 0
+while changes < 10:
+    report = kv.get("report")
+    if report and report.value[field] != last:
+        last, changes = report.value[field], changes + 1
+    time.sleep(0.05)
 """
 
 
@@ -42,7 +64,7 @@ class Example(NamedTuple):
 EXAMPLES = {
     "transfer": Example(
         "transfer.py",
-        ["--repeat", "--", sys.executable, "transfer.py"],
+        ["--", sys.executable, "transfer.py"],
         set(),
         {
             "kv.atomically(move)": "move(kv)",
@@ -56,12 +78,15 @@ EXAMPLES = {
     ),
     "leader": Example(
         "leader.py",
-        ["--", "sh", "-c", '"$0" leader.py ada & "$0" leader.py bob & "$0" leader.py', sys.executable],
+        ["--", sys.executable, "-c", CANDIDATES],
         {"watches"},
         {
             'kv.lock("leader"': "kv.lock(me",
             "await kv.atomically(partial(count_step, me), lease=lease)": 'await kv.get("report")',
-            "await asyncio.sleep(0.2)": 'await asyncio.sleep(0.2); await kv.put("report", [me, id(lease)]) # racy',
+            "await asyncio.sleep(0.2)": (
+                'await asyncio.sleep(0.1 * (1 + __import__("random").random()))\n'
+                '            await kv.put("report", {"by": me}) # racy'
+            ),
         },
     ),
     "shop": Example(
@@ -86,17 +111,17 @@ def example(request, tmp_path):
     return EXAMPLES[request.param]
 
 
-def chaos(directory, example, duration_s):
-    options = ("--json", "--nodes", "1", "--faults", "pause", "--seed", "31", "--duration", str(duration_s))
-    done = kvnode("chaos", *options, *example.arguments, cwd=directory)
+def chaos(directory, example, variant):
+    options = ("--json", "--nodes", "1", "--faults", "pause", "--seed", "31")
+    done = kvnode("chaos", *options, *example.arguments, variant, cwd=directory)
     assert done.stdout, done.stderr
     report = json.loads(done.stdout)
-    assert [each for each in report["program"] if each["exit_code"]] == [], done.stderr
+    assert report["program"] == [{"exit_code": 0, "runs": 1}], done.stderr
     return report
 
 
 def test_an_example_is_checked_and_has_no_finding(example, tmp_path):
-    report = chaos(tmp_path, example, 3)
+    report = chaos(tmp_path, example, "correct")
     assert report["calls"] > 0
     assert report["violations"] + report["unknown"] + report["lost_updates"] + report["unfenced_writes"] == []
     assert {each["reason"] for each in report["unchecked"]} <= example.unchecked
@@ -109,6 +134,6 @@ def test_a_race_in_an_example_is_reported_with_its_line(example, tmp_path):
         source = source.replace(old, new)
     (tmp_path / example.file).write_text(source)
     line = source[: source.index("# racy")].count("\n") + 1
-    report = chaos(tmp_path, example, 6)
+    report = chaos(tmp_path, example, "racy")
     assert report["violations"] == []
     assert f"{example.file}:{line})" in " ".join(report["lost_updates"])

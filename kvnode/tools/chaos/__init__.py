@@ -1,1 +1,4 @@
-"""`kvnode chaos`: `run` tests a `program` on a temporary cluster under faults. `workload` is the default program."""
+"""`kvnode chaos`: `run` tests a `program` on a temporary cluster under faults, until its `timer` ends.
+
+`workload` is the default program.
+"""

@@ -21,6 +21,7 @@ from kvnode.testing.history.history import History
 from kvnode.testing.history.records import Entry
 from kvnode.testing.history.report import HistoryReport
 from kvnode.tools.chaos.program import Program
+from kvnode.tools.chaos.timer import Timer
 
 POLL_S: Final = 0.02
 FINAL_READS_S: Final = 30.0
@@ -73,10 +74,15 @@ def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: C
             journal.claim(url.removeprefix("kvnode://").split(","))
             tell(f"started a temporary cluster at {url}; the seed is {plan.seed}")
             with ExitStack() as faults:
-                # Faults during the program's start would test nothing, and would shift with the machine's speed.
-                exit_codes = _supervise(
-                    plan, url, interrupted, lambda: not journal.is_empty, lambda: faults.enter_context(chaos)
+                timer = Timer(
+                    journal,
+                    cluster.faults._log,
+                    plan.duration_s,
+                    repeats=plan.repeats,
+                    begin_faults=lambda: faults.enter_context(chaos),
+                    tell=tell,
                 )
+                exit_codes = _supervise(plan, url, interrupted, timer, lambda: not journal.is_empty)
                 if not journal.is_empty:
                     tell("healing the cluster, and checking the calls")
             names = dict.fromkeys(record.name for _, record in journal.records() if isinstance(record, Entry))
@@ -86,33 +92,34 @@ def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: C
 
 
 def _supervise(
-    plan: Plan, url: str, interrupted: threading.Event, has_called: Callable[[], bool], begin_faults: Callable[[], None]
+    plan: Plan, url: str, interrupted: threading.Event, timer: Timer, has_called: Callable[[], bool]
 ) -> Counter[int]:
-    """Run the program once or repeatedly, begin the faults at its first call, and return its exit codes."""
+    """Run the program once or repeatedly, and return its exit codes."""
     environment = {**os.environ, "KVNODE_URL": url}
-    until_s, has_begun = time.monotonic() + plan.duration_s, False
     exit_codes: Counter[int] = Counter()
-    while not interrupted.is_set() and time.monotonic() < until_s:
+
+    def may_run() -> bool:
+        return not interrupted.is_set() and timer.has_time(is_first_run=not exit_codes)
+
+    while may_run():
         program = Program(plan.command, environment, plan.umask, sys.stderr.fileno() if plan.owns_stdout else None)
         try:
-            while program.exit_code() is None and time.monotonic() < until_s and not interrupted.is_set():
-                if not has_begun and (has_begun := has_called()):
-                    until_s = time.monotonic() + plan.duration_s  # the program's start does not count
-                    begin_faults()
+            while program.exit_code() is None and may_run():
                 time.sleep(POLL_S)
             # Ctrl-C also reaches the program, whose reaction to it is no failure.
             if (code := program.exit_code()) is not None and not interrupted.is_set():
                 exit_codes[code] += 1
         finally:
             program.stop()
-        if not plan.repeats or (code and not has_called()):  # it cannot even start
+        is_stopped, cannot_start = code is None, code and not has_called()
+        if is_stopped or cannot_start or not plan.repeats:
             break
     return exit_codes
 
 
 async def _read_all(url: str, names: Sequence[str]) -> None:
     """Read each key from all of its replicas, because most losses show only in a read."""
-    async with kvclient.connect(url) as kv:
+    async with kvclient.connect(url, connect_timeout=FINAL_READS_S) as kv:
         table = kv._pool.table
 
         async def read(name: str) -> None:

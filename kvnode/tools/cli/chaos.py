@@ -71,10 +71,15 @@ def _split(context: click.Context, parameter: click.Parameter, values: tuple[str
     "--duration",
     type=Duration(),
     metavar="SECONDS",
-    help="Send SIGTERM to the program this long after its first call, or after its start if it has made none by"
-    " then. That is no failure. Default: never, or 30 with --repeat, or 12 without a program.",
+    help="Send SIGTERM to the program this long after its first call. That is no failure. A program that has made no"
+    " call by then gets a minute more. Default: never, or 30 with --repeat, or 12 without a program.",
 )
-@click.option("--repeat", is_flag=True, help="Start the program again whenever it ends, until the duration is over.")
+@click.option(
+    "--repeat",
+    is_flag=True,
+    help="Start the program again whenever it ends, until the duration is over. If no call has met a fault by then, or"
+    " none has succeeded, go on for up to a minute.",
+)
 @click.option("--fail-on-anomalies", is_flag=True, help="Also fail for stale reads, lost updates and unfenced writes.")
 @click.option(
     "--exempt",
