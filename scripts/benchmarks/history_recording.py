@@ -1,8 +1,9 @@
 """Measure what recording costs a client, and time the check of a history from eight processes.
 
 Each measurement runs in a new process, so a recorded client writes its calls to the history's directory, as it does
-under `kvnode chaos`. Half of the calls are gets, and the others puts and increments. The exit status is 1 if a recorded
-client has less than half of its rate, or if the check takes a minute or does not pass.
+under `kvnode chaos`. Half of the calls are gets, and the others puts and increments. Plain and recorded clients
+alternate, and each rate is the median of the rounds. The exit status is 1 if a recorded client has less than half of
+its rate, or if the check takes a minute or does not pass.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import random
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
+from statistics import median
 from typing import Any
 
 import kvclient
@@ -21,7 +23,11 @@ import kvclient.sync
 import kvnode
 from scripts.benchmarks.command import Report, listed, number, options
 
-OPTIONS = options(calls=number(100_000, "calls of the checked history", 160), keys=number(1000, "number of keys"))
+OPTIONS = options(
+    calls=number(100_000, "calls of the checked history", 160),
+    keys=number(1000, "number of keys"),
+    rounds=number(5, "measurements of each rate"),
+)
 PROCESSES = 8
 TASKS = 64
 RATE_SHARE_MIN = 0.5
@@ -68,6 +74,10 @@ def _in_processes(count: int, load: Callable[[str, int, int], Took], url: str, c
         return max(each.result() for each in [pool.submit(load, url, calls // count, keys) for _ in range(count)])
 
 
+def _medians(rounds: list[Took]) -> Took:
+    return median(took_s for took_s, _ in rounds), median(cpu_s for _, cpu_s in rounds)
+
+
 def run(arguments: argparse.Namespace) -> Report:
     """Compare the rates, then record and check a history."""
     figures: dict[str, object] = {}
@@ -75,9 +85,14 @@ def run(arguments: argparse.Namespace) -> Report:
     with kvnode.LocalCluster(3) as address:
         url = f"{address}?timeout=30"
         for load, calls in ((blocking, arguments.calls // 50), (concurrent, arguments.calls // 5)):
-            plain = _in_processes(1, load, f"{address}/plain?timeout=30", calls, arguments.keys)
-            with kvnode.History():
-                recorded = _in_processes(1, load, f"{address}/recorded?timeout=30", calls, arguments.keys)
+            plain_rounds, recorded_rounds = [], []
+            for _ in range(arguments.rounds):
+                plain_rounds.append(_in_processes(1, load, f"{address}/plain?timeout=30", calls, arguments.keys))
+                with kvnode.History():
+                    recorded_rounds.append(
+                        _in_processes(1, load, f"{address}/recorded?timeout=30", calls, arguments.keys)
+                    )
+            plain, recorded = _medians(plain_rounds), _medians(recorded_rounds)
             for name, (took_s, cpu_s) in ((load.__name__, plain), (f"{load.__name__}, recorded", recorded)):
                 figures |= {f"{name}: calls/s": calls / took_s, f"{name}: client CPU µs/call": cpu_s / calls * 1e6}
             shares.append(plain[0] / recorded[0])

@@ -55,7 +55,7 @@ RUNS = {
     ),
     "budgets": ("--nodes 3 --profiles mixed --requests 100", ""),
     "history": ("--calls 100 --keys 2", ""),
-    "recording": ("--calls 400 --keys 20", ""),
+    "recording": ("--calls 400 --keys 20 --rounds 1", ""),
     "cache": ("--mb 1 --seconds 2", ""),
     "snapshot": ("wait --keys 20 --rounds 1", ""),
     "memory": (f"{LOAD} --memory-keys 50", ""),
