@@ -13,9 +13,8 @@ import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from time import monotonic
 from typing import Final
-
-from kvclient.internal import runtime
 
 VARIABLE: Final = "KVNODE_WRITERS"
 """Environment variable that names the directory of the tables."""
@@ -43,7 +42,7 @@ class WriterTable:
             self._offsets.setdefault(client, len(self._offsets) * _ROW.size)
         offset = self._offsets[client]
         # `pack_into` would clear the row first, which a reader could see.
-        self._memory[offset : offset + _ROW.size] = _ROW.pack(client.encode(), runtime.monotonic_s())
+        self._memory[offset : offset + _ROW.size] = _ROW.pack(client.encode(), monotonic())
 
     def last_writes(self) -> Iterator[tuple[str, float]]:
         """Yield the id of each client that has written, with the time of its last write in seconds."""

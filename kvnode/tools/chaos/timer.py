@@ -35,7 +35,9 @@ class Timer:
         self._duration_s, self._repeats = duration_s, repeats
         self._begin_faults, self._tell = begin_faults, tell
         self._has_called = False
-        self._set(self._now_s())
+        self._due_s = self._now_s() + duration_s
+        self._until_s = self._due_s
+        """The end, with the overtime that has been granted so far."""
 
     def has_time(self, *, is_first_run: bool) -> bool:
         """Return whether the program may go on. The caller polls this, which also begins the faults."""
@@ -43,7 +45,7 @@ class Timer:
         # Faults during the program's start would test nothing, and would shift with the machine's speed.
         if not self._has_called and not self._journal.is_empty:
             self._has_called = True
-            self._set(now_s)
+            self._until_s = self._due_s = now_s + self._duration_s
             self._begin_faults()
         if self._until_s <= now_s < self._due_s + OVERTIME_S and (reason := self._why_overtime(is_first_run)):
             if self._until_s == self._due_s:
@@ -53,9 +55,6 @@ class Timer:
 
     def _now_s(self) -> float:
         return self._faults.now_ns() / 1e9
-
-    def _set(self, began_s: float) -> None:
-        self._until_s = self._due_s = began_s + self._duration_s
 
     def _why_overtime(self, is_first_run: bool) -> str:
         if not self._has_called:

@@ -18,8 +18,8 @@ def test_a_restarted_node_keeps_the_clients_of_its_table():
 @pytest.mark.patches
 def test_a_full_table_counts_its_older_clients_as_an_unknown_one_with_their_last_time(monkeypatch):
     monkeypatch.setattr(writers, "CLIENTS_MAX", 4)
-    with writers.tables(["n1"]) as (_, [table]), monkeypatch.context() as patch:
-        patch.setattr(writers.runtime, "monotonic_s", count(1).__next__)
+    monkeypatch.setattr(writers, "monotonic", count(1).__next__)
+    with writers.tables(["n1"]) as (_, [table]):
         for client in "abcdae":
             table.note(client * 16)
     assert dict(table.last_writes()) == {"": 4, "a" * 16: 5, "e" * 16: 6}
