@@ -23,7 +23,7 @@ from scripts.harness.search.holds import Holds
 from scripts.harness.search.interruptions import Case, Setting
 from scripts.harness.search.runner import Runner
 from scripts.harness.search.scenario import Scenario
-from scripts.harness.search.script import Start, Step, format_script, parse
+from scripts.harness.search.script import Start, Step, format_line, format_script, parse
 from scripts.harness.simulator.lock_check import LockChecker
 from scripts.harness.simulator.patching import Patcher
 
@@ -112,6 +112,14 @@ def test_a_call_of_the_product_stops_at_its_place(runner, product) -> None:
     scripts = {each.steps[0].hold[0]: each._replace(steps=each.steps[:1]) for each in plain}
     for outcome in runner.run_all(scripts.values(), finishes=False):
         assert outcome.script.steps[0].hold, str(outcome)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", [Step("join"), Step("leave", "other"), Step("resize", value=4)], ids=format_line)
+def test_each_ring_change_of_the_product_moves_the_key(change) -> None:
+    scripts = islice(interruptions.interruptions(1, [("value", change)]), 300)
+    points = {point for script in scripts for step in script.steps if step.name == change.name for point in step.hold}
+    assert any(point.endswith(":Records") for point in points)
 
 
 def test_the_first_cases_of_the_product_cover_each_pair_of_factors() -> None:

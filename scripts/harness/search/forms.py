@@ -86,7 +86,7 @@ def _forms(name: str, store_type: StoreType) -> Iterator[Step]:
         yield replace(step, parts=("put", "put"))
         yield replace(step, parts=("swap", "take"))
         yield replace(step, parts=("check", "put"))
-        yield replace(step, on="a,b,c", parts=("put", "put", "put"))  # one secondary can then be ready before another
+        yield replace(step, on="a,b,c", parts=("put", "put", "swap"))  # one secondary can be ready, and another fail
         yield replace(step, on="a", parts=("swap",), expect=0)
         yield replace(step, on="a", parts=("add" if store_type == "value" else "put",))
         return

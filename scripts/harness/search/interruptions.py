@@ -105,20 +105,24 @@ def settings(store_type: StoreType) -> Iterator[Setting]:
     """Yield the settings. n1 is the primary of "a", and n2 is the replica that lags."""
     value = Start("value", type=store_type, ttl=1000)
     absent, uncached = replace(value, state="absent"), replace(value, cached=False)
-    ring, settling = replace(value, nodes=4, spares=1), Start("settling", type=store_type)
+    settling = Start("settling", type=store_type)
+    # A fourth node that joins replaces n3. Of four founders, n3 has no copy until another leaves or N grows.
+    growing, four = replace(value, spares=1), replace(value, nodes=4)
     missed = Step("put", "a", forms.EARLIER, "only-n3", "quorum", ttl=3000, hold=("n3>n2",))
     unshared = replace(missed, name="add" if store_type in ("counter", "set") else "put", level=None)
     unshared = replace(unshared, hold=("n3>n1", "n3>n2"))
+    committed = replace(missed, level="strong"), Step("wait", ms=30)
     killed = Step("kill", "n3", ms=5)
     yield Setting(value, "zone-n1")
     yield Setting(value, "only-n2", (missed,))
-    yield Setting(value, "zone-n1", (replace(missed, level="strong"), Step("wait", ms=30)))
+    yield Setting(value, "zone-n1", committed)
     yield Setting(value, "only-n3", (unshared,))
     yield Setting(value, "only-n2", (*_skew("n3", "n2"), missed))
     yield Setting(value, "only-n1", (killed,))
     yield Setting(absent, "zone-n2")
     yield Setting(uncached, "only-n1")
-    yield Setting(ring, "zone-n1", (missed,))
+    yield Setting(growing, "zone-n1", (missed,))
+    yield Setting(four, "zone-n1", (replace(missed, by="only-n4", hold=("n4>n2",)),))
     yield Setting(settling, "only-n2")
     if store_type != "value":
         return
@@ -136,7 +140,10 @@ def settings(store_type: StoreType) -> Iterator[Setting]:
     yield Setting(replace(value, nodes=2, n=1, apart=True), "only-n1")
     yield Setting(replace(value, nodes=5, n=5), "zone-n2")
     yield Setting(replace(value, w=2, r=2), "only-n2", (replace(missed, level=None),))
-    yield Setting(replace(ring, state="absent"), "only-n2")
+    yield Setting(replace(four, state="absent"), "only-n2")
+    stalled_join = Step("join", "n4", by="reader-n1", hold=("n1>n4:CheckRows", "n3>n4:CheckRows"), ms=30)
+    for before in ((missed,), committed):
+        yield Setting(growing, "only-n2", (*before, stalled_join))
     yield Setting(Start("expiring"), "zone-n1")
     yield Setting(Start("anchoring"), "only-n3")
     for step in ("settle", "remove"):
@@ -195,8 +202,10 @@ def interruptions(seed: int, kinds: Iterable[tuple[StoreType, Step]] = ()) -> It
 
 
 def _suits(step: Step, start: Start) -> bool:
-    if step.name in ("join", "leave", "resize"):
+    if step.name == "join":
         return start.spares > 0
+    if step.name in ("leave", "resize"):
+        return start.nodes == 4
     return step.name != "break_disk" or not start.cached
 
 
@@ -254,7 +263,7 @@ def _pairs_first(cases: list[Case], rng: Random) -> Iterator[Case]:
 
 def _first_step(call: Step, setting: Setting) -> Step:
     if call.name not in CALLS:
-        node = "n5" if call.name == "join" else "n2" if call.on else ""
+        node = "n4" if call.name == "join" else "n2" if call.on else ""
         return replace(call, on=node, by=f"reader-{setting.node}", us=10 * _TRACE_US)
     by = f"zone-{setting.node}" if call.name in LISTINGS else setting.by
     return forms.first_call(call, setting.node, by=by, us=_TRACE_US)
@@ -334,7 +343,7 @@ class _Composer:
         event, rng = self._form, self._rng
         if event.name not in CALLS:
             names = {_OWN: self._own, _OTHER: self._other, "all": ",".join(self._nodes), "": ""}
-            event = replace(event, on="n5" if event.name == "join" else names[event.on])
+            event = replace(event, on="n4" if event.name == "join" else names[event.on])
             if event.name in ("join", "leave", "resize", "repair"):
                 return replace(event, by=f"reader-{rng.choice(self._peers)}", ms=rng.choice((30, 300, 600)))
             return event
@@ -351,6 +360,8 @@ class _Composer:
         call = self._later_call(form, node, 0.6, ms=rng.choice((5, 20, 20)))
         if self._trace.setting.by.startswith("zone") and self._chance(0.4):  # it fails over, with what it has seen
             call = replace(call, by=self._trace.setting.by, ms=150)
+        if len(call.keys) == 1 and len(self._case.call.keys) > 1:
+            call = replace(call, on=rng.choice(self._case.call.keys))
         return replace(call, value=value) if call.value == forms.SECOND else call
 
     def _later_call(self, form: Step, node: str, lag_chance: float, *, ms: int) -> Step:

@@ -434,6 +434,11 @@ class Oracle:
         if self._timestamps.setdefault(version[BALLOT_BYTES:], (key, entry)) != (key, entry):
             fail_check("timestamp was issued twice", f"{_name(key)}: {version_text(version)}")
 
+    def on_converted(self, key: bytes, content: bytes) -> None:
+        """Check a put that is about to be proposed as a strong write. No disk may hold it as an eventual one (R25)."""
+        if content in self._keys[key].written:
+            fail_check("stored eventual write was converted", f"{_name(key)}: {content[1:41]!r}")
+
     def on_entry(self, key: bytes, entry: Entry) -> None:
         """Record an eventual write that reaches a replica.
 
