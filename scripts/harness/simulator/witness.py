@@ -229,8 +229,8 @@ def _observe_proposals(host: SimHost, oracle: Oracle) -> None:
         versions = [with_sum(version, 0) for version in applied]  # an add's version embeds its sum (R72)
         quorums = needed(queue.placement, round_.voters)
         oracle.on_proposed(queue.key, round_.ballot, round_.base_ballot, [*versions, round_.record.version], quorums)
-        for operation in round_.operations:
-            if operation.is_converted:
+        for operation, result in zip(round_.operations, round_.results, strict=True):
+            if operation.is_converted and result.kind == APPLIED:
                 oracle.on_converted(queue.key, operation.steps[0].content)
         propose(queue, round_)
 
