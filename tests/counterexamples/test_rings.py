@@ -20,6 +20,7 @@ from support.membership_changes import (
 )
 from support.world import Call, World, name_of
 
+from kvclient.wire.client_messages import VERSION
 from kvnode.config import StoreConfig
 from kvnode.core import membership
 from kvnode.core.load import Load
@@ -79,11 +80,11 @@ def the_first_change_names_no_empty_disk() -> None:
     for host in world.hosts:
         host.node.identities.stop_waiting()
     known = world.hosts[emptied].node.identities
-    known_id = known.own.node_id
+    known_id, version = known.own.node_id, {"version": VERSION}
     for index in (0, 1, leaver):
-        world.hosts[index].node.identities.bind(known.handshake_fields(), lambda: None)
+        world.hosts[index].node.identities.bind(known.handshake_fields() | version, lambda: None)
     known.own, known.is_new = known.own._replace(node_id=7), True
-    world.hosts[initiator].node.identities.bind(known.handshake_fields(), lambda: None)
+    world.hosts[initiator].node.identities.bind(known.handshake_fields() | version, lambda: None)
     catch(world, m.Ring)
     name = world.config.nodes[leaver].id
     finished(world, world.request(initiator, m.ChangeMembership, "leave", name, "", 0, b""))
