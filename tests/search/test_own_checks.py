@@ -123,4 +123,4 @@ def test_a_write_needs_a_greater_version_than_a_write_that_it_must_follow(modes,
     etags = [format_etag(version_strong(ballot_make(number << 32, 1, 1, number), 0)) for number in numbers]
     history = in_sequence(*(call("write", at, modes[at], saw_etag=etags[at]) for at in range(2)))
     with nullcontext() if is_allowed else pytest.raises(Violation, match="version order"):
-        check_version_order(history, Setup())
+        check_version_order(history, Setup(), grace_s=60)

@@ -100,6 +100,12 @@ def test_a_listing_may_miss_a_write_only_if_it_warns(runner, monkeypatch, call) 
         ("entries_are_acknowledged_before_sync", "delete a by=only-n1 hold=disk-n1,n1>n2,n1>n3", "is not durable"),
         ("merkle_tree_misses_commits", "put a value=1 by=only-n1 level=strong", "does not match"),
         ("commit_record_is_not_kept", "transact a,b value=1 by=only-n1 parts=put,put", "applied without a commit"),
+        (
+            "write_in_doubt_is_converted",
+            "put a value=1 by=zone-n1 hold=n1~zone-n1:Applied ms=20\n"
+            "put a value=2 by=only-n2 level=strong\nwait ms=700",
+            "was converted",
+        ),
         ("survivors_do_not_compare", "put a value=1 by=only-n1 hold=n1>n2\nkill n1", "visibility"),
     ],
 )

@@ -37,6 +37,21 @@ def violation(steps: str) -> str:
     return ""
 
 
+def test_a_resolution_may_be_noticed_while_the_commit_is_checked() -> None:
+    """A change of the ring can make both records chosen at once."""
+    unnoticed = [STEPS["apply"]]
+
+    def outcomes_at(key):
+        if key == b"secondary" and unnoticed:
+            checker.on_chosen(*unnoticed.pop())
+        return [NAME]
+
+    checker = IntentChecker(outcomes_at)
+    for step in ("lock", "commit", "forget"):
+        checker.on_chosen(*STEPS[step])
+    assert unnoticed == []
+
+
 @pytest.mark.parametrize(
     ("steps", "expected"),
     [

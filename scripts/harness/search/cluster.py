@@ -35,7 +35,7 @@ FAR_CLIENT: Final = "far"
 """Another one, which is 40 ms from all nodes. Only a `wide` start has it."""
 FIRST_VALUES: Final = {"a": 10_000, "b": 20_000, "B": 20_000}
 _LATENCY_S, _ZONES_S, _FAR_S = 0.0001, 0.001, 0.04
-_GRACE_S: Final = 60
+GRACE_S: Final = 60
 _LARGE_BYTES: Final = 1024
 _BUDGET_BYTES: Final = 6 * _LARGE_BYTES
 _PARTITIONS_APART: Final = 3
@@ -70,7 +70,7 @@ class Cluster:
             start.q2 or start.n // 2 + 1,
             replicas=start.n,
             now_ms=lambda: WALL_EPOCH_MS + world.now_ms,
-            grace_ms=1000 * (_GRACE_S - 1),  # the clocks may differ a little
+            grace_ms=1000 * (GRACE_S - 1),  # the clocks may differ a little
         )
         world.watch(on_durable=self.oracle.on_durable, on_written=self.oracle.on_written)
         follow_placement(world, self.oracle)
@@ -121,7 +121,7 @@ class Cluster:
 
     def _stores(self) -> dict[str, StoreConfig]:
         start = self.start
-        default = StoreConfig(replicas=start.n, q1=start.q1, q2=start.q2, w=start.w, r=start.r, gc_grace_s=_GRACE_S)
+        default = StoreConfig(replicas=start.n, q1=start.q1, q2=start.q2, w=start.w, r=start.r, gc_grace_s=GRACE_S)
         store = replace(default, name=self.store, type=start.type)
         if start.evicts:
             store = replace(store, bytes_max=_BUDGET_BYTES, when_full="evict")

@@ -27,7 +27,7 @@ from kvnode.testing.checker.report import Finding
 from kvnode.testing.checker.rules import RULES, ExtraRule, Setup
 from scripts.harness.search.attempts import join_attempts
 from scripts.harness.search.calls import CALLS, FENCED, LISTINGS, Call, expiry_ns
-from scripts.harness.search.cluster import PLAIN_CLIENT, Cluster
+from scripts.harness.search.cluster import GRACE_S, PLAIN_CLIENT, Cluster
 from scripts.harness.search.crdt_rules import CrdtCheck
 from scripts.harness.search.holds import Chooser, Holds
 from scripts.harness.search.one_order import as_one_order
@@ -223,7 +223,7 @@ class Scenario:
         arrivals = list(self.holds.arrivals)
         history = await self._final_read("strong")
         if self.cluster.start.type == "value":
-            check_version_order(history, self.setup)
+            check_version_order(history, self.setup, GRACE_S - _CLOCK_ERROR_S)
         if self._is_healthy:
             self._check_availability()
         for each in by_key(history) if self._is_healthy and self.cluster.start.type == "value" else ():

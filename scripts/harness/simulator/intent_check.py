@@ -46,6 +46,7 @@ class IntentChecker:
         return intent is not None and intent.name == name
 
     def _on_commit(self, name: TxnId, secondaries: list[bytes]) -> None:
+        self._unresolved[name] = set()  # `_outcomes_at` may report that a secondary has already applied its intent
         for key in secondaries:
             if name not in self._outcomes_at(key) and not self._holds(key, name):
                 fail_check("transaction commits without a lock", repr(key))

@@ -145,6 +145,8 @@ class _Key:
     """For each overlay entry, the bitmask of replicas that have ever had it on disk."""
     sent: set[bytes] = field(default_factory=set)
     """The HLC timestamp and writer of every overlay entry that reached a replica."""
+    converted: dict[Ballot, list[bytes]] = field(default_factory=dict)
+    """For each proposal, the contents of the eventual puts that it applies as strong writes."""
     written: dict[bytes, Version] = field(default_factory=dict)
     """The version of each eventual write, by content. Clients write each content only once."""
     disks: dict[int, KeyState] = field(default_factory=dict)
@@ -375,6 +377,8 @@ class Oracle:
             if outcome.result == _APPLIED:
                 self._note(known, outcome.version)
         self._note(known, record.version)
+        if twice := sorted(known.written.keys() & known.converted.pop(ballot, ())):  # each has two versions (R25)
+            fail_check("stored eventual write was converted", f"{_name(key)}: {twice[0][1:41]!r}")
         if ballot == known.ballots[-1]:
             self._intents.on_chosen(key, record)
         if record.body == PURGE_PLACEHOLDER:  # R38
@@ -434,10 +438,9 @@ class Oracle:
         if self._timestamps.setdefault(version[BALLOT_BYTES:], (key, entry)) != (key, entry):
             fail_check("timestamp was issued twice", f"{_name(key)}: {version_text(version)}")
 
-    def on_converted(self, key: bytes, content: bytes) -> None:
-        """Check a put that is about to be proposed as a strong write. No disk may hold it as an eventual one (R25)."""
-        if content in self._keys[key].written:
-            fail_check("stored eventual write was converted", f"{_name(key)}: {content[1:41]!r}")
+    def on_converted(self, key: bytes, ballot: Ballot, content: bytes) -> None:
+        """Record that the proposal at `ballot` applies a refused eventual put as a strong write (R224)."""
+        self._keys[key].converted.setdefault(ballot, []).append(content)
 
     def on_entry(self, key: bytes, entry: Entry) -> None:
         """Record an eventual write that reaches a replica.

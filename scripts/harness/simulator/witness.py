@@ -231,7 +231,7 @@ def _observe_proposals(host: SimHost, oracle: Oracle) -> None:
         oracle.on_proposed(queue.key, round_.ballot, round_.base_ballot, [*versions, round_.record.version], quorums)
         for operation, result in zip(round_.operations, round_.results, strict=True):
             if operation.is_converted and result.kind == APPLIED:
-                oracle.on_converted(queue.key, operation.steps[0].content)
+                oracle.on_converted(queue.key, round_.ballot, operation.steps[0].content)
         propose(queue, round_)
 
     steps = host.node.background.purge._steps
