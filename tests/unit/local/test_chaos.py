@@ -1,15 +1,30 @@
-"""The schedule of `LocalCluster.chaos`, on a supervisor that only records its requests."""
+"""The schedule of `LocalCluster.chaos`, on a supervisor that only remembers which nodes run."""
 
+from dataclasses import asdict
 from itertools import islice
 
 import pytest
 
 from kvnode.local.chaos import Chaos
 from kvnode.local.process_faults import ProcessFaults
+from kvnode.local.statefile import NodeState
+
+
+def supervisor(nodes):
+    """Return a function that answers requests. It must know which nodes run, or `heal` would restart them all."""
+    pids = dict.fromkeys(nodes, 1)
+
+    def request(do, node="", **_):
+        if do in ("kill", "restart"):
+            pids[node] = int(do == "restart")
+        children = [asdict(NodeState(name, "", pid, "", "serving", "")) for name, pid in pids.items()]
+        return {"nodes": children, "gateway": None}
+
+    return request
 
 
 def faults_of(seed, kinds=None, nodes=("n1", "n2", "n3")):
-    faults = ProcessFaults(nodes, lambda **_: {"nodes": [], "gateway": None})
+    faults = ProcessFaults(nodes, supervisor(nodes))
     pauses = list(islice(Chaos(faults, seed, kinds)._pauses, 40))
     return pauses, [fault.text for fault in faults._log.faults]
 
