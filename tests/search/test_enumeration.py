@@ -84,7 +84,7 @@ async def play(scenario, steps) -> None:
 def product():
     """The product for one kind of call, in the first setting. Each script has only the call before its event."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(interruptions, "_RIVAL_VALUES", ())
+        patch.setattr(interruptions, "_FURTHER_VALUES", ())
         patch.setattr(interruptions, "_skew", lambda ahead, behind: ())
         patch.setattr(interruptions, "settings", lambda store_type: [Setting(Start("value"), "zone-n1")])
         return list(interruptions.interruptions(1, [("value", Step("put", "a", level="strong"))]))

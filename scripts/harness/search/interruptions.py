@@ -4,8 +4,8 @@ A scenario stops a call at one place, lets one thing happen, and ends with a ret
 traces of the call in each setting, so a new message gets its scenarios without a change here. The setting, the nodes,
 the arguments and the ending are minor factors, which the seed draws for each scenario.
 
-So are the *rivals*: further calls that meet the stopped call before and after the event. A call costs far less than
-the waits of a scenario, so they multiply the combinations that a CPU second covers.
+The seed also adds up to three further calls, before and after the event. A call costs far less than the waits of a
+scenario, so they multiply the combinations that a CPU second covers.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _OWN, _OTHER = "own", "other"
 """The roles of the node that coordinates the call, and of the one that the stop keeps behind."""
 _TRACE_US: Final = 40_000
 """Long enough for the commit notifications, and for the background work that is due after a start."""
-_RIVAL_VALUES: Final = (1, 3, 9)
+_FURTHER_VALUES: Final = (1, 3, 9)
 _REPEATS_MAX: Final = 2
 """A third message of one kind on one link is no new place."""
 
@@ -294,11 +294,11 @@ class _Composer:
         is_away = event.name in ("kill", "isolate", "pause", "leave")
         nodes = [node for node in (self._own, *self._peers) if not (is_away and node == event.on)] or self._nodes
         steps = [event, call] if self._case.place == _BEFORE else [call, event]
-        for value in _RIVAL_VALUES[: self._rng.choice((0, 1, 2, 3, 3))]:
+        for value in _FURTHER_VALUES[: self._rng.choice((0, 1, 2, 3, 3))]:
             if call.hold and self._chance(0.3):
-                steps.insert(1, self._rival(value, [self._own, *self._peers]))
+                steps.insert(1, self._further_call(value, [self._own, *self._peers]))
             else:
-                steps.append(self._rival(value, nodes))
+                steps.append(self._further_call(value, nodes))
         steps[:0] = self._trace.setting.before
         if call.hold and self._chance(0.4):  # a later write may then get a lower timestamp
             steps[:0] = _skew(*self._rng.sample((self._own, self._other), 2))
@@ -351,7 +351,7 @@ class _Composer:
         node = self._own if self._chance(0.8 if is_overlap else 0.3) else self._other
         return self._later_call(event, node, 0 if is_overlap else 0.4, ms=rng.choice((20, 150, 150, 1500)))
 
-    def _rival(self, value: int, nodes: list[str]) -> Step:
+    def _further_call(self, value: int, nodes: list[str]) -> Step:
         """Return another call: often like the stopped one, and often at its node or at the replica that lags."""
         rng, form = self._rng, self._case.call
         if form.name not in CALLS or self._chance(0.75):
