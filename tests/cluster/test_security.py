@@ -16,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from support.real_clusters import RealCluster, run_cluster
 
@@ -324,17 +325,32 @@ def audit_entries(cluster: RealCluster, event: str = "") -> list[dict[str, Any]]
     return [note for note in notes if event in ("", note["event"])]
 
 
+def extra_connections(cluster: RealCluster) -> int:
+    """Return how many extra connections the nodes have admitted, which they do only after authentication."""
+    return sum(node["slots"]["extra"] for node in json.loads(cluster.kvnode("status", "--json").stdout)["nodes"])
+
+
+def open_sockets() -> set[tuple[Any, Any]]:
+    connections = psutil.Process().net_connections("tcp")
+    return {(each.laddr, each.raddr) for each in connections if each.status == psutil.CONN_ESTABLISHED}
+
+
 def test_direct_connections_are_authenticated(guarded: RealCluster) -> None:
     with kvclient.sync.connect(guarded.addresses, **credentials_for(guarded.config, "admin")) as kv:
-        direct = kv._shared.here().kv._pool.direct
+
+        def call() -> None:
+            for value in range(10):
+                assert kv.put("over-tls", value, consistency="strong") == kv.get("over-tls", consistency="strong")
+
         until_s = time.monotonic() + 60
-        while not (idle := [each for node in list(direct._nodes.values()) for each in list(node.idle)]):
-            assert time.monotonic() < until_s, "no direct connection was opened"
-            kv.get("over-tls")
-        opened_s = idle[0].used_s
-        while idle[0].used_s == opened_s and not idle[0].is_broken:
-            assert kv.put("over-tls", 1, consistency="strong") == kv.get("over-tls", consistency="strong")
-        assert not idle[0].is_broken
+        call()
+        while not extra_connections(guarded):
+            assert time.monotonic() < until_s, "no direct connection was admitted"
+            call()
+        call()
+        before = open_sockets()
+        call()
+        assert before <= open_sockets(), "a call broke its connection"
 
 
 def test_connections_for_large_values_are_authenticated(guarded: RealCluster) -> None:

@@ -18,6 +18,7 @@ import pytest
 
 import kvclient
 from kvclient.wire import frames
+from kvclient.wire.client_messages import PURPOSE_EXTRA
 from kvclient.wire.values import Version, body_version
 from kvnode.config import Limits
 from kvnode.local.plan import free_ports
@@ -44,6 +45,8 @@ class Node:
         self.name = f"n{index + 1}"
         self.port = 0
         self.requests: list[Any] = []
+        self.extra_requests: list[Any] = []
+        """The requests that arrived on an extra connection, such as a sync client's direct one."""
         self.hellos: list[dict[str, Any]] = []
         self.rule: Rule | None = None
         self.welcome_changes: dict[str, Any] = {}
@@ -86,12 +89,15 @@ class Node:
     def take(self, peer: Peer, message: m.Message) -> None:
         if type(message) is m.Hello:
             self.hellos.append(message.fields)
+            peer.is_extra = message.fields.get("purpose") == PURPOSE_EXTRA
             peer.send(m.Welcome(self.welcome()))
         elif type(message) is m.Ping:
             if self.answers_pings:
                 peer.send(m.Pong(message.sent_ns, self.cluster.now_ms()))
         elif type(message) is not m.Goodbye:
             self.requests.append(message)
+            if peer.is_extra:
+                self.extra_requests.append(message)
             self._reply(peer, message)
             self._arrived.set()
 
@@ -134,6 +140,7 @@ class Peer(asyncio.Protocol):
 
     def __init__(self, node: Node) -> None:
         self.node = node
+        self.is_extra = False
         self.decoder = frames.Decoder(FRAME_BYTES_MAX, READ)
 
     def connection_made(self, transport: Any) -> None:

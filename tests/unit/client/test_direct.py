@@ -6,7 +6,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -20,8 +20,21 @@ from kvnode.core.model.version import version_successor
 from kvnode.server import messages as m
 
 
-def idle(kv: kvclient.sync.Kv) -> list[DirectConnection]:
-    return [each for node in list(kv._shared.here().kv._pool.direct._nodes.values()) for each in list(node.idle)]
+def wait_until(is_true: Callable[[], object]) -> None:
+    until_s = time.monotonic() + 60
+    while not is_true():
+        assert time.monotonic() < until_s
+        time.sleep(0.005)
+
+
+def is_handed_over(kv: kvclient.sync.Kv) -> bool:
+    """Return whether the event loop has taken over a thread's socket, which a node cannot observe."""
+    return bool(kv._shared.here().kv._pool.direct._watched)
+
+
+def direct_peers(node: Any) -> set[Any]:
+    """Return the node's ends of the direct connections that are open."""
+    return {peer for peer in node.peers.copy() if peer.is_extra}
 
 
 @pytest.fixture
@@ -29,7 +42,7 @@ def warm(served: Any) -> Iterator[kvclient.sync.Kv]:
     """A client that does not hedge, with a direct connection to the primary of the key "k"."""
     with kvclient.sync.connect(served.nodes[0].address) as kv:
         kv._shared.here().kv._pool.router.hedging._budget = float("-inf")
-        while not idle(kv):
+        while not served.primary("k").extra_requests:
             kv.get("k")
         yield kv
 
@@ -83,17 +96,18 @@ def test_a_write_whose_direct_connection_breaks_is_retried_and_applied_once(
 def test_a_late_reply_is_received_on_the_loop_without_sending_again(
     served: Any, warm: kvclient.sync.Kv, overdue: type[m.Message]
 ) -> None:
-    node, pool_of_direct = served.primary("k"), warm._shared.here().kv._pool.direct
+    node = served.primary("k")
+    connections = direct_peers(node)
     node.rule = lambda message: node.HOLD if type(message) is overdue else None
     with ThreadPoolExecutor(1) as pool:
         call = pool.submit(warm.put, "k", 1, timeout=30)
-        while not (node.held and pool_of_direct._watched):
-            time.sleep(0.005)
+        wait_until(lambda: node.held and is_handed_over(warm))
         served.loop.call_soon_threadsafe(node.release)
         assert call.result() == warm.get("k")
     assert (len(served.requests(m.GetTimestamp)), len(served.requests(m.Write))) == (1, 1)
     assert served.requests(m.Write)[0].number < 0, "the write is no longer convertible"
-    assert idle(warm)
+    assert type(node.extra_requests[-1]) is m.Get, "the connection must serve the next call"
+    assert direct_peers(node) == connections
 
 
 def test_an_overtaken_direct_write_takes_the_offered_version(served: Any, warm: kvclient.sync.Kv) -> None:
@@ -127,17 +141,18 @@ def test_a_direct_request_is_hedged(served: Any, warm: kvclient.sync.Kv) -> None
 
 @pytest.mark.patches
 def test_an_interrupted_call_closes_its_connection_and_stays_incomplete(
-    warm: kvclient.sync.Kv, monkeypatch: pytest.MonkeyPatch
+    served: Any, warm: kvclient.sync.Kv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
-    connection, context = idle(warm)[-1], warm._shared.here().kv._context
+    context = warm._shared.here().kv._context
     series = context.series
-    monkeypatch.setattr(connection, "wait", interrupt)
+    monkeypatch.setattr(DirectConnection, "wait", interrupt)
     with pytest.raises(KeyboardInterrupt):
         warm.put("k", 1, consistency="strong")
-    assert connection.is_broken
+    monkeypatch.undo()
+    wait_until(lambda: not direct_peers(served.primary("k")))
     assert context.series is not series
     assert warm.get("other") is None
 
@@ -151,10 +166,9 @@ def test_threads_share_a_bounded_number_of_connections_which_close_with_the_clie
         sums = list(pool.map(lambda _: warm.add("k", 1, timeout=30).value, range(200)))
     assert sorted(sums) == list(range(1, 201))
     assert len(served.primary("k").peers) <= 1 + direct.CONNECTIONS_MAX
-    connections = idle(warm)
+    assert direct_peers(served.primary("k"))
     warm.close()
-    assert connections
-    assert all(connection.is_broken for connection in connections)
+    wait_until(lambda: not direct_peers(served.primary("k")))
 
 
 UNDER_GEVENT = """

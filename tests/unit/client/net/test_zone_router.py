@@ -33,9 +33,8 @@ def test_a_sync_client_learns_of_contention_on_a_direct_connection(served):
     local = next(node for node in served.nodes if node is not primary)
     served.stats["zones"] = {node.name: "here" if node is local else "there" for node in served.nodes}
     with kvclient.sync.connect(local.address, zone="here") as kv:
-        pool = kv._shared.here().kv._pool
-        pool.router.hedging._budget = float("-inf")
-        while not any(node.idle for node in list(pool.direct._nodes.values())):
+        kv._shared.here().kv._pool.router.hedging._budget = float("-inf")
+        while not local.extra_requests:
             kv.get("k")
         assert {hello["zone"] for hello in local.hellos} == {"here"}
         reply = local._reply
