@@ -32,8 +32,10 @@ def upgraded(started=4):
     return world
 
 
-async def change(kv, what="", node=""):
-    request = m.ChangeMembership(0, what, node, "", 0, pack_ring(ring_record(SHARED)))
+async def change(kv, what="", node="", omitted=""):
+    ring = ring_record(SHARED)
+    ring = ring._replace(nodes=tuple(each for each in ring.nodes if each.id != omitted))
+    request = m.ChangeMembership(0, what, node, "", 0, pack_ring(ring))
     return (await kv._context.pool.links["n3"].send_request(request, kv._context.loop.time() + 10)).stats
 
 
@@ -73,15 +75,16 @@ async def test_an_existing_cluster_keeps_its_placement_until_it_is_applied(world
         await check_loss_of_the_shared_host(world, kv)
 
 
+@pytest.mark.parametrize(("down", "omitted"), [(3, ""), (3, "n4"), (0, "n1")])
 @inside(upgraded)
-async def test_the_first_labels_wait_for_a_node_that_is_down(world):
+async def test_the_first_labels_wait_for_a_node_that_is_down(world, down, omitted):
     await world.serving()
     await asyncio.sleep(1)
     async with kvclient.connect(world.addresses) as kv:
-        await world.stop(3)
+        await world.stop(down)
         await asyncio.sleep(1)
-        reply = await change(kv, "apply")
-        assert "needs every node; start n4" in reply["refused"]
+        reply = await change(kv, "apply", omitted=omitted)
+        assert f"needs every node; start n{down + 1}" in reply["refused"]
         assert reply["is_unchanged"], "`kvnode apply` must still change the store settings"
 
 

@@ -163,9 +163,10 @@ class Reconfiguration:
         epoch = self.bind(epoch, reports)
         waiting = {name: candidate for name, (candidate, _) in self._waiting(reports).items()}
         if change.what == "apply":
-            target = _parse_ring(change.ring)
-            joint = membership.begin_apply(epoch, target, waiting)
-            only_adds_hosts = not (epoch.ring.has_hosts or epoch.ring.difference(target))
+            joint = membership.begin_apply(epoch, _parse_ring(change.ring), waiting)
+            assert joint.next is not None
+            # The file's ring is no basis for this comparison, because the members that it omits stay.
+            only_adds_hosts = not (epoch.ring.has_hosts or epoch.ring.difference(joint.next))
             if only_adds_hosts and (down := [node.id for node in epoch.live_nodes if node.id not in up]):
                 # The file does not ask for this change, so it must not keep the store settings from being applied.
                 raise NothingToChange(f"spreading the replicas over hosts needs every node; start {' and '.join(down)}")
