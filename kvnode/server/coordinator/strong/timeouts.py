@@ -1,7 +1,7 @@
 """When a Paxos round times out or gives way, and how long its retry waits (R18, R27).
 
-All durations grow with `round_s`, the moving average of the duration of this node's rounds. With fixed ones, a loaded
-node would retry rounds that are merely slow. `timeout_s` is the setting `round_timeout_s`.
+`round_s` is the moving average of the duration of this node's rounds. Timeouts grow with it, because a loaded node
+would otherwise retry rounds that are merely slow. `timeout_s` is the setting `round_timeout_s`.
 """
 
 from __future__ import annotations
