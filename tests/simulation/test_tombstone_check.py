@@ -6,10 +6,10 @@ from contextlib import nullcontext
 
 import pytest
 
-from kvclient.wire.values import Ballot, body_pack
+from kvclient.wire.values import NO_BALLOT, Ballot, body_pack
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record
 from kvnode.core.model.version import ABSENT_VERSION, ballot_make, version_strong
-from scripts.harness.simulator.oracle import Oracle
+from scripts.harness.simulator.oracle import AcceptQuorums, Oracle
 from scripts.harness.simulator.swarm import NO_BIAS, draw
 from scripts.harness.simulator.violation import Violation
 
@@ -148,6 +148,17 @@ def test_a_proposal_is_chosen_once_the_replicas_that_lack_it_are_declared_dead()
         oracle.on_durable(0, KEY, value)
     oracle.live_replica_count = lambda key: 2
     oracle.on_durable(1, KEY, value)
+
+
+def test_the_vote_of_a_replacement_does_not_stand_in_for_that_of_a_live_old_replica() -> None:
+    """R41. Replica 3 replaces the dead replica 2, and replica 0 has not voted."""
+    oracle, value = Oracle(3, replicas=3), committed(1, b"\0value")
+    oracle.live_replica_count = lambda key: 2
+    oracle.on_proposed(KEY, value.committed_ballot, NO_BALLOT, [], AcceptQuorums(2, [(0b0011, 2), (0b1011, 3)]))
+    for replica in (1, 3):
+        oracle.on_durable(replica, KEY, as_accepted(value))
+    with pytest.raises(Violation, match="never chosen"):
+        oracle.on_durable(1, KEY, value)
 
 
 def test_removal_requires_all_replicas_to_have_settled() -> None:

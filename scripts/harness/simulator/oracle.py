@@ -82,15 +82,15 @@ class AcceptQuorums(NamedTuple):
     epoch: int
     sets: list[tuple[int, int]]
 
-    def is_met(self, votes: int, sides: Mapping[int, int]) -> bool:
+    def is_met(self, votes: int, sides: Mapping[int, int], live: int = _MANY) -> bool:
         """Return whether the replicas in the bitmask `votes` choose the proposal.
 
         `sides` gives, for each joint epoch that has ended, the only replica set that still counts. The other set has no
-        successor to which it could have passed its state.
+        successor to which it could have passed its state. No set needs more than `live` votes.
         """
         side = sides.get(self.epoch)
         sets = self.sets if side is None else [self.sets[side] if self.sets[side][0] else self.sets[0]]
-        return all((votes & members).bit_count() >= count for members, count in sets)
+        return all((votes & members).bit_count() >= min(count, live) for members, count in sets)
 
 
 class DedupState(NamedTuple):
@@ -341,7 +341,9 @@ class Oracle:
         """
         needed, votes = known.needed.get(ballot, self._usual), known.votes.get(ballot, 0)
         live_votes = sum(votes >> at & 1 and self.is_replica(at, key) for at in range(votes.bit_length()))
-        is_unanimous = 0 < self.live_replica_count(key) <= live_votes
+        live = self.live_replica_count(key)
+        # Each set is counted, or a replacement's vote would stand in for that of a live old replica.
+        is_unanimous = 0 < live <= live_votes and needed.is_met(votes, self._sides, live)
         if ballot not in known.records or not (needed.is_met(votes, self._sides) or is_unanimous):
             return False
         self._choose(key, known, ballot, known.records[ballot])
