@@ -400,8 +400,7 @@ class Oracle:
         if earlier <= self.tombstones.purged(key) < later:
             return
         below, above = known.records[earlier], known.records[later]
-        has_no_base = version_base_ballot(above.version) in (NO_BALLOT, NO_BASE_BALLOT)
-        if has_no_base and self.tombstones.is_settled(key, earlier):
+        if _has_no_base(above.version) and self.tombstones.is_settled(key, earlier):
             return  # a placeholder or an eventual write has been stored as if the purge had finished (R38)
         if below.version > above.version:
             fail_check("chosen record was skipped", f"{_name(key)}: {_record(above)} follows {_record(below)}")
@@ -511,10 +510,20 @@ class Oracle:
         if not is_watch:
             before = max(before, known.own_writes.get(replica, NO_VERSION))
         is_purged = self.tombstones.purged(key) or known.disks.get(replica, EMPTY_KEY_STATE).settled
-        if version < before and is_recovered and not is_purged:
+        if version < before and is_recovered and not (is_purged or self._follows_settled(key, before, version)):
             text = f"{version_text(version)} after {version_text(before)}"
             fail_check("replica's visible version went backwards", f"{_name(key)} at replica {replica}: {text}")
         known.visible[replica] = max(version, before)
+
+    def _follows_settled(self, key: bytes, before: Version, version: Version) -> bool:
+        """Return whether `version` starts the key again after the tombstone `before`, which some replica has settled.
+
+        A replica that has not settled that tombstone still shows it, until a placeholder replaces it (R38).
+        """
+        records = self._keys[key].records
+        return _has_no_base(version) and any(
+            record.version == before and self.tombstones.is_settled(key, ballot) for ballot, record in records.items()
+        )
 
     def on_own_write(self, replica: int, key: bytes, version: Version) -> None:
         """Record that a coordinator has acknowledged an eventual write, which its own reads must now show (R29)."""
@@ -586,6 +595,10 @@ class Oracle:
         holders = self._keys[key].holders
         versions = [version] if version in holders else [later for later in holders if later > version]
         return any(self.is_lost(key, each, out) for each in versions)
+
+
+def _has_no_base(version: Version) -> bool:
+    return version_base_ballot(version) in (NO_BALLOT, NO_BASE_BALLOT)
 
 
 def _name(key: bytes) -> str:
