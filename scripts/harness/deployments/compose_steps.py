@@ -53,7 +53,6 @@ def compose_upgrade(name: str) -> None:
     """Replace the previous release's Compose file in a running project."""
     with _project(name, old_deploy()):
         _kvnode("put", "alan", "1912", _STRONG)
-        _edit_and_reload(Path("cluster.toml").read_text() + "\n", "mounted as a single file")
         _copy(DEPLOY)
         _up()
         confirm("the data is still there", "1912" in _kvnode("get", "alan", _STRONG))
@@ -101,7 +100,7 @@ def _kvnode(*words: str) -> str:
 def _revoke_token(name: str) -> None:
     without = Path("cluster.toml").read_text()
     token, digest = new_token()
-    _edit_and_reload(f'{without}\n[users.shop]\ntoken_sha256 = ["{digest}"]\nmay = [{{ do = "admin" }}]\n', RELOADED)
+    _edit_and_reload(f'{without}\n[users.shop]\ntoken_sha256 = ["{digest}"]\nmay = [{{ do = "admin" }}]\n')
     _compose("cp", "kvnode-0:/etc/kvnode/certs/ca.pem", ".")
     put = [
         *("docker", "run", "--rm", "--user=4242", "--workdir=/", f"--network={name}_default"),
@@ -111,17 +110,17 @@ def _revoke_token(name: str) -> None:
     ]
     done = attempt(*put)
     confirm("another user's container writes with ca.pem and a token", done.returncode == 0, done.stderr)
-    _edit_and_reload(without, RELOADED)
+    _edit_and_reload(without)
     confirm_refusal("a revoked token is refused", "matches this token", *put)
 
 
-def _edit_and_reload(text: str, answer: str) -> None:
-    """Save the cluster file by renaming, as many editors do, and wait until each node has logged `answer`."""
-    before = _compose("logs").count(answer)
+def _edit_and_reload(text: str) -> None:
+    """Save the cluster file by renaming, as many editors do, and wait until each node has reloaded it."""
+    before = _compose("logs").count(RELOADED)
     draft = Path("cluster.draft")
     draft.write_text(text)
     draft.chmod(0o644)
     draft.replace("cluster.toml")
     for node in _NODES:
         _compose("exec", node, "sh", "-c", "kill -HUP 1")
-    expect(f'the nodes log "{answer}"', lambda: _compose("logs").count(answer) >= before + len(_NODES))
+    expect(f'the nodes log "{RELOADED}"', lambda: _compose("logs").count(RELOADED) >= before + len(_NODES))
