@@ -102,5 +102,5 @@ def run(arguments: argparse.Namespace) -> Report:
         times = f"{median(clocks['wall']):.2f} s; {median(clocks['cpu']):.2f} s of CPU"
         rows.append((f"Restart with {keys:,} keys", times))
         rows.append((f"Strong gets among {keys:,} keys", f"{median(stats['gets_per_s'][keys]):,.0f}/s"))
-    pauses = checkpoints.run(argparse.Namespace(keys=arguments.keys, rounds=1))
+    pauses = checkpoints.run(argparse.Namespace(keys=arguments.keys, rounds=1, storage_engine="auto"))
     return Report(pauses.document | stats, pauses.headers, [*rows, *pauses.rows])
