@@ -154,8 +154,9 @@ def setting_entries():
     settings = config.local(3)
     if metrics := getattr(settings, "metrics", None):
         settings = dataclasses.replace(settings, metrics=dataclasses.replace(metrics, port=1, host="localhost"))
-    rates = {"repair_bytes_per_s": 1 << 20, "repair_operations_per_s": 100}  # written only if they are configured
-    settings = dataclasses.replace(settings, limits=dataclasses.replace(settings.limits, **rates))
+    # The rates and the engine are written only if they are configured.
+    limits = dataclasses.replace(settings.limits, repair_bytes_per_s=1 << 20, repair_operations_per_s=100)
+    settings = dataclasses.replace(settings, limits=limits, storage_engine="sqlite")
     return (f"setting {path}" for path in json_paths(tomllib.loads(settings.to_toml())))
 
 
