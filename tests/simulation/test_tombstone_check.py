@@ -91,6 +91,17 @@ def test_settling_requires_all_replicas_to_have_anchored() -> None:
         replicas.anchor_and_settle(anchored=2)
 
 
+def test_no_row_of_a_tombstone_that_was_streamed_as_settled_starts_a_grace_period() -> None:
+    """R42. The new replica writes its row again for a promise, before a slow disk has settled the tombstone."""
+    replicas = Replicas()
+    replicas.anchor_and_settle(settled=2)
+    streamed = replicas.settled._replace(anchored_ms=int(replicas.now_ms))
+    replicas.write(3, streamed)
+    replicas.write(3, streamed._replace(promised=ballot_make(3 << 32, 1, 1, 3)))
+    replicas.write(2, replicas.settled)
+    assert replicas.oracle.rows_of(2) == {KEY: replicas.settled}
+
+
 def test_settling_requires_gc_grace_to_have_passed() -> None:
     replicas = Replicas()
     with pytest.raises(Violation, match="settled before gc_grace"):

@@ -111,8 +111,7 @@ class TombstoneChecker:
             return
         # A new replica stores a tombstone that another has settled in one step, and starts no grace period (R42).
         ballot = key_state.committed_ballot
-        was_anchored = before.committed_ballot >= ballot and before.anchored_ms > 0
-        is_streamed = key_state.settled and ballot in state.settled and not was_anchored
+        is_streamed = key_state.settled and ballot in state.settled
         if key_state.anchored_ms and not is_streamed:
             state.anchored.setdefault(ballot, {}).setdefault(replica, key_state.anchored_ms)
         if key_state.settled:
