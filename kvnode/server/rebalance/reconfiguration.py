@@ -165,7 +165,7 @@ class Reconfiguration:
         if change.what == "apply":
             joint = membership.begin_apply(epoch, _parse_ring(change.ring), waiting)
             assert joint.next is not None
-            # The file's ring is no basis for this comparison, because the members that it omits stay.
+            # Compare with the next ring, not with the file: a member that the file omits stays, so it is no change.
             only_adds_hosts = not (epoch.ring.has_hosts or epoch.ring.difference(joint.next))
             if only_adds_hosts and (down := [node.id for node in epoch.live_nodes if node.id not in up]):
                 # The file does not ask for this change, so it must not keep the store settings from being applied.
