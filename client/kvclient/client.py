@@ -439,7 +439,7 @@ class Kv(Session, AsyncOnly):
         self._context.issued.note_issued(made)
         return made
 
-    async def stores(self, *, complete: bool = False, timeout: Seconds | None = None) -> dict[str, dict[str, Any]]:  # noqa: ASYNC109
+    async def stores(self, *, complete: bool = False, timeout: Seconds | None = None) -> dict[str, dict[str, Any]]:
         """List the stores that the cluster's configuration names or that currently contain keys.
 
         Any other store can be used without being created, and has the settings of "default".
@@ -465,7 +465,7 @@ class Kv(Session, AsyncOnly):
             for name in sorted({*table.stores, *filled}, key=str.encode)
         }
 
-    async def status(self, *, timeout: Seconds | None = None) -> dict[str, dict[str, Any]]:  # noqa: ASYNC109
+    async def status(self, *, timeout: Seconds | None = None) -> dict[str, dict[str, Any]]:
         """Query every node for its status.
 
         Args:
@@ -495,7 +495,7 @@ class Kv(Session, AsyncOnly):
         self,
         store: str | StoreHandle | None = None,
         *,
-        timeout: Seconds = USAGE_TIMEOUT_S,  # noqa: ASYNC109
+        timeout: Seconds = USAGE_TIMEOUT_S,
     ) -> dict[str, Any]:
         """Report the size of one copy of each store, with its budget and its activity.
 
@@ -525,7 +525,7 @@ class Kv(Session, AsyncOnly):
         self,
         stores: Iterable[str | StoreHandle] = (DEFAULT_STORE,),
         *,
-        timeout: Seconds = HEALTH_TIMEOUT_S,  # noqa: ASYNC109
+        timeout: Seconds = HEALTH_TIMEOUT_S,
     ) -> Health:
         """Check whether every key of the given stores currently has a quorum for reads and writes.
 

@@ -148,7 +148,7 @@ class MergingStore(Store):
         consistency: Consistency | None = None,
         w: Copies | None = None,
         ttl: Ttl | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
     ) -> Item:
         """Add an amount to a counter, or elements to a set.
@@ -190,7 +190,7 @@ class MergingStore(Store):
         *,
         consistency: Consistency | None = None,
         w: Copies | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
     ) -> Item:
         """Remove elements from a set. An element that is added concurrently stays in the set.
@@ -225,7 +225,7 @@ class MergingStore(Store):
         default: Any = None,
         r: int | None = None,
         ttl: PutTtl | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
     ) -> Item:
         """Replace the value of `key` with `function(value)`.
@@ -290,7 +290,7 @@ class MergingStore(Store):
         r: int | None = None,
         w: Copies | None = None,
         ttl: PutTtl | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         exactly_once: bool | None = None,
         operation_id: str | OperationId | None = None,
         etag: None = None,

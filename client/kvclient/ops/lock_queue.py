@@ -77,7 +77,7 @@ class LockStore(Protocol):
     def name(self) -> str:
         """The name of the store."""
 
-    async def get(self, key: str, *, consistency: Consistency, max_age: float, timeout: float | None) -> Item | None:  # noqa: ASYNC109
+    async def get(self, key: str, *, consistency: Consistency, max_age: float, timeout: float | None) -> Item | None:
         """Read a key; see `Store.get`."""
 
     async def put(
@@ -90,7 +90,7 @@ class LockStore(Protocol):
         consistency: Consistency | None = None,
         concurrency: Concurrency | None = None,
         ttl: Ttl,
-        timeout: float | None = None,  # noqa: ASYNC109
+        timeout: float | None = None,
     ) -> Item:
         """Write `value` if the condition holds; see `Store.put`."""
 

@@ -36,7 +36,7 @@ class BatchCalls(KeyCalls[V]):
         *,
         consistency: Consistency | None = None,
         r: int | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         total_timeout: Seconds | None = None,
         max_age: Seconds | None = None,
         raise_errors: Literal[True],
@@ -49,7 +49,7 @@ class BatchCalls(KeyCalls[V]):
         *,
         consistency: Consistency | None = None,
         r: int | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         total_timeout: Seconds | None = None,
         max_age: Seconds | None = None,
         raise_errors: bool | None = None,
@@ -61,7 +61,7 @@ class BatchCalls(KeyCalls[V]):
         *,
         consistency: Consistency | None = None,
         r: int | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         total_timeout: Seconds | None = None,
         max_age: Seconds | None = None,
         raise_errors: bool | None = None,
@@ -122,7 +122,7 @@ class BatchCalls(KeyCalls[V]):
         r: int | None = None,
         w: Copies | None = None,
         ttl: PutTtl | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         total_timeout: Seconds | None = None,
         exactly_once: bool | None = None,
         raise_errors: bool | None = None,
@@ -196,7 +196,7 @@ class BatchCalls(KeyCalls[V]):
         *,
         consistency: Consistency | None = None,
         w: Copies | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
     ) -> None:
         """Delete several keys concurrently. Missing keys, and those that locks use internally, are ignored.
 
@@ -219,7 +219,7 @@ class BatchCalls(KeyCalls[V]):
         self,
         consistency: Consistency | None,
         w: Copies | None,
-        timeout: Seconds | None,  # noqa: ASYNC109
+        timeout: Seconds | None,
         listed: key_ops.Page,
     ) -> None:
         if not self._may_bypass(KeyCalls.delete):

@@ -63,7 +63,7 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
         wait: Seconds | None = 60,
         lock_ttl: Seconds = 5,
         max_age: Seconds | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
     ) -> Item[V]:
         """Read `key`. If it does not exist, call `function` and store its result.
 

@@ -43,7 +43,7 @@ class IncrementCalls(StoreBase[V]):
         max: int | None = None,  # noqa: A002
         create: bool = True,
         ttl: Ttl | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
     ) -> Item[int]:
         """Atomically add `amount` to the integer stored under `key`. This is `add`, with more conditions.
@@ -108,7 +108,7 @@ class IncrementCalls(StoreBase[V]):
         consistency: Consistency | None = None,
         w: Copies | None = None,
         ttl: Ttl | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
     ) -> Item:
         """Atomically add `amount` to the integer stored under `key`. A missing key counts as 0.
@@ -156,7 +156,7 @@ class IncrementCalls(StoreBase[V]):
         *,
         consistency: Consistency | None = None,
         w: Copies | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
     ) -> Item:
         """Remove elements from a set. Only a store of type "set" supports this; see `MergingStore.remove`.

@@ -43,7 +43,7 @@ class KeyCalls(StoreBase[V]):
         *,
         consistency: Consistency | None = None,
         r: int | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         max_age: Seconds | None = None,
         explain: bool = False,
     ) -> Item[V] | None:
@@ -82,7 +82,7 @@ class KeyCalls(StoreBase[V]):
         *,
         consistency: Consistency | None = None,
         r: int | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
     ) -> bool:
         """Test whether `key` exists, without transferring its value. The client's cache is not used.
 
@@ -103,7 +103,7 @@ class KeyCalls(StoreBase[V]):
         plan = self._defaults.plans.for_read(consistency, r)
         return await key_ops.exists(self._context, self._seen, name, plan, self._defaults.timeout(timeout))
 
-    async def explain(self, key: str, *, timeout: Seconds | None = None) -> dict[str, Any]:  # noqa: ASYNC109
+    async def explain(self, key: str, *, timeout: Seconds | None = None) -> dict[str, Any]:
         """Report where `key` is stored, the state of each replica, and how a read would be served now.
 
         Every replica is queried directly.
@@ -138,7 +138,7 @@ class KeyCalls(StoreBase[V]):
         r: int | None = None,
         w: Copies | None = None,
         ttl: PutTtl | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         exactly_once: bool | None = None,
         operation_id: str | OperationId | None = None,
     ) -> Item[V]:
@@ -195,7 +195,7 @@ class KeyCalls(StoreBase[V]):
         concurrency: Concurrency | None = None,
         r: int | None = None,
         w: Copies | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         exactly_once: bool | None = None,
         operation_id: str | OperationId | None = None,
     ) -> None:
@@ -226,7 +226,7 @@ class KeyCalls(StoreBase[V]):
         await write.run(call)
         note_write(self._context, call.name)
 
-    async def pop(self, key: str, *, timeout: Seconds | None = None) -> Item[V] | None:  # noqa: ASYNC109
+    async def pop(self, key: str, *, timeout: Seconds | None = None) -> Item[V] | None:
         """Delete `key` and return the item that it had. Of several concurrent callers, exactly one gets the item.
 
         The call is always strong.
@@ -259,7 +259,7 @@ class KeyCalls(StoreBase[V]):
         key: str,
         ttl: Ttl,
         *,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
     ) -> bool:
         """Set or remove the expiry of `key` in one request, without transferring its value.

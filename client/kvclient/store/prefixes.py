@@ -142,7 +142,7 @@ class PrefixCalls(BatchCalls[V]):
         *,
         match: str | None = None,
         complete: bool | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
     ) -> int:
         """Count the keys that start with `prefix`, without transferring values. More keys take more time.
 
@@ -194,7 +194,7 @@ class PrefixCalls(BatchCalls[V]):
         everything: bool = False,
         consistency: Consistency | None = None,
         w: Copies | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
     ) -> int:
         """Delete the keys that start with `prefix`, except those that locks use internally.
 

@@ -43,7 +43,7 @@ class TransactionCalls(KeyCalls[V]):
         default: V | None = None,
         r: int | None = None,
         ttl: PutTtl | None = None,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
     ) -> Item[V]:
         """Atomically replace the value of `key` with `function(value)`.
@@ -113,7 +113,7 @@ class TransactionCalls(KeyCalls[V]):
         key: str,
         operations: Operations,
         *,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
         lease: Lease | None = None,
     ) -> Item[V] | None: ...
@@ -123,7 +123,7 @@ class TransactionCalls(KeyCalls[V]):
         self,
         key: Mapping[Key, Operations],
         *,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
         lease: Lease | None = None,
     ) -> dict[Key, Item | None]: ...
@@ -133,7 +133,7 @@ class TransactionCalls(KeyCalls[V]):
         key: str | Mapping[Any, Operations],
         operations: Operations = (),
         *,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
         lease: Lease | None = None,
     ) -> Item | dict[Any, Item | None] | None:
@@ -184,7 +184,7 @@ class TransactionCalls(KeyCalls[V]):
         self,
         function: Callable[[Transaction[V]], Awaitable[T]],
         *,
-        timeout: Seconds | None = None,  # noqa: ASYNC109
+        timeout: Seconds | None = None,
         lease: Lease | None = None,
     ) -> T:
         """Run `await function(tx)` as a serializable transaction, and return its result.
@@ -229,12 +229,12 @@ class TransactionCalls(KeyCalls[V]):
             retry_loop.end()
 
     @overload
-    async def snapshot(self, keys: Iterable[str], *, timeout: Seconds | None = None) -> dict[str, Item[V] | None]: ...  # noqa: ASYNC109
+    async def snapshot(self, keys: Iterable[str], *, timeout: Seconds | None = None) -> dict[str, Item[V] | None]: ...
 
     @overload
-    async def snapshot(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> dict[Key, Item | None]: ...  # noqa: ASYNC109
+    async def snapshot(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> dict[Key, Item | None]: ...
 
-    async def snapshot(self, keys: Iterable[Any], *, timeout: Seconds | None = None) -> dict[Any, Item | None]:  # noqa: ASYNC109
+    async def snapshot(self, keys: Iterable[Any], *, timeout: Seconds | None = None) -> dict[Any, Item | None]:
         """Read several keys as of a single point in time, with strong consistency.
 
         If the keys keep changing, they are briefly locked, provided that they would fit into a transaction.
