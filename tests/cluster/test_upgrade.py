@@ -32,7 +32,7 @@ from kvnode.testing.checker.rules import CLOCK_ERROR_S, Setup
 
 pytestmark = pytest.mark.slow
 
-BEFORE = "0.8.0"
+BEFORE = "0.9.0"
 NAMES = ("n1", "n2", "n3")
 
 
@@ -145,7 +145,7 @@ def test_a_node_of_either_release_is_rebuilt_by_nodes_of_the_other(
 async def test_either_release_relays_the_answer_to_a_convertible_write(
     tmp_path: Path, install_release: Callable[[str], Path]
 ) -> None:
-    """R224. Each key has one replica, so the other nodes forward. Only a new replica refuses an overtaken write."""
+    """R224. Each key has one replica, so the other nodes forward. The replica refuses an overtaken write."""
     file = tmp_path / "cluster.toml"
     write_cluster_file(file)
     file.write_text(file.read_text() + "[stores.single]\nreplicas = 1\n")
@@ -172,12 +172,7 @@ async def test_either_release_relays_the_answer_to_a_convertible_write(
                     (replica,) = kv._pool.table.replica_names(f"single\0{key}".encode())
                     answer = "offer" if (await overtaken_write(link, key)).stamp else "refusal"
                     answers.add((versions[entry], versions[replica], answer))
-    assert answers == {
-        (BEFORE, BEFORE, "offer"),
-        (BEFORE, now, "refusal"),
-        (now, BEFORE, "offer"),
-        (now, now, "refusal"),
-    }
+    assert answers == {(entry, replica, "refusal") for entry in (BEFORE, now) for replica in (BEFORE, now)}
 
 
 def test_a_local_cluster_is_controlled_and_stopped_after_its_release_was_replaced(

@@ -24,6 +24,7 @@ COMMITS = {
     "0.6.0": "6cc8ed1ead7fc2d300f35eb986134d36db62f0ce",
     "0.7.0": "482ade571818c85c455e75165672ee7667f5e449",
     "0.8.0": "64d6f3e269f1052f86049f2e030e84f6eeae51e2",
+    "0.9.0": "283e2fba4b41d017059bcc10f1179231d6f105da",
 }
 
 
@@ -39,7 +40,7 @@ def released_file(version: str, path: str) -> str:
 def install_release(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
     """A function that installs a release once, and returns the directory to put on PYTHONPATH."""
     if not HAS_ROCKSDB:
-        pytest.skip("needs RocksDB, the only storage engine of the earlier releases")
+        pytest.skip("needs RocksDB, the only storage engine of releases up to 0.8")
 
     @cache
     def install(version: str) -> Path:
