@@ -8,6 +8,7 @@ Conventions:
 
 - `number` is the sender's request id. The reply repeats it, so replies may arrive in any order.
   A client's numbers are negative only for `CONVERTIBLE` requests.
+- 13 (0.10): the settings that are declared with `since=13`.
 - `name` is the store-qualified key, or *wire name*: `store + 0x00 + key` in UTF-8. `key` is the key in a node's
   storage, or *row key*: a 2-byte partition, then the wire name.
 - Times are in milliseconds. Deadlines and issue times are in server time, which clients learn from `Welcome`.
@@ -26,7 +27,7 @@ from kvclient.wire.integers import split_sum
 from kvclient.wire.values import Ballot, Version
 
 PROTOCOL_VERSION: Final = 1
-VERSION: Final = 12
+VERSION: Final = 13
 """The feature version: a number that says which optional parts of the protocol a node or a client supports.
 
 Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Each version adds features:
@@ -37,6 +38,7 @@ Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Each version a
 - 5: SCAN_UNDECIDED.
 - 6 (release 0.3), 7 (0.4), 8 (0.5), 9 (0.6), 10 (0.7) and 11 (0.8): see the `MIN_VERSION_*` constants.
 - 12 (0.9): nodes refuse `CONVERTIBLE` requests.
+- 13 (0.10): the settings that are declared with `since=13`.
 """
 
 MIN_VERSION_MEMBERSHIP: Final = 3
