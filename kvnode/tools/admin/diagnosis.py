@@ -5,6 +5,7 @@ The most severe problems come first. The functions do no I/O; `probe` fetches th
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from functools import cache
 from itertools import islice
@@ -490,7 +491,8 @@ def _versions(nodes: Sequence[NodeStatus]) -> Iterator[str]:
         if node.get("version"):
             versions.setdefault(node["version"], []).append(node["node"])
     if len(versions) > 1:
-        listed = "; ".join(f"{version} on {', '.join(names)}" for version, names in sorted(versions.items()))
+        oldest_first = sorted(versions, key=lambda version: [int(number) for number in re.findall(r"\d+", version)])
+        listed = "; ".join(f"{version} on {', '.join(versions[version])}" for version in oldest_first)
         yield f"the nodes run different versions ({listed}): finish the upgrade"
 
 

@@ -136,6 +136,14 @@ def test_a_problem_on_one_node_is_reported_with_its_name(stats: dict[str, Any], 
     assert expected in message
 
 
+def test_releases_are_listed_from_the_oldest_to_the_newest() -> None:
+    nodes = cluster()
+    for node, version in zip(nodes, ("0.10.0", "0.9.0", "0.10.0"), strict=True):
+        node["version"] = version
+    (message,) = diagnosis.problems(table(), nodes, is_local=True, with_tolerance=False)
+    assert "(0.9.0 on n2; 0.10.0 on n1, n3)" in message
+
+
 @pytest.mark.parametrize(("ahead_ms", "expected"), [(5000, "5 s ahead"), (-60_000, "60 s behind"), (200, None)])
 def test_clock_skew_is_reported(ahead_ms: int, expected: str | None) -> None:
     nodes = cluster()
