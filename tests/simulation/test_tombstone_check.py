@@ -6,9 +6,9 @@ from contextlib import nullcontext
 
 import pytest
 
-from kvclient.wire.values import NO_BALLOT, Ballot, body_pack
+from kvclient.wire.values import NO_BALLOT, NO_BASE_BALLOT, Ballot, body_pack
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, Record
-from kvnode.core.model.version import ABSENT_VERSION, ballot_make, version_strong
+from kvnode.core.model.version import ABSENT_VERSION, ballot_make, version_eventual, version_strong
 from scripts.harness.simulator.oracle import AcceptQuorums, Oracle
 from scripts.harness.simulator.swarm import NO_BIAS, draw
 from scripts.harness.simulator.violation import Violation
@@ -68,12 +68,28 @@ def test_tombstone_settled_on_all_replicas_may_be_removed() -> None:
     assert replicas.oracle.tombstones.count == 3
 
 
-@pytest.mark.parametrize("settled", [0, 1])
-def test_only_a_settled_tombstone_may_be_followed_by_the_record_of_an_absent_key(settled: int) -> None:
+after_a_tombstone = pytest.mark.parametrize(
+    ("settled", "version", "is_allowed"),
+    [(1, ABSENT_VERSION, True), (0, ABSENT_VERSION, False), (1, version_eventual(NO_BASE_BALLOT, 1 << 60, 1), False)],
+    ids=["placeholder", "unsettled", "value"],
+)
+
+
+@after_a_tombstone
+def test_a_replica_goes_back_only_from_a_settled_tombstone_to_a_placeholder(settled, version, is_allowed) -> None:
+    replicas = Replicas()
+    replicas.anchor_and_settle(settled=settled)
+    replicas.oracle.on_local_read(2, KEY, replicas.tombstone.committed.version, is_recovered=True, is_watch=False)
+    with nullcontext() if is_allowed else pytest.raises(Violation, match="went backwards"):
+        replicas.oracle.on_local_read(2, KEY, version, is_recovered=True, is_watch=False)
+
+
+@after_a_tombstone
+def test_only_a_placeholder_may_start_the_records_again_after_a_settled_tombstone(settled, version, is_allowed) -> None:
     """R38: a transaction's intent needs a record, and must not spread a settled tombstone again."""
     replicas = Replicas()
     replicas.anchor_and_settle(settled=settled)
-    absent = as_accepted(committed(3, b"")._replace(committed=Record(body_pack(ABSENT_VERSION, 0, 3, b""), b"")))
+    absent = as_accepted(committed(3, b"")._replace(committed=Record(body_pack(version, 0, 3, b""), b"")))
     rows = [
         (replicas.settled if replica < settled else replicas.anchored)._replace(
             promised=absent.promised, accepted_ballot=absent.accepted_ballot, accepted=absent.accepted
@@ -81,7 +97,7 @@ def test_only_a_settled_tombstone_may_be_followed_by_the_record_of_an_absent_key
         for replica in range(2)
     ]
     replicas.write(0, rows[0])
-    with nullcontext() if settled else pytest.raises(Violation, match="chosen record was skipped"):
+    with nullcontext() if is_allowed else pytest.raises(Violation, match="chosen record was skipped"):
         replicas.write(1, rows[1])
 
 

@@ -143,16 +143,13 @@ class Conditions:
         if call.f == "write" and _is_beyond_margin(failure.error):  # it needs an eviction, which needs a quorum
             return False
         _, began_s, ended_s, _ = outages[0]
+        # A converted write may stay in doubt if it is proposed as the outage begins (R224).
         # A write without retries is lost if it goes to a dead node that its client still takes for alive.
         if not began_s + (self.detect_s if failure.level == "once" else self.spread_s) < call.call_s < ended_s:
             return False
-        strong = [each for each in operations if each.key == call.key and each.is_strong and not each.is_read]
-        # Until the last node notices the outage, a write that meets a strong one is converted. An attempt at a dead
-        # node then leaves it in doubt (R224).
-        if not call.is_read and call.status != "fail" and call.call_s < began_s + self.detect_s:
-            return not any(each.call_s < failure.ended_s and each.return_s + self.spread_s > began_s for each in strong)
         # A write is rejected if the node lacks a strong write that the client has seen (R7).
-        ends_s = (each.return_s for each in strong if each.may_change and each.call_s < began_s + self.spread_s)
+        strong = (each for each in operations if each.key == call.key and each.is_strong and each.may_change)
+        ends_s = (each.return_s for each in strong if each.call_s < began_s + self.spread_s)
         may_lack_base = any(at_s + self.spread_s > began_s or self.during(at_s, began_s) for at_s in ends_s)
         return call.is_read or call.status != "fail" or not may_lack_base
 

@@ -38,6 +38,7 @@ from kvclient.wire.values import (
 from kvnode.core.eventual_write import placeholder_base
 from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState, Record
 from kvnode.core.model.version import (
+    ABSENT_VERSION,
     PURGE_PLACEHOLDER,
     ballot_ms,
     ballot_text,
@@ -400,8 +401,8 @@ class Oracle:
         if earlier <= self.tombstones.purged(key) < later:
             return
         below, above = known.records[earlier], known.records[later]
-        if _has_no_base(above.version) and self.tombstones.is_settled(key, earlier):
-            return  # a placeholder or an eventual write has been stored as if the purge had finished (R38)
+        if above.version == ABSENT_VERSION and self.tombstones.is_settled(key, earlier):
+            return  # a placeholder has been stored as if the purge had finished (R38)
         if below.version > above.version:
             fail_check("chosen record was skipped", f"{_name(key)}: {_record(above)} follows {_record(below)}")
         if below.version == above.version and below.body != above.body:
@@ -516,12 +517,12 @@ class Oracle:
         known.visible[replica] = max(version, before)
 
     def _follows_settled(self, key: bytes, before: Version, version: Version) -> bool:
-        """Return whether `version` starts the key again after the tombstone `before`, which some replica has settled.
+        """Return whether `version` is a placeholder for the tombstone `before`, which some replica has settled.
 
         A replica that has not settled that tombstone still shows it, until a placeholder replaces it (R38).
         """
         records = self._keys[key].records
-        return _has_no_base(version) and any(
+        return version == ABSENT_VERSION and any(
             record.version == before and self.tombstones.is_settled(key, ballot) for ballot, record in records.items()
         )
 
@@ -595,10 +596,6 @@ class Oracle:
         holders = self._keys[key].holders
         versions = [version] if version in holders else [later for later in holders if later > version]
         return any(self.is_lost(key, each, out) for each in versions)
-
-
-def _has_no_base(version: Version) -> bool:
-    return version_base_ballot(version) in (NO_BALLOT, NO_BASE_BALLOT)
 
 
 def _name(key: bytes) -> str:

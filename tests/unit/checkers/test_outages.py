@@ -118,9 +118,9 @@ def test_with_two_nodes_down_only_a_write_after_a_recent_strong_one_may_fail() -
 
 @pytest.mark.parametrize(
     ("put_s", "strong_s", "is_wrong"),
-    [(11, 9.9, False), (11, 10.9, False), (11, 5, True), (11, 16, True), (13, 12.9, True)],
+    [(9.99, 9.9, False), (11, 9.9, True), (11, 10.9, True), (11, 5, True), (13, 12.9, True)],
 )
-def test_a_write_is_left_in_doubt_only_if_it_meets_a_strong_one_before_the_outage_is_noticed(put_s, strong_s, is_wrong):
+def test_a_write_is_left_in_doubt_only_as_the_outage_begins(put_s, strong_s, is_wrong):
     """R224."""
     failure = Failure(at(put_s, "eventual write", 2).as_unknown(), "default", 15.1, KvError("timed out"))
     assert any(during(Kind.TWO_DOWN).wrong_failures([failure], [at(strong_s, "strong write", 1)])) == is_wrong
