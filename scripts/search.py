@@ -43,6 +43,7 @@ from scripts.harness.search.enumeration import NAMES, enumerate_scripts
 from scripts.harness.search.parts import Part, by_start, in_order
 from scripts.harness.search.runner import EXCEPTION, Runner
 from scripts.harness.search.script import Script, parse
+from scripts.harness.simulator.compiled import ORACLE_IS_OPTIONAL
 from scripts.harness.simulator.marks import product_marks
 from scripts.harness.simulator.mutants import find_mutant
 
@@ -191,4 +192,5 @@ def cpu_s() -> float:
 
 
 if __name__ == "__main__":
+    os.environ.update(ORACLE_IS_OPTIONAL)  # only KVNODE_COMPILE=1 selects the compiled build
     main()

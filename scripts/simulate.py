@@ -49,6 +49,7 @@ from scripts.harness.simulator import catches
 from scripts.harness.simulator.aimed import describe_hits
 from scripts.harness.simulator.batch_counts import describe_batches
 from scripts.harness.simulator.campaign import Outcome, apply_mutant, campaign, get_bias, run_with_mutant
+from scripts.harness.simulator.compiled import ORACLE_IS_OPTIONAL
 from scripts.harness.simulator.explain import Line, explain, find_key
 from scripts.harness.simulator.marks import MarkTotals
 from scripts.harness.simulator.mutants.registry import BY_NAME, MUTANTS
@@ -392,4 +393,5 @@ def _text(text: str, style: str = "") -> Text:
 
 
 if __name__ == "__main__":
+    os.environ.update(ORACLE_IS_OPTIONAL)  # only KVNODE_COMPILE=1 selects the compiled build
     main()

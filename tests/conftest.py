@@ -21,6 +21,7 @@ from support import fast_tier, leftover_clients, skips
 
 from kvnode import is_compiled
 from scripts.harness.simulator import marks
+from scripts.harness.simulator.compiled import ORACLE_IS_OPTIONAL
 
 SLOW_MARKERS = ("slow", "extras")
 SLOW_MODULE = re.compile(rf"^pytestmark = .*\bmark\.({'|'.join(SLOW_MARKERS)})\b", re.MULTILINE)
@@ -112,6 +113,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
         if compiled and item.get_closest_marker("patches"):
             item.add_marker(pytest.mark.skip(reason="patches the product, which is compiled here"))
+        if not compiled and item.get_closest_marker("both_builds"):
+            item.add_marker(pytest.mark.patches)  # CI selects the tests for pure Python by this marker
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Let a test and its fixtures simulate without the oracle, if CI also runs the test with it."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in ORACLE_IS_OPTIONAL.items() if item.get_closest_marker("both_builds") else ():
+            patch.setenv(name, value)
+        return (yield)
 
 
 @pytest.hookimpl(wrapper=True)

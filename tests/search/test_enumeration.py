@@ -27,6 +27,8 @@ from scripts.harness.search.script import Start, Step, format_line, format_scrip
 from scripts.harness.simulator.lock_check import LockChecker
 from scripts.harness.simulator.patching import Patcher
 
+pytestmark = pytest.mark.patches
+
 
 @pytest.fixture(scope="module")
 def runner():
@@ -46,7 +48,6 @@ def note_arguments(passed, function, *arguments, **keywords) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.patches
 def test_the_enumeration_passes_every_public_parameter() -> None:
     passed = set()
 

@@ -25,6 +25,7 @@ def runner():
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
+@pytest.mark.both_builds
 def test_a_saved_script_passes_and_reaches_its_holds(runner, name) -> None:
     script = parse(SCRIPTS[name])
     outcome = runner.run(script)
@@ -32,6 +33,7 @@ def test_a_saved_script_passes_and_reaches_its_holds(runner, name) -> None:
     assert [set(step.hold) for step in outcome.script.steps] == [set(step.hold) for step in script.steps]
 
 
+@pytest.mark.patches
 def test_a_trace_shows_the_messages_of_a_membership_change(runner, capfd) -> None:
     outcome = runner.run(parse(SCRIPTS["new_replica_gets_a_write_that_was_not_streamed"]), is_traced=True)
     assert not outcome.failure, str(outcome)

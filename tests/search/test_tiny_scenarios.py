@@ -39,6 +39,7 @@ def test_the_table_has_every_public_call_on_values() -> None:
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", CALLS)
+@pytest.mark.both_builds
 def test_each_row_of_the_table_makes_and_records_its_call(runner, name) -> None:
     step = Step(name, "a,b" if CALLS[name].keys == 2 else "a", 100, "zone-n1", "quorum", parts=("swap", "check"))
     outcome = runner.run(Script(Start("value", type=CALLS[name].types[0]), (step,)))
@@ -56,6 +57,7 @@ def test_each_row_of_the_table_makes_and_records_its_call(runner, name) -> None:
         (Start("purged", level="eventual"), "removed", "removed"),
     ],
 )
+@pytest.mark.patches
 def test_a_start_state_is_the_moment_before_its_step_of_the_purge(start, before, after) -> None:
     def states():
         rows = cluster.rows(start.key).values()
@@ -69,6 +71,7 @@ def test_a_start_state_is_the_moment_before_its_step_of_the_purge(start, before,
 
 
 @pytest.mark.parametrize("point", ["n1>n2", "n1>n2:Entry", "disk-n2:sync"])
+@pytest.mark.patches
 def test_a_hold_keeps_a_write_from_a_replica_until_it_is_released(runner, point) -> None:
     outcome = runner.run(
         parse(f"""start value
@@ -125,6 +128,7 @@ def test_a_healthy_cluster_must_serve_its_calls(monkeypatch) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.patches
 def test_a_lock_passes_to_a_second_holder_whose_write_the_first_cannot_replace(runner) -> None:
     outcome = runner.run(
         parse("""start value
@@ -135,6 +139,7 @@ def test_a_lock_passes_to_a_second_holder_whose_write_the_first_cannot_replace(r
 
 
 @pytest.mark.slow
+@pytest.mark.patches
 def test_a_seed_repeats_its_scenarios_and_their_scripts_replay(runner) -> None:
     outcomes = list(runner.search(1, 15))
     with closing(Runner()) as other:
@@ -159,6 +164,7 @@ def test_the_search_finds_a_mutant_and_shrinks_its_script() -> None:
 @pytest.mark.parametrize(
     ("change", "replicas"), [("join n5", 3), ("leave n1", 3), ("resize value=4", 4), ("resize value=2", 2)]
 )
+@pytest.mark.both_builds
 def test_a_ring_change_finishes_before_the_final_read(change, replicas) -> None:
     start, (step,) = parse(f"start value nodes=4 spares=1\n{change} by=reader-n2")
     cluster = Cluster(start)

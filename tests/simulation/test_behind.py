@@ -165,12 +165,14 @@ async def the_last_writes_of_a_dead_coordinator_spread(world: SimWorld) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["crash", "partition", "one-way", "held disk", "full disk", "clock"])
+@pytest.mark.patches
 def test_the_bound_holds_during_a_long_fault(kind: str) -> None:
     assert run_scenario(long_faults.with_long_fault(random.Random(kind), 1, kind)).problem is None
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", PERMANENT)
+@pytest.mark.patches
 def test_the_bound_holds_after_a_disk_has_lost_data(kind: str) -> None:
     scenario = long_faults.with_long_fault(random.Random(kind), 1, kind)
     cluster = replace(scenario.cluster, durability="os" if kind == "power loss" else "fsync")

@@ -34,6 +34,7 @@ def digests_in_subprocess(hash_seed: str) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[:1])
+@pytest.mark.patches
 def test_the_same_seed_gives_the_same_run(seed: int) -> None:
     first, second = run(draw(seed)), run(draw(seed))
     assert first.digest == second.digest
@@ -41,6 +42,7 @@ def test_the_same_seed_gives_the_same_run(seed: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.patches
 def test_the_same_seed_gives_the_same_run_in_every_interpreter() -> None:
     """No order may depend on memory addresses or string hashes."""
     here = [run_seed(seed).digest for seed in SEEDS]
@@ -89,6 +91,7 @@ def test_the_key_of_a_failure_is_found_in_a_row_key() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.patches
 def test_event_listener_does_not_change_the_run() -> None:
     scenario = draw(SEEDS[1])
     events: list[tuple[object, ...]] = []
@@ -97,6 +100,7 @@ def test_event_listener_does_not_change_the_run() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.patches
 def test_an_error_in_the_simulator_fails_only_its_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     main = Trial._main
     monkeypatch.setattr(Trial, "_main", lambda trial: main(trial) if trial.scenario.seed else 1 / 0)
@@ -106,6 +110,7 @@ def test_an_error_in_the_simulator_fails_only_its_seed(monkeypatch: pytest.Monke
     assert sound.problem is None
 
 
+@pytest.mark.patches
 def test_the_oracle_takes_every_member_for_a_replica_of_the_key_that_decides_a_ring() -> None:
     trial = Trial(draw(SEEDS[0]))
     assert trial.oracle.is_replica(0, ring_key(1))

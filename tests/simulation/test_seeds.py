@@ -18,21 +18,28 @@ CHUNKS = 10
 
 
 @pytest.fixture(scope="module")
-def outcome_of():
-    """Run each seed only once for the tests that share it."""
-    return cache(run_seed)
+def passing_outcomes():
+    """A function that returns the outcomes of some seeds, and fails if one has a problem. Each seed runs only once."""
+    outcome_of = cache(run_seed)
+
+    def checked(seeds: range):
+        outcomes = [outcome_of(seed) for seed in seeds]
+        failed = [
+            f"{outcome.problem.text} (scripts/simulate.py --seed {outcome.seed} --explain auto)"
+            for outcome in outcomes
+            if outcome.problem is not None
+        ]
+        assert not failed, "\n".join(failed)
+        return outcomes
+
+    return checked
 
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("start", range(0, CHUNKS * CHUNK, CHUNK))
-def test_no_seed_violates_a_guarantee(start: int, outcome_of) -> None:
-    outcomes = [outcome_of(seed) for seed in range(start, start + CHUNK)]
-    failed = [
-        f"{outcome.problem.text} (scripts/simulate.py --seed {outcome.seed} --explain auto)"
-        for outcome in outcomes
-        if outcome.problem is not None
-    ]
-    assert not failed, "\n".join(failed)
+@pytest.mark.both_builds
+def test_no_seed_violates_a_guarantee(start: int, passing_outcomes) -> None:
+    outcomes = passing_outcomes(range(start, start + CHUNK))
     completed = sum(outcome.answered + sum(outcome.write_results.values()) for outcome in outcomes)
     completed += sum(sum(outcome.aimed.values()) for outcome in outcomes)
     assert completed > 20 * CHUNK, "too few operations completed to test anything"
@@ -40,13 +47,15 @@ def test_no_seed_violates_a_guarantee(start: int, outcome_of) -> None:
 
 @pytest.mark.slow
 @pytest.mark.patches
-def test_every_mark_is_reached_by_a_seed_or_by_a_fixed_schedule(outcome_of) -> None:
-    reached = {name for seed in range(CHUNKS * CHUNK) for name in outcome_of(seed).marks} | declared_marks().keys()
+def test_every_mark_is_reached_by_a_seed_or_by_a_fixed_schedule(passing_outcomes) -> None:
+    outcomes = passing_outcomes(range(CHUNKS * CHUNK))
+    reached = {name for outcome in outcomes for name in outcome.marks} | declared_marks().keys()
     missed = [f"{name} ({mark.place})" for name, mark in product_marks().items() if name not in reached]
     assert not missed, f"no seed reaches {', '.join(missed)}; add a test with the marker `reaches` for each"
 
 
 @pytest.mark.slow
+@pytest.mark.patches
 def test_no_call_fails_without_faults() -> None:
     """No outcome is unknown either. The exception is `update`, which may lose races until it times out."""
     for seed in range(25):
@@ -58,3 +67,10 @@ def test_no_call_fails_without_faults() -> None:
         assert verdict.problem is None, f"seed {seed}"
         failed = [operation for operation in verdict.history if not operation.is_ok and operation.f != "incr"]
         assert not failed, f"seed {seed}: {failed[0]} ({failed[0].error})"
+
+
+@pytest.mark.parametrize("play", [run_seed, lambda seed: run(draw(seed))], ids=["seed", "scenario"])
+def test_a_build_without_the_oracle_fails_instead_of_checking_less(monkeypatch, play) -> None:
+    monkeypatch.setattr("scripts.harness.simulator.compiled.is_compiled", lambda: True)
+    with pytest.raises(RuntimeError, match="has no oracle"):
+        play(0)

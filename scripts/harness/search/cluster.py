@@ -9,7 +9,6 @@ from typing import Final
 
 import kvclient
 from kvclient.net.hedging import CHECK_S, SAMPLES_MIN
-from kvnode import is_compiled
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig
 from kvnode.core.model.record import KeyState
 from kvnode.server.cluster.timings import TICK_S
@@ -19,7 +18,7 @@ from kvnode.testing.simulation.network import SOCKET_BYTES
 from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.search.script import Start
 from scripts.harness.search.values import stored
-from scripts.harness.simulator.compiled import PassiveOracle
+from scripts.harness.simulator.compiled import PassiveOracle, has_oracle
 from scripts.harness.simulator.oracle import Oracle
 from scripts.harness.simulator.patching import Patcher
 from scripts.harness.simulator.witness import follow_placement, witness, witness_acknowledgements
@@ -66,7 +65,7 @@ class Cluster:
         config = Config("sim", tuple(nodes[: start.nodes]), Path(), partitions, self._stores(), limits)
         self.world = world = SimWorld(1, config, spares=start.spares, fifo=True)
         world.loop.step_s, world.network.jitter_s, world.network.socket_bytes = STEP_S, 0.0, SOCKET_BYTES
-        self.oracle = (PassiveOracle if is_compiled() else Oracle)(
+        self.oracle = (Oracle if has_oracle() else PassiveOracle)(
             start.q2 or start.n // 2 + 1,
             replicas=start.n,
             now_ms=lambda: WALL_EPOCH_MS + world.now_ms,
@@ -89,7 +88,7 @@ class Cluster:
         if host.has_left or host.is_up:
             return
         self.world.start(host.index)
-        if host.process is not None and not is_compiled():  # a node with a broken disk may have stopped at once
+        if host.process is not None and has_oracle():  # a node with a broken disk may have stopped at once
             witness(host, self.oracle)
             witness_acknowledgements(host, self.oracle)
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 
-from kvnode import is_compiled
+from scripts.harness.simulator.compiled import has_oracle
 from scripts.harness.simulator.marks import counting
 from scripts.harness.simulator.mutants.registry import BY_NAME
 from scripts.harness.simulator.patching import Patcher
@@ -74,7 +74,7 @@ def get_bias(mutant: str) -> Bias:
     """Return the scenario bias of the named mutant, or `ORDINARY` for an empty name."""
     if mutant:
         return BY_NAME[mutant].bias
-    return NO_BIAS if is_compiled() else ORDINARY  # a compiled run cannot purge or observe steps
+    return ORDINARY if has_oracle() else NO_BIAS  # a compiled run cannot purge or observe steps
 
 
 def run_with_mutant(scenario: Scenario, mutant: str = "") -> Verdict:
@@ -88,10 +88,10 @@ def run_seed(seed: int, mutant: str = "") -> Outcome:
 
     An error in the simulator itself fails only this seed, so that a campaign continues.
     """
-    started_s = time.perf_counter()
+    started_s, bias = time.perf_counter(), get_bias(mutant)
     try:
         with counting() as marks:
-            verdict = run_with_mutant(draw(seed, get_bias(mutant)), mutant)
+            verdict = run_with_mutant(draw(seed, bias), mutant)
     except Exception as error:
         check = f"{EXCEPTION} in the simulator: {type(error).__name__}"
         return Outcome(seed, Problem(check, f"{check}: {error}"), "", 0, 0, 0, time.perf_counter() - started_s)

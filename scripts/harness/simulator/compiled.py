@@ -2,17 +2,30 @@
 
 The oracle and the mutants need both. A compiled run therefore checks only what is visible from outside: the client
 history, convergence, liveness, and that no node raises an exception. It finds what mypyc changes, such as a wrong
-annotation that raises TypeError on a rare path.
+annotation that raises TypeError on a rare path. Such a run must be asked for, so that no test checks less by accident.
 """
 
 from __future__ import annotations
 
+import os
 from dataclasses import replace
+from typing import Final
 
 from kvclient.wire.values import Version
+from kvnode import is_compiled
 from kvnode.core.model.record import KeyState, entry_version
 from scripts.harness.simulator.oracle import Oracle
 from scripts.harness.simulator.scenario import Scenario
+
+ORACLE_IS_OPTIONAL: Final = {"KVNODE_ORACLE": "optional"}
+"""The environment that allows runs without the oracle, also in child processes."""
+
+
+def has_oracle() -> bool:
+    """Return whether this build has the oracle. Raises RuntimeError if it has none, unless that is allowed."""
+    if is_compiled() and not ORACLE_IS_OPTIONAL.items() <= os.environ.items():
+        raise RuntimeError("a compiled build has no oracle: give this test the marker `patches` or `both_builds`")
+    return not is_compiled()
 
 
 def without_patches(scenario: Scenario) -> Scenario:

@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvclient.wire.values import NO_VERSION, parse_etag
-from kvnode import is_compiled
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig, local
 from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import InvariantViolation
@@ -37,7 +36,7 @@ from scripts.harness.simulator.backup_check import small_pages
 from scripts.harness.simulator.batch_counts import count_batches
 from scripts.harness.simulator.budget_check import QUEUE
 from scripts.harness.simulator.busy_nodes import busy_nodes
-from scripts.harness.simulator.compiled import PassiveOracle, without_patches
+from scripts.harness.simulator.compiled import PassiveOracle, has_oracle, without_patches
 from scripts.harness.simulator.crdt_check import TYPES
 from scripts.harness.simulator.faults import clocks_are_correct
 from scripts.harness.simulator.hash_tags import first_character_tags
@@ -190,12 +189,12 @@ class Trial:
     """One run of a scenario: the simulated world with its oracle, nemesis and workload."""
 
     def __init__(self, scenario: Scenario, on_event: OnEvent | None = None) -> None:
-        self.scenario = scenario = without_patches(scenario) if is_compiled() else scenario
+        self.scenario = scenario = scenario if has_oracle() else without_patches(scenario)
         cluster = scenario.cluster
         self.world = SimWorld(scenario.seed, make_config(cluster), spares=cluster.spares, fifo=cluster.is_fifo)
         self.world.on_event = on_event
         self.world.loop.step_max = _STEPS_MAX
-        self.oracle = (PassiveOracle if is_compiled() else Oracle)(
+        self.oracle = (Oracle if has_oracle() else PassiveOracle)(
             cluster.q2,
             replicas=cluster.replicas,
             now_ms=lambda: WALL_EPOCH_MS + self.world.now_ms,
@@ -236,7 +235,7 @@ class Trial:
         """Attach the oracle to a node process that has just started, and disable anti-entropy if the
         scenario says so.
         """
-        if is_compiled():
+        if not has_oracle():
             return
         witness(host, self.oracle)
         count_batches(host, self.batches)
