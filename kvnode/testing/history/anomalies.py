@@ -8,7 +8,6 @@ Source of the term "lost update": Berenson and others, "A Critique of ANSI SQL I
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
@@ -21,6 +20,7 @@ from kvnode.testing.checker.operation import KEEP_TTL, Value
 from kvnode.testing.checker.rules import Setup
 from kvnode.testing.history.merge import Call
 from kvnode.testing.history.origins import has_exact_version, shows_state
+from kvnode.testing.history.running import Running
 from kvnode.testing.history.values import plain
 
 _PRESENT: Final = "(any value)"
@@ -50,19 +50,8 @@ class Anomaly(NamedTuple):
     basis: Call | None = None
 
 
-class _Greatest:
-    """Finds the call with the greatest `rank` among those before a time."""
-
-    def __init__(self, timed: Iterable[tuple[float, Call]], rank: Callable[[Call], Any]) -> None:
-        ordered = sorted(timed, key=lambda each: each[0])
-        self._times = [at_ns for at_ns, _ in ordered]
-        self._best: list[Call] = []
-        for _, call in ordered:
-            self._best.append(max([*self._best[-1:], call], key=rank))
-
-    def before(self, at_ns: int) -> Call | None:
-        count = bisect_left(self._times, at_ns)
-        return self._best[count - 1] if count else None
+def _greatest(timed: Iterable[tuple[float, Call]], rank: Callable[[Call], Any]) -> Running[Call]:
+    return Running(timed, lambda one, other: max(one, other, key=rank))
 
 
 def _began(call: Call) -> int:
@@ -82,6 +71,11 @@ def _value(call: Call) -> Value:
     return value_after(call.operation) if call.operation.may_change else call.operation.saw
 
 
+def _is_older(version: bytes, other: bytes) -> bool:
+    """Return whether `version` is known, and older than `other`."""
+    return bool(version) and version < other
+
+
 class Anomalies:
     """The search on one key. `calls` come from `origins.prepared`."""
 
@@ -90,16 +84,17 @@ class Anomalies:
         self._writes = [call for call in calls if call.method and call.operation.may_change and call.operation.is_ok]
         self._by_etag = {call.operation.saw_etag: call for call in calls if call.operation.saw_etag}
         self._by_version = {call.wrote: call for call in self._writes if has_exact_version(call)}
-        self._last_write = _Greatest(((_ended(call), call) for call in self._writes), _began)
-        self._newest = _Greatest(((_ended(call), call) for call in calls if _version(call)), _version)
+        self._last_write = _greatest(((_ended(call), call) for call in self._writes), _began)
+        self._newest = _greatest(((_ended(call), call) for call in calls if _version(call)), _version)
         sources: dict[Value, list[tuple[float, Call]]] = defaultdict(list)
         for value, since_ns, call in _sources(calls, setup):
             sources[value].append((since_ns, call))
-        self._sources = {value: _Greatest(timed, _ended) for value, timed in sources.items()}
+        self._sources = {value: _greatest(timed, _ended) for value, timed in sources.items()}
 
     def find(self) -> list[Anomaly]:
         """Return each stale read, and each lost write once."""
         missing = {call: found for call in self._calls if (found := self._missed_by(call))}
+        # Of several explanations for one lost write, the last one stays.
         lost = {each.missed: each for each in self._overwritten(missing)}
         lost |= {each.missed: each for each in missing.values() if each.kind is not Kind.STALE}
         lost |= {each.missed: each for each in self._outranked()}
@@ -127,32 +122,48 @@ class Anomalies:
         return max(filter(None, found), key=_ended, default=None)
 
     def _missed_by(self, call: Call) -> Anomaly | None:
+        """Return an anomaly if `call` has found a state that was already replaced when it began."""
         values, version = self._found(call)
         if not values:
             return None
         sums = [_SUM] if isinstance(values[0], int) else []
         source = self._by_version.get(version) or self._source([*values, *sums], _ended(call))
-        missed = self._last_write.before(_began(call))
-        if missed is None or (source is not None and _ended(source) > _began(missed)):
-            # The times allow that the source is the last write, so only a greater version can show otherwise.
-            missed = self._newest.before(_began(call))
-            if missed is None or (source is not None and _began(source) > _ended(missed)):
-                return None
-            is_initial = values == [ABSENT] and source is None
-            if not (is_initial or b"" < version < _version(missed)):
-                return None
+        missed = self._later_write(call, source) or self._newer_version(call, source)
+        if missed is None:
+            return None
         if plain(_value(missed)) in map(plain, values):  # the program cannot tell the two apart
             return None
-        is_lost = call.operation.may_change and missed.operation.may_change
-        if source is not None and version and version == source.wrote and b"" < missed.wrote < version:
+        if source is not None and version == source.wrote and _is_older(missed.wrote, version):
             return Anomaly(Kind.OUTRANKED, missed, source, call)
+        is_lost = call.operation.may_change and missed.operation.may_change
         return Anomaly(Kind.IGNORED if is_lost else Kind.STALE, missed, call, source)
+
+    def _later_write(self, call: Call, source: Call | None) -> Call | None:
+        """Return a write that ran wholly between `call` and the `source` of what it found.
+
+        For example, a get at 5 s returns the value of a put that ended at 1 s. It has missed a put from 2 s to 3 s.
+        """
+        write = self._last_write.before(_began(call))
+        if write is None or (source is not None and _ended(source) > _began(write)):
+            return None
+        return write
+
+    def _newer_version(self, call: Call, source: Call | None) -> Call | None:
+        """Return an earlier call that wrote or saw a newer version than `call` found. This orders overlapping writes."""
+        newest = self._newest.before(_began(call))
+        if newest is None:
+            return None
+        if source is not None and _began(source) > _ended(newest):  # a purge may have restarted the versions
+            return None
+        values, version = self._found(call)
+        is_initial = values == [ABSENT] and source is None
+        return newest if is_initial or _is_older(version, _version(newest)) else None
 
     def _outranked(self) -> Iterator[Anomaly]:
         """Yield the writes that lost to an earlier one, also if no call has read the result."""
         for write in self._writes:
             newest = self._newest.before(_began(write))
-            if newest is None or not b"" < write.wrote < _version(newest):
+            if newest is None or not _is_older(write.wrote, _version(newest)):
                 continue
             winner = self._by_version.get(_version(newest), newest)
             removal = self._source([ABSENT], _ended(write))

@@ -58,8 +58,11 @@ def prepared(key: Key, zero_ns: int) -> list[Call]:
     writers = {(value_after(call.operation), call.wrote): call for call in calls if has_exact_version(call)}
     earlier = dict.fromkeys(_implied_values(calls), True) | _seen_values(calls, writers)
     _number_repeats(calls, writers)
-    if not earlier:
-        return calls
+    return [*_earlier_writes(key, earlier, zero_ns), *calls] if earlier else calls
+
+
+def _earlier_writes(key: Key, earlier: dict[Value, bool], zero_ns: int) -> list[Call]:
+    """Return a write for each value from before the recording. `earlier` says if every recorded write replaces it."""
     may_expire = key.has_expiry or _UNSEEN in earlier
     writes = [
         Operation(
@@ -79,7 +82,7 @@ def prepared(key: Key, zero_ns: int) -> list[Call]:
         # What a call has seen may be a stale copy of a deleted key.
         for number, (value, is_replaced) in enumerate({**earlier, ABSENT: True}.items(), 2)
     ]
-    return [*(Call(write, "") for write in writes), *calls]
+    return [Call(write, "") for write in writes]
 
 
 def first_calls(calls: Sequence[Call], count: int) -> Sequence[Call]:
@@ -140,28 +143,31 @@ def _implied_values(calls: Sequence[Call]) -> Iterator[Value]:
 
 
 def _seen_values(calls: Sequence[Call], writers: dict[tuple[Value, bytes], Call]) -> dict[Value, bool]:
-    """Return the earlier values that calls have returned, and whether all recorded writes have greater versions."""
+    """Return the earlier values that calls have returned, and whether all recorded writes have greater versions.
+
+    Suppose that the first recorded put gets version 5, and a get returns a value that no recorded call has tried to
+    write. With version 3, it is an earlier value. With version 7, it is another client's, so the key is uncheckable.
+    """
     writes = [call for call in calls if not call.operation.is_read]
     versions = [call.wrote for call in writes if call.wrote]
     lowest = min(versions, default=b"")
     began_ns = min((call.operation.call_ns for call in writes), default=NEVER_NS)
     tried = {value_after(call.operation) for call in writes}
-    failed_ns = {
-        call.operation.value: call.operation.call_ns for call in writes[::-1] if call.operation.status == "fail"
-    }
+    failed = [call.operation for call in writes if call.operation.status == "fail"]
+    first_failure_ns = {each.value: each.call_ns for each in reversed(failed)}
     applied = {value_after(call.operation) for call in writes if call.operation.may_change}
-    has_sums = any(call.operation.f == "incr" and not call.operation.is_ok for call in writes)
+    has_unknown_sums = any(call.operation.f == "incr" and not call.operation.is_ok for call in writes)
     earlier: dict[Value, bool] = {}
     for call in sorted(calls, key=lambda call: returned_ns(call.operation)):
         value = call.operation.saw
         if not call.found or (value, call.found) in writers or value in earlier:
             continue
-        is_certain = returned_ns(call.operation) < began_ns
-        if is_certain or not versions or call.found < versions[0]:
-            if failed_ns.get(value, NEVER_NS) < returned_ns(call.operation) and value not in applied:
+        precedes_all_writes = returned_ns(call.operation) < began_ns
+        if precedes_all_writes or not versions or call.found < versions[0]:
+            if first_failure_ns.get(value, NEVER_NS) < returned_ns(call.operation) and value not in applied:
                 raise UncheckableError(_AMBIGUOUS)
             earlier[value] = call.found < lowest
-        elif value not in tried and not (has_sums and isinstance(value, int)):
+        elif value not in tried and not (has_unknown_sums and isinstance(value, int)):
             raise UncheckableError(FOREIGN)
     if len(earlier) > EARLIER_VALUES_MAX:
         raise UncheckableError(FOREIGN)

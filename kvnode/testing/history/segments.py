@@ -23,6 +23,8 @@ from kvnode.testing.history.merge import Call
 
 _CUTS_MAX: Final = 3
 """The number of cuts that are tried for each segment."""
+_CANDIDATES_MAX: Final = 100
+"""The number of calls, evenly spread, that are considered as the end of a segment."""
 _CUT: Final = "a cut"
 _BARRIER: Final = Rule("cut", "No call crosses a cut.", lambda a, b: _CUT in (a.client, b.client))
 
@@ -53,13 +55,16 @@ def is_explained(calls: Sequence[Call], setup: Setup, size_max: int) -> bool:
 def _cuts(calls: Sequence[Call], size_max: int) -> Iterator[tuple[Operation, list[Call], list[Call]]]:
     """Yield calls whose value may end a segment, each with that segment and the remaining calls."""
     near, far = calls[:size_max], calls[size_max:]
-    candidates = [call for call in near[size_max // 5 :] if call.operation.saw_etag]
-    for last in candidates[:: len(candidates) // 100 + 1]:
+    size_min = size_max // 5
+    candidates = [call for call in near[size_min:] if call.operation.saw_etag]
+    stride = len(candidates) // _CANDIDATES_MAX + 1
+    for last in candidates[::stride]:
         earlier: list[Call] = []
         later: list[Call] = []
         for call in near:
             (earlier if _is_up_to(call, last) else later).append(call)
-        if earlier[-1].operation.call_ns <= min((returned_ns(call.operation) for call in later), default=NEVER_NS):
+        first_end_ns = min((returned_ns(call.operation) for call in later), default=NEVER_NS)
+        if earlier[-1].operation.call_ns <= first_end_ns:
             yield last.operation, earlier, [*later, *far]
 
 
@@ -72,6 +77,7 @@ def _is_up_to(call: Call, last: Call) -> bool:
 
 
 def _last_read(last: Operation) -> Operation:
+    """Return a read after all other calls, which forces a segment's order to end with the value of `last`."""
     at_ns, value = NEVER_NS - 1, etag_value(last)
     return Operation(0, 0, "read", last.key, saw=value, call_ns=at_ns, return_ns=at_ns, status="ok", client=_CUT)
 

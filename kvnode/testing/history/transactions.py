@@ -10,12 +10,13 @@ An edge is drawn only if it is certain, so a missing version can hide a violatio
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import accumulate, count, groupby, pairwise
-from typing import Any, Final
+from graphlib import CycleError, TopologicalSorter
+from itertools import count, groupby, pairwise
+from typing import Any, Final, NamedTuple
 
 from kvclient.wire.values import parse_etag
 from kvnode.testing.checker.keyed import ABSENT, NEVER_NS, returned_ns, value_after
@@ -23,13 +24,17 @@ from kvnode.testing.checker.rules import Setup
 from kvnode.testing.history.merge import Call
 from kvnode.testing.history.origins import has_exact_version
 from kvnode.testing.history.records import Hold
+from kvnode.testing.history.running import Running
 
 NAME: Final = "transactions"
 PROMISE: Final = "Transactions and snapshots are atomic, and have one order with all strong calls."
 
+_STARTS_MAX: Final = 5
+"""The number of a cycle's calls through which a shorter cycle is sought."""
 _WRITES, _READS, _REPLACES = range(3)
 """What a call does with a version, in the order in which that can happen."""
 Position = tuple[Any, int]
+"""A key's version or a lock's token, and what a call does with it."""
 Calls = Mapping[str, Sequence[Call]]
 
 
@@ -40,6 +45,11 @@ def _transaction(call: Call) -> int:
 def _is_certain(call: Call) -> bool:
     operation = call.operation
     return bool(call.method) and operation.is_ok and operation.result and operation.is_strong
+
+
+def _is_versioned_write(call: Call) -> bool:
+    """Return whether a write's version gives its place. A computed value is ordered by when its function began."""
+    return has_exact_version(call) and call.operation.f != "compute"
 
 
 def keys_of(calls: Calls) -> list[str]:
@@ -80,8 +90,9 @@ def _sightings(calls: Sequence[Call]) -> Iterator[tuple[int, int]]:
         write = unknown.get(read.saw) if read.f == "read" and read.saw is not ABSENT else None
         if write is None or counts[read.saw] > 1 or returned_ns(read) <= write.operation.call_ns:
             continue
-        # Otherwise the key may have had the same value before the recording.
-        if replaced_ns < read.call_ns or (parse_etag(write.operation.etag or "") or call.found) < call.found:
+        # The key may have had the same value before the recording, unless the read has found a later version.
+        condition = parse_etag(write.operation.etag or "")
+        if replaced_ns < read.call_ns or (condition and condition < call.found):
             yield _transaction(write), returned_ns(read)
 
 
@@ -114,7 +125,7 @@ def _positions(calls: Sequence[Call], certain: Sequence[Call], setup: Setup) -> 
     has_weak_writes = any(each.f == "compute" or (each.may_change and not each.is_strong) for each in operations)
     # After a purge, only a strong write is sure to get a greater version than the earlier ones (R8, R36).
     are_all_ordered = not (may_vanish and has_weak_writes)
-    written = {call.wrote for call in certain if has_exact_version(call) and call.operation.f != "compute"}
+    written = {call.wrote for call in certain if _is_versioned_write(call)}
 
     for call in certain:
         operation = call.operation
@@ -125,38 +136,63 @@ def _positions(calls: Sequence[Call], certain: Sequence[Call], setup: Setup) -> 
             yield (call.wrote, _WRITES), call
 
 
+class _Removal(NamedTuple):
+    """A possible cause of a key's absence, with the times between which it took effect."""
+
+    earliest_ns: float
+    latest_ns: int
+    delete: Call | None = None
+    """None stands for an expiry, or for the absence before the first write."""
+
+
 def _around_absent_reads(calls: Sequence[Call], certain: Sequence[Call], setup: Setup) -> Iterator[tuple[Call, Call]]:
-    """Yield pairs of calls in order, for each transaction that found the key absent when only one cause is possible."""
+    """Order the transactions that found the key absent, and so have no version. Yield the earlier call of a pair first.
+
+    Suppose that the key is put at 1 s, deleted at 2 s and put at 4 s. A snapshot that runs from 1.5 s to 5 s and finds
+    nothing must follow the delete, and precede the second put. With another delete at 4.5 s, its place is unknown.
+    """
     finders = [call for call in certain if _transaction(call) and _found_nothing(call)]
     if not finders or setup.may_evict:
         return
-    writes = [call for call in certain if has_exact_version(call) and call.operation.f != "compute"]
-    starts = [call.operation.call_ns for call in writes]
-    lowest_from = list(accumulate(reversed(writes), _lower))[::-1]
-    by_end = sorted(writes, key=lambda call: returned_ns(call.operation))
-    ends = [returned_ns(call.operation) for call in by_end]
-    latest_start = list(accumulate((call.operation.call_ns for call in by_end), max))
-    removals = sorted(_removals(calls, setup), key=lambda each: each[0])
-    earliest = [began_ns for began_ns, _, _ in removals]
-    last_two: list[list[tuple[float, int, Call | None]]] = []
-    for removal in removals:
-        last_two.append(sorted([*(last_two[-1] if last_two else ()), removal], key=lambda each: each[1])[-2:])
-
+    absences = _Absences(list(filter(_is_versioned_write, certain)), _removals(calls, setup))
     for finder in finders:
-        ended = bisect_left(ends, finder.operation.call_ns)
-        present_ns = latest_start[ended - 1] if ended else -NEVER_NS
-        begun = last_two[bisect_right(earliest, returned_ns(finder.operation)) - 1]
-        causes = [(ended_ns, call) for _, ended_ns, call in begun if ended_ns >= present_ns]
-        if len(causes) != 1 or causes[0][0] == NEVER_NS:
+        cause = absences.only_cause(finder)
+        if cause is None or cause.latest_ns == NEVER_NS:
             continue
-        [(removed_ns, cause)] = causes
-        if cause is not None:
-            yield cause, finder
-        if (first := bisect_right(starts, removed_ns)) < len(writes):
-            yield finder, lowest_from[first]
+        if cause.delete is not None:
+            yield cause.delete, finder
+        if write := absences.first_write_after(cause):
+            yield finder, write
 
 
-def _lower(one: Call, other: Call) -> Call:
+class _Absences:
+    """Finds what began and what ended an absence of one key."""
+
+    def __init__(self, writes: Sequence[Call], removals: Iterable[_Removal]) -> None:
+        self._present_ns = Running(((returned_ns(each.operation), each.operation.call_ns) for each in writes), max)
+        # Two removals are enough to tell one cause from several.
+        self._last_removals = Running(((each.earliest_ns, [each]) for each in removals), _last_two)
+        # With negated times, `before` finds the writes that began after a time.
+        self._first_write = Running(((-each.operation.call_ns, each) for each in writes), _lower_version)
+
+    def only_cause(self, finder: Call) -> _Removal | None:
+        """Return the removal that `finder` has seen, if exactly one is possible."""
+        begun = self._last_removals.before(returned_ns(finder.operation) + 1) or []
+        # A removal is no cause if a whole write lies between it and the finder.
+        present_ns = self._present_ns.before(finder.operation.call_ns)
+        causes = [each for each in begun if present_ns is None or each.latest_ns >= present_ns]
+        return causes[0] if len(causes) == 1 else None
+
+    def first_write_after(self, removal: _Removal) -> Call | None:
+        """Return the write with the lowest version among those that began after `removal`."""
+        return self._first_write.before(-removal.latest_ns)
+
+
+def _last_two(some: list[_Removal], others: list[_Removal]) -> list[_Removal]:
+    return sorted(some + others, key=lambda each: each.latest_ns)[-2:]
+
+
+def _lower_version(one: Call, other: Call) -> Call:
     return one if one.wrote < other.wrote else other
 
 
@@ -165,15 +201,16 @@ def _found_nothing(call: Call) -> bool:
     return operation.f == "create" or (operation.saw is ABSENT if operation.f == "read" else operation.saw == 0)
 
 
-def _removals(calls: Sequence[Call], setup: Setup) -> Iterator[tuple[float, int, Call | None]]:
-    """Yield the earliest and latest time of each way in which a key can be absent, with the strong delete if any."""
-    yield -NEVER_NS, -NEVER_NS, None
+def _removals(calls: Sequence[Call], setup: Setup) -> Iterator[_Removal]:
+    yield _Removal(-NEVER_NS, -NEVER_NS)  # the key may be absent from the start
     for call in calls:
         operation = call.operation
         if call.method and operation.may_change and operation.f in ("delete", "pop"):
-            yield operation.call_ns, returned_ns(operation) if _is_certain(call) else NEVER_NS, call
+            latest_ns = returned_ns(operation) if _is_certain(call) else NEVER_NS
+            yield _Removal(operation.call_ns, latest_ns, call)
         elif operation.ttl_ms > 0 and operation.status != "fail":
-            yield operation.call_ns + max(0, operation.ttl_ms * 1e6 - setup.clock_error_s * 1e9), NEVER_NS, None
+            shortest_life_ns = max(0, operation.ttl_ms * 1e6 - setup.clock_error_s * 1e9)
+            yield _Removal(operation.call_ns + shortest_life_ns, NEVER_NS)
 
 
 class _Graph:
@@ -207,7 +244,11 @@ class _Graph:
                 self._next[self._node(call)].append(junction)
 
     def add_real_time(self) -> None:
-        """Put each node before those that began after it had ended."""
+        """Put each node before those that began after it had ended.
+
+        Each end gets a junction, and these form a chain in the order of time. A node leads to the junction of its own
+        end, and follows the last junction before its beginning.
+        """
         spans = {
             node: (min(call.operation.call_ns for call in calls), max(returned_ns(call.operation) for call in calls))
             for node, calls in self._calls.items()
@@ -224,36 +265,30 @@ class _Graph:
 
     def cycle(self) -> list[Call]:
         """Return the calls of a short cycle, or none."""
-        waiting = Counter(node for following in self._next.values() for node in following)
-        ready = [node for node in self._next if not waiting[node]]
-        while ready:
-            for node in self._next.get(ready.pop(), ()):
-                waiting[node] -= 1
-                if not waiting[node]:
-                    ready.append(node)
-        # Each node that still waits has a predecessor that does, so a walk backwards ends in a cycle.
-        previous = {node: one for one, following in self._next.items() if waiting[one] for node in following}
-        if not previous:
+        try:
+            TopologicalSorter(self._next).prepare()  # it reads the edges backwards, which gives the same cycles
+        except CycleError as error:
+            start = next(node for node in error.args[1] if node in self._calls)
+        else:
             return []
-        node, visited = next(iter(previous)), set()
-        while node not in visited:
-            visited.add(node)
-            node = previous[node]
-        while node not in self._calls:
-            node = previous[node]
-        shortest = min(map(self._cycle_through, self._cycle_through(node)[:5]), key=len)
+        starts = self._cycle_through(start)[:_STARTS_MAX]
+        shortest = min(map(self._cycle_through, starts), key=len)
         return sorted((call for each in shortest for call in self._calls[each]), key=lambda call: call.operation.index)
 
     def _cycle_through(self, start: int) -> list[int]:
-        """Return the nodes with calls on a cycle through `start` that has the fewest of them."""
+        """Return the nodes with calls on a cycle through `start` that has the fewest of them (0-1 BFS)."""
         previous: dict[int, int] = {}
         todo = deque([start])
         while start not in previous:
             node = todo.popleft()
             for following in self._next.get(node, ()):
-                if following not in previous:
-                    previous[following] = node
-                    (todo.append if following in self._calls else todo.appendleft)(following)
+                if following in previous:
+                    continue
+                previous[following] = node
+                if following in self._calls:
+                    todo.append(following)
+                else:  # a junction does not make the cycle longer
+                    todo.appendleft(following)
         path = [previous[start]]
         while path[-1] != start:
             path.append(previous[path[-1]])
