@@ -115,8 +115,8 @@ class Faults(ABC):
         for node in self._known(nodes):
             # Calls can feel a fault before its injection returns, and until its removal has returned.
             if action == "kill":
-                self._log.end(node, "paused")
                 self._log.begin("down", node, f"{node} down")
+                self._log.end(node, "paused")  # only now, so that the two are one outage
             elif action == "pause":
                 self._log.begin("paused", node, f"{node} paused")
             self._act(action, node)

@@ -1,12 +1,17 @@
 """`kvnode chaos` on real nodes. Most runs have one node, and a seed whose first fault comes early."""
 
+import html
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
+import termios
+from contextlib import suppress
 
+import click
 import pytest
 from support.real_clusters import PROGRAM, ROOT, kvnode
 
@@ -48,6 +53,26 @@ def test_an_endless_program_is_stopped_and_its_race_is_reported_with_its_line(tm
     assert report["faults"][0]["longest_wait_s"] > 0
     assert (tmp_path / "kvnode-chaos.html").stat().st_mode & 0o777 == 0o600
     assert sorted(os.listdir(tmp_path)) == ["kvnode-chaos.html", "shop.py"]
+
+
+def test_the_report_fits_a_terminal_and_its_page_has_the_command_with_the_drawn_seed(tmp_path, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "60")
+    (tmp_path / "shop.py").write_text(RACE.replace("while True", "for _ in range(3)"))
+    arguments = ["--nodes", "1", "--faults", "pause", "--", sys.executable, "shop.py", "<b> c"]
+    screen, terminal = os.openpty()
+    termios.tcsetwinsize(terminal, (24, 60))
+    command = [sys.executable, "-c", PROGRAM, "chaos", *arguments]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=terminal, stderr=terminal), open(screen) as output:
+        os.close(terminal)
+        lines = []
+        with suppress(OSError):  # Linux ends a terminal's output with an error
+            while line := output.readline():
+                lines.append(click.unstyle(line).rstrip())
+    assert "Lost updates:" in lines
+    assert [line for line in lines if len(line) > 60] == []
+    seed = re.search(r"--seed\s+(\d+)", " ".join(lines))[1]
+    repeated = shlex.join(["kvnode", "chaos", "--seed", seed, *arguments])
+    assert html.escape(repeated) in (tmp_path / "kvnode-chaos.html").read_text()
 
 
 def test_the_built_in_workload_passes(tmp_path):

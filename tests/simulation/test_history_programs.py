@@ -1,6 +1,7 @@
 """What `kvnode.History` says about whole programs: their races, transactions and locks, and the cost of faults."""
 
 import asyncio
+import html
 import inspect
 import pickle
 import re
@@ -13,6 +14,8 @@ import kvnode
 from kvclient.wire.integers import operand_pack
 from kvnode.config import local
 from kvnode.testing.checker.ordering import Ordering
+from kvnode.testing.history import callers
+from kvnode.testing.history.records import Origin
 from kvnode.testing.simulated import Simulator
 
 
@@ -127,6 +130,81 @@ def test_a_write_is_not_paired_with_the_read_of_another_task():
     assert history_of(program).check().lost_updates == []
 
 
+def test_a_delete_after_a_read_is_listed_as_possible_and_fails_no_test():
+    report = racing(get_and_delete).check()
+    report.assert_passed(allow_anomalies=False)
+    assert "Possible lost update" in report.lost_updates[0]
+    assert "0 lost updates (and 1 possible one)" in str(report)
+
+
+def test_a_read_and_a_write_on_two_clients_are_paired():
+    async def program(sim, reader, writer):
+        async def add_one(delay_s):
+            item = await reader.get("builds")
+            await asyncio.sleep(delay_s)
+            await writer.put("builds", item.value + 1)
+
+        await writer.put("builds", 0)
+        await asyncio.gather(add_one(0.1), add_one(0.2))
+
+    with pytest.raises(AssertionError, match="1 lost update"):
+        history_of(program).check().assert_passed(allow_anomalies=False)
+
+
+def test_a_writer_that_observes_its_key_through_a_stale_client_loses_nothing():
+    async def program(sim, reader, writer):
+        for price in range(3):
+            await writer.put("tea", price)
+            await reader.get("tea", consistency="eventual", max_age=60)
+
+    report = history_of(program).check()
+    assert len(report.stale_reads) == 2
+    assert report.lost_updates == []
+
+
+@pytest.mark.parametrize(
+    ("requests", "races"),
+    [
+        ("get get put put", 1),
+        ("get incr put", 1),
+        ("get put get put", 0),
+        ("get get put get put", 0),
+        ("get put put", 0),
+        ("get create put", 0),
+    ],
+)
+def test_a_race_of_callers_that_cannot_be_told_apart_is_possible(monkeypatch, requests, races):
+    async def program(sim, gateway, _):
+        for number, method in enumerate(requests.split()):
+            if method in ("put", "create"):
+                await gateway.put("n", number, create=method == "create")
+            else:
+                await getattr(gateway, method)("n")
+
+    monkeypatch.setattr(callers, "origin", lambda: Origin((1,), "a request", is_anonymous=True))
+    report = history_of(program).check()
+    assert len(report.lost_updates) == races
+    report.assert_passed(allow_anomalies=False)
+
+
+def test_a_frequent_race_is_shown_once_and_hides_no_other(tmp_path):
+    async def program(sim, ada, bob):
+        for key in ["views"] * 59 + ["likes"]:
+            await ada.get(key)
+            await bob.incr(key)
+            await ada.put(key, 0)
+        await ada.get("balance")
+        await bob.incr("balance")
+        await ada.put("balance", 0)
+
+    report = history_of(program).check()
+    report.write_html(tmp_path / "page.html")
+    assert len(report.lost_updates) == 61
+    for text in (" ".join(str(report).split()), html.unescape((tmp_path / "page.html").read_text())):
+        assert re.findall(r"(?:- Key|: key) '(\w+)'", text) == ["views", "balance"]
+        assert "The same lines have 59 more, on 'views', 'likes'." in text
+
+
 def test_a_store_or_a_prefix_can_be_exempt():
     history = racing(get_and_delete)
     exemptions = ("default", "default/ca", "default/carts", "def", "cart")
@@ -134,7 +212,7 @@ def test_a_store_or_a_prefix_can_be_exempt():
 
 
 def test_a_page_with_lost_updates_is_private_and_does_not_begin_with_passed(tmp_path):
-    report, path = racing(get_and_delete).check(), tmp_path / "page.html"
+    report, path = racing(gathered_get).check(), tmp_path / "page.html"
     path.touch(0o644)
     report.write_html(path)
     assert str(report).startswith("The chosen levels let through 0 stale reads and 1 lost update.\nPassed")
@@ -369,7 +447,51 @@ def test_a_holder_that_writes_after_losing_its_lock_is_listed():
         report.assert_passed(allow_anomalies=False)
 
 
+async def check_one_key_and_put_another(tx):
+    await tx.get("token")
+    tx.put("report", "done")
+
+
+@pytest.mark.parametrize(
+    ("write", "unfenced"),
+    [
+        (lambda kv, _: kv.update("token", lambda token: token + 1), 0),
+        (lambda kv, etag: kv.put("token", 1, etag=etag), 0),
+        (lambda kv, _: kv.atomically(check_one_key_and_put_another), 0),
+        (lambda kv, _: kv.transact({"token": kvclient.Put(1), "report": kvclient.Put("done")}), 1),
+        (lambda kv, _: kv.incr("token", create=False), 1),
+    ],
+)
+def test_a_late_write_is_unfenced_only_if_it_cannot_have_checked_a_token(write, unfenced):
+    async def program(sim, ada, bob):
+        stored = await ada.put("token", 0)
+        async with ada.lock("runner", ttl=1):
+            sim.faults.pause("n1")
+            await asyncio.sleep(1.5)
+            sim.faults.heal()
+            await write(ada, stored.etag)
+
+    assert len(history_of(program).check().unfenced_writes) == unfenced
+
+
 # -- the cost of faults
+
+
+def test_an_outage_has_one_row_and_one_labelled_band(tmp_path):
+    async def program(sim, ada, bob):
+        sim.faults.pause("n2")
+        sim.faults.kill("n2", "n1")
+        with suppress(kvclient.KvError):
+            await ada.get("stock")
+
+    report = history_of(program, nodes=2).check()
+    report.write_html(tmp_path / "page.html")
+    _, _, row = str(report).split("\n\n")[1].splitlines()
+    name, _, _, calls, *_ = re.split(r"  +", row)
+    assert name == "n2 paused; n1, n2 down"
+    assert calls == "1"
+    assert re.findall(r'<text class="label".*?>(.*?)<', (tmp_path / "page.html").read_text()) == [f"1. {name}"]
+    assert [each["fault"] for each in report._as_json()["faults"]] == ["n2 paused", "n2 down", "n1 down"]
 
 
 def test_each_fault_has_a_row_beside_the_healthy_time():

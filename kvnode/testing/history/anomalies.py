@@ -1,6 +1,6 @@
 """Finds the stale reads and lost updates of one key, whether or not its calls' levels allow them.
 
-Each is reported only if the calls prove it, by their times or by their versions. Since a purge restarts a key's
+The calls must prove, by their times or by their versions, that one has missed another. Since a purge restarts a key's
 versions (R8), two versions are compared only if the lower one was not written after the higher.
 
 Source of the term "lost update": Berenson and others, "A Critique of ANSI SQL Isolation Levels" (1995), phenomenon P4.
@@ -20,6 +20,7 @@ from kvnode.testing.checker.operation import KEEP_TTL, Value
 from kvnode.testing.checker.rules import Setup
 from kvnode.testing.history.merge import Call
 from kvnode.testing.history.origins import has_exact_version, shows_state
+from kvnode.testing.history.pairing import client_of, reads_by_change
 from kvnode.testing.history.running import Running
 from kvnode.testing.history.values import plain
 
@@ -149,7 +150,7 @@ class Anomalies:
         return write
 
     def _newer_version(self, call: Call, source: Call | None) -> Call | None:
-        """Return an earlier call that wrote or saw a newer version than `call` found. This orders overlapping writes."""
+        """Return an earlier call that wrote or saw a newer version than `call` found, for writes that overlap."""
         newest = self._newest.before(_began(call))
         if newest is None:
             return None
@@ -175,9 +176,11 @@ class Anomalies:
         """Yield the writes that came between a caller's read and its unconditional change."""
         ordered = sorted(self._writes, key=lambda call: (call.wrote, has_exact_version(call)))
         replaced = {later: earlier for earlier, later in pairwise(ordered) if earlier.wrote}
-        for read, change in _reads_and_changes(self._calls):
+        for change, read in reads_by_change(self._calls).items():
             lost = replaced.get(change)
-            if lost is None or (_value(lost) is ABSENT and _value(change) is ABSENT):
+            if lost is None or _is_observer(read, lost, change):
+                continue
+            if _value(lost) is ABSENT and _value(change) is ABSENT:
                 continue
             may_follow = _ended(lost) > _began(read) or read in missing
             if may_follow and _began(lost) < _ended(change) and self._is_unseen(lost, read):
@@ -193,32 +196,10 @@ class Anomalies:
         return _value(write) is not ABSENT and (removal is None or _ended(removal) < _began(write))
 
 
-def _reads_and_changes(calls: Sequence[Call]) -> Iterator[tuple[Call, Call]]:
-    """Yield each unconditional change with the read that was its caller's previous call on the key and client.
-
-    A task shares its calls with the tasks that wait for it, but not with the other tasks of its `gather` or group.
-    """
-    # For each caller, the last call through each task or group that it has waited for, in order. Its own is under 0.
-    latest: dict[tuple[str, int], dict[int, Call]] = defaultdict(dict)
-    for call in calls:
-        operation = call.operation
-        if not operation.is_ok or operation.f == "touch":  # a retry of a failed write still rests on the read
-            continue
-        client = operation.client.partition(".")[0]  # it gets a suffix whenever it has forgotten the key
-        path = [((client, caller), via) for via, caller in pairwise((0, *call.callers)) if caller > 0]
-        if operation.f in ("write", "delete") and not operation.is_checked:
-            earlier = (
-                each
-                for caller, via in path
-                for other, each in reversed(latest[caller].items())
-                if not via or other != via
-            )
-            read = next(earlier, None)
-            if read is not None and read.operation.is_read and _ended(read) < _began(call):
-                yield read, call
-        for caller, via in path:
-            latest[caller].pop(via, None)
-            latest[caller][via] = call
+def _is_observer(read: Call, lost: Call, change: Call) -> bool:
+    """Return whether a caller made both writes on one client, and only looked at the key through another."""
+    is_one_writer = lost.callers == change.callers and client_of(lost) == client_of(change)
+    return is_one_writer and client_of(read) != client_of(change)
 
 
 def _sources(calls: Sequence[Call], setup: Setup) -> Iterator[tuple[Value, float, Call]]:

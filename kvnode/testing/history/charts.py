@@ -8,7 +8,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from html import escape
-from itertools import count
+from itertools import count, pairwise
+from textwrap import wrap
 from typing import Final, NamedTuple
 
 from kvnode.testing.history.client_stats import Second
@@ -18,6 +19,9 @@ AVAILABILITY_HEIGHT: Final = 120
 LATENCY_HEIGHT: Final = 64
 LATENCY_MS: Final = (1.0, 10_000.0)
 """Lower and upper limits of the logarithmic latency axis."""
+_LABEL_LINES_MAX: Final = 4
+_LINE_HEIGHT: Final = 13
+_CHARACTER_WIDTH: Final = 6.7
 
 
 class Band(NamedTuple):
@@ -107,6 +111,31 @@ def _bands(bands: Iterable[Band], step: float, height: int, *, is_named: bool = 
     return parts
 
 
+def band_labels(bands: Sequence[Band], duration_s: float) -> str:
+    """Return a strip that goes above a chart, with as much of each band's label as fits before the next band."""
+    edges = [band.begin_s / duration_s * WIDTH for band in bands] + [WIDTH]
+    labels = [
+        (left, _fitted(band.label, right - left)) for band, (left, right) in zip(bands, pairwise(edges), strict=True)
+    ]
+    height = _LINE_HEIGHT * max((len(lines) for _, lines in labels), default=0)
+    parts = [
+        f'<text class="label" x="{x:.1f}" y="{height - row * _LINE_HEIGHT}">{escape(line)}</text>'
+        for x, lines in labels
+        for row, line in enumerate(reversed(lines))
+    ]
+    return _svg("the names of the shaded bands", height + 4, parts)
+
+
+def _fitted(label: str, width: float) -> list[str]:
+    """Return the lines of a label. Where they do not fit, return its first word, or nothing."""
+    columns = max(1, int(width / _CHARACTER_WIDTH) - 1)
+    lines = wrap(label, columns, break_long_words=False)
+    for choice in (lines, label.split()[:1]):
+        if len(choice) <= _LABEL_LINES_MAX and all(len(line) <= columns for line in choice):
+            return choice
+    return []
+
+
 def round_step_s(seconds: float, steps_max: int) -> float:
     """Return the shortest round duration that divides `seconds` into at most `steps_max` steps."""
     steps = (digit * 10.0**power for power in count(-2) for digit in (1, 2, 5))
@@ -115,8 +144,8 @@ def round_step_s(seconds: float, steps_max: int) -> float:
 
 def _axis(seconds: float, step: float, height: int) -> str:
     every = round_step_s(seconds, 20)
-    # A label in the last 3% would be cut off.
-    moments = (number * every for number in range(math.ceil(seconds * 0.97 / every)))
+    # A label in the last 4% would be cut off.
+    moments = (number * every for number in range(math.ceil(seconds * 0.96 / every)))
     ticks = (f'<text class="tick" x="{at * step:.1f}" y="{height + 11}">{at:g} s</text>' for at in moments)
     return f'<line class="axis" x1="0" x2="{WIDTH}" y1="{height}" y2="{height}"/>' + "".join(ticks)
 

@@ -16,10 +16,11 @@ from kvnode.testing.checker.operation import Operation
 from kvnode.testing.checker.rules import Setup
 from kvnode.testing.history import locks, origins, segments, transactions
 from kvnode.testing.history.anomalies import Anomalies, Kind
-from kvnode.testing.history.costs import Cost, costs
+from kvnode.testing.history.costs import Cost, costs, faults_of, last_event_ns, outages
+from kvnode.testing.history.findings import Finding
 from kvnode.testing.history.merge import Call, Key, Recording
 from kvnode.testing.history.records import Hold, Reason, shown
-from kvnode.testing.history.wording import Finding, Wording, counted, listed
+from kvnode.testing.history.wording import Wording, counted, listed
 
 KEY_CALLS_MAX: Final = 10_000
 """The number of calls in one search. Its time and memory grow with their square."""
@@ -49,6 +50,8 @@ class Results:
     unchecked: Sequence[Reason]
     healthy: Cost
     faults: Sequence[Cost]
+    outages: Sequence[Cost]
+    """Like `faults`, but those that overlap are one."""
 
 
 def check(recording: Recording, faults: FaultLog, exempt: Collection[str], *, is_of_all_clients: bool) -> Results:
@@ -95,7 +98,10 @@ def check(recording: Recording, faults: FaultLog, exempt: Collection[str], *, is
     anomalies.sort(key=lambda each: each.by.operation.call_ns)
     worded = [(each.kind, wording.anomaly(each, setups[each.by.operation.key])) for each in anomalies]
     unfenced = locks.unfenced_writes(recording, lambda name: not _is_exempt(name, exempt))
-    healthy, fault_costs = costs(recording, fault_list)
+    during = faults_of(recording, fault_list)
+    end_ns = last_event_ns(recording, during)
+    healthy, fault_costs = costs(recording, during, end_ns)
+    _, outage_costs = costs(recording, outages(during), end_ns)
     return Results(
         recording,
         wording,
@@ -109,6 +115,7 @@ def check(recording: Recording, faults: FaultLog, exempt: Collection[str], *, is
         unchecked=unchecked,
         healthy=healthy,
         faults=fault_costs,
+        outages=outage_costs,
     )
 
 

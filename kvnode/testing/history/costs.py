@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate
-from typing import Any, Final
+from math import inf
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
 
 from kvnode.local.fault_log import Fault
 from kvnode.testing.history.merge import Recording
 from kvnode.testing.history.records import Entry
+from kvnode.testing.history.wording import listed
 
 HEADINGS: Final = ("fault", "from", "for", "calls", "unknown outcomes", "longest wait", "errors")
 
@@ -62,26 +64,62 @@ def last_event_ns(recording: Recording, faults: Iterable[Fault]) -> int:
     return max(recording.zero_ns, *calls, *changes, 0) + 1
 
 
-def costs(recording: Recording, faults: Sequence[Fault]) -> tuple[Cost, list[Cost]]:
+def outages(faults: Iterable[Fault]) -> list[Fault]:
+    """Join the faults that overlap, because no call shows which of them it has felt. They come in order of time."""
+    groups: list[list[Fault]] = []
+    ended_ns = -inf
+    for fault in faults:
+        if fault.began_ns > ended_ns:
+            groups.append([])
+        groups[-1].append(fault)
+        ended_ns = max(ended_ns, fault.ended_ns)
+    return [Fault(_joint_text(group), group[0].began_ns, max(each.ended_ns for each in group)) for group in groups]
+
+
+def _joint_text(faults: Iterable[Fault]) -> str:
+    """Return "n1, n3 paused; n2 down" for the faults "n3 paused", "n1 paused" and "n2 down"."""
+    subjects: dict[str, set[str]] = defaultdict(set)
+    for fault in faults:
+        subject, _, state = fault.text.partition(" ")
+        subjects[state].add(subject)
+    return listed([f"{', '.join(sorted(each))} {state}" for state, each in subjects.items()], "; ")
+
+
+def faults_of(recording: Recording, faults: Iterable[Fault]) -> list[Fault]:
+    """Return the faults that overlap a recording."""
+    return [fault for fault in faults if fault.began_ns < recording.end_ns and fault.ended_ns > recording.zero_ns]
+
+
+def costs(recording: Recording, faults: Sequence[Fault], end_ns: int) -> tuple[Cost, list[Cost]]:
     """Return the cost of the healthy time, and that of each fault. A call counts for each fault that it overlaps."""
-    zero_ns, end_ns = recording.zero_ns, last_event_ns(recording, faults)
-    during = [fault for fault in faults if fault.began_ns < end_ns and fault.ended_ns > zero_ns]
-    starts = [max(fault.began_ns, zero_ns) for fault in during]
-    ends = [min(fault.ended_ns, end_ns) for fault in during]
-    latest_ends = list(accumulate(ends, max))
-    rows = [
-        Cost(fault.text, (began_ns - zero_ns) / 1e9, (ended_ns - began_ns) / 1e9)
-        for fault, began_ns, ended_ns in zip(during, starts, ends, strict=True)
-    ]
-    healthy = Cost(None, None, _gaps_ns([*starts, end_ns], [zero_ns, *latest_ends]) / 1e9)
+    zero_ns = recording.zero_ns
+    healthy = Cost(None, None, 0.0)
+    spans: list[_Span] = []
+    healed_ns: float = zero_ns
+    for fault in faults:
+        began_ns, ended_ns = max(fault.began_ns, zero_ns), min(fault.ended_ns, end_ns)
+        healthy.duration_s += max(0, began_ns - healed_ns) / 1e9
+        healed_ns = max(healed_ns, ended_ns)
+        cost = Cost(fault.text, (began_ns - zero_ns) / 1e9, (ended_ns - began_ns) / 1e9)
+        spans.append(_Span(began_ns, ended_ns, healed_ns, cost))
+    healthy.duration_s += (end_ns - healed_ns) / 1e9
+
     for entry in recording.entries:
-        if entry.is_extra:
-            continue
-        first, beyond = bisect_left(latest_ends, entry.call_ns), bisect_left(starts, entry.ended_ns or entry.call_ns)
-        for row in [rows[at] for at in range(first, beyond) if ends[at] >= entry.call_ns] or [healthy]:
-            row.add(entry)
-    return healthy, rows
+        if not entry.is_extra:
+            for cost in _overlapped(spans, entry) or [healthy]:
+                cost.add(entry)
+    return healthy, [span.cost for span in spans]
 
 
-def _gaps_ns(starts: Sequence[int], previous_ends: Sequence[float]) -> float:
-    return sum(max(0, began_ns - ended_ns) for began_ns, ended_ns in zip(starts, previous_ends, strict=True))
+class _Span(NamedTuple):
+    began_ns: int
+    ended_ns: float
+    healed_ns: float
+    """When this fault and all earlier ones have ended. It never falls, so it allows a binary search."""
+    cost: Cost
+
+
+def _overlapped(spans: Sequence[_Span], entry: Entry) -> list[Cost]:
+    first = bisect_left(spans, entry.call_ns, key=attrgetter("healed_ns"))
+    beyond = bisect_left(spans, entry.ended_ns or entry.call_ns, key=attrgetter("began_ns"))
+    return [span.cost for span in spans[first:beyond] if span.ended_ns >= entry.call_ns]

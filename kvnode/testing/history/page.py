@@ -12,12 +12,13 @@ from kvnode.testing.checker.operation import Operation
 from kvnode.testing.checker.timeline import escape
 from kvnode.testing.history import charts, client_stats, costs, wording
 from kvnode.testing.history.check import Results
+from kvnode.testing.history.findings import Finding, grouped
 from kvnode.testing.history.merge import Call, call_of
 from kvnode.testing.history.values import readable
-from kvnode.testing.history.wording import NAMED_MAX, Finding
+from kvnode.testing.history.wording import NAMED_MAX
 
 DRAWN_MAX: Final = 50
-"""The number of findings of each kind on the page."""
+"""The number of groups of findings of each kind on the page."""
 COLUMNS_MAX: Final = 150
 _BAR_CHARS_MAX: Final = 60
 STYLE: Final = """
@@ -29,7 +30,8 @@ figure .axis, figure .grid { stroke: var(--line); } figure .p99 { stroke: var(--
 figure .tick { fill: var(--faint); font-size: 11px; paint-order: stroke; stroke: var(--ground); stroke-width: 3px; }
 .key { display: inline-block; width: 11px; height: 11px; margin: 0 5px 0 14px; border-radius: 2px; }
 .key:first-child { margin-left: 0; } .headline { font-size: 18px; font-weight: 600; } .wide { overflow-x: auto; }
-td.number { white-space: nowrap; }
+figure .label { fill: var(--unsure); font: 11px ui-monospace, monospace; }
+.number { white-space: nowrap; } .command { white-space: pre-wrap; user-select: all; }
 """
 _KEYS: Final = (
     ("var(--read)", "succeeded"),
@@ -52,21 +54,22 @@ def figures(results: Results) -> tuple[str, str]:
         for call in [call_of(entry, "")]
     ]
     steps = client_stats.by_second(operations, recording.zero_ns, end_ns, round(step_s * 1e9))
-    bands = _bands(results.faults)
-    return charts.availability(steps, bands, step_s=step_s), charts.latency(steps, bands, step_s=step_s, height=90)
+    bands = [
+        charts.Band(each.began_s or 0, (each.began_s or 0) + each.duration_s, each.fault or "")
+        for each in _numbered(results.outages)
+    ]
+    outcomes = charts.band_labels(bands, len(steps) * step_s) + charts.availability(steps, bands, step_s=step_s)
+    return outcomes, charts.latency(steps, bands, step_s=step_s, height=90)
 
 
-def _bands(faults: Sequence[costs.Cost]) -> list[charts.Band]:
-    """Return one band for each time with faults, so that faults that overlap are not shaded twice."""
-    bands: list[charts.Band] = []
-    for fault in faults:
-        began_s = fault.began_s or 0
-        band = charts.Band(began_s, began_s + fault.duration_s, fault.fault or "")
-        if bands and began_s <= bands[-1].end_s:
-            last = bands.pop()
-            band = charts.Band(last.begin_s, max(last.end_s, band.end_s), f"{last.label}, {band.label}")
-        bands.append(band)
-    return bands
+def _numbered(outages: Sequence[costs.Cost]) -> list[costs.Cost]:
+    """Number the outages, so that a band with no room for its name still leads to its row."""
+    return [replace(each, fault=f"{number}. {each.fault}") for number, each in enumerate(outages, 1)]
+
+
+def repetition(seed: int, command: str) -> str:
+    """Return the paragraph that says how to repeat a run."""
+    return f'<p class="faint">Seed {seed}. To repeat the run: <code class="command">{escape(command)}</code></p>'
 
 
 def overview(results: Results) -> Iterator[str]:
@@ -76,14 +79,17 @@ def overview(results: Results) -> Iterator[str]:
     yield f'<figure>{outcomes}</figure><p class="faint">{keys}</p>'
     yield f'<figure>{latency}</figure><p class="faint">99th percentile of the latency of successful calls</p>'
     yield "<h2>What each fault cost</h2>"
-    yield _table(costs.HEADINGS, [row.cells() for row in (results.healthy, *results.faults)], numbers=range(1, 6))
+    rows = [results.healthy, *_numbered(results.outages)]
+    yield _table(costs.HEADINGS, [row.cells() for row in rows], numbers=range(1, 6))
 
 
 def findings(title: str, found: Sequence[Finding], results: Results) -> Iterator[str]:
-    """Yield the description and the timeline of the first findings of one kind."""
-    for number, finding in enumerate(found[:DRAWN_MAX], 1):
-        yield f"<h2>{title} {number} of {len(found):,}: key {escape(finding.key)}</h2>"
-        yield f"<p>{escape(finding.message)}</p>"
+    """Yield the description and the timeline of the first finding of each group."""
+    groups = grouped(found)
+    for number, group in enumerate(groups[:DRAWN_MAX], 1):
+        finding = group[0]
+        yield f"<h2>{title}, cause {number} of {len(groups):,}: key {escape(finding.key)}</h2>"
+        yield f"<p>{escape(finding.message)} {escape(wording.repeats(group))}</p>"
         others = [call for call in results.calls.get(finding.key, ()) if call.method]
         evidence = [call.operation for call in finding.calls]
         yield timeline.figures(

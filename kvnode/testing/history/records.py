@@ -41,6 +41,8 @@ class Origin(NamedTuple):
     """The file and line, or nothing."""
     is_lock: bool = False
     """Whether the client makes the call to acquire, renew or release a lock."""
+    is_anonymous: bool = False
+    """Whether the gateway or the command line makes the call, for callers that cannot be told apart."""
 
 
 class Settings(NamedTuple):

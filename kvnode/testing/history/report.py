@@ -13,11 +13,13 @@ from kvnode.testing.checker import timeline
 from kvnode.testing.checker.timeline import escape
 from kvnode.testing.history import costs, page
 from kvnode.testing.history.check import Results
+from kvnode.testing.history.findings import Finding, grouped
 from kvnode.testing.history.records import REASON_NAMES
-from kvnode.testing.history.wording import Finding, counted
+from kvnode.testing.history.wording import counted, repeats
 from kvnode.util.sanitize import sanitize
 
-PRINTED_MAX: Final = 5
+PRINTED_MAX: Final = 10
+"""The number of groups of findings of each kind in the text."""
 FAULTS_PRINTED_MAX: Final = 30
 _HEADLINES: Final = {
     "passed": "kvnode kept the promise of each call's level",
@@ -40,9 +42,12 @@ class HistoryReport:
         self.stale_reads: list[str] = list(map(_description, results.stale_reads))
         """The reads that returned an outdated value, as their level allows."""
         self.lost_updates: list[str] = list(map(_description, results.lost_updates))
-        """The acknowledged writes that were lost to a call that had not seen them, as their level allows."""
+        """The acknowledged writes that were lost to a call that had not seen them, as their level allows.
+
+        A loss is only *possible* if that call is a delete, or came through the gateway or the command line.
+        """
         self.unfenced_writes: list[str] = list(map(_description, results.unfenced_writes))
-        """For each holder that went on writing after it had lost its lock, the first such write."""
+        """For each holder that wrote without any condition after it had lost its lock, the first such write."""
         self.unknown: list[str] = [f"Key {key}: {why}." for key, why in results.unknown.items()]
         """The keys whose check ran out of budget."""
         self.unchecked: list[str] = [sanitize(reason.text) for reason in results.unchecked]
@@ -61,7 +66,8 @@ class HistoryReport:
         """Fail a test or a script unless the verdict is "passed".
 
         Args:
-            allow_anomalies: False also fails if there is a stale read, a lost update or an unfenced write.
+            allow_anomalies: False also fails if there is a stale read, a lost update or an unfenced write. A lost
+                update that is only possible never fails.
             allow_unchecked: True also accepts the verdict "incomplete". Names of reasons, such as `["listings"]`,
                 accept it only for those reasons. The printed report has each name in brackets.
 
@@ -76,9 +82,10 @@ class HistoryReport:
             raise AssertionError(f"the history has {self._anomalies()}\n{self}")
 
     def write_html(self, path: str | os.PathLike[str]) -> None:
-        """Write a self-contained page: a chart, each fault's cost, and timelines of up to 50 findings of each kind.
+        """Write a self-contained page: a chart, each fault's cost, and the timelines of findings.
 
-        The page holds keys and values, so only its owner can read the file.
+        Findings at the same lines share a timeline, and each kind of finding has up to 50. The page holds keys and
+        values, so only its owner can read the file.
 
         Args:
             path: The file to create or replace.
@@ -102,7 +109,7 @@ class HistoryReport:
         lines = self._summary()
         if self._results.faults:
             lines += ["", *_columns([costs.HEADINGS, *self._fault_rows()])]
-        return "\n".join([*lines, *self._sections()])
+        return "\n".join([*lines, *map(_wrapped, self._sections())])
 
     def _refused_reasons(self, allowed: bool | Iterable[str]) -> list[str]:
         """Return the names of this report's reasons that `allowed` does not accept. Raises ValueError."""
@@ -115,10 +122,16 @@ class HistoryReport:
 
     @property
     def _has_anomalies(self) -> bool:
-        return bool(self.stale_reads or self.lost_updates or self.unfenced_writes)
+        return bool(self.stale_reads or self._certain_losses or self.unfenced_writes)
+
+    @property
+    def _certain_losses(self) -> int:
+        return sum(not finding.is_possible for finding in self._results.lost_updates)
 
     def _anomalies(self) -> str:
-        text = f"{counted(len(self.stale_reads), 'stale read')} and {counted(len(self.lost_updates), 'lost update')}"
+        text = f"{counted(len(self.stale_reads), 'stale read')} and {counted(self._certain_losses, 'lost update')}"
+        if possible := len(self.lost_updates) - self._certain_losses:
+            text += f" (and {counted(possible, 'possible one')})"
         return f"{text}, and {counted(len(self.unfenced_writes), 'unfenced write')}" if self.unfenced_writes else text
 
     def _summary(self) -> list[str]:
@@ -137,31 +150,35 @@ class HistoryReport:
         return [verdict, checked, anomalies]
 
     def _fault_rows(self) -> list[Sequence[str]]:
-        """Return the rows of the printed table. Of many faults, it keeps those that cost the most."""
-        faults = self._results.faults
-        ranked = sorted(faults, key=lambda row: (row.errors.total(), row.longest_wait_s), reverse=True)
+        """Return the rows of the printed table. Of many outages, it keeps those that cost the most."""
+        outages = self._results.outages
+        ranked = sorted(outages, key=lambda row: (row.errors.total(), row.longest_wait_s), reverse=True)
         printed = sorted(ranked[:FAULTS_PRINTED_MAX], key=lambda row: row.began_s or 0)
         rows: list[Sequence[str]] = [row.cells() for row in (self._results.healthy, *printed)]
-        if len(printed) < len(faults):
-            rows.append([f"and {len(faults) - len(printed):,} more", *[""] * (len(costs.HEADINGS) - 1)])
+        if len(printed) < len(outages):
+            rows.append([f"and {len(outages) - len(printed):,} more", *[""] * (len(costs.HEADINGS) - 1)])
         return rows
 
     def _named_reasons(self) -> list[str]:
         return [f"{text} [{each.name}]" for text, each in zip(self.unchecked, self._results.unchecked, strict=True)]
 
-    def _sections(self) -> Iterator[str]:
-        sections = {
-            "Violations": self.violations,
-            "Stale reads": self.stale_reads,
-            "Lost updates": self.lost_updates,
-            "Unfenced writes": self.unfenced_writes,
-            "Unknown": self.unknown,
-            "Unchecked": self._named_reasons(),
+    def _findings(self) -> dict[str, Sequence[Finding]]:
+        results = self._results
+        return {
+            "Violations": results.violations,
+            "Stale reads": results.stale_reads,
+            "Lost updates": results.lost_updates,
+            "Unfenced writes": results.unfenced_writes,
         }
+
+    def _sections(self) -> Iterator[str]:
+        """Yield the lines below the table, which the caller wraps."""
+        sections = {title: list(map(_group_description, grouped(each))) for title, each in self._findings().items()}
+        sections |= {"Unknown": self.unknown, "Unchecked": self._named_reasons()}
         for title, texts in sections.items():
             shown = texts if title == "Unchecked" else texts[:PRINTED_MAX]  # there are only a few reasons
             if shown:
-                yield from ("", f"{title}:", *map(_bullet, shown))
+                yield from ("", f"{title}:", *(f"- {text}" for text in shown))
             if len(shown) < len(texts):
                 yield f"- and {len(texts) - len(shown):,} more"
 
@@ -180,39 +197,39 @@ class HistoryReport:
             "unchecked": [{"reason": name, "text": text} for name, text in results.unchecked],
         }
 
-    def _page(self, problem: str = "") -> str:
+    def _page(self, problem: str = "", *, seed: int = 0, command: str = "") -> str:
         """Return the page. `problem` is why the run has failed, if the history itself does not show that."""
-        return timeline.document("kvnode history", self._html(problem), page.STYLE)
+        return timeline.document("kvnode history", self._html(problem, seed, command), page.STYLE)
 
-    def _html(self, problem: str) -> Iterator[str]:
+    def _html(self, problem: str, seed: int, command: str) -> Iterator[str]:
         results, (headline, *summary) = self._results, [*filter(None, [problem]), *self._summary()]
         is_clean = self and not self._has_anomalies and not problem
         style = "holds" if is_clean else "violated" if self.violations else "unknown"
         yield f'<p class="headline {style}">{escape(headline)}</p><p>{escape(" ".join(summary))}</p>'
+        if command:
+            yield page.repetition(seed, command)
         yield from page.overview(results)
         for title, texts in (("Unknown", self.unknown), ("Unchecked", self._named_reasons())):
             if texts:
                 yield f"<h2>{title}</h2><ul>{''.join(f'<li>{escape(text)}' for text in texts)}</ul>"
-        groups = {
-            "Violation": results.violations,
-            "Stale read": results.stale_reads,
-            "Lost update": results.lost_updates,
-            "Unfenced write": results.unfenced_writes,
-        }
-        for title, findings in groups.items():
+        for title, findings in self._findings().items():
             yield from page.findings(title, findings, results)
-        if any(groups.values()):
+        if any(self._findings().values()):
             yield timeline.LEGEND
         yield f"<h2>Promises</h2>{page.promises(results)}"
-        yield '<p class="faint">This page holds keys and values of the program. Check them before you share it.</p>'
+        yield '<p class="faint">This page can hold keys, values and arguments. Check them before you share it.</p>'
 
 
 def _description(finding: Finding) -> str:
     return sanitize(f"Key {finding.key}: {finding.message}")
 
 
-def _bullet(text: str) -> str:
-    return fill(text, 100, initial_indent="- ", subsequent_indent="  ", break_on_hyphens=False, break_long_words=False)
+def _group_description(group: Sequence[Finding]) -> str:
+    return f"{_description(group[0])} {sanitize(repeats(group))}".rstrip()
+
+
+def _wrapped(text: str) -> str:
+    return fill(text, 100, subsequent_indent="  ", break_on_hyphens=False, break_long_words=False)
 
 
 def _columns(rows: Sequence[Sequence[str]]) -> Iterator[str]:

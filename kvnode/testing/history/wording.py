@@ -5,29 +5,23 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvnode.local.fault_log import FAULTS_MAX, Fault
 from kvnode.testing.checker.operation import Operation
 from kvnode.testing.checker.rules import Setup
 from kvnode.testing.history import locks
 from kvnode.testing.history.anomalies import Anomaly, Kind
+from kvnode.testing.history.findings import Finding
 from kvnode.testing.history.merge import Call
 from kvnode.testing.history.origins import shows_state
+from kvnode.testing.history.pairing import is_anonymous
 from kvnode.testing.history.values import readable
 
 NAMED_MAX: Final = 5
 """The number of faults or keys that one message names."""
 CALLS_NAMED_MAX: Final = 8
 _LOCK_METHODS: Final = (locks.HOLD, locks.ACQUIRE)
-
-
-class Finding(NamedTuple):
-    """A violation or an anomaly, with the calls that show it."""
-
-    key: str
-    message: str
-    calls: Sequence[Call]
 
 
 def counted(count: int, noun: str) -> str:
@@ -39,6 +33,12 @@ def listed(texts: Sequence[str], separator: str = ", ", most: int = NAMED_MAX) -
     """Join the first few of `texts`, and count the others."""
     more = f" and {len(texts) - most:,} more" if len(texts) > most else ""
     return separator.join(texts[:most]) + more
+
+
+def repeats(group: Sequence[Finding]) -> str:
+    """Return a sentence on the findings of a group after its first, or nothing."""
+    keys = list(dict.fromkeys(finding.key for finding in group[1:]))
+    return f"The same lines have {len(group) - 1:,} more, on {listed(keys)}." if keys else ""
 
 
 class Wording:
@@ -59,11 +59,12 @@ class Wording:
         has_several_keys = len({operation.key for operation in evidence}) > 1
         story = listed([self._event(call, with_key=has_several_keys) for call in calls], "; ", CALLS_NAMED_MAX)
         text = f'These calls break the promise "{promise[:-1]}": {story}. {self._faults_text(evidence)}'
-        return Finding(evidence[0].key, text, calls)
+        return Finding(evidence[0].key, text, calls, cause=(promise, *sorted({call.site for call in calls})))
 
     def anomaly(self, anomaly: Anomaly, setup: Setup) -> Finding:
         """Describe a stale read or a lost update."""
         kind, missed, by, basis = anomaly
+        lines = missed.site, by.site
         if kind is Kind.STALE:
             story = f"{self._event(by)}, although {self._event(missed)}"
         elif kind is Kind.IGNORED:
@@ -72,17 +73,22 @@ class Wording:
             story = f"{self._event(missed)}, but lost to an earlier value: {self._event(by)}"
         else:
             assert basis is not None
+            lines = basis.site, by.site  # the race is the same whichever write it loses
             story = f"{self._event(missed)}, but was overwritten unseen: {self._event(basis)}, and {self._event(by)}"
         faults = self._faults_text([missed.operation, by.operation])
-        text = f"{story[0].upper()}{story[1:]}. {faults} To prevent it, {_remedy(anomaly, setup)}."
-        return Finding(by.operation.key, text, [call for call in (missed, by, basis) if call and call.method])
+        doubt = _doubt(anomaly)
+        story = f"Possible lost update: {story}. {doubt}" if doubt else f"{story[0].upper()}{story[1:]}."
+        text = f"{story} {faults} To prevent it, {_remedy(anomaly, setup)}."
+        calls = [call for call in (missed, by, basis) if call and call.method]
+        return Finding(by.operation.key, text, calls, cause=(kind.name, *lines), is_possible=bool(doubt))
 
     def unfenced_write(self, lease: Call, write: Call) -> Finding:
         """Describe a write that began after its caller had lost a lock."""
         story = f"{self._event(write)}, although {self._event(lease, with_key=True)}, and then lost it"
         faults = self._faults_text([lease.operation, write.operation])
         remedy = "To prevent it, write with transact() or atomically(), and pass lease=."
-        return Finding(write.operation.key, f"{story[0].upper()}{story[1:]}. {faults} {remedy}", [lease, write])
+        text = f"{story[0].upper()}{story[1:]}. {faults} {remedy}"
+        return Finding(write.operation.key, text, [lease, write], cause=(lease.site, write.site))
 
     def _event(self, call: Call, *, with_key: bool = False) -> str:
         """Return a clause such as "client 1's put of 4 (w=1, shop.py:12) was acknowledged at 0.120 s"."""
@@ -165,11 +171,24 @@ def outcome(call: Call) -> str:
     )
 
 
+def _doubt(anomaly: Anomaly) -> str:
+    """Return why a correct program can make the same calls, or nothing."""
+    if anomaly.kind is not Kind.OVERWRITTEN:
+        return ""
+    if anomaly.by.operation.f == "delete":
+        return "That is correct if the key had to go whatever it held, as in a logout."
+    if is_anonymous(anomaly.by):
+        return "That is a race only if the writer had read the key, but these callers cannot be told apart."
+    return ""
+
+
 def _remedy(anomaly: Anomaly, setup: Setup) -> str:
     """Return the cheapest setting under which a rule of the checker forbids the anomaly."""
     missed, by = anomaly.missed.operation, anomaly.by.operation
     majority = setup.replicas // 2 + 1
     if anomaly.kind is Kind.OVERWRITTEN:
+        if is_anonymous(anomaly.by):
+            return "send the read's ETag with the change"
         return "change the key only with update(), or with a condition such as etag= or create=True"
     if by.max_age_ms and not by.session and missed.is_strong:
         return "pass max_age=0"

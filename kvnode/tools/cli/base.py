@@ -14,6 +14,8 @@ import click
 from kvnode.tools.admin.output import notice, wrapped
 from kvnode.util import logs
 
+ARGUMENTS = "kvnode.arguments"
+"""The key in `click.Context.meta` of a command's arguments, as they were typed."""
 _PROCESSES = {"node": "node", "up": "supervisor", "gateway": "gateway", "component": "component"}
 """Maps each long-running command to the process name in its log lines; `kvnode node` uses the node's name instead.
 
@@ -56,6 +58,7 @@ class Command(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments. If an unknown option may be a value that starts with a dash, suggest `--`."""
+        ctx.meta[ARGUMENTS] = args[:]
         try:
             rest = super().parse_args(ctx, args[:])
         except click.NoSuchOption as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import shlex
 import shutil
 import signal
 import sys
@@ -20,7 +21,7 @@ from kvnode import config as configuration
 from kvnode.local.chaos import KINDS
 from kvnode.local.replication import Replication
 from kvnode.tools.admin import output
-from kvnode.tools.cli.base import command
+from kvnode.tools.cli.base import ARGUMENTS, command
 from kvnode.tools.cli.init import replication_options
 from kvnode.tools.cli.options import Duration, json_option
 from kvnode.util import destination
@@ -177,7 +178,8 @@ def chaos(
         code, problem = _exit_code(outcome, allow_unchecked, fail_on_anomalies=fail_on_anomalies)
         if not outcome.has_calls:
             raise _NothingToReportError
-        file.write(outcome.report._page(problem if code in (PROGRAM_FAILED, INCONCLUSIVE) else "").encode())
+        headline = problem if code in (PROGRAM_FAILED, INCONCLUSIVE) else ""
+        file.write(outcome.report._page(headline, seed=plan.seed, command=_command_with(plan.seed)).encode())
     if as_json:
         output.echo(output.as_json(_as_json(outcome, plan.seed, page, code, problem)))
     elif outcome.has_calls:
@@ -187,6 +189,13 @@ def chaos(
     if problem:
         output.notice(problem[0].lower() + problem[1:].removesuffix("."))
     sys.exit(code)
+
+
+def _command_with(seed: int) -> str:
+    """Return this command as it was typed, and with its seed."""
+    context = click.get_current_context()
+    added = ["--seed", str(seed)] if context.params["seed"] is None else []
+    return shlex.join(["kvnode", "chaos", *added, *context.meta[ARGUMENTS]])
 
 
 def _require_known(option: str, names: Sequence[str], known: Sequence[str]) -> None:
@@ -264,7 +273,7 @@ def _print(report: HistoryReport, *, is_clean: bool, err: bool) -> None:
         colour = (
             "red" if report.violations else "green" if is_clean and report and not report._has_anomalies else "yellow"
         )
-        headline = output.SafeText(click.style(headline, fg=colour, bold=True))
+        headline = output.SafeText(click.style(output.wrapped(headline, sys.stdout), fg=colour, bold=True))
     output.echo(output.paragraphs([headline, *summary, "", output.table(HEADINGS, report._fault_rows())]))
     for line in report._sections():
-        output.echo(line)
+        output.line(line)
