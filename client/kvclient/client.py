@@ -12,6 +12,7 @@ from math import inf
 from typing import Any, Literal, NoReturn, TypeVar, Unpack, cast, overload
 
 from kvclient import recording, runtime
+from kvclient.consistency import READ_QUORUM
 from kvclient.crdt_store import MergedSiblingsStore, MergingStore
 from kvclient.errors import InvalidRequest, NotConnected
 from kvclient.handle import AsyncOnly, StoreHandle, store_name
@@ -33,7 +34,6 @@ from kvclient.ops.explain import peek, query_nodes
 from kvclient.ops.update_queue import UpdateQueue
 from kvclient.ops.usage import fetch_usage
 from kvclient.options import (
-    READ_QUORUM,
     Concurrency,
     ConnectOptions,
     Consistency,

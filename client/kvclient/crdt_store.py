@@ -13,14 +13,15 @@ from typing import Any, Final
 
 from kvclient import content as contents
 from kvclient.calls import CALLS
+from kvclient.consistency import runs_strongly
 from kvclient.errors import InvalidRequest, OperationRefused
 from kvclient.item import Item, TypedItem, item_from_body, merged_item
 from kvclient.operation_ids import OperationId
-from kvclient.ops import write
+from kvclient.ops import eventual_write, strong_write
 from kvclient.ops.context import ClientContext
+from kvclient.ops.mutation import Mutation
 from kvclient.ops.update_queue import UpdateQueue
-from kvclient.ops.write import Mutation
-from kvclient.options import Concurrency, Consistency, Copies, Options, PutTtl, Seconds, Ttl, runs_strongly
+from kvclient.options import Concurrency, Consistency, Copies, Options, PutTtl, Seconds, Ttl
 from kvclient.state.session import SessionVersions
 from kvclient.store import Store
 from kvclient.store.base import name_class_after
@@ -28,7 +29,6 @@ from kvclient.store.presentation import presenting
 from kvclient.wire.client_messages import (
     ADD,
     CHECK_NONE,
-    CONVERTIBLE,
     DELETE,
     MIN_VERSION_BESIDE,
     PUT,
@@ -40,6 +40,7 @@ from kvclient.wire.client_messages import (
 )
 from kvclient.wire.crdt import AMOUNT_MAX, TAG_SIBLINGS, State, decode, encode
 from kvclient.wire.values import NO_VERSION, VERSION_BYTES, Version, body_content
+from kvclient.wire.write_flags import CONVERTIBLE, NOT_CONVERTIBLE
 
 READ_AGE_S_MAX: Final = 30.0
 """Maximum time between the read and the write of an `update`.
@@ -310,12 +311,12 @@ class MergingStore(Store):
         if plan.strong:
             action, version = (PUT_BESIDE, MIN_VERSION_BESIDE) if read == _NOTHING_READ else (action, 1)
             change = Mutation(name, action, CHECK_NONE, "", content, ttl_ms, plan.w, version)
-            reply: Any = (await write.mutate(self._context, change, timeout_s, operation_id))[0]
+            reply: Any = (await strong_write.mutate(self._context, change, timeout_s, operation_id))[0]
         else:
             # An add removes nothing, and a strong write cannot say which siblings were read (R224).
-            number = CONVERTIBLE if action != ADD and not read and plan.w > 0 else 0
+            number = CONVERTIBLE if action != ADD and not read and plan.w > 0 else NOT_CONVERTIBLE
             message = Merge(number, name, plan.w, int(timeout_s * 1000) or 1, action, content, ttl_ms, read)
-            reply = await write.merge(self._context, message, timeout_s)
+            reply = await eventual_write.merge(self._context, message, timeout_s)
         body: bytes = reply.crdt_body() if isinstance(reply, Applied) else reply.body
         if isinstance(reply, Conflict):
             raise OperationRefused(

@@ -14,8 +14,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from kvclient.consistency import plan_read, plan_write
 from kvclient.net.routing import Table
-from kvclient.options import Options, StoreSettings, plan_read, plan_write
+from kvclient.options import Options, StoreSettings
 from kvclient.wire.status import DEGRADED_CAUSES
 
 SERVING = "serving"
@@ -69,7 +70,7 @@ class Health(_Fields):
 def default_quorums(settings: StoreSettings) -> tuple[int, int]:
     """Return how many replicas a write and a read without options need, at the store's consistency level."""
     write, read = plan_write(settings, Options()), plan_read(settings, Options())
-    w = write.checked_w if write.check else write.w
+    w = write.put_w
     return max(settings.quorum, w) if write.strong else w, settings.quorum if read.strong else read.r
 
 

@@ -1,8 +1,7 @@
-"""Validation of call options, and their translation into request parameters (R215).
+"""The options of calls, and their validation. `consistency` maps them onto quorum sizes and version checks.
 
 An option is taken from the call, then from the store's defaults, then from the client's, and finally from the cluster's
-settings for the store. `quorum_sizes` decides how many replicas a call needs, and the plans build on it (R215).
-Invalid values are rejected before anything is sent.
+settings for the store. Invalid values are rejected before anything is sent.
 """
 
 from __future__ import annotations
@@ -11,11 +10,10 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
 from datetime import timedelta
-from typing import Any, Literal, NamedTuple, TypedDict, get_args
+from typing import Any, Literal, TypedDict
 
 from kvclient import units
 from kvclient.errors import InvalidRequest
-from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE
 from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX, TTL_MS_MAX
 
 Consistency = Literal["eventual", "quorum", "session", "strong"]
@@ -34,7 +32,6 @@ ETAG_CHARS_MAX = 64
 
 A valid ETag has 59 characters, so a string that exceeds this limit can never match.
 """
-_STRONG_LEVELS = ("session", "strong")
 _NO_ETAG = "?"
 _ZEROS = (0, timedelta(0))
 MAX_AGE_S_MAX = 86_400.0
@@ -130,140 +127,6 @@ class ConnectOptions(TypedDict, total=False):
     connect_timeout: Seconds
     fail_fast_after: Seconds | Literal["off"] | None
     tracing: Tracing | None
-
-
-class ReadPlan(NamedTuple):
-    """The parameters of a read: whether it is strong (0 or 1), and how many replicas to read."""
-
-    strong: int
-    r: int
-
-    def serves(self, other: ReadPlan) -> bool:
-        """Return whether a reply to this read is at least as consistent as `other` requires."""
-        return self >= other and (self.r >= 0 or other.r <= 1)  # a session read may come from one replica
-
-
-SESSION_READ = ReadPlan(1, -1)
-"""The parameters of a read with session consistency (R49).
-
-One replica serves the read if it has everything that the session has observed. Otherwise the read is strong.
-"""
-ONE_REPLICA = ReadPlan(0, 1)
-READ_QUORUM = ReadPlan(1, 0)
-
-
-class WritePlan(NamedTuple):
-    """The parameters of a write.
-
-    A strong write is sent as a `Mutate` message, and waits for at least a quorum. `check` is the version check
-    (CHECK_*) of a put.
-
-    An eventual write is sent as a `Write` message, for which a `w` of 0 means one copy on any node. With
-    `exactly_once`, it first obtains a timestamp, so that it can be retried safely (R25).
-    """
-
-    strong: bool
-    check: int
-    w: int
-    """The number of replicas that a write without a version check waits for."""
-    checked_w: int
-    """The number of replicas that a write with a version check consults and waits for."""
-    exactly_once: bool = True
-
-
-class QuorumSizes(NamedTuple):
-    """The number of replicas for a call that writes, one that reads, and one that does both."""
-
-    w: int
-    r: int
-    both: int
-
-
-def quorum_sizes(settings: StoreSettings, options: Options) -> QuorumSizes:
-    """Return how many replicas the calls with these `options` need (R215). Raises InvalidRequest.
-
-    The nodes raise the number of a strong or conditional call to its Paxos quorum, so 0 asks for just that (R27).
-    """
-    level = consistency_level(settings, options)
-    is_strong = level in _STRONG_LEVELS
-    w, r = (0, 0) if is_strong else (settings.w, settings.r)
-    if options.w is not None:
-        w = 0 if options.w == ANY and isinstance(options.w, str) else _copies("w", options.w, settings.replicas)
-    if options.r is not None:
-        r = _copies("r", options.r, settings.replicas)
-    if is_strong:
-        return QuorumSizes(w, r, w)
-    if level == "quorum":
-        w, r = max(w, settings.majority), max(r, settings.majority)
-    return QuorumSizes(w, r, max(w, r, settings.majority) if max(w, r) > 1 else 0)
-
-
-def runs_strongly(settings: StoreSettings, level: str) -> bool:
-    """Return whether a plain read or write at `level` is sent as a strong request."""
-    # With one replica, a node cannot tell a majority from the default, which may skip an unfinished transaction (R56).
-    return level in _STRONG_LEVELS or (level == "quorum" and settings.replicas == 1)
-
-
-def plan_read(settings: StoreSettings, options: Options) -> ReadPlan:
-    """Resolve `options` against the store's settings into the parameters of a read. Raises InvalidRequest."""
-    level, r = consistency_level(settings, options), quorum_sizes(settings, options).r
-    return SESSION_READ if level == "session" and not r else ReadPlan(int(runs_strongly(settings, level)), r)
-
-
-def plan_listing(level: str, read: ReadPlan, complete: bool | None) -> ReadPlan:
-    """Return the parameters of a scan or count, in a store whose gets have this `level` and the parameters `read`.
-
-    A strong listing is complete: it reads at least a read quorum (R71).
-    """
-    if complete is None and level != "strong":
-        return read if read.r > 1 or level == "quorum" else ONE_REPLICA
-    return ReadPlan(1, max(read.r, 0)) if complete or complete is None else ONE_REPLICA
-
-
-def plan_write(settings: StoreSettings, options: Options, check: int | None = None) -> WritePlan:
-    """Resolve `options` against the store's settings into the parameters of a write. Raises InvalidRequest.
-
-    `check` is the call's own version check. Any check, even CHECK_NONE, makes the write strong.
-    """
-    sizes = quorum_sizes(settings, options)
-    concurrency = settings.concurrency if options.concurrency is None else options.concurrency
-    if concurrency not in ("last-write", "first-write"):
-        raise InvalidRequest(f"concurrency must be 'last-write' or 'first-write', not {concurrency!r:.80}")
-    if concurrency == "first-write" and check != CHECK_ETAG:
-        check = CHECK_ABSENT
-    once = options.exactly_once is None or options.exactly_once
-    if not isinstance(once, bool):
-        raise InvalidRequest(f"exactly_once must be True or False, not {once!r:.80}")
-    is_strong = check is not None or runs_strongly(settings, consistency_level(settings, options))
-    return WritePlan(is_strong, CHECK_NONE if check is None else check, sizes.w, sizes.both, once)
-
-
-def consistency_level(settings: StoreSettings, options: Options) -> str:
-    """Return the consistency level that `options` ask for, or else the store's. Raises InvalidRequest."""
-    consistency = settings.consistency if options.consistency is None else options.consistency
-    if consistency not in get_args(Consistency):
-        raise InvalidRequest(f"consistency must be one of {', '.join(get_args(Consistency))}, not {consistency!r:.80}")
-    return consistency
-
-
-def _copies(name: str, copies: object, replicas: int) -> int:
-    if type(copies) is not int:
-        expected = "int or 'any'" if name == "w" else "int"
-        raise InvalidRequest(f"{name} must be {expected}, not {copies!r:.80}")
-    if not 1 <= copies <= replicas:
-        raise invalid_argument(name, f"must be between 1 and {replicas} (the store's replica count), not {copies}")
-    return copies
-
-
-def select_check(etag: object, create: object) -> int:
-    """Return the version check (CHECK_*) that a write's `etag` and `create` ask for. Raises InvalidRequest."""
-    if etag is not None:
-        if create:
-            raise invalid_argument("create", "cannot be combined with an ETag: pass only one of them")
-        if not isinstance(etag, str):
-            raise InvalidRequest(f"etag must be str, not {etag!r:.80}")
-        return CHECK_ETAG
-    return CHECK_ABSENT if create else CHECK_NONE
 
 
 def etag_on_wire(etag: str | None) -> str:

@@ -21,7 +21,8 @@ from support.real_clusters import kvnode
 import kvclient.sync
 from kvclient.net.connection import NodeConnection
 from kvclient.wire import client_messages as m
-from kvclient.wire.values import NO_VERSION, stamp_replaceable
+from kvclient.wire.values import NO_VERSION
+from kvclient.wire.write_flags import CONVERTIBLE, stamp_replaceable
 from kvnode import __version__ as now
 from kvnode import config
 from kvnode.local import statefile
@@ -154,9 +155,9 @@ async def test_either_release_relays_the_answer_to_a_convertible_write(
 
     async def overtaken_write(link: NodeConnection, key: str) -> Any:
         name, deadline_s = f"single\0{key}".encode(), asyncio.get_running_loop().time() + 60
-        version: Any = await link.send_request(m.GetTimestamp(m.CONVERTIBLE, name, 60_000, NO_VERSION), deadline_s)
+        version: Any = await link.send_request(m.GetTimestamp(CONVERTIBLE, name, 60_000, NO_VERSION), deadline_s)
         await kv.store("single").incr(key)
-        write = m.Write(m.CONVERTIBLE, name, 1, 60_000, b"", 0, NO_VERSION, stamp_replaceable(version.stamp))
+        write = m.Write(CONVERTIBLE, name, 1, 60_000, b"", 0, NO_VERSION, stamp_replaceable(version.stamp))
         return await link.send_request(write, deadline_s)
 
     with ExitStack() as running:

@@ -19,7 +19,7 @@ from support.fixed_schedules import (
 )
 from support.world import SERIES, Call, World, name_of
 
-from kvclient.wire.values import stamp_replaceable
+from kvclient.wire.write_flags import CONVERTED_SEQUENCE, stamp_replaceable
 from kvnode.core.eventual_write import PAUSE_MS
 from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import conversion
@@ -39,7 +39,7 @@ def delete(world: World, at: int, stamp: bytes, *, is_convertible: bool = True) 
 
 
 def converted_put(world: World, at: int, w: int = 1) -> Call:
-    number = m.CONVERTED_SEQUENCE + 1
+    number = CONVERTED_SEQUENCE + 1
     return world.put("k", b"converted", at, series=b"convert!", sequence=number, mark=number, w=w)
 
 
@@ -105,7 +105,7 @@ def a_proposal_contests_a_set() -> None:
 
 
 def a_converted_put_does_not_contest_a_set() -> None:
-    call = removal_beside_a_proposal(m.CONVERTED_SEQUENCE)
+    call = removal_beside_a_proposal(CONVERTED_SEQUENCE)
     claim(call.kind is not m.TimestampReply, "a converted write has caused another")
 
 

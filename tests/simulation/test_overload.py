@@ -148,7 +148,9 @@ async def a_hot_key_rejects_a_retry_as_not_applied(world, kv):
     """R23: the key's table is full, and evicts outcomes that are younger than the rejected calls."""
     set_links(world, 0.05)
     async with AsyncExitStack() as stack:
-        stack.enter_context(patch("kvclient.ops.write.IN_FLIGHT_MIN", inf))  # as if each caller had its own client
+        stack.enter_context(
+            patch("kvclient.ops.strong_write.IN_FLIGHT_MIN", inf)
+        )  # as if each caller had its own client
         clients = cycle([await stack.enter_async_context(kvclient.connect(world.addresses)) for _ in range(8)])
         _, outcomes = await load(world, lambda _: next(clients).incr("hot"), 1500, 2)
     counts = Counter(outcomes.values())

@@ -9,10 +9,10 @@ import pytest
 
 import kvclient
 from kvclient import Delete, Put, QuorumUnreachable
+from kvclient.consistency import ONE_REPLICA, READ_QUORUM
 from kvclient.ops import delete_listing
 from kvclient.ops.own_writes import OwnWrites
 from kvclient.ops.scan import QUORUM_WAIT_S
-from kvclient.options import ONE_REPLICA, READ_QUORUM
 from kvclient.store.prefixes import PrefixCalls
 from kvclient.testing import Simulator
 from kvnode.config import local

@@ -11,7 +11,7 @@ import pytest
 import kvclient
 from kvclient import Put
 from kvclient.internal import BackdatedId, item_expires_ms
-from kvclient.ops import ttls, update, write
+from kvclient.ops import strong_write, ttls, update
 from kvclient.testing import Simulator
 from kvnode.config import StoreConfig, local
 from scripts.harness.simulator.mutants import operation_ids as mutants
@@ -203,7 +203,7 @@ def test_a_backdated_id_gives_an_exact_expiry_time():
 
 
 def test_a_later_transaction_with_an_equal_mapping_sends_the_same_steps(monkeypatch):
-    contents, send = set(), write.send_write
+    contents, send = set(), strong_write.send_write
 
     def record(context, link, message, deadline_s, may_repeat):
         contents.add(message.content)
@@ -215,7 +215,7 @@ def test_a_later_transaction_with_an_equal_mapping_sends_the_same_steps(monkeypa
             assert list(await kv.transact(dict.fromkeys(keys, Put(1, ttl=9)), operation_id=saved)) == keys
             await asyncio.sleep(0.1)
 
-    monkeypatch.setattr(write, "send_write", record)
+    monkeypatch.setattr(strong_write, "send_write", record)
     play(scenario)
     assert len(contents) == 1
 

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from kvclient.errors import NotConnected, Overloaded
 from kvclient.net.addresses import Address
+from kvclient.net.follow_up import prepare_follow_up
 from kvclient.net.framing import FLUSH_BYTES, FramedProtocol
 from kvclient.net.hedge_timer import HedgeTimer
 from kvclient.net.hedging import LOCAL_WRITE, NEVER, READ, WRITE
@@ -33,7 +34,8 @@ from kvclient.net.welcome import check_welcome, hello
 from kvclient.state.stalls import Stalls
 from kvclient.wire import client_messages as m
 from kvclient.wire import codes
-from kvclient.wire.values import TIME_STEP_MS, stamp_replaceable
+from kvclient.wire.values import TIME_STEP_MS
+from kvclient.wire.write_flags import is_convertible
 
 _WEIGHED_BYTES: Final = 8 * 1024
 """Smaller values need no limit of their own: `link_requests_max` of them are within a node's limit of bytes (R231)."""
@@ -171,7 +173,7 @@ class NodeConnection(FramedProtocol):
         requests, hedge = self.requests, entry.hedge
         others = len(requests.pending)
         # Reads are the cheapest requests, and are spared the slow access to the field.
-        message.number = number = requests.add(entry, is_convertible=hedge != READ and message.number < 0)
+        message.number = number = requests.add(entry, is_convertible=hedge != READ and is_convertible(message.number))
         hedges = self.hedges
         if hedge:
             hedges.watch()
@@ -408,21 +410,20 @@ class NodeConnection(FramedProtocol):
     def on_timestamp(self, number: int, reply: m.TimestampReply) -> None:
         """Send the write that was waiting for this timestamp. If its caller has given up, the write is never sent.
 
-        An empty timestamp refuses the write, and one that answers the write itself offers a new version (R224).
+        A refusal, or a reply to the write itself, goes to the caller.
         """
         entry = self.requests.pending.get(number)
         if entry is None:
             return
-        write, stamp = entry.write, reply.stamp
-        if write is None or not stamp or entry.future.done():
+        write, left_s = entry.write, entry.deadline_s - self.loop.time()
+        if write is None or entry.future.done() or not prepare_follow_up(write, reply, left_s):
             self.requests.resolve(number, reply)
             return
         entry.write, entry.is_adopted = None, False
-        write.number, write.stamp = number, stamp_replaceable(stamp)
+        write.number = number
         if self._is_full:
             self._postpone(number, entry, write)
             return
-        write.timeout_ms = self._left_ms(entry)
         self._send(write, self._is_alone)
 
     def _postpone(self, number: int, entry: Pending, write: m.Write) -> None:

@@ -25,12 +25,13 @@ from kvclient.net import threads
 from kvclient.net.connection import NodeConnection
 from kvclient.net.credentials import Credentials
 from kvclient.net.direct_connection import DirectConnection
+from kvclient.net.follow_up import prepare_follow_up
 from kvclient.net.hedging import LOCAL_WRITE, READ, WRITE
 from kvclient.net.replies import LOST, UNSENT, ClientRequest, Pending, Reply
 from kvclient.net.welcome import hello
 from kvclient.runtime import monotonic_s
 from kvclient.wire import client_messages as m
-from kvclient.wire.values import stamp_replaceable
+from kvclient.wire.write_flags import is_convertible
 
 CONNECTIONS_MAX: Final = 8
 MISSES_MIN: Final = 4
@@ -133,13 +134,15 @@ class DirectPool:
                 if wait_for_reply:
                     connection.receive()  # a request that cannot be repeated must not meet a closed connection
                 reply = connection.wait(until_s) if connection.send(message) else UNSENT
-                if write is not None and isinstance(reply, m.TimestampReply) and (stamp := reply.stamp):
-                    write.stamp = stamp_replaceable(stamp)
-                    write.timeout_ms = max(1, int((deadline_s - monotonic_s()) * 1000))
+                if (
+                    write is not None
+                    and isinstance(reply, m.TimestampReply)
+                    and prepare_follow_up(write, reply, deadline_s - monotonic_s())
+                ):
                     message, write = write, None
                     reply = connection.wait(until_s) if connection.send(message) else UNSENT
                 if reply is None:
-                    await asyncio.sleep(0)
+                    await asyncio.sleep(0)  # suspending moves the call to the event loop's thread
             except BaseException:  # for example Ctrl-C, possibly in the middle of a frame
                 connection.close()
                 raise
@@ -154,7 +157,7 @@ class DirectPool:
                 if hedge in (READ, WRITE, LOCAL_WRITE):
                     link.health.note_latency(hedge, now_s - began_s)
                 return reply
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # suspending moves the call to the event loop's thread
         if size <= CONTENT_BYTES_MAX:
             self._note_miss(link)
         return await link.send_request(message, deadline_s, size, hedge, wait_for_reply, write)
@@ -265,7 +268,7 @@ def _adopt(link: NodeConnection, entry: Pending) -> int:
     if not link.is_open or (link.health.is_suspect and not entry.wait_for_reply):
         entry.future.set_result(LOST)
         return 0
-    number = link.requests.add(entry, is_convertible=entry.write is not None and entry.write.number < 0)
+    number = link.requests.add(entry, is_convertible=entry.write is not None and is_convertible(entry.write.number))
     if entry.hedge:
         link.hedges.watch()
     return number

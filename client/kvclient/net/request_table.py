@@ -13,6 +13,7 @@ from typing import Any, Final
 from kvclient.net.hedging import READ
 from kvclient.net.node_health import NodeHealth
 from kvclient.net.replies import EXPIRED, LOST, UNSENT, Pending
+from kvclient.wire.write_flags import request_number
 
 _EXPIRY_INTERVAL_MIN_S: Final = 0.005
 
@@ -30,7 +31,7 @@ class RequestTable:
         self.large_write_bytes = 0
         """The total size of the large values that pending requests are sending to the node."""
         self.count = 0
-        """How many requests have been added. Apart from its sign, it is also the latest one's number."""
+        """How many requests have been added."""
         self.expired = 0
         """How many requests have reached their deadline without a reply."""
         self.timer_due_s = inf
@@ -42,9 +43,9 @@ class RequestTable:
         self._on_next_request: Callable[[], None] | None = None
 
     def add(self, entry: Pending, is_convertible: bool = False) -> int:
-        """Register a request, and return its number, which is negative if it is convertible (R224)."""
+        """Register a request, and return its number."""
         self.count += 1
-        number = -self.count if is_convertible else self.count
+        number = request_number(self.count, is_convertible)
         self.pending[number] = entry
         if entry.deadline_s < self._expiry_at:
             self._schedule_expiry(entry.deadline_s)

@@ -25,7 +25,7 @@ from kvclient import runtime
 from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, OutcomeUnknown
 from kvclient.handle import Other, StoreHandle
 from kvclient.item import Item, V, item_from_body
-from kvclient.ops import retry, transact
+from kvclient.ops import read, transact
 from kvclient.ops.batch import each, unique_keys
 from kvclient.ops.context import ClientContext
 from kvclient.ops.transact import KeySteps, Step
@@ -459,7 +459,7 @@ class TxnRetryLoop:
         """Read a key strongly and return its encoded version and value, which may be a tombstone."""
         message = Get(0, name, 1, 0, max(1, int(self._left_s() * 1000)), 0)
         try:
-            body = (await retry.get(self._context, message, self._began_s + self._timeout_s)).body
+            body = (await read.get(self._context, message, self._began_s + self._timeout_s)).body
         except DeadlineExceeded as error:
             self._check_lease()  # a pause that has cost the lock has often used up the timeout too
             if self._conflicts:

@@ -21,8 +21,8 @@ from kvclient.net.connection import NodeConnection
 from kvclient.net.hedging import READ
 from kvclient.net.replies import UNSENT, Late, NoReply, Reply
 from kvclient.net.send_queue import may_wait
-from kvclient.ops import write
 from kvclient.ops.call import Call, Read
+from kvclient.ops.dispatch import run_call
 from kvclient.wire.client_messages import (
     GET_MANY_BYTES_MAX,
     GET_MANY_MAX,
@@ -170,7 +170,7 @@ class _Pipeline(Generic[Key, Result]):
             future.add_done_callback(self._advance, context=self._context)
 
     def _retry(self, key: Key, call: Call[Result], size: int, reply: Reply) -> None:
-        task = tasks.start(write.run(call, reply))
+        task = tasks.start(run_call(call, reply))
         self._retries[task] = key, call, size
         task.add_done_callback(self._advance, context=self._context)
 

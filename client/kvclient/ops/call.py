@@ -1,8 +1,9 @@
 """The reads and writes of single keys, as objects that send the first attempt and turn its reply into the result.
 
 Nearly every request succeeds at its first attempt, so that case is handled by plain methods, without a coroutine. The
-user of a `Call` (`Store`, `write.run` or `batch.pipeline`) runs `start`, and then exactly one of `finish` and
-`abandon`. If the first attempt does not succeed, the module `retry` continues the call.
+user of a `Call` (`Store`, `retry.run` or `batch.pipeline`) runs `start`, and then exactly one of `finish` and
+`abandon`. If the first attempt does not succeed, `read`, `strong_write` or `eventual_write` continues the call. Those
+modules are not compiled, because their errors must keep their causes (decision 0006).
 
 This code may run on a calling thread of a sync client, so it touches only thread-safe state.
 """
@@ -14,6 +15,7 @@ from typing import Final, Generic, TypeVar, cast
 
 from msgspec.structs import astuple
 
+from kvclient.consistency import READ_QUORUM, ReadPlan
 from kvclient.errors import DeadlineExceeded, KvError
 from kvclient.item import Item, item_from_body
 from kvclient.net.connection import NodeConnection
@@ -24,14 +26,10 @@ from kvclient.ops import connection_checks, refusal, results
 from kvclient.ops.context import ClientContext
 from kvclient.ops.mutation import Mutation, parts_packed, reads_value
 from kvclient.ops.results import new_item
-from kvclient.options import ReadPlan
 from kvclient.state.series import Series
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import (
     ATOMIC,
-    CHECK_NONE,
-    CONVERTED_SEQUENCE,
-    CONVERTIBLE,
     DELETE,
     MIN_VERSION_QUORUM_TIMESTAMP,
     PUT,
@@ -56,9 +54,9 @@ from kvclient.wire.values import (
     name_hash,
     version_stamp_ms,
 )
+from kvclient.wire.write_flags import CONVERTIBLE, NOT_CONVERTIBLE, mark_converted
 
 T = TypeVar("T")
-_STRONG: Final = ReadPlan(1, 0)
 _APPLIED: Final = Applied
 _WRITE_MESSAGE: Final = Write
 _fields: Final = astuple
@@ -180,10 +178,10 @@ class Read(Call[Item | None]):
     ) -> None:
         Call.__init__(self, context, name, timeout_s, context.large_values.size(name))
         self._seen, self._key, self._flags = seen, key, flags
-        strong, r = plan
+        strong, r, is_session = plan
         self.plan, self.max_age_s, self._is_strong = plan, max_age_s, strong != 0
-        self.is_cached_or_session = max_age_s > 0 or r < 0  # only `SESSION_READ` has a negative r
-        self.version = context.seen.version_by_hash(self.hashed)
+        self.is_cached_or_session = max_age_s > 0 or is_session
+        self.seen_version = context.seen.version_by_hash(self.hashed)
         """The highest version of the key that the client had seen before this call.
 
         If a reply is older, other replicas are asked (R112).
@@ -197,7 +195,7 @@ class Read(Call[Item | None]):
 
     def is_answer(self, reply: Reply) -> bool:
         """Return whether `reply` is a successful read, and not older than the version that the client has seen."""
-        return type(reply) is ItemReply and reply.body >= self.version  # a body begins with its version
+        return type(reply) is ItemReply and reply.body >= self.seen_version  # a body begins with its version
 
     def finish(self, reply: Reply) -> Item | None:
         """Return the item, or None if the key does not exist."""
@@ -227,7 +225,7 @@ class StrongWrite(Call[T]):
         self.operation_id = operation_id
         """The operation id that the caller supplied, or None.
 
-        If there is one, `start` sends nothing; `ops.write` validates the id and sends the write instead.
+        If there is one, `start` sends nothing; `strong_write` validates the id and sends the write instead.
         """
         self.named: Callable[[OperationId], None] | None = None
         """An optional callback that receives the write's generated operation id just before the request is sent."""
@@ -243,13 +241,13 @@ class StrongWrite(Call[T]):
         """Give the write an operation id, and send it."""
         if self.operation_id is not None:
             return None
-        if self.change.version > 1:
-            self.context.router.check_version(self.change.version)
+        if self.change.feature_version > 1:
+            self.context.router.check_version(self.change.feature_version)
         link = self.link
         if link is None or self.context.is_hot(self.name):
             return None
         if reads_value(self.change.action, self.change.check) and self.context.may_lack_own_write(link, self.name):
-            return None  # `write.run` reads the key strongly first
+            return None  # `strong_write` reads the key strongly first
         return self.send_first(link, self.began_s)
 
     def send_first(self, link: NodeConnection, now_s: float) -> Awaitable[Reply]:
@@ -270,7 +268,9 @@ class StrongWrite(Call[T]):
             change.action, change.check, change.etag, content, change.ttl_ms, change.w,
         )  # fmt: skip
         if self.is_converted:
-            _mark_converted(message, left_ms)
+            mark_converted(message)  # or else conversions would cause further ones forever (R244)
+            # If it is not applied, the eventual write needs time too.
+            message.deadline_ms -= max(0, min(left_ms // 2, left_ms - int(CONVERTED_S_MIN * 1000)))
         if self.named is not None:
             self.named(OperationId(series.id, sequence, issued_at_ms, deadline_ms))
         return send(self.context, link, message, self.deadline_s, len(content), TRANSACTION if is_atomic else WRITE)
@@ -343,17 +343,7 @@ class StrongWrite(Call[T]):
         if is_plain and self.name in context.cache and context.router.table.store_type(self.name) == "value":
             body = _written_body(reply, change.content, self.issued_at_ms, change.ttl_ms)
         for name in change.names:
-            context.cache.on_written(name, self.began_s, _STRONG, body)
-
-
-def _mark_converted(message: Mutate, left_ms: int) -> None:
-    # The nodes must tell it from the program's strong writes, or conversions would cause further ones forever (R244).
-    # It needs a series of its own, because its `first_incomplete` would complete every other operation of a series.
-    message.series = bytes([255 - byte for byte in message.series])
-    message.sequence += CONVERTED_SEQUENCE
-    message.first_incomplete += CONVERTED_SEQUENCE
-    # If it is not applied, the eventual write needs time too.
-    message.deadline_ms -= max(0, min(left_ms // 2, left_ms - int(CONVERTED_S_MIN * 1000)))
+            context.cache.on_written(name, self.began_s, READ_QUORUM, body)
 
 
 class RawWrite(StrongWrite[Reply]):
@@ -361,15 +351,6 @@ class RawWrite(StrongWrite[Reply]):
 
     def _result(self, reply: Reply) -> Reply:
         return reply
-
-
-def as_strong(context: ClientContext, refused: Write | Merge, deadline_s: float) -> RawWrite:
-    """Return the strong write that makes the same change as a refused eventual one, in the time that is left (R224)."""
-    action = refused.action if isinstance(refused, Merge) else PUT if refused.content else DELETE
-    change = Mutation(refused.name, action, CHECK_NONE, "", refused.content, refused.ttl_ms, refused.w)
-    strong = RawWrite(context, change, deadline_s - context.loop.time(), None)
-    strong.is_converted = True
-    return strong
 
 
 class StrongKeyWrite(StrongWrite[Item]):
@@ -421,7 +402,7 @@ class EventualWrite(Call[Item]):
         self._seen, self._key, self._content, self._ttl_ms, self._w = seen, key, content, ttl_ms, w
         self.may_repeat = exactly_once and can_get_timestamp(context, name, w)
         self._token = token = context.seen.version_by_hash(self.hashed)
-        number = CONVERTIBLE if w else 0  # w="any" must never depend on a quorum
+        number = CONVERTIBLE if w else NOT_CONVERTIBLE  # w="any" must never depend on a quorum
         self.message = _WRITE_MESSAGE(number, name, w, int(timeout_s * 1000) or 1, content, ttl_ms, token, b"")
         self.converted: RawWrite | None = None
         """The strong write that has taken this write's place, if one has (R224)."""
@@ -430,7 +411,7 @@ class EventualWrite(Call[Item]):
         """Send the write, or the request for its timestamp."""
         link = self.link
         if link is None or (not self.may_repeat and connection_checks.is_due(link, self.began_s)):
-            return None  # `write.run` waits for a connection, or checks it first (R196)
+            return None  # `eventual_write` waits for a connection, or checks it first (R196)
         return send_write(self.context, link, self.message, self.deadline_s, self.may_repeat)
 
     def is_answer(self, reply: Reply) -> bool:
@@ -462,7 +443,7 @@ class EventualWrite(Call[Item]):
         self._update_cache(b"")
 
     def _update_cache(self, body: bytes) -> None:
-        self.context.cache.on_written(self.name, self.began_s, ReadPlan(0, self.message.w), body)
+        self.context.cache.on_written(self.name, self.began_s, ReadPlan(strong=0, r=self.message.w), body)
 
 
 def _written_body(reply: Reply | None, content: bytes, created_ms: int, ttl_ms: int) -> bytes:

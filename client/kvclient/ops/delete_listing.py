@@ -17,6 +17,7 @@ from functools import partial
 from operator import itemgetter
 
 from kvclient import tasks
+from kvclient.consistency import ONE_REPLICA, READ_QUORUM
 from kvclient.errors import KvError
 from kvclient.net.pool import ConnectionPool
 from kvclient.ops import scan as scans
@@ -24,7 +25,6 @@ from kvclient.ops.batch import each
 from kvclient.ops.first_error import raise_first_error
 from kvclient.ops.keys import Exists, Page
 from kvclient.ops.own_writes import OwnWrites, Row
-from kvclient.options import ONE_REPLICA, READ_QUORUM
 from kvclient.wire.client_messages import UNDECIDED_MARK
 from kvclient.wire.values import NO_VERSION, Version, body_version
 

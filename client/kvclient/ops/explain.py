@@ -11,15 +11,16 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from kvclient import tasks
+from kvclient.consistency import ReadPlan
 from kvclient.errors import AccessDenied
 from kvclient.net.hedging import NEVER
 from kvclient.net.pool import ConnectionPool
 from kvclient.net.replies import UNSENT, ClientRequest
+from kvclient.ops import read
 from kvclient.ops.call import send
 from kvclient.ops.connection_checks import ask
 from kvclient.ops.context import ClientContext
-from kvclient.ops.retry import make_error, read
-from kvclient.options import ReadPlan
+from kvclient.ops.retry import make_error
 from kvclient.wire.client_messages import GET_HEADER, Explain, Get, ItemReply, Result
 from kvclient.wire.values import Version, body_version
 
@@ -91,7 +92,7 @@ async def peek(context: ClientContext, name: bytes, timeout_s: float) -> bytes:
     versions = {link: body_version(reply.body) for link, reply in headers if isinstance(reply, ItemReply)}
     newest, get = max(versions, key=versions.__getitem__, default=None), Get(0, name, 0, 1, timeout_ms, 0)
     first = UNSENT if newest is None else await send(context, newest, get, deadline_s, 0, NEVER)
-    return (await read(context, get, deadline_s, newest, first, Version(b""))).body
+    return (await read.resume(context, get, deadline_s, newest, first, Version(b""))).body
 
 
 def _combine(owners: Iterable[str], replies: Mapping[str, Stats], failures: Mapping[str, str]) -> Stats:

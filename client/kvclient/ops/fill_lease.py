@@ -13,14 +13,14 @@ from contextlib import suppress
 from typing import Final
 
 from kvclient import runtime, tasks
+from kvclient.consistency import READ_QUORUM
 from kvclient.errors import EtagMismatch, KvError
 from kvclient.item import Item
-from kvclient.ops import write
+from kvclient.ops import strong_write
 from kvclient.ops.call import StrongKeyWrite
 from kvclient.ops.context import ClientContext
 from kvclient.ops.mutation import Mutation
 from kvclient.ops.read import read_body
-from kvclient.options import ReadPlan
 from kvclient.recording import Step
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import CHECK_STILL_ABSENT, MIN_VERSION_STILL_ABSENT, PUT
@@ -30,7 +30,6 @@ VALID_S: Final = 50.0
 """The time for which a read is trusted. It must be below the smallest allowed `gc_grace`."""
 RENEWAL_S: Final = 10.0
 """The interval at which the read is repeated during a computation."""
-_STRONG: Final = ReadPlan(1, 0)
 
 
 class FillLease:
@@ -65,7 +64,7 @@ class FillLease:
             await self._renew()
         if (timeout_s := min(timeout_s, self._left_s())) > 0:
             with suppress(EtagMismatch):
-                return await write.run(StrongKeyWrite(self._context, self._seen, key, create, timeout_s, None))
+                return await strong_write.run(StrongKeyWrite(self._context, self._seen, key, create, timeout_s, None))
         return None
 
     async def _keep(self) -> None:
@@ -90,5 +89,5 @@ class FillLease:
         return left_s
 
     async def _read(self) -> Version:
-        body = await read_body(self._context, self._seen, self._name, _STRONG, self._timeout_s, value=False)
+        body = await read_body(self._context, self._seen, self._name, READ_QUORUM, self._timeout_s, value=False)
         return body_version(body)

@@ -22,7 +22,7 @@ from msgspec import msgpack
 
 from kvclient.errors import DeadlineExceeded, KvError
 from kvclient.operation_ids import OperationId
-from kvclient.ops import write
+from kvclient.ops import strong_write
 from kvclient.ops.batch import each
 from kvclient.ops.context import ClientContext
 from kvclient.ops.mutation import Mutation
@@ -59,7 +59,7 @@ class IdChain:
         if self._position < _gate_of(self._position):
             return
         no_op = Mutation(self._name, TRANSACT, CHECK_NONE, "", _NO_OP, 0, 0, MIN_VERSION_ATOMIC)
-        reply, _ = await write.mutate(self._context, no_op, self._left_s(), self.current)
+        reply, _ = await strong_write.mutate(self._context, no_op, self._left_s(), self.current)
         if not isinstance(reply, Applied):
             raise DeadlineExceeded(
                 "an earlier call has cancelled this operation id, so it is never applied: use a new id"
@@ -96,7 +96,7 @@ async def cancel_ids(
     None means that no write under these ids is ever applied. Raises KvError if that cannot be determined.
     """
     never = Mutation(name, DELETE, CHECK_ETAG, "?", b"", 0, w)  # this ETag matches nothing
-    outcomes = await each(ids, lambda operation: write.mutate(context, never, timeout_s, str(operation)))
+    outcomes = await each(ids, lambda operation: strong_write.mutate(context, never, timeout_s, str(operation)))
     for operation, outcome in outcomes.items():
         if not isinstance(outcome, KvError) and isinstance(outcome[0], Applied):
             return operation, outcome[0].version

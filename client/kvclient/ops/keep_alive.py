@@ -16,9 +16,9 @@ from kvclient import tasks
 from kvclient.errors import KvError, NotConnected
 from kvclient.item import item_content
 from kvclient.net.pool import task_failure
-from kvclient.ops import results, write
+from kvclient.ops import results, strong_write
 from kvclient.ops.context import ClientContext
-from kvclient.ops.write import Mutation
+from kvclient.ops.mutation import Mutation
 from kvclient.state.locks import RenewalTimer
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import CHECK_ETAG, DELETE, Conflict
@@ -99,7 +99,7 @@ class _Heartbeat:
     async def _write(self) -> None:
         self._report_gap()
         self._is_in_doubt, began_s = True, self._context.loop.time()
-        reply, _ = await write.mutate(self._context, self._put, self._timeout_s)
+        reply, _ = await strong_write.mutate(self._context, self._put, self._timeout_s)
         self._etag = format_etag(results.version_applied(self._seen, self._key, self._put, reply))
         self._is_in_doubt, self._expires_s = False, began_s + self._put.ttl_ms / 1000
 
@@ -111,11 +111,11 @@ class _Heartbeat:
     async def _delete(self) -> None:
         """Delete the key, unless another client has written it since the last heartbeat."""
         change = Mutation(self._put.name, DELETE, CHECK_ETAG, self._etag, b"", 0, self._put.w)
-        reply, _ = await write.mutate(self._context, change, self._timeout_s)
+        reply, _ = await strong_write.mutate(self._context, change, self._timeout_s)
         if isinstance(reply, Conflict):
             current = results.current_item(self._seen, self._key, change, reply)
             if current is None or not self._is_in_doubt or item_content(current) != self._put.content:
                 return
             change = Mutation(change.name, DELETE, CHECK_ETAG, current.etag, b"", 0, change.w)
-            reply, _ = await write.mutate(self._context, change, self._timeout_s)
+            reply, _ = await strong_write.mutate(self._context, change, self._timeout_s)
         results.version_applied(self._seen, self._key, change, reply)

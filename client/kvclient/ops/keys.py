@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
 from kvclient import tasks
+from kvclient.consistency import ReadPlan
 from kvclient.errors import InvalidRequest, KvError
 from kvclient.item import Item
 from kvclient.net.connection import NodeConnection
@@ -20,10 +21,10 @@ from kvclient.ops.context import ClientContext
 from kvclient.ops.first_error import raise_first_error, widen_outcome
 from kvclient.ops.own_writes import OwnWrites
 from kvclient.ops.read import read_body
-from kvclient.options import ReadPlan
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import MIN_VERSION_NO_VALUES, SCAN_COUNT, SCAN_MARKS, Counted, CountedInPart, Scan
-from kvclient.wire.values import STAMP_BYTES, body_is_absent, stamp_replaceable, stamp_unpack, version_stamp_ms
+from kvclient.wire.values import STAMP_BYTES, body_is_absent, stamp_unpack, version_stamp_ms
+from kvclient.wire.write_flags import stamp_replaceable
 
 Exists = Callable[[str], Awaitable[bool]]
 """A test of whether a key exists."""

@@ -16,11 +16,12 @@ import logging
 from collections.abc import Sequence
 from typing import Final
 
+from kvclient.consistency import ONE_REPLICA, ReadPlan
 from kvclient.errors import DeadlineExceeded, KvError
 from kvclient.ops.batch import each
 from kvclient.ops.context import ClientContext
 from kvclient.ops.read import read_body
-from kvclient.options import ONE_REPLICA, SESSION_READ, ReadPlan, store_prefix
+from kvclient.options import store_prefix
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import UNDECIDED_MARK
 from kvclient.wire.values import NO_VERSION, Version, body_is_absent, body_version
@@ -45,7 +46,7 @@ class OwnWrites:
         self._seen = seen
         self._store = store
         self._prefix = store_prefix(store)
-        self._plan = plan if plan is SESSION_READ else ONE_REPLICA
+        self._plan = plan if plan.is_session else ONE_REPLICA
         self._reads_s = min(timeout_s, READS_S_MAX)
         self._has_failed = False
         self.settles_all = False

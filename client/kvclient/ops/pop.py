@@ -12,10 +12,10 @@ import asyncio
 from kvclient import runtime
 from kvclient.errors import DeadlineExceeded
 from kvclient.item import Item
-from kvclient.ops import results, write
+from kvclient.ops import results, strong_write
 from kvclient.ops.context import ClientContext
+from kvclient.ops.mutation import Mutation
 from kvclient.ops.update import RACE_PAUSE_S
-from kvclient.ops.write import Mutation
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import CHECK_ETAG, DELETE, Applied
 
@@ -34,7 +34,7 @@ async def take(
             late = DeadlineExceeded(f"{item.key!r:.80} could not be popped in time, after {races} conflicts: try again")
             raise context.pool.stalls.explain(late)
         change = Mutation(name, DELETE, CHECK_ETAG, item.etag, b"", 0, w)
-        reply, _ = await write.mutate(context, change, left_s)
+        reply, _ = await strong_write.mutate(context, change, left_s)
         if isinstance(reply, Applied):
             results.version_applied(seen, item.key, change, reply)
             return item

@@ -1,13 +1,24 @@
-"""Reads that may not need a quorum: cached reads with a `max_age`, and session reads (R49, R78)."""
+"""A read at its client: the cache (R78), session reads (R49), and failover.
+
+A read has no effect, so any replica may be asked again. The first attempt of a plain get is `Read.start` in the
+compiled module `call`, and `resume` continues it.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
+from typing import cast
 
-from kvclient.ops import retry
+from kvclient.consistency import READ_QUORUM, ReadPlan
+from kvclient.errors import InvalidRequest, KvError
+from kvclient.net.connection import NodeConnection
+from kvclient.net.replies import UNSENT, Late, Reply
+from kvclient.ops import read_check
 from kvclient.ops.call import send
 from kvclient.ops.context import ClientContext
-from kvclient.options import SESSION_READ, ReadPlan
+from kvclient.ops.mutation import reads_value
+from kvclient.ops.retry import Attempt, Failover, Won, left_ms, with_time_left
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import GET_HEADER, MIN_VERSION_NO_VALUES, Get, ItemReply, SessionGet
 from kvclient.wire.values import NO_VERSION, Version, body_version
@@ -31,7 +42,7 @@ async def read_body(
 async def strong_body(context: ClientContext, name: bytes, deadline_s: float, *, value: bool) -> bytes:
     """Read a key strongly, as `read_body` does, in the time that is left of another call."""
     left_s = max(0.001, deadline_s - context.loop.time())
-    return await read_body(context, context.seen, name, ReadPlan(1, 0), left_s, value=value)
+    return await read_body(context, context.seen, name, READ_QUORUM, left_s, value=value)
 
 
 async def cached_or_session(
@@ -42,13 +53,12 @@ async def cached_or_session(
     `own` holds the key versions that the caller has already observed.
     """
     name, seen = message.name, NO_VERSION
-    fetch = partial(retry.get, context, message, deadline_s)
-    message.r = max(0, plan.r)
-    if plan is SESSION_READ or own is not context.seen:
+    fetch = partial(get, context, message, deadline_s)
+    if plan.is_session or own is not context.seen:
         if own.is_forgotten(name) or context.router.table.store_type(name) != "value":  # CRDT versions are not ordered
             return await fetch()
         seen = own.version(name)
-    if plan is SESSION_READ:
+    if plan.is_session:
         fetch = partial(_for_session, context, message, seen, deadline_s)
     if not max_age_s:
         return await fetch()
@@ -70,5 +80,76 @@ async def _for_session(context: ClientContext, message: Get, seen: Version, dead
         reply = await send(context, link, request, deadline_s)
         if isinstance(reply, ItemReply) and not context.seen.holder(message.name):
             return reply
-        return await retry.read(context, message, deadline_s, link, reply, seen)
-    return await retry.get(context, message, deadline_s)
+        return await resume(context, message, deadline_s, link, reply, seen)
+    return await get(context, message, deadline_s)
+
+
+async def get(context: ClientContext, message: Get, deadline_s: float) -> ItemReply:
+    """Read a key from its preferred node, and fail over to others if necessary."""
+    link, seen = context.router.pick(message.name), context.seen.version(message.name)
+    reply = UNSENT if link is None else await send(context, link, message, deadline_s)
+    return await resume(context, message, deadline_s, link, reply, seen)
+
+
+async def resume(
+    context: ClientContext, message: Get, deadline_s: float, link: NodeConnection | None, reply: Reply, seen: Version
+) -> ItemReply:
+    """Complete a read whose first attempt ended with `reply`, retrying on other nodes if necessary.
+
+    `seen` is the highest version of the key that the client had observed before the call; an older reply causes further
+    reads (R112).
+    """
+    if not isinstance(reply, ItemReply):
+        await context.pool.enter_loop()
+        failover = Failover(context, message.name, deadline_s)
+
+        def attempt(link: NodeConnection) -> Attempt:
+            size = context.large_values.size(message.name)
+            return Attempt(link, send(context, link, with_time_left(message, context, deadline_s), deadline_s, size))
+
+        try:
+            link, reply = await _first_item(failover, link, reply, attempt)
+        except KvError:
+            if (won := await failover.wait_for_earlier(_is_item)) is None:
+                raise
+            link, reply = won
+    assert link is not None
+    return await read_check.checked(context, message, deadline_s, read_check.Answer(link, cast(ItemReply, reply)), seen)
+
+
+async def fold_own_write(context: ClientContext, name: bytes, action: int, check: int, deadline_s: float) -> None:
+    """Before a strong write, make sure that a quorum has this client's last eventual write of the key `name` (R111).
+
+    The function makes a strong read of the key, and raises the errors of that read. It skips the read if a quorum is
+    already known to have the eventual write. It also skips the read if the strong write does not depend on the key's
+    value, as determined from the write's `action` and `check`.
+    """
+    if reads_value(action, check) and context.seen.holder(name):
+        message = Get(number=0, name=name, strong=1, r=0, timeout_ms=left_ms(context, deadline_s), explain=0)
+        await get(context, message, deadline_s)
+
+
+async def _first_item(
+    failover: Failover, link: NodeConnection | None, reply: Reply, attempt: Callable[[NodeConnection], Attempt]
+) -> Won:
+    while link is None or not isinstance(reply, ItemReply):
+        if link is not None and isinstance(reply, Late):
+            link, sending = failover.hedge(link, reply, attempt)
+        else:
+            error = failover.note(link, reply)
+            if isinstance(error, InvalidRequest):
+                raise error
+            chosen = await failover.race(failover.next(), _is_item)
+            if isinstance(chosen, Won):
+                return chosen
+            link, sending = attempt(chosen)
+        result = await failover.race(sending, _is_item)
+        if isinstance(result, Won):
+            return result
+        reply = result
+    failover.note_answer()
+    return Won(link, reply)
+
+
+def _is_item(reply: Reply) -> bool:
+    return isinstance(reply, ItemReply)

@@ -15,6 +15,7 @@ from contextlib import aclosing
 from functools import partial
 from typing import Final, TypeVar
 
+from kvclient.consistency import ONE_REPLICA, ReadPlan
 from kvclient.errors import DeadlineExceeded, InvalidRequest, KvError, NotConnected, QuorumUnreachable
 from kvclient.item import Item
 from kvclient.net.pool import ConnectionPool
@@ -22,7 +23,7 @@ from kvclient.ops.batch import each
 from kvclient.ops.glob import Glob
 from kvclient.ops.own_writes import OwnWrites, Row
 from kvclient.ops.scan_reader import Read, ScanReader, key_only, read_quorum
-from kvclient.options import ONE_REPLICA, ReadPlan, check_prefix
+from kvclient.options import check_prefix
 from kvclient.tracing import note_level
 from kvclient.wire.client_messages import (
     SCAN_COMPLETE,

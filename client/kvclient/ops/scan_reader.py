@@ -22,6 +22,7 @@ from itertools import chain
 from operator import itemgetter
 from typing import Any
 
+from kvclient.consistency import ReadPlan
 from kvclient.errors import InternalError, InvalidRequest, KvError, NotConnected, Overloaded, QuorumUnreachable
 from kvclient.item import Item, item_from_body
 from kvclient.net.connection import NodeConnection
@@ -33,7 +34,6 @@ from kvclient.ops.glob import Glob
 from kvclient.ops.own_writes import OwnWrites, Row
 from kvclient.ops.results import new_item
 from kvclient.ops.retry import DEATHS_MAX, PAUSE_S, REFUSALS_MAX, make_error
-from kvclient.options import ReadPlan
 from kvclient.wire.bitmaps import to_bitmap
 from kvclient.wire.client_messages import (
     MIN_VERSION_BITMAPS,

@@ -14,12 +14,12 @@ from msgspec import msgpack
 
 from kvclient.errors import EtagMismatch, InvalidRequest, KvError
 from kvclient.item import Item
-from kvclient.ops import add, results, retry, ttls, write
+from kvclient.ops import add, results, strong_write, ttls
 from kvclient.ops.batch import each
 from kvclient.ops.context import ClientContext
 from kvclient.ops.first_error import raise_first_error
-from kvclient.ops.mutation import reads_value
-from kvclient.ops.write import Mutation
+from kvclient.ops.mutation import Mutation, reads_value
+from kvclient.ops.read import fold_own_write
 from kvclient.state.session import SessionVersions
 from kvclient.transaction import OPERATIONS_MAX
 from kvclient.wire.builtin_types import to_builtin
@@ -119,14 +119,14 @@ async def run(
             content=b"",
             ttl_ms=0,
             w=w,
-            version=version,
+            feature_version=version,
             parts=packed,
             since_s=since_s,
         )
-        outcome, issued_at_ms = await write.commit(context, change, timeout_s, operation_id)
+        outcome, issued_at_ms = await strong_write.commit(context, change, timeout_s, operation_id)
     else:
         change = Mutation(name, TRANSACT, CHECK_NONE, "", steps, 0, w, version)
-        reply, issued_at_ms = await write.mutate(context, change, timeout_s, operation_id)
+        reply, issued_at_ms = await strong_write.mutate(context, change, timeout_s, operation_id)
         outcome = ConflictAt(0, 0, reply.body) if isinstance(reply, Conflict) else Committed(0, [reply.version])
         kept_expiry_ms = 0 if isinstance(reply, Conflict) else reply.kept_expiry_ms()
     if isinstance(outcome, ConflictAt):
@@ -185,7 +185,7 @@ async def _fold_own_writes(context: ClientContext, parts: list[KeySteps], timeou
     if not dependent:
         return timeout_s
     raise_first_error(
-        await each(dependent, lambda name: retry.fold_own_write(context, name, *dependent[name][:2], deadline_s))
+        await each(dependent, lambda name: fold_own_write(context, name, *dependent[name][:2], deadline_s))
     )
     return max(0.001, deadline_s - context.loop.time())
 
@@ -206,12 +206,12 @@ async def read_locked(
         etag="",
         content=b"",
         ttl_ms=0,
-        version=MIN_VERSION_LOCKED_READS,
+        feature_version=MIN_VERSION_LOCKED_READS,
         parts=packed,
         since_s=since_s,
     )
     try:
-        outcome, _ = await write.commit(context, change, timeout_s)
+        outcome, _ = await strong_write.commit(context, change, timeout_s)
     except KvError:
         return None
     if not isinstance(outcome, Committed) or any(len(body) < BODY_HEADER_BYTES for body in outcome.versions):

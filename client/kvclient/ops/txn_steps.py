@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvclient import content as contents
+from kvclient.consistency import select_check
 from kvclient.errors import InvalidRequest
 from kvclient.ops import add
 from kvclient.ops.transact import Step
-from kvclient.options import etag_on_wire, parse_put_ttl, parse_ttl_ms, select_check
+from kvclient.options import etag_on_wire, parse_put_ttl, parse_ttl_ms
 from kvclient.transaction import Add, BoundedAdd, Check, Delete, Operation, Operations, Put
 from kvclient.wire.client_messages import (
     ADD,

@@ -26,10 +26,10 @@ from kvclient import runtime
 from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, NotConnected, OutcomeUnknown
 from kvclient.item import Item, item_content
 from kvclient.operation_ids import OperationId, parse_operation_id
-from kvclient.ops import results, write
+from kvclient.ops import results, strong_write
 from kvclient.ops.context import ClientContext
 from kvclient.ops.id_chain import IdChain, cancel_ids
-from kvclient.ops.write import Mutation
+from kvclient.ops.mutation import Mutation
 from kvclient.wire.client_messages import (
     CHECK_ABSENT,
     CHECK_ETAG,
@@ -292,7 +292,7 @@ async def _run_named(context: ClientContext, call: Update, operation: OperationI
 async def _write(context: ClientContext, call: Update, base: Item | None, name: str) -> Version | EtagMismatch:
     """Write the function's result under the id `name`. It is a string, because other clients may have sent it."""
     change = call.change(base)
-    reply, _ = await write.mutate(context, change, call.left_s(), name)
+    reply, _ = await strong_write.mutate(context, change, call.left_s(), name)
     if isinstance(reply, Applied):
         return reply.version
     lost = results.mismatch(context.seen, call.key, change, reply)

@@ -29,7 +29,7 @@ from kvclient import runtime
 from kvclient.errors import DeadlineExceeded, EtagMismatch, KvError, OutcomeUnknown, Overloaded
 from kvclient.item import Item, item_content, item_expires_ms
 from kvclient.operation_ids import OperationId
-from kvclient.ops import results, write
+from kvclient.ops import results, strong_write
 from kvclient.ops.context import ClientContext
 from kvclient.ops.update import Update
 from kvclient.wire.client_messages import Applied
@@ -199,7 +199,7 @@ class _Key:
         self._sent += 1
         began_s = self._loop.time()
         try:
-            reply, issued_at_ms = await write.mutate(
+            reply, issued_at_ms = await strong_write.mutate(
                 self._context, change, max(call.left_s() for call in made), named=partial(_name, made)
             )
         except KvError as error:

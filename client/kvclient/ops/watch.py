@@ -21,7 +21,7 @@ from kvclient.item import Item, item_from_body
 from kvclient.net.connection import NodeConnection
 from kvclient.net.pool import ConnectionPool
 from kvclient.net.replies import EXPIRED, NoReply, Reply
-from kvclient.ops import retry
+from kvclient.ops import read
 from kvclient.ops.context import ClientContext
 from kvclient.ops.lock_queue import is_transient
 from kvclient.wire.client_messages import Failed, Get, ItemReply, Watch
@@ -82,7 +82,7 @@ async def watch(
 async def _read(context: ClientContext, name: bytes, timeout_s: float) -> bytes:
     """Read the key strongly."""
     message = Get(0, name, 1, 0, int(timeout_s * 1000) or 1, 0)
-    return (await retry.get(context, message, context.loop.time() + timeout_s)).body
+    return (await read.get(context, message, context.loop.time() + timeout_s)).body
 
 
 async def _read_patiently(context: ClientContext, name: bytes, timeout_s: float) -> bytes:

@@ -23,8 +23,8 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from kvclient.consistency import ReadPlan
 from kvclient.errors import DeadlineExceeded, KvError
-from kvclient.options import ReadPlan
 from kvclient.state.stalls import Stalls
 from kvclient.wire.client_messages import ItemReply
 from kvclient.wire.values import Version, body_version

@@ -11,20 +11,13 @@ from types import FunctionType
 from typing import Any, NoReturn
 
 from kvclient.calls import CALLS, Quorum
+from kvclient.consistency import ONE_REPLICA, ReadPlan, plan_listing
 from kvclient.errors import DeadlineExceeded, InvalidRequest
 from kvclient.handle import StoreHandle
 from kvclient.item import Item, V
 from kvclient.ops.context import ClientContext
 from kvclient.ops.update_queue import UpdateQueue
-from kvclient.options import (
-    ONE_REPLICA,
-    SESSION_READ,
-    Options,
-    ReadPlan,
-    Seconds,
-    plan_listing,
-    seconds,
-)
+from kvclient.options import Options, Seconds, seconds
 from kvclient.state.session import SessionVersions
 from kvclient.store.defaults import StoreDefaults
 from kvclient.tracing import Tracer
@@ -121,7 +114,7 @@ class StoreBase(StoreHandle[V]):
         if CALLS[operation].writes:
             return self._defaults.write_plan(options).strong
         plan = self._defaults.plans.for_read(options.get("consistency"), options.get("r"))
-        return bool(plan.strong) and plan != SESSION_READ
+        return bool(plan.strong) and not plan.is_session
 
     def _level(self, operation: str, options: Mapping[str, Any]) -> str:
         """Return the consistency level at which a call runs, for its span. Raises InvalidRequest."""

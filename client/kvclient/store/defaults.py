@@ -13,6 +13,15 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from kvclient import content as contents
+from kvclient.consistency import (
+    ReadPlan,
+    WritePlan,
+    consistency_level,
+    plan_read,
+    plan_strong_delete,
+    plan_write,
+    select_check,
+)
 from kvclient.errors import InvalidRequest
 from kvclient.item import Item
 from kvclient.net.connection import BULK_BYTES, BYTES_PER_S_MIN
@@ -22,25 +31,17 @@ from kvclient.ops.context import ClientContext
 from kvclient.ops.mutation import Mutation
 from kvclient.options import (
     Options,
-    ReadPlan,
     StoreSettings,
-    WritePlan,
-    consistency_level,
     etag_on_wire,
-    invalid_argument,
     key_bytes,
     parse_max_age_s,
     parse_put_ttl,
     parse_ttl_ms,
-    plan_read,
-    plan_write,
     seconds,
-    select_check,
     store_prefix,
 )
 from kvclient.state.session import SessionVersions
 from kvclient.wire.client_messages import (
-    CHECK_NONE,
     DELETE,
     GET_EXPLAIN,
     MIN_VERSION_EXPIRY,
@@ -54,7 +55,7 @@ _running_loop: Final = get_running_loop  # compiled code looks up an imported na
 
 
 class Plans:
-    """Maps the options of one store's calls to quorum sizes and version checks, and caches the results.
+    """Caches the quorum sizes and version checks that `consistency` gives to one store's calls.
 
     Calls, batches, transactions and spans all ask this class, and have no such rule of their own.
     """
@@ -104,10 +105,7 @@ class Plans:
         """Return the parameters of a write, given the options of one call. Raises InvalidRequest."""
         if etag is not None or create or keeps_ttl or operation_id is not None:  # these depend on the key's state
             check: int | None = select_check(etag, create)
-            if keeps_ttl:
-                self.level(consistency)  # only to validate it
-                consistency = "strong"
-            cache_key: object = (consistency, check)
+            cache_key: object = (consistency, check, keeps_ttl)
         elif consistency is None and concurrency is None and w is None and r is None:
             return self.write
         else:
@@ -118,7 +116,7 @@ class Plans:
         plan = self._writes.get(cache_key) if is_cached else None
         if plan is None:
             given = Options(consistency=consistency, concurrency=concurrency, r=r, w=w)
-            plan = plan_write(self._settings, given.over(self._options), check)
+            plan = plan_write(self._settings, given.over(self._options), check, keeps_ttl)
             if is_cached:
                 self._writes[cache_key] = plan
         return plan
@@ -263,8 +261,7 @@ class StoreDefaults:
             return EventualWrite(self._context, self._seen, key, name, content, ttl_ms, plan.w, timeout_s, once)
         action, version = (PUT_KEEP_TTL, MIN_VERSION_EXPIRY) if keeps_ttl else (PUT, 1)
         etag = "" if etag is None else etag_on_wire(etag)
-        check = plan.check
-        change = Mutation(name, action, check, etag, content, ttl_ms, plan.checked_w if check else plan.w, version)
+        change = Mutation(name, action, plan.check, etag, content, ttl_ms, plan.put_w, version)
         return StrongKeyWrite(self._context, self._seen, key, change, timeout_s, operation_id)
 
     def delete(
@@ -283,11 +280,9 @@ class StoreDefaults:
         name = self.row_name(key)
         timeout_s = self.timeout(timeout)
         plan = self.plans.for_write(consistency, concurrency, w, etag, False, False, operation_id, r)
-        if concurrency == "first-write" and etag is None:
-            raise invalid_argument("etag", "is required to delete with first-write concurrency")
         if not (plan.strong or self._is_counter):
             once = plan.exactly_once if exactly_once is None else bool(exactly_once)
             return EventualWrite(self._context, self._seen, key, name, b"", 0, plan.w, timeout_s, once)
-        check = CHECK_NONE if etag is None else plan.check  # only a put can require a missing key
-        change = Mutation(name, DELETE, check, etag_on_wire(etag), b"", 0, plan.checked_w if check else plan.w)
+        check, copies = plan_strong_delete(plan, etag, concurrency)
+        change = Mutation(name, DELETE, check, etag_on_wire(etag), b"", 0, copies)
         return StrongKeyWrite(self._context, self._seen, key, change, timeout_s, operation_id)

@@ -8,9 +8,9 @@ from collections.abc import Iterable
 from kvclient.errors import InvalidRequest
 from kvclient.item import Item, V
 from kvclient.operation_ids import OperationId
-from kvclient.ops import add, results, write
+from kvclient.ops import add, results, strong_write
 from kvclient.ops.atomically import note_write
-from kvclient.ops.write import Mutation
+from kvclient.ops.mutation import Mutation
 from kvclient.options import (
     Consistency,
     Copies,
@@ -83,7 +83,9 @@ class IncrementCalls(StoreBase[V]):
         check = CHECK_NONE if create else CHECK_PRESENT
         version = add.VERSION if create and max is None else MIN_VERSION_EXPIRY
         change = Mutation(name, ADD, check, "", operand, ttl_ms, self._defaults.plans.strong_w, version)
-        reply, issued_at_ms = await write.mutate(self._context, change, self._defaults.timeout(timeout), operation_id)
+        reply, issued_at_ms = await strong_write.mutate(
+            self._context, change, self._defaults.timeout(timeout), operation_id
+        )
         if isinstance(reply, Conflict):
             raise add.make_error(amount, min, results.current_item(self._seen, key, change, reply), max, create=create)
         note_write(self._context, name)
@@ -143,7 +145,7 @@ class IncrementCalls(StoreBase[V]):
         timeout_s = self._defaults.timeout(timeout)
         strong_w = self._defaults.plans.for_write("strong", None, w).w
         change = Mutation(name, ADD, CHECK_NONE, "", operand, ttl_ms, strong_w, add.VERSION)
-        reply, issued_at_ms = await write.mutate(self._context, change, timeout_s, operation_id)
+        reply, issued_at_ms = await strong_write.mutate(self._context, change, timeout_s, operation_id)
         if isinstance(reply, Conflict):
             raise add.make_error(amount, least, results.current_item(self._seen, key, change, reply))
         note_write(self._context, name)

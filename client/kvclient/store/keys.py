@@ -11,11 +11,12 @@ from kvclient.item import Item, V
 from kvclient.net.replies import UNSENT
 from kvclient.operation_ids import OperationId
 from kvclient.ops import keys as key_ops
-from kvclient.ops import pop, results, write
+from kvclient.ops import pop, results, strong_write
 from kvclient.ops.atomically import enclosing, note_write
+from kvclient.ops.dispatch import run_call
 from kvclient.ops.explain import explain_key
+from kvclient.ops.mutation import Mutation
 from kvclient.ops.read import cached_or_session
-from kvclient.ops.write import Mutation
 from kvclient.options import (
     Concurrency,
     Consistency,
@@ -72,9 +73,9 @@ class KeyCalls(StoreBase[V]):
                     self._context, self._seen, call.message, call.plan, call.max_age_s, call.deadline_s
                 )
             )
-        sending = call.start()  # a read has nothing to abandon, so its first attempt can do without `write.run`
+        sending = call.start()  # a read has nothing to abandon, so its first attempt can do without `run_call`
         first = UNSENT if sending is None else await sending
-        return call.finish(first) if call.is_answer(first) else await write.run(call, first)
+        return call.finish(first) if call.is_answer(first) else await run_call(call, first)
 
     async def exists(
         self,
@@ -174,14 +175,14 @@ class KeyCalls(StoreBase[V]):
         call = self._defaults.put(
             key, value, etag, create, consistency, concurrency, r, w, ttl, timeout, exactly_once, operation_id
         )
-        try:  # the first attempt does without `write.run`, which saves a coroutine
+        try:  # the first attempt does without `run_call`, which saves a coroutine
             sending = call.start()
             first = UNSENT if sending is None else await sending
             is_answer = call.is_answer(first)
         except BaseException as error:
             call.abandon(error)
             raise
-        item = call.finish(first) if is_answer else await write.run(call, first)
+        item = call.finish(first) if is_answer else await run_call(call, first)
         if enclosing.get():
             note_write(self._context, call.name)
         return item
@@ -223,7 +224,7 @@ class KeyCalls(StoreBase[V]):
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
         call = self._defaults.delete(key, etag, consistency, concurrency, r, w, timeout, exactly_once, operation_id)
-        await write.run(call)
+        await run_call(call)
         note_write(self._context, call.name)
 
     async def pop(self, key: str, *, timeout: Seconds | None = None) -> Item[V] | None:
@@ -285,7 +286,7 @@ class KeyCalls(StoreBase[V]):
         self._require_values("touch", key)
         w = self._defaults.plans.strong_w
         change = Mutation(name, TOUCH, CHECK_NONE, "", b"", parse_ttl_ms(ttl), w, MIN_VERSION_EXPIRY)
-        reply, _ = await write.mutate(self._context, change, self._defaults.timeout(timeout), operation_id)
+        reply, _ = await strong_write.mutate(self._context, change, self._defaults.timeout(timeout), operation_id)
         if isinstance(reply, Conflict):
             results.current_item(self._seen, key, change, reply)
             return False

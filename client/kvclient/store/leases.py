@@ -14,7 +14,7 @@ from kvclient.ops import keep_alive, lock
 from kvclient.ops.lock import Lease, LockRequest
 from kvclient.ops.lock_handle import Lock
 from kvclient.ops.lock_queue import LockStore
-from kvclient.ops.write import Mutation
+from kvclient.ops.mutation import Mutation
 from kvclient.options import (
     Seconds,
     is_zero,

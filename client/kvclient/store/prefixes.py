@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
+from kvclient.consistency import ONE_REPLICA, ReadPlan
 from kvclient.item import Item, V
 from kvclient.ops import delete_listing, folders
 from kvclient.ops import keys as key_ops
@@ -15,14 +16,7 @@ from kvclient.ops.folders import Entry
 from kvclient.ops.glob import Glob
 from kvclient.ops.own_writes import OwnWrites
 from kvclient.ops.scan_reader import Read, read_quorum
-from kvclient.options import (
-    ONE_REPLICA,
-    Consistency,
-    Copies,
-    ReadPlan,
-    Seconds,
-    check_prefix,
-)
+from kvclient.options import Consistency, Copies, Seconds, check_prefix
 from kvclient.store.batches import BatchCalls
 from kvclient.store.keys import KeyCalls
 

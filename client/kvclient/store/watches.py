@@ -5,15 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping
 from typing import Any, cast
 
+from kvclient.consistency import READ_QUORUM
 from kvclient.errors import KvError
 from kvclient.item import Item, V
 from kvclient.ops import watch
 from kvclient.ops.watch_prefix import PrefixWatch
-from kvclient.options import (
-    READ_QUORUM,
-    Seconds,
-    check_prefix,
-)
+from kvclient.options import Seconds, check_prefix
 from kvclient.store.prefixes import PrefixCalls
 
 

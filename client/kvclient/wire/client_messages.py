@@ -7,7 +7,7 @@ empty value and is never nil.
 Conventions:
 
 - `number` is the sender's request id. The reply repeats it, so replies may arrive in any order.
-  A client's numbers are negative only for `CONVERTIBLE` requests.
+  A client's numbers are negative only for convertible requests (see `write_flags`).
 - 13 (0.10): the settings that are declared with `since=13`.
 - `name` is the store-qualified key, or *wire name*: `store + 0x00 + key` in UTF-8. `key` is the key in a node's
   storage, or *row key*: a 2-byte partition, then the wire name.
@@ -37,7 +37,7 @@ Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Each version a
 - 4: ATOMIC.
 - 5: SCAN_UNDECIDED.
 - 6 (release 0.3), 7 (0.4), 8 (0.5), 9 (0.6), 10 (0.7) and 11 (0.8): see the `MIN_VERSION_*` constants.
-- 12 (0.9): nodes refuse `CONVERTIBLE` requests.
+- 12 (0.9): nodes refuse convertible requests.
 - 13 (0.10): the settings that are declared with `since=13`.
 """
 
@@ -367,16 +367,6 @@ class Mutate(Message, tag=11):
     """Time to live from `issued_at_ms`; 0 means no expiry. For ATOMIC, a time to add to each step's TTL (R217)."""
     w: int
     """Number of acknowledgements to wait for. A number below the accept quorum Q2 is raised to Q2 (R27)."""
-
-
-CONVERTED_SEQUENCE: Final = 1 << 48
-"""Added to the `sequence` and `first_incomplete` of a `Mutate` that stands for a refused eventual write (R244)."""
-CONVERTIBLE: Final = -1
-"""The `number` of an unsent `GetTimestamp`, `Write` or `Merge` that the client is prepared to send strongly (R224).
-
-Such a request gets a negative number, which lets the node refuse it with an empty `TimestampReply`. An older node would
-reject a further field, but repeats and forwards any number. The flag therefore needs no check of versions.
-"""
 
 
 class Write(Message, tag=12):
@@ -794,7 +784,7 @@ class TimestampReply(Message, tag=25):
     stamp: bytes
     """The flags (1 byte) and the version (44 bytes) that the eventual write will have.
 
-    It is empty if the node has refused a `CONVERTIBLE` request.
+    It is `write_flags.REFUSAL` if the node asks for a strong write.
     """
 
 

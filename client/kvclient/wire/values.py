@@ -184,12 +184,15 @@ def content_payload(content: bytes) -> bytes:
     return content[1:]
 
 
+_ABSENT_FLAG: Final = bytes([ENTRY_ABSENT])
+
+
 def stamp_pack(version: Version, is_absent: bool) -> bytes:
     """Encode a *stamp*: the version that a node issues for an eventual write before the client sends it (R25).
 
     The stamp also records `is_absent`, which says whether the key was absent at that time.
     """
-    return _FLAG_BYTES[ENTRY_ABSENT if is_absent else 0] + version
+    return (_ABSENT_FLAG if is_absent else b"\0") + version
 
 
 def stamp_unpack(stamp: bytes) -> tuple[Version, bool]:
@@ -198,26 +201,6 @@ def stamp_unpack(stamp: bytes) -> tuple[Version, bool]:
     The flag is true if the key was absent before the write.
     """
     return Version(stamp[1:STAMP_BYTES]), bool(stamp[0] & ENTRY_ABSENT)
-
-
-_STAMP_REPLACEABLE: Final = 128
-"""Flag of a stamp in a `Write`, which nodes before release 0.8 ignore."""
-_FLAG_BYTES: Final = [bytes([flags]) for flags in range(256)]
-
-
-def stamp_replaceable(stamp: bytes) -> bytes:
-    """Return `stamp` with the flag that lets a node refuse the write and offer a newer version (R224)."""
-    return _FLAG_BYTES[stamp[0] | _STAMP_REPLACEABLE] + stamp[1:] if stamp else stamp
-
-
-def stamp_final(stamp: bytes) -> bytes:
-    """Undo `stamp_replaceable`."""
-    return _FLAG_BYTES[stamp[0] & ~_STAMP_REPLACEABLE] + stamp[1:]
-
-
-def stamp_is_replaceable(stamp: bytes) -> bool:
-    """Return whether `stamp` comes from `stamp_replaceable`."""
-    return bool(stamp) and stamp[0] & _STAMP_REPLACEABLE != 0
 
 
 def version_stamp_ms(version: Version) -> int:

@@ -24,8 +24,8 @@ from typing import ClassVar, Final
 
 from librt.strings import BytesWriter
 
-from kvclient.wire.client_messages import CONVERTED_SEQUENCE
 from kvclient.wire.values import BALLOT_BYTES, VERSION_BYTES, Version
+from kvclient.wire.write_flags import is_converted
 from kvnode.core.model.intents import (
     CommitRecord,
     Intent,
@@ -268,7 +268,7 @@ class DedupTable:
 
     def outcomes(self, *, converted: bool) -> list[Completed]:
         """Return the outcomes of the converted eventual writes, or those of all other operations (R244)."""
-        chosen = [each for each in self._series.values() if (each.first_incomplete > CONVERTED_SEQUENCE) == converted]
+        chosen = [each for each in self._series.values() if is_converted(each.first_incomplete) == converted]
         return [outcome for series in chosen for outcome in series.outcomes]
 
     def is_acknowledged(self, series: bytes, sequence: int) -> bool:

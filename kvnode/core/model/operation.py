@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, ClassVar, Final, Protocol
 
-from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT, CONVERTED_SEQUENCE
+from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, CHECK_PRESENT
 from kvclient.wire.integers import INTEGER_MAX
 from kvclient.wire.values import NO_BALLOT, Ballot, Version
+from kvclient.wire.write_flags import is_converted
 from kvnode.core.model.crdt import CrdtOp
 from kvnode.core.model.value_object import ValueObject
 
@@ -181,7 +182,7 @@ class Operation:
     @property
     def is_converted(self) -> bool:
         """Whether this write stands for an eventual one that a node has refused (R244)."""
-        return self.first_incomplete > CONVERTED_SEQUENCE
+        return is_converted(self.first_incomplete)
 
     @property
     def is_first_try(self) -> bool:

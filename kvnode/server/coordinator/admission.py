@@ -19,6 +19,7 @@ from msgspec.structs import astuple
 from kvclient.wire import codes
 from kvclient.wire.crdt import TAG_COUNTER
 from kvclient.wire.values import NO_VERSION, STAMP_BYTES, VERSION_BYTES, Version, stamp_unpack, version_stamp_ms
+from kvclient.wire.write_flags import is_converted
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.marks import mark
 from kvnode.core.model.hlc import is_plausible
@@ -421,7 +422,7 @@ class Admission:
             w = self._copies("w", w, placement)
         key = placement.prefix + name
         callback: Callback = request.reply_result
-        if first_incomplete > m.CONVERTED_SEQUENCE:
+        if is_converted(first_incomplete):
             callback = partial(self._eventual.conversion.reply, request, key, placement, w)
         if self._contention.clients:
             callback = self._contention.advising(request.link, key, callback)

@@ -260,7 +260,7 @@ class Request:
         self.fail(codes.QUORUM_UNREACHABLE, error_text(result, is_write=is_write))
 
     def reply_stamp(self, stamp: bytes) -> None:
-        """Reply with the stamp of an eventual write, or refuse that write with an empty one (R224)."""
+        """Reply with the stamp of an eventual write, or refuse that write with `REFUSAL` (R224)."""
         self.kind = STATUS  # the write that follows is counted instead
         self.reply(_TIMESTAMP_REPLY(self.number, stamp))
 

@@ -21,7 +21,7 @@ from kvclient.ops.batch import pipeline
 from kvclient.ops.mutation import Mutation
 from kvclient.ops.transact import KeySteps
 from kvclient.ops.update import Update
-from kvclient.options import SESSION_READ, parse_max_age_s
+from kvclient.options import parse_max_age_s
 from kvclient.recording import Step
 from kvclient.wire.client_messages import ADD, CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, DELETE, KEEP, PUT_KEEP_TTL
 from kvnode.testing.checker.operation import ANY_ETAG, KEEP_TTL, Function
@@ -252,7 +252,7 @@ def _read(recorder: Recorder, store: Store, method: str, name: bytes, _: Any, gi
     entry.session = _session(recorder, store, given)
     if not plan.strong:  # a cached answer may come from no replica
         entry.mode, entry.copies = "eventual", 0 if max_age_ms else plan.r
-    elif max_age_ms or plan == SESSION_READ:
+    elif max_age_ms or plan.is_session:
         entry.mode, entry.max_age_ms = "eventual", max_age_ms
     return recorder.add(entry, name)
 

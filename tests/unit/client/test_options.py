@@ -9,20 +9,17 @@ from typing import Any
 
 import pytest
 
+from kvclient.consistency import ReadPlan, WritePlan, plan_read, plan_write
 from kvclient.errors import ConfigError, InvalidRequest
 from kvclient.net.addresses import Address, parse_seeds
 from kvclient.options import (
     Options,
-    ReadPlan,
     StoreSettings,
-    WritePlan,
     check_prefix,
     etag_on_wire,
     key_bytes,
     parse_settings,
     parse_ttl_ms,
-    plan_read,
-    plan_write,
     seconds,
     store_prefix,
 )
@@ -49,15 +46,15 @@ def test_r_is_raised_to_what_the_consistency_requires(options: Options, plan: Re
 @pytest.mark.parametrize(
     ("options", "plan"),
     [
-        (Options(), WritePlan(False, CHECK_NONE, 1, 0)),
-        (Options(w="any"), WritePlan(False, CHECK_NONE, 0, 0)),
-        (Options(w=4), WritePlan(False, CHECK_NONE, 4, 4)),
-        (Options(consistency="quorum"), WritePlan(False, CHECK_NONE, 3, 3)),
-        (Options(consistency="quorum", w="any"), WritePlan(False, CHECK_NONE, 3, 3)),
-        (Options(consistency="quorum", w=5), WritePlan(False, CHECK_NONE, 5, 5)),
-        (Options(consistency="strong"), WritePlan(True, CHECK_NONE, 0, 0)),
-        (Options(consistency="strong", w=5), WritePlan(True, CHECK_NONE, 5, 5)),
-        (Options(concurrency="first-write"), WritePlan(True, CHECK_ABSENT, 1, 0)),
+        (Options(), WritePlan(False, CHECK_NONE, 1, 0, 1)),
+        (Options(w="any"), WritePlan(False, CHECK_NONE, 0, 0, 0)),
+        (Options(w=4), WritePlan(False, CHECK_NONE, 4, 4, 4)),
+        (Options(consistency="quorum"), WritePlan(False, CHECK_NONE, 3, 3, 3)),
+        (Options(consistency="quorum", w="any"), WritePlan(False, CHECK_NONE, 3, 3, 3)),
+        (Options(consistency="quorum", w=5), WritePlan(False, CHECK_NONE, 5, 5, 5)),
+        (Options(consistency="strong"), WritePlan(True, CHECK_NONE, 0, 0, 0)),
+        (Options(consistency="strong", w=5), WritePlan(True, CHECK_NONE, 5, 5, 5)),
+        (Options(concurrency="first-write"), WritePlan(True, CHECK_ABSENT, 1, 0, 0)),
     ],
 )
 def test_w_is_raised_to_what_the_consistency_requires(options: Options, plan: WritePlan) -> None:

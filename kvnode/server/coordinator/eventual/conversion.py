@@ -4,16 +4,17 @@ A strong write hides every eventual write with an older base, including one that
 got its version just before an `update` would thus be acknowledged and lost, although the `update` saw the old value.
 
     a convertible GetTimestamp, Write or Merge arrives, and its key is *contested*
-      1. The node stores nothing, and replies with an empty `TimestampReply`.
+      1. The node stores nothing, and replies with a refusal (see `kvclient.wire.write_flags`).
       2. The client sends the same change as a `Mutate`, which Paxos orders with the key's other strong writes.
       3. If that is certainly not applied, the client sends the eventual write again, and the node must take it.
 
-`core.eventual_write` decides what contests a key, and `kvclient.ops.retry` decides whether a write may be converted.
+`core.eventual_write` decides what contests a key, and `kvclient.ops.eventual_write` whether a write may be converted.
 """
 
 from __future__ import annotations
 
 from kvclient.wire.values import NO_VERSION, Version
+from kvclient.wire.write_flags import REFUSAL, is_convertible
 from kvnode.core.eventual_write import is_contested
 from kvnode.core.marks import mark
 from kvnode.core.model.operation import APPLIED, Result
@@ -43,7 +44,7 @@ class Conversion:
 
     def refuses(self, write: PendingWrite, key_state: KeyState, version: Version = NO_VERSION) -> bool:
         """Refuse a convertible write if a strong write could hide it unseen, and return whether it was refused."""
-        if write.request.number >= 0:  # it is not `CONVERTIBLE`
+        if not is_convertible(write.request.number):
             return False
         has_record = len(key_state.committed_ballot) + len(key_state.accepted_ballot) > 0  # most keys have none
         is_writing = self._strong.is_writing(write.key)  # this comes first, because it decodes no record
@@ -54,7 +55,7 @@ class Conversion:
             mark("contested-write-lacks-quorum")
             return False
         mark("contested-write-refused")
-        write.request.reply_stamp(b"")
+        write.request.reply_stamp(REFUSAL)
         return True
 
     def reply(self, request: Request, key: bytes, placement: Placement, w: int, result: Result) -> None:

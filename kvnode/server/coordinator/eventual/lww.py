@@ -29,16 +29,8 @@ from functools import partial
 from typing import Final, cast
 
 from kvclient.wire import codes
-from kvclient.wire.values import (
-    NO_BASE_BALLOT,
-    NO_VERSION,
-    Version,
-    body_pack,
-    body_version,
-    stamp_is_replaceable,
-    stamp_pack,
-    stamp_unpack,
-)
+from kvclient.wire.values import NO_BASE_BALLOT, NO_VERSION, Version, body_pack, body_version, stamp_pack, stamp_unpack
+from kvclient.wire.write_flags import stamp_is_replaceable
 from kvnode.config import Limits
 from kvnode.core.eventual_write import is_overtaken, is_past, is_unconfirmed, new_version
 from kvnode.core.marks import mark

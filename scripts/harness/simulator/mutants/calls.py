@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from kvclient.consistency import ONE_REPLICA, ReadPlan
 from kvclient.ops import pop, scan
-from kvclient.ops.write import Mutation
-from kvclient.options import ONE_REPLICA, ReadPlan
+from kvclient.ops.mutation import Mutation
 from kvnode.core.paxos import key_state
 from kvnode.core.paxos.key_state import WorkingState
 from kvnode.server.messages import CHECK_NONE

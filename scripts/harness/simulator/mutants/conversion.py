@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.net.hedging import WRITE
-from kvclient.ops.retry import WriteRetryLoop
+from kvclient.ops.eventual_write import PutAttempts, State
 from kvnode.core import eventual_write
 from kvnode.server.coordinator.eventual import conversion, lww
 from kvnode.server.coordinator.eventual.conversion import Conversion
@@ -39,14 +39,15 @@ def converted_write_is_acknowledged_before_it_is_shown(patch: Patcher) -> None:
 
 
 def write_in_doubt_is_converted(patch: Patcher) -> None:
-    on_refusal = WriteRetryLoop._on_refusal
+    advance = PutAttempts._advance
 
-    async def mutated(loop: Any, *arguments: Any) -> Any:
-        loop.maybe_applied = False
-        loop._failover.overdue.clear()
-        return await on_refusal(loop, *arguments)
+    async def mutated(attempts: PutAttempts, state: State, *arguments: Any) -> Any:
+        if state in (State.CONVERT, State.TAKE_VERSION):
+            attempts.maybe_applied = False
+            attempts._failover.overdue.clear()
+        return await advance(attempts, state, *arguments)
 
-    patch.setattr(WriteRetryLoop, "_on_refusal", mutated)
+    patch.setattr(PutAttempts, "_advance", mutated)
 
 
 def quick_writes_make_others_overdue(patch: Patcher) -> None:

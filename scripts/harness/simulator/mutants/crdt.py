@@ -5,9 +5,9 @@ from __future__ import annotations
 from copy import copy
 from typing import Any
 
-from kvclient import options
+from kvclient import consistency
 from kvclient.net.replies import UNSENT
-from kvclient.ops import retry, write
+from kvclient.ops import eventual_write
 from kvclient.wire.crdt import Actor, decode, encode
 from kvclient.wire.values import ENTRY_CRDT, body_content, body_times, body_version
 from kvnode.core.model import crdt
@@ -19,7 +19,7 @@ from kvnode.core.paxos.register import Register
 from kvnode.server.coordinator.eventual import crdt as crdt_writes
 from kvnode.server.coordinator.eventual.crdt import CrdtWrites
 from kvnode.server.coordinator.eventual.read_fanout import ReadFanout
-from kvnode.server.messages import ADD, PUT_BESIDE, REMOVE, Conflict, ItemReply
+from kvnode.server.messages import ADD, PUT_BESIDE, REMOVE
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -138,7 +138,7 @@ def add_ignores_undecided_creation(patch: Patcher) -> None:
 
 
 def quorum_of_one_replica_is_eventual(patch: Patcher) -> None:
-    patch.setattr(options, "runs_strongly", lambda settings, level: level in ("strong", "session"))
+    patch.setattr(consistency, "runs_strongly", lambda settings, level: level in ("strong", "session"))
 
 
 class _NeverUnequal:
@@ -153,10 +153,10 @@ def crdt_op_is_replicated_without_local_store(patch: Patcher) -> None:
 def client_retries_crdt_op(patch: Patcher) -> None:
     async def merge(context: Any, message: Any, timeout_s: float) -> Any:
         deadline_s, message.number = context.loop.time() + timeout_s, 0
-        again = retry.WriteRetryLoop(context, message, deadline_s, may_repeat=True)
-        return await again.run(None, UNSENT, ItemReply, Conflict)
+        again = eventual_write.MergeAttempts(context, message, deadline_s, may_repeat=True)
+        return (await again.run(None, UNSENT)).reply
 
-    patch.setattr(write, "merge", merge)
+    patch.setattr(eventual_write, "merge", merge)
 
 
 def accept_ignores_unmerged_crdt_overlay(patch: Patcher) -> None:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvclient.ops.retry import WriteRetryLoop
+from kvclient.ops.eventual_write import PutAttempts
 from scripts.harness.simulator.patching import Patcher
 
 
 def hedged_write_uses_both_timestamps(patch: Patcher) -> None:
     """Still send an eventual write with its overdue timestamp, after the hedge has obtained another."""
 
-    def hedge(loop: WriteRetryLoop, link: Any, late: Any) -> Any:
+    def hedge(loop: PutAttempts, link: Any, late: Any) -> Any:
         return loop._failover.hedge(link, late, loop._send)
 
-    patch.setattr(WriteRetryLoop, "_hedge", hedge)
+    patch.setattr(PutAttempts, "_hedge", hedge)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvclient import options
-from kvclient.ops.retry import WriteRetryLoop
+from kvclient import consistency
+from kvclient.ops.strong_write import StrongAttempts
 from kvclient.store import base
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.quorum import Voters
@@ -63,13 +63,13 @@ def late_replies_are_dropped(patch: Patcher) -> None:
 
 
 def version_check_drops_w_and_r(patch: Patcher) -> None:
-    sizes = options.quorum_sizes
-    patch.setattr(options, "quorum_sizes", lambda settings, given: sizes(settings, given)._replace(both=0))
+    sizes = consistency.quorum_sizes
+    patch.setattr(consistency, "quorum_sizes", lambda settings, given: sizes(settings, given)._replace(both=0))
 
 
 def listing_ignores_r(patch: Patcher) -> None:
-    def mutated(level: str, read: options.ReadPlan, complete: bool | None) -> options.ReadPlan:
-        return options.plan_listing(level, options.ONE_REPLICA, complete)
+    def mutated(level: str, read: consistency.ReadPlan, complete: bool | None) -> consistency.ReadPlan:
+        return consistency.plan_listing(level, consistency.ONE_REPLICA, complete)
 
     patch.setattr(base, "plan_listing", mutated)
 
@@ -87,7 +87,7 @@ def slow_replica_counts_as_hung(patch: Patcher) -> None:
 
 
 def write_to_all_replicas_is_hedged(patch: Patcher) -> None:
-    patch.setattr(WriteRetryLoop, "_needs_all_replicas", lambda loop: False)
+    patch.setattr(StrongAttempts, "_needs_all_replicas", lambda loop: False)
 
 
 def condition_consults_only_a_quorum(patch: Patcher) -> None:

@@ -5,9 +5,9 @@ The history checkers ignore waiting times, so the schedules of tests/simulation/
 
 from __future__ import annotations
 
-from kvclient.ops import write
+from kvclient.ops import strong_write
 from kvclient.ops.context import ClientContext
-from kvclient.ops.retry import WriteRetryLoop
+from kvclient.ops.strong_write import StrongAttempts
 from kvnode.core.purge_pace import PurgePace
 from kvnode.server.cluster.peers import Peers
 from kvnode.server.cluster.rpc import EXPIRED, NoReply, Waiting
@@ -52,7 +52,7 @@ def transactions_share_one_window(patch: Patcher) -> None:
 
 
 def shed_attempt_counts(patch: Patcher) -> None:
-    patch.setattr(WriteRetryLoop, "_was_only_shed", lambda loop, reply: False)
+    patch.setattr(StrongAttempts, "_was_only_shed", lambda loop, reply: False)
 
 
 def late_step_is_sent_again(patch: Patcher) -> None:
@@ -81,4 +81,4 @@ def recovery_is_unlimited(patch: Patcher) -> None:
 
 def no_key_is_hot(patch: Patcher) -> None:
     patch.setattr(ClientContext, "is_hot", lambda context, name: False)
-    patch.setattr(write, "_is_excess", lambda call, reply: False)
+    patch.setattr(strong_write, "_is_excess", lambda call, reply: False)

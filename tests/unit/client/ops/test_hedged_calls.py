@@ -9,7 +9,7 @@ import pytest
 
 import kvclient
 from kvclient.net import connection, hedging
-from kvclient.wire.values import stamp_is_replaceable
+from kvclient.wire.write_flags import stamp_is_replaceable
 from kvnode.core.model.version import version_successor
 from kvnode.server import messages as m
 

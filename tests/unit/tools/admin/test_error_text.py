@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from kvclient.consistency import plan_read, plan_write, select_check
 from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown
-from kvclient.options import Options, StoreSettings, parse_ttl_ms, plan_read, plan_write, select_check
+from kvclient.options import Options, StoreSettings, parse_ttl_ms
 from kvnode.tools.admin import error_text
 
 

@@ -1,0 +1,68 @@
+"""The flags with which a client and a node order an eventual write that meets a strong one (R224, R244).
+
+An older node rejects a message with a further field, but accepts and forwards any value of a field that it knows. Each
+flag is therefore part of another field, and needs no check of versions. Only this module knows the encodings.
+
+    Flag          Means                                                  Encoding
+    convertible   The client can send this write as a strong one.        a negative request number
+    refusal       Nothing is stored. Send the write as a strong one.     an empty stamp in `TimestampReply`
+    replaceable   The client can send this write with another version.   the highest bit of the stamp in `Write`
+    converted     This `Mutate` stands for a refused eventual write.     sequence numbers above 2^48
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvclient.wire.client_messages import Mutate
+
+CONVERTIBLE: Final = -1
+NOT_CONVERTIBLE: Final = 0
+"""The `number` of a `GetTimestamp`, `Write` or `Merge` is one of these two until a connection sends it."""
+REFUSAL: Final = b""
+CONVERTED_SEQUENCE: Final = 1 << 48
+_REPLACEABLE: Final = 128
+_FLAG_BYTES: Final = [bytes([flags]) for flags in range(256)]
+
+
+def request_number(count: int, convertible: bool) -> int:
+    """Return the number of a connection's request, given its positive position."""
+    return -count if convertible else count
+
+
+def is_convertible(number: int) -> bool:
+    """Return whether a node may answer the request with this `number` by a refusal."""
+    return number < 0
+
+
+def asks_for_strong_write(stamp: bytes) -> bool:
+    """Return whether the stamp of a `TimestampReply` is `REFUSAL`, and not a version."""
+    return len(stamp) == 0
+
+
+def stamp_replaceable(stamp: bytes) -> bytes:
+    """Return `stamp` with the flag that lets a node store nothing, and offer a newer version."""
+    return _FLAG_BYTES[stamp[0] | _REPLACEABLE] + stamp[1:] if stamp else stamp
+
+
+def stamp_final(stamp: bytes) -> bytes:
+    """Undo `stamp_replaceable`."""
+    return _FLAG_BYTES[stamp[0] & ~_REPLACEABLE] + stamp[1:]
+
+
+def stamp_is_replaceable(stamp: bytes) -> bool:
+    """Return whether `stamp` comes from `stamp_replaceable`."""
+    return bool(stamp) and stamp[0] & _REPLACEABLE != 0
+
+
+def mark_converted(message: Mutate) -> None:
+    """Flag a strong write as converted. The flag is in its operation id, so every replica finds it in the record."""
+    # It needs a series of its own, because its `first_incomplete` would complete every other operation of a series.
+    message.series = bytes([255 - byte for byte in message.series])
+    message.sequence += CONVERTED_SEQUENCE
+    message.first_incomplete += CONVERTED_SEQUENCE
+
+
+def is_converted(first_incomplete: int) -> bool:
+    """Return whether the operation or series with this `first_incomplete` has the flag of `mark_converted`."""
+    return first_incomplete > CONVERTED_SEQUENCE
