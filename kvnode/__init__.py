@@ -37,6 +37,17 @@ else:
         return getattr(import_module(_LAZY[name]), name)
 
 
+class _CompiledGuard:
+    """An import hook that refuses the compiled packages. The recorder needs none, so it works with the other client."""
+
+    def __init__(self, reason: str) -> None:
+        self._reason = reason
+
+    def find_spec(self, name: str, path: object, target: object = None, /) -> None:
+        if name in ("kvnode.core", "kvnode.server"):
+            raise ImportError(self._reason)
+
+
 def _import_client() -> str:
     """Import the `kvclient` package that was built with this `kvnode`, and return their common version.
 
@@ -50,8 +61,11 @@ def _import_client() -> str:
     if own.is_dir() and not own.samefile(Path(kvclient.__file__).parents[1]):
         from importlib.metadata import version
 
-        if kvclient.__version__ != version("kvnode") or any(own.rglob("*.so")):
-            raise ImportError(f"kvnode was not built with {kvclient.__file__}: import kvnode before kvclient")
+        reason = f"kvnode was not built with {kvclient.__file__}: import kvnode before kvclient"
+        if kvclient.__version__ != version("kvnode"):
+            raise ImportError(reason)
+        if any(own.rglob("*.so")):
+            sys.meta_path.insert(0, _CompiledGuard(reason))
     return kvclient.__version__
 
 

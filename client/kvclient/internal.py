@@ -7,7 +7,7 @@ a name, check whether the public API can do the job. This module defines nothing
 `import kvclient` has already loaded, because the command line imports it at every start.
 """
 
-from kvclient import runtime
+from kvclient import recording, runtime
 from kvclient.calls import CALLS, Quorum
 from kvclient.client import CONNECT_TIMEOUT_S, Partitions
 from kvclient.health import (
@@ -64,5 +64,7 @@ __all__ = [  # noqa: RUF022
     "ClientRequest", "ConnectionPool", "EXPIRED", "Options", "Reply", "UNSENT",
     # Read a clock that tests cannot freeze, or replace the client's clock and randomness in a simulation.
     "runtime",
+    # Reach the clients of a program under test.
+    "recording",
 ]
 # fmt: on

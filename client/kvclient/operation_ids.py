@@ -225,6 +225,13 @@ class IssuedIds:
         """
         return self._in_flight.get(operation[:2])
 
+    def is_unsent(self, operation: OperationId) -> bool:
+        """Return whether this client has issued `operation`, and has never sent it."""
+        series = self._series.get(operation.series)
+        if series is None or series.times != operation.times:
+            return False
+        return operation.sequence > series.sent_up_to and operation.sequence not in series.sent
+
     def claim(self, operation: OperationId) -> bool:
         """Mark `operation` as sent, and return True if it has certainly never been sent before.
 

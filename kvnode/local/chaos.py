@@ -7,13 +7,17 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final
+from contextlib import ExitStack
+from typing import Any, Final
 
+from kvnode.local import call_faults
 from kvnode.local.faults import Faults
 from kvnode.local.process_faults import ProcessFaults
 
 KINDS: Final = ("kill", "pause", "partition")
-"""The faults that `Chaos` can inject."""
+"""The faults of real nodes, which are the default."""
+CALLS: Final = "calls"
+ALL: Final = "all"
 CALM_S: Final = (1.0, 3.0)
 """Shortest and longest pause between the faults of real nodes, in seconds. It leaves healthy calls to compare with."""
 FAULT_S: Final = (0.5, 8.0)
@@ -23,6 +27,17 @@ RECOVERY_S: Final = 1.0
 
 Inject = Callable[..., None]
 """Injects one kind of fault into the nodes that it is called with."""
+
+
+def chosen_kinds(kinds: Iterable[str] | None, of_nodes: Sequence[str]) -> list[str]:
+    """Return the kinds that a user's choice stands for, in a fixed order. Raises ValueError."""
+    possible = [*of_nodes, CALLS]
+    chosen = of_nodes if kinds is None else [kinds] if isinstance(kinds, str) else list(kinds)
+    wrong = [kind for kind in chosen if kind not in (*possible, ALL)]
+    if wrong or not chosen:
+        problem = f"this cluster cannot have the fault {wrong[0]!r:.80}" if wrong else "no fault is chosen"
+        raise ValueError(f"{problem}; choose from {', '.join(possible)}, {ALL}")
+    return [kind for kind in possible if kind in chosen or ALL in chosen]
 
 
 def draw_s(rng: random.Random, least_s: float, most_s: float) -> float:
@@ -44,7 +59,7 @@ def schedule(
 ) -> Iterator[float]:
     """Alternate forever between calm and one or two kinds of fault. The caller sleeps for each yielded duration."""
     nodes = faults._nodes
-    while True:
+    while kinds:
         yield draw_s(rng, *calm_s)
         for kind in rng.sample(kinds, rng.randint(1, min(2, len(kinds)))):
             kind(*rng.sample(nodes, rng.randint(1, len(nodes))))
@@ -53,19 +68,17 @@ def schedule(
 
 
 class Chaos:
-    """A context manager, for `with` or `async with`, that injects random faults into real nodes from a thread."""
+    """A context manager, for `with` or `async with`, that injects random faults into real nodes and their calls."""
 
     def __init__(self, faults: ProcessFaults, seed: int, kinds: Iterable[str] | None) -> None:
         """Raises ValueError if a kind is unknown, or impossible in this cluster."""
-        possible = [kind for kind in KINDS if faults.can_partition or kind != "partition"]
-        chosen = possible if kinds is None else [kinds] if isinstance(kinds, str) else list(kinds)
-        wrong = [kind for kind in chosen if kind not in possible]
-        if wrong or not chosen:
-            problem = f"this cluster cannot have the fault {wrong[0]!r:.80}" if wrong else "no fault is chosen"
-            raise ValueError(f"{problem}; choose from {', '.join(possible)}")
+        self.kinds = chosen = chosen_kinds(
+            kinds, [kind for kind in KINDS if faults.can_partition or kind != "partition"]
+        )
         rng = random.Random(seed)
         injectors = {"kill": faults.kill, "pause": faults.pause, "partition": partitioning(faults, rng)}
-        self._faults = faults
+        self._faults, self._seed = faults, seed
+        self._running = ExitStack()
         self._pauses = schedule(faults, rng, [injectors[kind] for kind in KINDS if kind in chosen], CALM_S, FAULT_S)
         self._ending = threading.Event()
         self._thread = threading.Thread(target=self._inject, name="kvnode-chaos", daemon=True)
@@ -80,9 +93,16 @@ class Chaos:
             self._error = error
 
     def __enter__(self) -> None:
-        self._thread.start()
+        if CALLS in self.kinds:
+            self._running.enter_context(call_faults.injecting(self._faults._log, self._seed))
+        if self.kinds != [CALLS]:
+            self._thread.start()
+            self._running.callback(self._heal)
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, *error: Any) -> None:
+        self._running.__exit__(*error)
+
+    def _heal(self) -> None:
         self._ending.set()
         self._thread.join()
         self._faults.heal()
@@ -93,5 +113,5 @@ class Chaos:
     async def __aenter__(self) -> None:
         self.__enter__()
 
-    async def __aexit__(self, *_: object) -> None:
-        await asyncio.to_thread(self.__exit__)
+    async def __aexit__(self, *error: Any) -> None:
+        await asyncio.to_thread(self.__exit__, *error)

@@ -86,7 +86,8 @@ class LocalCluster:
 
         Args:
             seed: The same seed gives the same faults, in the same order and with the same pauses between them.
-            kinds: Some of "kill", "pause" and "partition". None means all that the cluster can have.
+            kinds: Some of "kill", "pause", "partition" and "calls", or "all". None means all but "calls", which
+                disturbs the calls of this process, and of those that the block starts.
 
         Returns:
             A context manager that, on exit, removes all faults and waits for the cluster to recover.

@@ -15,6 +15,7 @@ from typing import Final, Literal
 from weakref import WeakValueDictionary
 
 from kvclient.internal import runtime
+from kvnode.local.injections import Injection
 
 FAULTS_MAX: Final = 10_000
 """The number of faults that a log keeps. It then drops the oldest."""
@@ -36,7 +37,8 @@ class FaultLog:
     """The faults of one cluster. Any thread may use it."""
 
     def __init__(self, addresses: Iterable[str] = (), clock_s: Callable[[], float] = runtime.monotonic_s) -> None:
-        self._clock_s, self._last_ns = clock_s, 0
+        self.addresses = list(addresses)
+        self.clock_s, self._last_ns = clock_s, 0
         self._lock = RLock()
         self._active: dict[tuple[Kind, str], Fault] = {}
         self.faults: deque[Fault] = deque(maxlen=FAULTS_MAX)
@@ -44,12 +46,19 @@ class FaultLog:
         """The kinds of fault that the cluster has ever had."""
         self.writers: list[Callable[[], Iterable[tuple[str, float]]]] = []
         """Functions that return the ids of clients, each with the time in seconds of its last write to a node."""
-        _by_address.update(dict.fromkeys(addresses, self))
+        self.injections: list[Callable[[], list[Injection]]] = []
+        """For each `chaos` block, a function that returns the faults of the program's calls."""
+        _by_address.update(dict.fromkeys(self.addresses, self))
+
+    def all_injections(self) -> list[Injection]:
+        """Return the faults that the program's calls have met."""
+        with self._lock:
+            return [injection for block in self.injections for injection in block()]
 
     def now_ns(self) -> int:
         """Return a time that always increases, although virtual time stands still between a fault and the next call."""
         with self._lock:
-            self._last_ns = max(round(self._clock_s() * 1e9), self._last_ns + 1)
+            self._last_ns = max(round(self.clock_s() * 1e9), self._last_ns + 1)
             return self._last_ns
 
     def last_writes_ns(self) -> dict[str, int]:

@@ -8,14 +8,15 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from contextlib import asynccontextmanager, closing, contextmanager
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass, replace
 from itertools import permutations
 from typing import Any
 
 from kvnode.config import Config
-from kvnode.local.chaos import Inject, draw_s, partitioning, schedule
+from kvnode.local import call_faults
+from kvnode.local.chaos import CALLS, Inject, chosen_kinds, draw_s, partitioning, schedule
 from kvnode.local.fault_log import FaultLog
 from kvnode.local.faults import Action, Faults
 from kvnode.local.partition import Pair, describe
@@ -260,17 +261,30 @@ class Simulation:
         return True
 
     @asynccontextmanager
-    async def chaos(self) -> AsyncIterator[None]:
+    async def chaos(self, *, kinds: Iterable[str] | None = None) -> AsyncIterator[None]:
         """Inject random faults, determined by the seed, for the duration of an `async with` block.
 
         Faults can affect every node and outlast a call's timeout, so the program will see errors.
 
+        Args:
+            kinds: Names of faults of `SimulatedFaults`, such as "kill", and "calls"; or "all". None means all but
+                "calls", which disturbs the program's calls themselves.
+
         Returns:
             A context manager that, on exit, removes all faults and waits for the cluster to recover.
+
+        Raises:
+            ValueError: A kind is unknown, or is impossible with this number of nodes.
         """
-        injector = asyncio.create_task(self._inject_random_faults())
+        of_nodes = self._node_faults()
+        chosen = chosen_kinds(kinds, list(of_nodes))
+        injector = asyncio.create_task(self._inject_random_faults([of_nodes[each] for each in chosen if each != CALLS]))
         try:
-            yield
+            with ExitStack() as stack:
+                if CALLS in chosen:
+                    calls = stack.enter_context(call_faults.injecting(self.faults._log, self.seed, self._world.loop))
+                    calls.on_injection = lambda injection: self.note(str(injection))
+                yield
         finally:
             injector.cancel()
             if not self._world.loop.is_closed():  # closed if the scenario hung and is being torn down
@@ -279,23 +293,26 @@ class Simulation:
         await self._world.serving()
         await asyncio.sleep(RECOVERY_S)
 
-    async def _inject_random_faults(self) -> None:
+    def _node_faults(self) -> dict[str, Inject]:
         faults, rng = self.faults, self._rng
-        kinds: list[Inject] = [
-            faults.kill,
-            faults.pause,
-            faults.cut_power,
-            faults.fill_disk,
-            faults.fail_disk,
-            faults.disconnect,
-            faults.hold_answers,
-            faults.reset_connections,
-            lambda *nodes: faults.slow(*nodes, delay=draw_s(rng, 0.01, 3)),
-            lambda node, *_: faults.skew_clock(node, offset=rng.uniform(-2, 2)),
-        ]
+        kinds: dict[str, Inject] = {
+            "kill": faults.kill,
+            "pause": faults.pause,
+            "cut_power": faults.cut_power,
+            "fill_disk": faults.fill_disk,
+            "fail_disk": faults.fail_disk,
+            "disconnect": faults.disconnect,
+            "hold_answers": faults.hold_answers,
+            "reset_connections": faults.reset_connections,
+            "slow": lambda *nodes: faults.slow(*nodes, delay=draw_s(rng, 0.01, 3)),
+            "skew_clock": lambda node, *_: faults.skew_clock(node, offset=rng.uniform(-2, 2)),
+        }
         if len(self.nodes) > 1:
-            kinds.append(partitioning(faults, rng))
-        for pause_s in schedule(faults, rng, kinds, CALM_S, FAULT_S):
+            kinds["partition"] = partitioning(faults, rng)
+        return kinds
+
+    async def _inject_random_faults(self, kinds: Sequence[Inject]) -> None:
+        for pause_s in schedule(self.faults, self._rng, kinds, CALM_S, FAULT_S):
             await asyncio.sleep(pause_s)
 
 

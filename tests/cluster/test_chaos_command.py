@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 import signal
+import socket
 import subprocess
 import sys
 import termios
@@ -101,6 +102,74 @@ def test_a_failed_program_has_its_own_exit_code(tmp_path):
     program = "import kvclient.sync; kvclient.sync.connect(timeout=30).incr('n'); exit(3)"
     report = chaos(tmp_path, *QUICK, "--", sys.executable, "-c", program)
     assert (report["exit_code"], report["problem"]) == (6, "The program failed, with exit code 3.")
+
+
+SERVICE = """
+import signal, subprocess, sys, time, kvclient.sync
+stops, worker = [], subprocess.Popen(["sleep", "600"])
+signal.signal(signal.SIGTERM, lambda *_: stops.append(1))
+kv = kvclient.sync.connect(timeout=30)
+kv.incr("n")
+while not stops:
+    time.sleep(0.01)
+for _ in range(5):
+    kv.incr("n")
+sys.exit(3 if worker.poll() is None else 4)
+"""
+DAPR = """
+import os, urllib.error, urllib.request
+url = os.environ["DAPR_HTTP_ENDPOINT"] + "/v1.0/state/statestore"
+statuses = set()
+for number in range(6):
+    body = b'[{"key": "order-%d", "value": 1}]' % number
+    request = urllib.request.Request(url, body, {"content-type": "application/json"})
+    try:
+        statuses.add(urllib.request.urlopen(request).status)
+    except urllib.error.HTTPError as error:
+        statuses.add(error.code)
+assert statuses == {204, 503, 504}, statuses
+exit(3)
+"""
+CALLS = ("--nodes", "1", "--faults", "calls")
+
+
+def test_a_service_gets_its_signal_after_the_faults_and_before_its_workers_and_its_exit_code_counts(tmp_path):
+    done = kvnode("chaos", *CALLS, "--duration", "0.1", "--", sys.executable, "-c", SERVICE, cwd=tmp_path)
+    assert done.returncode == 6
+    assert "the program failed, with exit code 3." in done.stderr
+    assert "did not test the program's error handling" in done.stderr
+
+
+@pytest.mark.parametrize(("trap", "code"), [("-", None), ("exit 143", None), ("exit 0", 0), ("exit 3", 3)])
+def test_a_stopped_program_has_an_exit_code_only_if_it_chooses_one(trap, code):
+    ready, stdout = os.pipe()
+    program = Program(["sh", "-c", f"trap '{trap}' TERM; echo; while :; do sleep 0.01; done"], os.environ, -1, stdout)
+    os.read(ready, 1)
+    assert program.stop() == code
+    os.close(ready)
+    os.close(stdout)
+
+
+def test_a_dapr_program_gets_the_gateways_errors_and_its_failure_names_the_last_faults(tmp_path):
+    report = chaos(tmp_path, *CALLS, "--", sys.executable, "-c", DAPR)
+    assert report["program"] == [{"exit_code": 3, "runs": 1}]
+    assert "the reply to `put` at POST /v1.0/state (order*) was lost" in report["problem"]
+    faults = {"delay": 1, "refusal": 1, "lost request": 1, "lost reply": 1}
+    assert report["call_faults"] == [{"line": "POST /v1.0/state (order*)", "call": "put", "faults": faults}]
+
+
+def test_the_variables_of_another_sidecar_stay_with_a_warning(tmp_path, monkeypatch):
+    monkeypatch.setenv("DAPR_HTTP_PORT", "1")
+    done = kvnode("chaos", *CALLS, "--", "sh", "-c", "echo $DAPR_HTTP_PORT $DAPR_HTTP_ENDPOINT", cwd=tmp_path)
+    assert done.stdout == "1\n"
+    assert "calls to that sidecar are real" in done.stderr
+
+
+def test_a_port_that_is_taken_is_refused(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        done = kvnode("chaos", "--http-port", str(taken.getsockname()[1]), "--", "true", cwd=tmp_path)
+    assert done.returncode == 2
+    assert "choose another --http-port" in done.stderr
 
 
 def test_a_program_that_cannot_start_gets_only_that_message_and_leaves_the_earlier_page(tmp_path):

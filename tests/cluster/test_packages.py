@@ -78,6 +78,17 @@ def test_a_node_never_runs_with_a_client_of_another_version(wheels: dict[str, Zi
     assert "import kvnode before kvclient" in python_with(tmp_path, "import kvclient, kvnode").stderr
 
 
+@pytest.mark.slow
+def test_a_compiled_build_beside_the_client_loads_its_recorder_but_no_node(
+    wheels: dict[str, ZipFile], tmp_path: Path
+) -> None:
+    for wheel in wheels.values():
+        wheel.extractall(tmp_path)
+    (tmp_path / "kvnode/_client/kvclient/compiled.so").touch()
+    assert python_with(tmp_path, "import kvclient, kvnode.testing.history.connections").stderr == ""
+    assert "import kvnode before" in python_with(tmp_path, "import kvclient, kvnode; kvnode.LocalCluster").stderr
+
+
 # -- keys
 
 

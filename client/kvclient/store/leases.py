@@ -97,7 +97,7 @@ class LeaseCalls(StoreBase[V]):
         """
         hold = lock.hold(self._context, self._plain(), self._lock_request(key, ttl, wait, value, thread))
         if (observer := self._context.hook.observer) is not None:
-            hold = observer.lock(self._defaults.row_name(key), hold)
+            hold = observer.lock(self._defaults.row_name(key), hold, may_fail=wait is not None)
         async with AsyncExitStack() as held:
             with self._span("lock", key):
                 lease = await held.enter_async_context(hold)

@@ -258,7 +258,7 @@ class TransactionCalls(KeyCalls[V]):
     def _txn_retry_loop(self, timeout: Seconds | None, lease: Lease | None) -> TxnRetryLoop:
         timeout_s, condition = self._defaults.timeout(timeout), self._condition(lease)
         observer = self._context.hook.observer
-        recorded = None if observer is None else observer.transaction(lease)
+        recorded = None if observer is None else observer.transaction(lease, timeout_s)
         return TxnRetryLoop(self._context, self._seen, self._part, timeout_s, condition, recorded)
 
     def _condition(self, lease: Lease | None) -> LeaseCondition | None:

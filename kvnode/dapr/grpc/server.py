@@ -24,6 +24,7 @@ from kvnode.dapr.admission import RESPONSE_BYTES_UNCOUNTED, Admission, Reservati
 from kvnode.dapr.errors import Call, Kind, StateError
 from kvnode.dapr.protos import pool
 from kvnode.dapr.settings import Bounds
+from kvnode.util import current_request
 
 log = logging.getLogger("kvnode.dapr.grpc.server")
 
@@ -139,8 +140,10 @@ class Service(grpc.GenericRpcHandler):
 
     def _handler(self, method: MethodDescriptor, route: Route) -> grpc.RpcMethodHandler[Any, Any]:
         request_class = pool.request_class(method)
+        name = f"gRPC {method.name}"
 
         async def run(raw: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
+            current_request.name.set(name)
             caller = _caller(context, self._admission)
             if not self._has_token(caller):
                 return await _abort(context, _no_token())

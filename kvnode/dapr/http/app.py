@@ -34,6 +34,7 @@ from kvnode.dapr.metadata import GatewayMetadata
 from kvnode.dapr.options import Delete, Operation, RequestOptions, Save, get_session_token, parse_ttl, with_operation
 from kvnode.dapr.settings import GatewaySettings
 from kvnode.dapr.state import PAGE_LIMIT, States, StateStore
+from kvnode.util import current_request
 
 BINARY = b"application/octet-stream"
 _NOT_SERVING = "the gateway is starting or shutting down"
@@ -192,6 +193,7 @@ class Api:
             store = store.in_session(get_session_token(options.metadata, options.consistency)).with_siblings(
                 options.metadata
             )
+        current_request.name.set(f"{method} /{parts[0]}/{parts[1]}")
         response = await route.handler(request, store, decode_segment(parts[3]) if len(parts) > 3 else "")
         token = store.session_token
         return response._replace(headers=[*response.headers, (_SESSION, token.encode())]) if token else response

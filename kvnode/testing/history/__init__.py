@@ -10,4 +10,7 @@
 5. `report` presents the `findings`, in the text of `wording`. Its `page` has `charts` of `client_stats`.
 
 `history` starts and ends a recording, and `check` runs stages 3 and 4.
+
+For faults at the program's calls, `injector` intercepts a call before stage 1, `disturbance` carries out its fault, and
+`injection_report` lists them.
 """

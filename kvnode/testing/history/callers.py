@@ -22,11 +22,14 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, ref
 
 import kvclient
+import kvnode
 from kvnode.testing.history.records import Origin
+from kvnode.util import current_request
 
 WAITERS_MAX: Final = 16
 _WAITERS: Final = (asyncio.Future, asyncio.TaskGroup)
 _OURS: Final = (os.path.dirname(kvclient.__file__) + os.sep, os.path.dirname(__file__) + os.sep, "<frozen ")
+_COMMANDS: Final = tuple(os.path.join(kvnode.__path__[0], "tools", name, "") for name in ("admin", "bulk", "cli"))
 _STANDARD: Final = os.path.dirname(threading.__file__) + os.sep
 _SCRIPTS: Final = sysconfig.get_path("scripts") + os.sep
 
@@ -46,6 +49,8 @@ def origin() -> Origin:
     task = None if loop is None else asyncio.current_task(loop)
     caller = threading.current_thread() if task is None else task
     callers, waiters = _chains.get(caller) or _chain(caller)
+    if request := current_request.name.get():
+        return Origin(callers, request, is_anonymous=True)
     frame = sys._getframe(1)
     outer = frame.f_back
     # Usually the program itself has called. In a task, a frame that is no coroutine may be the event loop's.
@@ -54,7 +59,16 @@ def origin() -> Origin:
         if file and not is_installed:
             return Origin(callers, f"{file}:{outer.f_lineno}")
     site = _site(_running(frame, None)) if task is None else _site_in_task(frame, task, waiters)
+    if site.startswith(_COMMANDS):
+        return Origin(callers, _command(), is_anonymous=True)
     return given if given is not None and not site else Origin(callers, site)
+
+
+def _command() -> str:
+    import click  # only the command line needs it
+
+    context = click.get_current_context(silent=True)
+    return "kvnode" if context is None else f"kvnode {context.command.name}"
 
 
 def _site_in_task(frame: FrameType, task: asyncio.Task[Any], waiters: list[ref[Any]]) -> str:
@@ -145,7 +159,7 @@ def _site(frames: Iterator[FrameType]) -> str:
 @lru_cache(maxsize=4096)
 def _source(path: str) -> tuple[str, bool]:
     """Return a file's name, or nothing for the client and the standard library, and whether pip has installed it."""
-    is_installed = f"-packages{os.sep}" in path or path.startswith(_SCRIPTS)
+    is_installed = f"-packages{os.sep}" in path or path.startswith((_SCRIPTS, *_COMMANDS))
     if path.startswith(_OURS) or (path.startswith(_STANDARD) and not is_installed):
         return "", False
     return path.encode(errors="replace").decode(), is_installed

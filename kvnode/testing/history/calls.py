@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from kvclient import EtagMismatch, Item, KvError, Lease, Store, tasks
 from kvclient.internal import item_content, item_from_body
+from kvclient.operation_ids import parse_operation_id
 from kvclient.ops.batch import pipeline
 from kvclient.ops.mutation import Mutation
 from kvclient.ops.transact import KeySteps
@@ -141,7 +142,9 @@ class CallObserver:
         return item
 
     @tasks.context_manager
-    async def lock(self, name: bytes, hold: AbstractAsyncContextManager[Lease]) -> AsyncIterator[Lease]:
+    async def lock(
+        self, name: bytes, hold: AbstractAsyncContextManager[Lease], *, may_fail: bool
+    ) -> AsyncIterator[Lease]:
         """Record the time for which a lock is held. The writes of its key are recorded like any others."""
         recorder, origin = self.recorder, callers.origin()
         asked_ns = recorder.log.now_ns()
@@ -173,7 +176,7 @@ class CallObserver:
 
         return fill
 
-    def transaction(self, lease: Lease | None) -> _Transaction:
+    def transaction(self, lease: Lease | None, timeout_s: float) -> _Transaction:
         """Record an `atomically` or a `snapshot`."""
         return _Transaction(self.recorder, lease)
 
@@ -335,8 +338,19 @@ def _update(recorder: Recorder, store: Store, method: str, given: Arguments, run
             recorder.begin(method, "update", name, origin=origin, value=value, ttl_ms=ttl_ms, is_extra=True)
         return new
 
-    recorder.log.skip(_NAMED_UPDATE)
-    return partial(run.func, **{**given, "function": function})
+    named = partial(run.func, **{**given, "function": function})
+    if not parse_operation_id(given["operation_id"]).part:
+        recorder.log.skip(_NAMED_UPDATE)
+        return named
+
+    async def retry() -> Item:
+        # The id is from the error of a recorded update. The result is a value that the key had during this call.
+        with recorder.begin(method, "read", name, origin=origin) as pending:
+            item: Item = await named()
+        pending.end(found=item if item_content(item) else None)
+        return item
+
+    return retry
 
 
 def _transact(recorder: Recorder, store: Store, method: str, given: Arguments, run: Run) -> Run:

@@ -9,11 +9,15 @@ from typing import Any, Final
 
 from kvclient import Store, sync
 from kvclient.lazy import LazyStore
+from kvnode.testing.history import callers
 from kvnode.testing.history.calls import CallObserver
+from kvnode.testing.history.injector import Injector
 from kvnode.testing.history.journal import Journal
 from kvnode.testing.history.log import Log, WorkerLog
 from kvnode.testing.history.recorder import SWITCHED, Recorder
 from kvnode.testing.history.records import Reason
+
+copy_context = callers.context_with_origin
 
 _TAKEN_OVER: Final = Reason("stopped", "another History took over one of the clients")
 
@@ -75,6 +79,8 @@ def _here(log: Log) -> Log:
 def _attach_connected(store: Store, log: Log) -> None:
     context = store._context
     observer = context.hook.observer
+    if isinstance(observer, Injector):
+        observer = observer.inner
     if not isinstance(observer, CallObserver):
         context.hook.attach(CallObserver(Recorder(context, log)))
     elif (earlier := observer.recorder.log) is not log:

@@ -44,7 +44,7 @@ class History:
         directory = self._log.share().directory
         self._has_block = True
         connections.logs[os.getpid(), directory] = self._log
-        _set_directories([*_directories(), str(directory)])
+        recording.begin(directory, connections.__name__)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -52,7 +52,7 @@ class History:
         if log.process != os.getpid():  # a forked child leaves the block too
             return
         journal = log.share()
-        _set_directories([each for each in _directories() if each != str(journal.directory)])
+        recording.end(journal.directory)
         del connections.logs[os.getpid(), journal.directory]
         try:
             self._ended = self._merged()
@@ -101,14 +101,3 @@ class History:
         if not log.clients and log.journal:  # all clients are in other processes
             log.faults = fault_log.find(log.journal.addresses()) or log.faults
         return merged(log)
-
-
-def _directories() -> list[str]:
-    return list(filter(None, os.environ.get(recording.VARIABLE, "").split(os.pathsep)))
-
-
-def _set_directories(directories: list[str]) -> None:
-    if directories:
-        os.environ[recording.VARIABLE] = os.pathsep.join(directories)
-    else:
-        os.environ.pop(recording.VARIABLE, None)

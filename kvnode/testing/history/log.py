@@ -58,7 +58,7 @@ class Log:
                 self._cluster, self._addresses = faults or cluster, addresses
                 self._claim()
                 self.faults = faults or self.faults
-                if self.journal is None or self.journal.is_empty:
+                if not self.is_auditing and (self.journal is None or self.journal.is_empty):
                     self.zero_ns = self.now_ns()
             elif self._cluster != (faults or cluster):
                 raise ValueError("this History has recorded another cluster: create one for each cluster, test or seed")

@@ -15,6 +15,7 @@ from itertools import count
 from typing import Final
 
 from kvclient.wire.values import Version, format_etag
+from kvnode.local.injections import Injection
 from kvnode.testing.checker.keyed import NEVER_NS
 from kvnode.testing.checker.operation import Operation
 from kvnode.testing.history.log import Log
@@ -24,6 +25,7 @@ from kvnode.testing.history.records import Entry, Hold, OtherCluster, Reason, Se
 _CLIENT: Final = re.compile(r"^client \d+")
 _CHANGED: Final = Reason("settings", "the store's replicas, quorums or eviction changed during the recording")
 _RESULT: Final = ("status", "ended_ns", "result", "saw", "is_exact", "found", "wrote", "has_expiry")
+_TICKS_NS: Final = 1000
 _OWN: Final = ""
 """The name of the history's own process."""
 
@@ -70,6 +72,7 @@ class Recording:
     """Whether a process has noted that it cannot record its client."""
     has_unrecorded_write: bool
     """Whether a node has got a write from a client that is not recorded, since the first recorded call."""
+    injections: list[Injection] = field(default_factory=list)
 
     def keys(self) -> dict[str, Key]:
         """Return the keys by the `name` of their entries."""
@@ -154,7 +157,11 @@ def merged(log: Log) -> Recording:
     # A client that another history has taken over may never be used again. A worker does not count its further calls.
     why = stop.reason if stop and stop is not log.stopped else None
     has_unrecorded_write = _last_unrecorded_write_ns(log) > (entries[0].call_ns if entries else zero_ns)
-    return Recording(zero_ns, cut_ns, entries, holds, skipped, why, others, has_unrecorded_client, has_unrecorded_write)
+    # On virtual time, the log's clock runs ahead by a nanosecond for each reading.
+    injections = [each for each in log.faults.all_injections() if each.at_ns >= zero_ns - _TICKS_NS]
+    return Recording(
+        zero_ns, cut_ns, entries, holds, skipped, why, others, has_unrecorded_client, has_unrecorded_write, injections
+    )
 
 
 def _last_unrecorded_write_ns(log: Log) -> int:

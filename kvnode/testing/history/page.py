@@ -80,7 +80,7 @@ def overview(results: Results) -> Iterator[str]:
     yield f'<figure>{latency}</figure><p class="faint">99th percentile of the latency of successful calls</p>'
     yield "<h2>What each fault cost</h2>"
     rows = [results.healthy, *_numbered(results.outages)]
-    yield _table(costs.HEADINGS, [row.cells() for row in rows], numbers=range(1, 6))
+    yield table(costs.HEADINGS, [row.cells() for row in rows], numbers=range(1, 6))
 
 
 def findings(title: str, found: Sequence[Finding], results: Results) -> Iterator[str]:
@@ -108,7 +108,9 @@ def promises(results: Results) -> str:
     return timeline.verdicts(each for each in checkers if each.keys)
 
 
-def _table(headings: Sequence[str], rows: Iterable[Sequence[str]], numbers: range) -> str:
+def table(headings: Sequence[str], rows: Iterable[Sequence[str]], numbers: range) -> str:
+    """Return a table whose columns `numbers` are aligned to the right."""
+
     def line(tag: str, cells: Sequence[str]) -> str:
         kinds = (' class="number"' if column in numbers else "" for column in range(len(cells)))
         return "<tr>" + "".join(f"<{tag}{kind}>{escape(cell)}" for kind, cell in zip(kinds, cells, strict=True))
@@ -145,7 +147,7 @@ class _Labels(timeline.Labels):
 
     def table(self, evidence: Sequence[Operation], zero_ns: int | None) -> str:
         headings = ("client", "key", "call", "level", "began", "ended", "line")
-        return _table(headings, map(self._cells, evidence), numbers=range(4, 6))
+        return table(headings, map(self._cells, evidence), numbers=range(4, 6))
 
     def _cells(self, operation: Operation) -> tuple[str, ...]:
         return (

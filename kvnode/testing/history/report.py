@@ -11,7 +11,7 @@ from typing import Any, Final, Literal
 
 from kvnode.testing.checker import timeline
 from kvnode.testing.checker.timeline import escape
-from kvnode.testing.history import costs, page
+from kvnode.testing.history import costs, injection_report, page
 from kvnode.testing.history.check import Results
 from kvnode.testing.history.findings import Finding, grouped
 from kvnode.testing.history.records import REASON_NAMES
@@ -144,6 +144,7 @@ class HistoryReport:
         errors = f"; {failures:,} failed or had no answer" if failures else ""
         verdict = f"{self.verdict.capitalize()}: {_HEADLINES[self.verdict]}."
         checked = f"Checked {counted(sum(map(len, made)), 'call')} on {counted(len(keys), 'key')}{errors}."
+        checked = f"{checked} {injection_report.summary(self._results.recording.injections)}".rstrip()
         anomalies = f"The chosen levels let through {self._anomalies()}."
         if self._has_anomalies and not self.violations:
             return [anomalies, verdict, checked]
@@ -181,6 +182,7 @@ class HistoryReport:
                 yield from ("", f"{title}:", *(f"- {text}" for text in shown))
             if len(shown) < len(texts):
                 yield f"- and {len(texts) - len(shown):,} more"
+        yield from injection_report.section(self._results.recording.injections)
 
     def _as_json(self) -> dict[str, Any]:
         results = self._results
@@ -189,6 +191,7 @@ class HistoryReport:
             "calls": sum(not entry.is_extra for entry in results.recording.entries),
             "healthy": results.healthy.as_json(),
             "faults": [row.as_json() for row in results.faults],
+            "call_faults": injection_report.as_json(results.recording.injections),
             "violations": self.violations,
             "stale_reads": self.stale_reads,
             "lost_updates": self.lost_updates,
@@ -209,6 +212,7 @@ class HistoryReport:
         if command:
             yield page.repetition(seed, command)
         yield from page.overview(results)
+        yield from injection_report.html(results.recording.injections)
         for title, texts in (("Unknown", self.unknown), ("Unchecked", self._named_reasons())):
             if texts:
                 yield f"<h2>{title}</h2><ul>{''.join(f'<li>{escape(text)}' for text in texts)}</ul>"

@@ -12,7 +12,8 @@ If the lease is not renewed, the command gets SIGTERM when 30% of the TTL is lef
 most 1 s). `kvnode lock` passes on HUP, INT, QUIT, TERM, USR1, USR2 and ALRM. It exits as a shell would: with 128 + N
 after signal N, 127 if the command is not found, and 126 if it cannot be started.
 
-`kvnode chaos` runs its program in the same way, but without a deadline.
+`kvnode chaos` runs its program in the same way, but without a deadline. The program gets SIGTERM before its
+descendants, which it may need for a last check, and its exit code counts.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ FORWARDED: Final = (
 BLOCKED: Final = (*FORWARDED, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
 """The signals that the watchdog process keeps blocked from its start, so that they cannot stop or end it."""
 LOST: Final = 1
+TERMINATED: Final = 128 + signal.SIGTERM
+"""The exit code for a command without a lock that was stopped, unless it has chosen its own."""
 NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
 LINGER_S: Final = 0.5
@@ -139,10 +142,10 @@ class ProcessTree:
                     code = os.waitstatus_to_exitcode(ended[1])
                     self.exit_codes[ended[0]] = code if code >= 0 else 128 - code  # as a shell reports a signal
 
-    def send(self, number: int) -> int:
-        """Send signal `number` to every process in the tree, and return how many there were."""
+    def send(self, number: int, spared: int = 0) -> int:
+        """Send signal `number` to every process in the tree except `spared`, and return how many there were."""
         self.reap()
-        members = self.members()
+        members = self.members() - {spared}
         for process in members:
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(process, number)
@@ -190,7 +193,7 @@ class _Watchdog:
         if self._lease_left_s() <= 0:
             if self._job.has_lock:
                 _notice(f"lost the lock before {command[0]} could start; increase --ttl")
-            return LOST
+            return LOST if self._job.has_lock else TERMINATED
         tree = self._tree
         if not (process := os.fork()):
             _execute(command, self._job.signal_mask)
@@ -205,24 +208,45 @@ class _Watchdog:
             if not _IS_LINUX and now_s() >= track_at_s:
                 track_at_s = now_s() + TRACK_S
                 tree.members()
-        code = tree.exit_codes[process]
         if tree.exit_codes[relay] is None:
             os.kill(relay, signal.SIGKILL)
             os.waitpid(relay, 0)
+        return self._end(command, process)
+
+    def _end(self, command: list[str], process: int) -> int:
+        """End the command's processes that still run, and return the exit code."""
+        tree = self._tree
+        code = tree.exit_codes[process]
         if code is not None:
             self._wait_until_empty(LINGER_S, self._job.warning_s)
-        terminated = tree.send(signal.SIGTERM)
+        goes_first = code is None and not self._job.has_lock
+        if goes_first:
+            self._terminate(process)
+        terminated = tree.send(signal.SIGTERM, spared=process if goes_first else 0)
         self._wait_until_empty(GRACE_S, 0)
+        last_code = tree.exit_codes[process]
         survivors = tree.kill()
         # Report last, because a write to stderr can block.
         if code is None and self._job.has_lock:
             _notice(f"lost the lock; terminated {command[0]}")
+        elif last_code is None:
+            _notice(f"killed {command[0]}, which still ran {2 * GRACE_S:g} s after SIGTERM; its result is unknown")
         elif code is not None and terminated:
             _notice(f"terminated the processes that {command[0]} left running ({terminated})")
         if survivors:
             danger = "; they now run without the lock" if self._job.has_lock else ""
             _notice(f"could not kill {survivors} of the processes of {command[0]}{danger}")
+        if goes_first:
+            return TERMINATED if last_code is None else last_code
         return LOST if code is None else code
+
+    def _terminate(self, process: int) -> None:
+        """Send SIGTERM to one child, and give it time to end."""
+        with suppress(PermissionError):
+            os.kill(process, signal.SIGTERM)
+        until_s = now_s() + GRACE_S
+        while self._tree.exit_codes[process] is None and now_s() < until_s:
+            self._wait(WAKE_S)
 
     def _lease_left_s(self) -> float:
         """Return the seconds until the command's process tree must get SIGTERM."""

@@ -12,14 +12,24 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from math import inf
+from typing import Final
 
 from kvnode.tools.admin import watchdog
+
+POLL_S: Final = 0.02
 
 
 class Program:
     """One run of a command."""
 
-    def __init__(self, command: Sequence[str], environment: Mapping[str, str], umask: int, stdout: int | None) -> None:
+    def __init__(
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        umask: int,
+        stdout: int | None,
+        stderr: int | None = None,
+    ) -> None:
         """Start the command."""
         alive_out, self._alive = os.pipe()
         signals_out, self._signals = os.pipe()
@@ -29,7 +39,9 @@ class Program:
         try:
             job = watchdog.Job(alive_out, signals_out, inf, 0, sorted(mask), has_lock=False)
             line = [sys.executable, "-I", "-S", watchdog.__file__, json.dumps(job), *command]
-            self._watchdog = subprocess.Popen(line, env=environment, close_fds=False, umask=umask, stdout=stdout)
+            self._watchdog = subprocess.Popen(
+                line, env=environment, close_fds=False, umask=umask, stdout=stdout, stderr=stderr
+            )
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             os.close(alive_out)
@@ -39,8 +51,12 @@ class Program:
         """Return the command's exit code, or None while it runs."""
         return self._watchdog.poll()
 
-    def stop(self) -> None:
-        """Send SIGTERM to the processes that still run, SIGKILL after a few seconds, and wait until all have ended."""
+    def stop(self) -> int | None:
+        """Send SIGTERM to the command and then to its descendants, and SIGKILL to those that do not end.
+
+        Return the command's exit code, or None if these signals have ended it.
+        """
         os.close(self._alive)
-        self._watchdog.wait()
+        code = self._watchdog.wait()
         os.close(self._signals)
+        return None if code == watchdog.TERMINATED else code

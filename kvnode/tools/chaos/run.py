@@ -8,22 +8,28 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import kvclient
 from kvclient.internal import each
 from kvclient.net import credentials
+from kvnode.local import call_faults
+from kvnode.local.chaos import CALLS
 from kvnode.local.embedded import LocalCluster
+from kvnode.local.fault_log import FaultLog
+from kvnode.local.injections import Injection, last_faults
 from kvnode.testing.history.history import History
+from kvnode.testing.history.journal import Journal
 from kvnode.testing.history.records import Entry
 from kvnode.testing.history.report import HistoryReport
-from kvnode.tools.chaos.program import Program
-from kvnode.tools.chaos.timer import Timer
+from kvnode.tools.chaos import gateway
+from kvnode.tools.chaos.program import POLL_S, Program
+from kvnode.tools.chaos.ticker import Ticker
+from kvnode.tools.chaos.timer import Timer, has_begun
 
-POLL_S: Final = 0.02
 FINAL_READS_S: Final = 30.0
 """The time for reading the recorded keys at the end. Keys that it does not reach are checked without that read."""
 _NOT_INHERITED: Final = (*credentials.VARIABLES, "KVNODE_ZONE")
@@ -44,6 +50,10 @@ class Plan:
     umask: int
     owns_stdout: bool
     """If true, the program's output goes to stderr."""
+    needs_gateway: bool
+    http_port: int | None
+    shows_faults: bool
+    """Whether to tell of each fault as it happens."""
 
 
 class Outcome(NamedTuple):
@@ -51,7 +61,9 @@ class Outcome(NamedTuple):
 
     report: HistoryReport
     exit_codes: Counter[int]
-    """How often the program ended by itself with each code."""
+    """How often the program ended with each code of its own."""
+    failed_run_ns: tuple[int, int]
+    """The beginning and the end of the first run that failed."""
 
     @property
     def has_calls(self) -> bool:
@@ -59,62 +71,132 @@ class Outcome(NamedTuple):
         recording = self.report._results.recording
         return bool(recording.entries or recording.skipped)
 
+    @property
+    def has_unrecorded_calls(self) -> bool:
+        """Whether a client that is not recorded has used the cluster."""
+        recording = self.report._results.recording
+        return recording.has_unrecorded_client or recording.has_unrecorded_write
+
+    def call_faults(self) -> list[Injection]:
+        """Return the faults that were injected into the program's calls, and the errors that the nodes have caused."""
+        recording = self.report._results.recording
+        failed = (each for each in recording.entries if each.error and not each.is_extra and not each.origin.is_lock)
+        errors = [Injection(each.ended_ns or 0, None, each.method, each.origin.site, each.error) for each in failed]
+        return [*recording.injections, *errors]
+
+    def last_faults(self) -> str:
+        """Return a sentence with the last faults before the program's first failure, or nothing."""
+        began_ns, ended_ns = self.failed_run_ns
+        before = [each for each in self.call_faults() if each.at_ns <= ended_ns]
+        # With --repeat, a run may only have found what an earlier one has broken.
+        return last_faults([each for each in before if each.at_ns >= began_ns] or before)
+
 
 def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: Callable[[str], None]) -> Outcome:
     """Run the program until it ends, its time is over or `interrupted` is set. Raises LocalError or ConfigError."""
     for variable in _NOT_INHERITED:
         os.environ.pop(variable, None)
+    if plan.http_port is not None:
+        gateway.require_free(plan.http_port)
     with cluster as url:
         try:
-            chaos = cluster.chaos(seed=plan.seed, kinds=plan.kinds)
+            kinds = cluster.chaos(kinds=plan.kinds).kinds
         except ValueError as error:
             raise kvclient.ConfigError(str(error)) from error
         with History(calls_max=plan.calls_max) as history:
-            journal = history._log.share()
-            journal.claim(url.removeprefix("kvnode://").split(","))
+            journal, log = history._log.share(), cluster.faults._log
+            journal.claim(log.addresses)
             tell(f"started a temporary cluster at {url}; the seed is {plan.seed}")
-            with ExitStack() as faults:
-                timer = Timer(
-                    journal,
-                    cluster.faults._log,
-                    plan.duration_s,
-                    repeats=plan.repeats,
-                    begin_faults=lambda: faults.enter_context(chaos),
-                    tell=tell,
-                )
-                exit_codes = _supervise(plan, url, interrupted, timer, lambda: not journal.is_empty)
-                if not journal.is_empty:
-                    tell("healing the cluster, and checking the calls")
+            with ExitStack() as services, ExitStack() as faults:
+                # Unlike the faults of nodes, these cannot wait for the first call, because processes inherit them.
+                calls = services.enter_context(call_faults.injecting(log, plan.seed)) if CALLS in kinds else None
+                variables = _start_gateway(cluster, plan, services, tell)
+                history._log.zero_ns = log.now_ns()
+
+                def begin_faults() -> None:
+                    if of_nodes := [kind for kind in kinds if kind != CALLS]:
+                        faults.enter_context(cluster.chaos(seed=plan.seed, kinds=of_nodes))
+
+                def heal() -> None:
+                    if calls is not None:
+                        calls.end()
+                    if has_begun(journal, log):
+                        tell("healing the cluster, and checking the calls")
+                    faults.close()
+
+                timer = Timer(journal, log, plan.duration_s, repeats=plan.repeats, begin_faults=begin_faults, tell=tell)
+                ticker = Ticker(log, history._log.zero_ns, tell) if plan.shows_faults else None
+                runs = _Runs(plan, interrupted, timer, ticker, journal, log)
+                runs.supervise({**os.environ, **variables, "KVNODE_URL": url}, heal)
             names = dict.fromkeys(record.name for _, record in journal.records() if isinstance(record, Entry))
             history._log.is_auditing = True
             asyncio.run(_read_all(url, list(names)))
-    return Outcome(history.check(exempt=plan.exempt), exit_codes)
+    return Outcome(history.check(exempt=plan.exempt), runs.exit_codes, runs.failed_run_ns)
 
 
-def _supervise(
-    plan: Plan, url: str, interrupted: threading.Event, timer: Timer, has_called: Callable[[], bool]
-) -> Counter[int]:
-    """Run the program once or repeatedly, and return its exit codes."""
-    environment = {**os.environ, "KVNODE_URL": url}
-    exit_codes: Counter[int] = Counter()
+def _start_gateway(cluster: LocalCluster, plan: Plan, stack: ExitStack, tell: Callable[[str], None]) -> dict[str, str]:
+    """Start the gateway, and return the variables that lead to it."""
+    if not plan.needs_gateway:
+        return {}
+    # Setting only the other variables would redirect some SDKs and not others.
+    if plan.http_port is None and (names := gateway.variables_in_use()):
+        tell(
+            f"the program keeps {', '.join(names)}, so its calls to that sidecar are real, and are not tested; to use"
+            " the temporary cluster, unset the variables or pass --http-port"
+        )
+        return {}
+    assert cluster.directory is not None
+    return stack.enter_context(gateway.running(cluster.directory, plan.http_port, cluster._file))
 
-    def may_run() -> bool:
-        return not interrupted.is_set() and timer.has_time(is_first_run=not exit_codes)
 
-    while may_run():
-        program = Program(plan.command, environment, plan.umask, sys.stderr.fileno() if plan.owns_stdout else None)
-        try:
-            while program.exit_code() is None and may_run():
-                time.sleep(POLL_S)
+@dataclass
+class _Runs:
+    """Runs the program once or repeatedly, and collects its exit codes."""
+
+    plan: Plan
+    interrupted: threading.Event
+    timer: Timer
+    ticker: Ticker | None
+    journal: Journal
+    log: FaultLog
+    exit_codes: Counter[int] = field(default_factory=Counter)
+    failed_run_ns: tuple[int, int] = (0, 0)
+
+    def supervise(self, environment: Mapping[str, str], heal: Callable[[], None]) -> None:
+        """Run the program, and call `heal` once: before the signal that ends its time, or else at the end."""
+        plan, is_healed = self.plan, False
+        while not is_healed and self._may_run():
+            began_ns = self.log.now_ns()
+            program = Program(plan.command, environment, plan.umask, sys.stderr.fileno() if plan.owns_stdout else None)
+            try:
+                while self._may_run() and program.exit_code() is None:
+                    time.sleep(POLL_S)
+                if program.exit_code() is None and not self.interrupted.is_set():
+                    heal()  # the program may check its data when it gets the signal
+                    is_healed = True
+                code = program.exit_code()
+            finally:
+                after_signal = program.stop()
+            if code is None and not plan.repeats:  # a run that --repeat cuts short has not finished its work
+                code = after_signal
             # Ctrl-C also reaches the program, whose reaction to it is no failure.
-            if (code := program.exit_code()) is not None and not interrupted.is_set():
-                exit_codes[code] += 1
-        finally:
-            program.stop()
-        is_stopped, cannot_start = code is None, code and not has_called()
-        if is_stopped or cannot_start or not plan.repeats:
-            break
-    return exit_codes
+            if code is not None and not self.interrupted.is_set():
+                self._count(code, began_ns)
+            cannot_start = code and not has_begun(self.journal, self.log)
+            if cannot_start or not plan.repeats:
+                break
+        if not is_healed:
+            heal()
+
+    def _may_run(self) -> bool:
+        if self.ticker is not None:
+            self.ticker.poll()
+        return not self.interrupted.is_set() and self.timer.has_time(is_first_run=not self.exit_codes)
+
+    def _count(self, code: int, began_ns: int) -> None:
+        if code and not any(self.exit_codes):
+            self.failed_run_ns = began_ns, self.log.now_ns()
+        self.exit_codes[code] += 1
 
 
 async def _read_all(url: str, names: Sequence[str]) -> None:

@@ -18,6 +18,13 @@ STEP_S: Final = 0.5
 """Overtime is granted in steps, because each decision reads the journal."""
 
 
+def has_begun(journal: Journal, faults: FaultLog) -> bool:
+    """Return whether the program has made a call. Of a client that cannot be recorded, the connection counts."""
+    if not journal.is_empty or faults.last_writes_ns():
+        return True
+    return any(set(note) & set(faults.addresses) for note in journal.notes())
+
+
 class Timer:
     """The time of one command, which may run its program many times."""
 
@@ -43,7 +50,7 @@ class Timer:
         """Return whether the program may go on. The caller polls this, which also begins the faults."""
         now_s = self._now_s()
         # Faults during the program's start would test nothing, and would shift with the machine's speed.
-        if not self._has_called and not self._journal.is_empty:
+        if not self._has_called and has_begun(self._journal, self._faults):
             self._has_called = True
             self._until_s = self._due_s = now_s + self._duration_s
             self._begin_faults()
@@ -65,7 +72,8 @@ class Timer:
 
     def _missing_evidence(self) -> str:
         faults = list(self._faults.faults)
-        has_calls = has_result = has_met_fault = False
+        has_calls = has_result = False
+        has_met_fault = any(each.error for each in self._faults.all_injections())
         for _, entry in self._journal.records():
             if isinstance(entry, Entry) and not entry.is_extra:
                 last_ns = entry.ended_ns or entry.call_ns

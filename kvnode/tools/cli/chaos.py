@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvnode import __version__
 from kvnode import config as configuration
-from kvnode.local.chaos import KINDS
+from kvnode.local.chaos import ALL, CALLS, KINDS
 from kvnode.local.replication import Replication
 from kvnode.tools.admin import output
 from kvnode.tools.cli.base import ARGUMENTS, command
@@ -66,14 +67,23 @@ def _split(context: click.Context, parameter: click.Parameter, values: tuple[str
     metavar="KIND,...",
     multiple=True,
     callback=_split,
-    help=f"The kinds of fault. Default: {', '.join(KINDS)}.",
+    help=f"The kinds of fault. `{CALLS}` delays and fails the program's own calls, which tests its error handling, and"
+    f" `{ALL}` is every kind. Default: {', '.join(KINDS)}.",
+)
+@click.option(
+    "--http-port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help="The HTTP port of the Dapr gateway, such as 3500. Dapr's variables are then replaced even if they are set."
+    " Default: a free port.",
 )
 @click.option(
     "--duration",
     type=Duration(),
     metavar="SECONDS",
-    help="Send SIGTERM to the program this long after its first call. That is no failure. A program that has made no"
-    " call by then gets a minute more. Default: never, or 30 with --repeat, or 12 without a program.",
+    help="Heal the cluster this long after the program's first call, and send the program SIGTERM. Its exit code then"
+    " counts, unless it is 143 or --repeat is given. A program that has made no call by then gets a minute more."
+    " Default: never, or 30 with --repeat, or 12 without a program.",
 )
 @click.option(
     "--repeat",
@@ -119,6 +129,7 @@ def chaos(
     config: Path | None,
     seed: int | None,
     kinds: list[str],
+    http_port: int | None,
     duration: float | None,
     repeat: bool,
     fail_on_anomalies: bool,
@@ -130,13 +141,14 @@ def chaos(
 ) -> None:
     """Run PROGRAM on a temporary cluster whose nodes are killed, paused and partitioned, and check its calls.
 
-    The program finds the cluster in KVNODE_URL, and the clients of all its processes are recorded. The faults begin
-    with its first call. The report shows what each fault cost, and any stale read, lost update or broken guarantee
-    with its line. Without PROGRAM, a small built-in workload runs. Ctrl-C ends the run early, and still reports.
+    The program finds the cluster in KVNODE_URL, or a gateway in Dapr's variables, such as DAPR_HTTP_PORT. The calls of
+    all its processes are recorded, and the faults begin with the first. The report shows what each fault cost, and any
+    stale read, lost update or broken guarantee with its line. Without PROGRAM, a small built-in workload runs. Ctrl-C
+    ends the run early, and still reports.
 
     \b
     Example:
-      kvnode chaos -w 2 -r 2 --seed 7 -- python shop.py
+      kvnode chaos --faults all --seed 7 -- python shop.py
 
     The exit code is the first that applies: 7 if kvnode violated a guarantee; 6 if the program failed; 8 for anomalies
     with --fail-on-anomalies; 9 if the run proved nothing, because no call met a fault or not everything was checked.
@@ -146,7 +158,7 @@ def chaos(
     from kvnode.tools.admin.watchdog import restore_locale
     from kvnode.tools.chaos import run
 
-    _require_known("--faults", kinds, KINDS)
+    _require_known("--faults", kinds, (*KINDS, CALLS, ALL))
     _require_known("--allow-unchecked", allow_unchecked, REASON_NAMES)
     if duration is not None and not duration > 0:
         raise click.UsageError(f"--duration must be more than 0 seconds, not {duration:g}")
@@ -169,6 +181,9 @@ def chaos(
         exempt=exempt,
         umask=-1 if umask is None else umask,
         owns_stdout=as_json or destination.is_stdout(page),
+        needs_gateway=bool(program or http_port),
+        http_port=http_port,
+        shows_faults=output.is_terminal(sys.stderr),
     )
     interrupted = threading.Event()
     with suppress(_NothingToReportError), ExitStack() as stack:
@@ -186,6 +201,9 @@ def chaos(
         _print(outcome.report, is_clean=not code, err=destination.is_stdout(page))
     if outcome.has_calls:
         output.notice(f"wrote the report to {page}; --seed {plan.seed} repeats these faults")
+    if outcome.has_calls and not any(each.error for each in outcome.call_faults()):
+        remedy = "use --repeat, or a longer --duration" if {CALLS, ALL} & set(kinds) else f"use --faults {ALL}"
+        output.notice(f"no call failed, so the run did not test the program's error handling: {remedy}")
     if problem:
         output.notice(problem[0].lower() + problem[1:].removesuffix("."))
     sys.exit(code)
@@ -224,17 +242,20 @@ def _exit_code(outcome: Outcome, allow_unchecked: Sequence[str], *, fail_on_anom
         return VIOLATED, "The calls violate a guarantee of kvnode; please report that with the page."
     if codes := [code for code in runs if code]:
         share = f" in {runs.total() - runs[0]:,} of {runs.total():,} runs" if runs.total() > 1 else ""
-        when = "" if outcome.has_calls else " before its first call"
-        return PROGRAM_FAILED, f"The program failed{when}{share}, with exit code {', '.join(map(str, codes))}."
+        when = "" if outcome.has_calls or outcome.has_unrecorded_calls else " before its first call"
+        failure = f"The program failed{when}{share}, with exit code {', '.join(map(str, codes))}."
+        return PROGRAM_FAILED, f"{failure} {outcome.last_faults()}".rstrip()
     if fail_on_anomalies and report._has_anomalies:
         return ANOMALIES, f"The history has {report._anomalies()}."
     reasons = report._refused_reasons(allow_unchecked)
     if not outcome.has_calls:
         return INCONCLUSIVE, f"The run proved nothing, because no call was recorded: {_why_no_calls(report)}."
-    if not any(fault.calls for fault in report._results.faults):
+    has_injected_error = any(each.error for each in report._results.recording.injections)
+    if not has_injected_error and not any(fault.calls for fault in report._results.faults):
+        but = " that can make it fail" if report._results.recording.injections else ""
         return (
             INCONCLUSIVE,
-            "The run proved nothing, because no call met a fault: use --repeat, or a longer --duration.",
+            f"The run proved nothing, because no call met a fault{but}: use --repeat, or a longer --duration.",
         )
     if report.unknown:
         return (
@@ -249,10 +270,10 @@ def _exit_code(outcome: Outcome, allow_unchecked: Sequence[str], *, fail_on_anom
 def _why_no_calls(report: HistoryReport) -> str:
     recording = report._results.recording
     if recording.has_unrecorded_client or recording.has_unrecorded_write:
-        return "install this release of kvnode for the program"
+        return f"install kvnode {__version__} for the program, and no other release of kvclient"
     if recording.other_clusters:
         return f"let the program connect to KVNODE_URL instead of {min(recording.other_clusters)}"
-    return "let the program connect to KVNODE_URL"
+    return "let the program connect to KVNODE_URL, or to the gateway at DAPR_HTTP_PORT"
 
 
 def _as_json(outcome: Outcome, seed: int, page: Path, code: int, problem: str) -> dict[str, Any]:

@@ -33,6 +33,11 @@ def test_the_same_seed_gives_the_same_schedule():
     assert faults_of(7) == faults_of(7, ["partition", "kill", "pause"]) != faults_of(8)
 
 
+def test_faults_of_calls_leave_the_schedule_of_the_nodes_unchanged():
+    assert faults_of(7, "all") == faults_of(7)
+    assert faults_of(7, "calls") == ([], [])
+
+
 def test_a_kind_that_is_left_out_does_not_occur():
     assert any("partition" in text for text in faults_of(7)[1])
     assert not any("partition" in text for text in faults_of(7, ["kill", "pause"])[1])
@@ -40,5 +45,5 @@ def test_a_kind_that_is_left_out_does_not_occur():
 
 @pytest.mark.parametrize("kinds", [["partition"], ["flood"], []])
 def test_an_impossible_choice_is_refused(kinds):
-    with pytest.raises(ValueError, match=r"choose from kill, pause$"):
+    with pytest.raises(ValueError, match=r"choose from kill, pause, calls, all$"):
         faults_of(7, kinds, nodes=["n1"])

@@ -8,6 +8,8 @@ from kvnode.testing.history.journal import Journal
 from kvnode.testing.history.records import Entry, Origin, OtherCluster, Settings
 from kvnode.tools.chaos.timer import Timer
 
+NODE = "n1.invalid:1"
+
 
 class Run:
     """A command with a duration of 10 s."""
@@ -15,7 +17,7 @@ class Run:
     def __init__(self, *, repeats):
         self.now_s, self.faults_began_s, self.notices = 0, [], []
         self.journal = Journal.create(100)
-        self.faults = FaultLog(clock_s=lambda: self.now_s * 1.001)  # a poll comes just after a deadline, never at it
+        self.faults = FaultLog([NODE], lambda: self.now_s * 1.001)  # a poll comes just after a deadline, never at it
         self._timer = Timer(
             self.journal,
             self.faults,
@@ -62,6 +64,15 @@ def test_a_program_that_cannot_be_recorded_gets_no_overtime():
     run = Run(repeats=True)
     recording.leave_note(run.journal.directory, ["127.0.0.1:1"])
     assert run.until() == 10
+
+
+@pytest.mark.parametrize(("address", "began_s"), [(NODE, [3]), ("127.0.0.1:1", [])])
+def test_a_client_that_cannot_be_recorded_begins_the_faults_of_its_own_cluster(address, began_s):
+    run = Run(repeats=False)
+    run.until(3)
+    recording.leave_note(run.journal.directory, [address])
+    run.until()
+    assert run.faults_began_s == began_s
 
 
 def test_a_program_that_uses_another_cluster_gets_no_overtime():

@@ -1,0 +1,58 @@
+"""The kinds of fault that a program's call can meet, and the words for them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final, Literal, NamedTuple
+
+from kvnode.util.sanitize import sanitize_line
+
+LAST_MAX: Final = 3
+
+Kind = Literal["delay", "refusal", "lost request", "lost reply", "lost lock"]
+_TEXTS: Final[dict[Kind | None, str]] = {
+    "delay": "{call} was delayed",
+    "refusal": "{call} was refused with {error}",
+    "lost request": "the request of {call} was lost",
+    "lost reply": "the reply to {call} was lost",
+    "lost lock": "the lock was lost before {call}",
+    None: "{call} failed with {error}",
+}
+KINDS: Final[tuple[Kind, ...]] = tuple(filter(None, _TEXTS))
+
+
+class Injection(NamedTuple):
+    """A fault that one call has met."""
+
+    at_ns: int
+    kind: Kind | None
+    """None if the error has come from the nodes."""
+    method: str
+    site: str
+    error: str
+    """The class of the error that the program got, if any."""
+
+    @property
+    def line(self) -> str:
+        """The program's line, relative to the working directory."""
+        site = self.site or "an unknown line"
+        with suppress(OSError):
+            site = site.removeprefix(os.path.join(os.getcwd(), ""))
+        return sanitize_line(site)
+
+    def __str__(self) -> str:
+        return _TEXTS[self.kind].format(call=f"`{self.method}` at {self.line}", error=self.error)
+
+
+def last_faults(injections: Iterable[Injection]) -> str:
+    """Return a sentence with the last different faults, or nothing. It names delays only if there is nothing else."""
+    latest_first = sorted(injections, key=lambda each: each.at_ns)[::-1]
+    harmful = [each for each in latest_first if each.kind != "delay"] or latest_first
+    texts: dict[object, str] = {}
+    for each in harmful:
+        texts.setdefault((each.kind, each.method, each.site), str(each))
+        if len(texts) == LAST_MAX:
+            break
+    return f"The last faults of its calls, latest first: {'; '.join(texts.values())}." if texts else ""

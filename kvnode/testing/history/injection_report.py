@@ -1,0 +1,58 @@
+"""The part of a report that says which of the program's lines met which faults."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+from kvnode.local.injections import KINDS, Injection
+from kvnode.testing.checker.timeline import escape
+from kvnode.testing.history import page
+from kvnode.testing.history.wording import counted
+
+TITLE: Final = "Faults at the program's calls"
+PRINTED_MAX: Final = 30
+
+
+def as_json(injections: Sequence[Injection]) -> list[dict[str, Any]]:
+    """Return each line and call with the number of its faults by kind, in the order of their first faults."""
+    lines: dict[tuple[str, str], Counter[str | None]] = defaultdict(Counter)
+    for each in injections:
+        lines[each.line, each.method][each.kind] += 1
+    return [
+        {"line": line, "call": method, "faults": {kind: counts[kind] for kind in KINDS if counts[kind]}}
+        for (line, method), counts in lines.items()
+    ]
+
+
+def summary(injections: Sequence[Injection]) -> str:
+    """Return a sentence with the number of injected errors, or nothing."""
+    errors = sum(bool(each.error) for each in injections)
+    return f"The program also got {counted(errors, 'injected error')}." if errors else ""
+
+
+def section(injections: Sequence[Injection]) -> Iterator[str]:
+    """Yield the printed section, with lines such as "- `incr` at shop.py:26: delay (2), lost reply (1)"."""
+    if rows := as_json(injections):
+        yield from ("", f"{TITLE}:")
+    for row in rows[:PRINTED_MAX]:
+        yield f"- `{row['call']}` at {row['line']}: {_counts(row['faults'])}"
+    if len(rows) > PRINTED_MAX:
+        yield f"- and {len(rows) - PRINTED_MAX:,} more"
+
+
+def _counts(faults: dict[str, int]) -> str:
+    return ", ".join(f"{kind} ({count:,})" for kind, count in faults.items())
+
+
+def html(injections: Sequence[Injection]) -> Iterator[str]:
+    """Yield the section of the page, if any call has met a fault."""
+    if injections:
+        rows = [
+            [row["line"], row["call"], *(str(row["faults"].get(kind, "")) for kind in KINDS)]
+            for row in as_json(injections)
+        ]
+        yield f"<h2>{escape(TITLE)}</h2>"
+        yield "<p>The chart and the table above omit these errors, which no node has caused.</p>"
+        yield page.table(("line", "call", *KINDS), rows, range(2, 2 + len(KINDS)))

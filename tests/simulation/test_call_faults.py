@@ -1,0 +1,286 @@
+"""The faults of `chaos(kinds="calls")`: each is one that a cluster can cause, and correct programs survive them."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+import kvclient
+import kvnode
+from kvclient import DeadlineExceeded, KvError, OutcomeUnknown, Put
+from kvnode.config import local
+from kvnode.local import call_faults
+from kvnode.local.fault_log import FaultLog
+from kvnode.testing.simulated import Simulator
+
+OF_WRITES = {"delay", "refusal", "lost request", "lost reply"}
+
+
+def run(program, after=None, *, nodes=1, kinds="calls", seed=0):
+    """Run `program(kv)` under faults, and `after(kv)` without. Return the faults of the calls."""
+    injections = []
+
+    async def scenario(sim):
+        async with kvclient.connect(sim.address) as kv:
+            async with sim.chaos(kinds=kinds):
+                await program(kv)
+            if after:
+                await after(kv)
+        injections.extend(sim.faults._log.all_injections())
+
+    Simulator(local(nodes))(scenario, seeds=[seed], timeout=3600)
+    return injections
+
+
+def kinds_of(injections):
+    return {each.kind for each in injections}
+
+
+async def retried(call):
+    while True:
+        with suppress(KvError):
+            return await call()
+
+
+async def once(write, kv, operation_id=None):
+    """Apply a write exactly once, by believing what each error says."""
+    while True:
+        try:
+            return await write(kv, operation_id=operation_id)
+        except OutcomeUnknown as error:
+            operation_id = error.operation_id
+        except KvError:
+            operation_id = None
+
+
+async def incr(kv, **options):
+    await kv.incr("n", **options)
+
+
+async def update(kv, **options):
+    await kv.update("n", lambda n: n + 1, default=0, **options)
+
+
+async def transact(kv, **options):
+    await kv.transact("n", [kvclient.Add(1)], **options)
+
+
+def holds(value):
+    async def check(kv):
+        assert (await kv.get("n", consistency="strong")).value == value
+
+    return check
+
+
+@pytest.mark.parametrize("has_own_ids", [False, True])
+@pytest.mark.parametrize("write", [incr, update, transact])
+def test_a_program_that_believes_the_errors_applies_each_write_once(write, has_own_ids):
+    async def worker(kv):
+        for _ in range(15):
+            await once(write, kv, kv.new_operation_id() if has_own_ids else None)
+
+    injections = run(lambda kv: asyncio.gather(worker(kv), worker(kv)), holds(30))
+    assert kinds_of(injections) >= {"lost request", "lost reply"}
+
+
+@pytest.mark.parametrize("write", [incr, update])
+def test_the_history_of_such_a_program_passes(write):
+    async def program(kv):
+        for _ in range(15):
+            await once(write, kv)
+
+    with kvnode.History() as history:
+        run(program, holds(15))
+    history.check().assert_passed(allow_anomalies=False)
+    assert f"calls:\n- `{write.__name__}` at " in str(history.check())
+
+
+def test_a_blind_retry_charges_twice_and_the_failure_names_the_lost_reply():
+    async def program(kv):
+        for _ in range(4):
+            await retried(lambda: incr(kv))
+        await holds(4)(kv)
+
+    with pytest.raises(AssertionError, match=r"the reply to `incr` at \S+test_call_faults.py:\d+ was lost"):
+        run(program)
+
+
+async def buffered_put(tx, key):
+    tx.put(key, 1)
+
+
+@pytest.mark.parametrize(
+    ("write", "store"),
+    [
+        (lambda kv, key: kv.put(key, 1), "default"),
+        (lambda kv, key: kv.put(key, 1, create=True), "default"),
+        (lambda kv, key: kv.put(key, 1, consistency="quorum"), "default"),
+        (lambda kv, key: kv.put_many({key: 1}, raise_errors=True), "default"),
+        (lambda kv, key: kv.incr(key), "default"),
+        (lambda kv, key: kv.update(key, lambda _: 1), "default"),
+        (lambda kv, key: kv.transact({key: Put(1), "other": Put(1)}), "default"),
+        (lambda kv, key: kv.atomically(lambda tx: buffered_put(tx, key)), "default"),
+        (lambda kv, key: kv.add(key, 1), "counters"),
+    ],
+)
+def test_a_write_meets_each_fault_in_its_first_six_calls_and_only_a_lost_reply_hides_an_effect(write, store):
+    failed, applied = [], []
+
+    async def program(kv):
+        for key in "abcdef":
+            try:
+                await write(kv.store(store), key)
+            except KvError:
+                failed.append(key)
+
+    async def after(kv):
+        applied.extend([await kv.store(store).exists(key) for key in failed])
+
+    first, *others = injections = run(program, after)
+    assert first.kind == "delay"
+    assert kinds_of(injections) == OF_WRITES
+    assert applied == [each.kind == "lost reply" for each in others]
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda kv: kv.put("n", 1, exactly_once=False),
+        lambda kv: kv.put("n", 1, consistency="strong"),
+        lambda kv: kv.touch("n", 600),
+        lambda kv: kv.incr("n"),
+        lambda kv: kv.update("n", lambda _: 1),
+        lambda kv: kv.atomically(lambda tx: buffered_put(tx, "n")),
+        lambda kv: kv.store("counters").add("n", 1),
+    ],
+)
+def test_an_unknown_outcome_has_the_attributes_of_a_real_one(write):
+    async def attributes(kv):
+        while True:
+            try:
+                await write(kv)
+            except OutcomeUnknown as error:
+                return error.retryable, error.operation_id.count("/"), bool(error.reason)
+            except KvError:
+                pass
+
+    async def scenario(sim):
+        async with kvclient.connect(sim.address, timeout=1) as kv:
+            async with sim.chaos(kinds="calls"):
+                injected = await attributes(kv)
+            await write(kv)
+            sim.faults.hold_answers("n1")
+            assert injected == await attributes(kv)
+
+    Simulator(local(1))(scenario, seeds=1)
+
+
+def test_only_a_pop_that_finds_its_key_can_have_an_unknown_outcome():
+    async def program(kv, *, exists):
+        for _ in range(12):
+            if exists:
+                await retried(lambda: kv.put("job", 1))
+            with suppress(KvError):
+                await kv.pop("job")
+
+    assert kinds_of(run(lambda kv: program(kv, exists=False))) == {"delay", "refusal"}
+    assert kinds_of(each for each in run(lambda kv: program(kv, exists=True)) if each.method == "pop") == OF_WRITES
+
+
+def test_an_id_that_may_have_been_sent_is_never_refused():
+    async def program(kv):
+        operation_id = kv.new_operation_id(timeout=60)
+        for _ in range(20):
+            with suppress(OutcomeUnknown):
+                await incr(kv, operation_id=operation_id)
+
+    assert kinds_of(run(program, holds(1))) == OF_WRITES - {"refusal"}
+
+
+async def listed(kv):
+    return [item async for item in kv.scan()]
+
+
+async def locked(kv):
+    async with kv.lock("lock", ttl=5, wait=0):
+        pass
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda kv: kv.get("n"),
+        lambda kv: kv.get_many(["a", "b"], raise_errors=True),
+        lambda kv: kv.snapshot(["a", "b"]),
+        lambda kv: kv.count(),
+        listed,
+        locked,
+    ],
+)
+def test_a_read_or_a_lock_with_a_time_limit_is_refused_at_its_second_call(read):
+    async def program(kv):
+        async def call():
+            await read(kv)
+
+        await call()
+        with pytest.raises((kvclient.NotConnected, DeadlineExceeded)):
+            await call()
+
+    run(program)
+
+
+@pytest.mark.parametrize("is_fenced", [False, True])
+def test_a_lost_lock_lets_a_write_through_unless_it_is_fenced(is_fenced):
+    async def add(kv, number):
+        async with kv.lock("lock", ttl=30) as lease:
+            item = await kv.get("n", consistency="strong")
+            numbers = sorted({*(item.value if item else ()), number})
+            await kv.transact("n", Put(numbers), lease=lease if is_fenced else None)
+
+    async def worker(kv, numbers):
+        for number in numbers:
+            await retried(lambda number=number: add(kv, number))
+
+    async def after(kv):
+        if is_fenced:
+            await holds(list(range(20)))(kv)
+
+    with kvnode.History() as history:
+        injections = run(lambda kv: asyncio.gather(worker(kv, range(10)), worker(kv, range(10, 20))), after)
+    assert "lost lock" in kinds_of(injections)
+    history.check().assert_passed(allow_anomalies=not is_fenced)
+    assert bool(history.check().unfenced_writes) != is_fenced
+
+
+def test_a_retry_loop_of_many_calls_makes_progress():
+    async def read_all(kv):
+        for key in range(50):
+            await kv.get(str(key))
+
+    assert "refusal" in kinds_of(run(lambda kv: retried(lambda: read_all(kv))))
+
+
+def test_a_seed_repeats_its_faults():
+    async def program(kv):
+        for _ in range(10):
+            await once(incr, kv)
+
+    assert run(program) == run(program) != run(program, seed=1)
+
+
+def test_calls_get_no_faults_by_default():
+    assert run(lambda kv: once(incr, kv), kinds=None) == []
+
+
+@pytest.mark.parametrize("is_other_simulation", [False, True])
+def test_a_client_of_another_cluster_is_never_disturbed(is_other_simulation):
+    async def scenario(sim):
+        other = FaultLog(sim.faults._log.addresses if is_other_simulation else ["other.invalid:1"])
+        async with kvclient.connect(sim.address) as earlier:
+            with call_faults.injecting(other, 0, object() if is_other_simulation else asyncio.get_running_loop()):
+                async with kvclient.connect(sim.address) as later:
+                    await incr(earlier)
+                    await incr(later)
+        assert other.all_injections() == []
+
+    Simulator(local(1))(scenario, seeds=1)
