@@ -160,7 +160,8 @@ def import_(
     Write bytes as {"key": ..., "base64": ...}. If a key occurs more than once, its last line wins. A line with a
     "store" field, as written by `export --all`, goes to that store; other lines go to --store. "expires_at" sets the
     expiry time (null means never), and lines that have already expired are skipped; without it the store's TTL applies.
-    Keys that are not in the file are left unchanged.
+    Keys that are not in the file are left unchanged. So is the key of an expired line, which is reported, unless this
+    run wrote it.
 
     To copy keys to another prefix, run `kvnode export old/ | kvnode import - --strip-prefix old/ --add-prefix new/`.
 

@@ -57,6 +57,8 @@ class Checkpoint:
         """A line number. Every input line up to this one has been imported or skipped."""
         self.bad = 0
         """Number of input lines that were skipped as invalid, among those that the checkpoint covers."""
+        self.has_expired_keys = False
+        """True if the store may still have the key of an expired line. A resumed run does not check it again."""
         self.is_loaded = False
         """True if this checkpoint was loaded from the file of an interrupted run."""
         self.step = STEP
@@ -96,6 +98,8 @@ class Checkpoint:
         if self.path is None:
             return
         fields = {"format": FORMAT, "source": asdict(self.source), "done": self.done, "bad": self.bad}
+        if self.has_expired_keys:
+            fields["has_expired_keys"] = True
         data, file = json.dumps(fields).encode() + b"\n", self._locked_file
         try:
             if file is not None and len(data) == self._file_bytes <= _SECTOR_BYTES and os.fstat(file.fileno()).st_nlink:
@@ -141,6 +145,7 @@ def load(path: Path) -> Checkpoint | None:
         if fields["format"] == FORMAT:
             checkpoint = Checkpoint(path, Source(**fields["source"]))
             checkpoint.done, checkpoint.bad = int(fields["done"]), int(fields["bad"])
+            checkpoint.has_expired_keys = bool(fields.get("has_expired_keys"))
         elif fields["format"] == _FORMAT_OF_0_1:
             # Release 0.1 also left this file after a complete import. It matches no source, so the import starts over.
             checkpoint = Checkpoint(path, Source("", 0, "", "", {}))

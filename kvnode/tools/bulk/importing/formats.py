@@ -69,7 +69,8 @@ class Input(NamedTuple):
     doubts: Sequence[str] = ()
     """Warnings that this input might be incomplete, for example because it comes from a Redis replica.
 
-    They describe only a risk. Entries that are known to be missing are reported in `gaps`.
+    They describe only a risk. Entries that are known to be missing are reported in `gaps`. The list can change until
+    every entry is parsed.
     """
     gaps: Sequence[str] = ()
     """Messages about entries that are known to be missing. The list can grow until `entries` is exhausted."""
@@ -101,11 +102,12 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
     suffix = PurePath(name.lower().removesuffix(".gz")).suffix
     found = options.format or _detect(text.head, suffix, options.columns)
     gaps: Sequence[str] = ()
+    doubts: Sequence[str] = ()
     if found == "dynamodb":
         _check_dynamodb_options(options)
         reader = JsonReader(text.stream, value_bytes_max, None, note)
         records = RecordParser(options.columns, value_bytes_max, note)
-        description, gaps = f"DynamoDB's {records.describe()}", reader.gaps
+        description, gaps, doubts = f"DynamoDB's {records.describe()}", reader.gaps, records.doubts
         entries = reader.dynamodb(records.parse, is_wrapped=not dynamodb.starts_with_item(text.head))
     elif found in _JSON_FORMATS:
         description, method = _JSON_FORMATS[found]
@@ -124,7 +126,7 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
             reader.advice = "; if each member is a key, pass --format json-object"
         if has_records:
             records = RecordParser(options.columns, value_bytes_max, note)
-            description = records.describe()
+            description, doubts = records.describe(), records.doubts
             entries = (reader.lines if found == "jsonl" else reader.array)(records.parse)
         else:
             entries, gaps = method(reader), reader.gaps
@@ -140,7 +142,7 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
     else:
         raise InvalidRequest("line 1: the CSV header is missing, because the file is empty")
     description += f" ({', '.join(text.layers)})" if text.layers else ""
-    return Input(entries, found, description, not text.layers, gaps=gaps)
+    return Input(entries, found, description, not text.layers, doubts=doubts, gaps=gaps)
 
 
 def _delimiters(options: ReadOptions) -> str:

@@ -3,7 +3,8 @@
 `formats` or `redis_source` splits the input into entries, which are called lines here even if it has no lines.
 
 A line that names a store goes to that store, and other lines go to the job's store. Values keep their original expiry
-time (to within milliseconds for siblings and other eventual writes). Lines that have already expired are skipped.
+time (to within milliseconds for siblings and other eventual writes). An expired line is not written;
+`expired_keys` decides what happens to its key.
 
 `concurrency` workers take the lines in file order. Together they have at most about `BYTES_IN_FLIGHT_MAX` bytes in
 flight. Lines with the same key are written one after another, so the last one wins.
@@ -24,7 +25,7 @@ import os
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, closing, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from pathlib import Path
@@ -54,6 +55,7 @@ from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import exporter, jsonl, pipes
 from kvnode.tools.bulk.importing import checkpoint, formats, redis_source, streams
 from kvnode.tools.bulk.importing.checkpoint import Checkpoint, Source
+from kvnode.tools.bulk.importing.expired_keys import ExpiredKeys
 from kvnode.tools.bulk.importing.formats import Input, ReadOptions
 from kvnode.tools.bulk.importing.read_ahead import ReadAhead, ThreadedReadAhead
 from kvnode.tools.bulk.importing.streams import Entry
@@ -142,7 +144,7 @@ class Report:
     is_complete: bool = False
     """True if every line was read, and was written or skipped."""
     doubts: list[str] = field(default_factory=list)
-    """Warnings that the input itself might lack keys.
+    """Warnings that the input might lack keys, or that the store might not match it.
 
     The import still counts as complete, as scripts written for release 0.4 expect.
     """
@@ -255,7 +257,7 @@ async def _import_redis(job: ImportJob, target: Target, redis: redis_source.Redi
         if not job.allows_other_stores:
             await warn_if_unknown_store(kv, job.store, writes=True)
         progress = Checkpoint(None, Source("", redis.count, job.store, job.consistency, {}))
-        return await Importer(job, kv, progress, source).run("import")
+        return await _write_input(job, kv, progress, source)
 
 
 async def _import(job: ImportJob, target: Target, file: IO[bytes]) -> Report:
@@ -269,13 +271,34 @@ async def _import(job: ImportJob, target: Target, file: IO[bytes]) -> Report:
             progress.save()
             if progress.done:
                 output.notice(f"resuming the interrupted import of {job.file} after {source.unit} {progress.done:,}")
-            report = await Importer(job, kv, progress, source).run("import")
+            report = await _write_input(job, kv, progress, source)
             # A corrected file starts from its first line, so the progress of a refused one is of no use.
             is_refused = not (report.refused or report.unknown) and (
                 report.is_cut_off or progress.done < RESUMED_LINES_MIN
             )
             progress.end(is_complete=report.is_complete or is_refused)
             return report
+
+
+async def _write_input(job: ImportJob, kv: Kv, progress: Checkpoint, source: Input) -> Report:
+    """Write the entries of `source`, with the checks that a restore of a verified backup does not need."""
+    expired = ExpiredKeys(progress, lambda attempt: retry(attempt, time.monotonic(), job.timeout))
+    report = await Importer(job, kv, progress, source, expired).run("import")
+    for name in expired.names():
+        output.notice(f"the key {name} remains, although its row has expired")
+    report.doubts += expired.doubts()
+    if report.is_complete and not (report.written or report.expired or report.before or report.bad):
+        report.doubts.insert(0, _doubt_about_empty(job, source))
+    return report
+
+
+def _doubt_about_empty(job: ImportJob, source: Input) -> str:
+    if job.reading.match is not None:
+        return f"--match {job.reading.match!r:.80} matched no key; a pattern must match the whole key"
+    if source.format == "redis":
+        return "the input was empty; check the number of the database in the URL"
+    advice = " (`set -o pipefail` makes a pipe fail with it)" if source.can_pause else ""
+    return f"the input was empty; check whether the export failed{advice}"
 
 
 @asynccontextmanager
@@ -350,10 +373,18 @@ async def identities(target: Target, timeout_s: float) -> dict[str, int]:
 class Importer:
     """One run of an import. Call `run` only once."""
 
-    def __init__(self, job: ImportJob, kv: Kv, progress: Checkpoint, source: Input | IO[bytes]) -> None:
+    def __init__(
+        self,
+        job: ImportJob,
+        kv: Kv,
+        progress: Checkpoint,
+        source: Input | IO[bytes],
+        expired: ExpiredKeys | None = None,
+    ) -> None:
         """Prepare to write the entries of `source` through `kv`, skipping those that `progress` records as done.
 
-        `source` is an input from `formats.read`, or the decompressed lines of a backup.
+        `source` is an input from `formats.read`, or the decompressed lines of a backup. Without `expired`, an expired
+        line is only skipped.
         """
         # A backup has each key once, and it is harmless that Redis may list one twice.
         self._seen = set[int]() if isinstance(source, Input) and source.format != "redis" else None
@@ -362,6 +393,7 @@ class Importer:
         self._kv = kv
         self._store = lru_cache(STORES_MAX)(partial(kv.store, consistency=job.consistency, timeout=job.timeout))
         self._checkpoint = progress
+        self._expired = expired
         self._is_strong = job.consistency == "strong"
         self._ahead = (ThreadedReadAhead if source.can_pause else ReadAhead)(source.entries, job.concurrency)
         self._entries = source.entries if source.pending else self._ahead  # a network source reads ahead by itself
@@ -456,6 +488,9 @@ class Importer:
                 if entry.number > self._last_read:
                     return entry
                 self.report.before += 1
+                if self._doubts:  # a record that an earlier run imported may have the field that the rest lack
+                    with suppress(InvalidRequest):
+                        entry.parse()
         except InvalidRequest as error:
             self.report.bad += not self._is_redis
             self._is_stopping = self.report.is_cut_off = True
@@ -561,6 +596,8 @@ class Importer:
             self._count_written(store)
         else:
             self.report.expired += 1
+            if self._expired is not None:
+                await self._expired.expire(store, line.key)
 
     def _count_written(self, store: Store) -> None:
         stores, name = self.report.stores, store.name
@@ -588,8 +625,10 @@ class Importer:
             await self._put(store, line, value, options)
         return True
 
-    def _put(self, store: Store, line: jsonl.Line, value: Any, options: dict[str, Any]) -> Awaitable[object]:
-        return store.put(line.key, value, **options)
+    async def _put(self, store: Store, line: jsonl.Line, value: Any, options: dict[str, Any]) -> None:
+        item = await store.put(line.key, value, **options)
+        if self._expired is not None:
+            self._expired.note_written(store, item)
 
     def _retry(
         self, operation: Callable[[float], Awaitable[Any]], began: float, failure: KvError | None = None

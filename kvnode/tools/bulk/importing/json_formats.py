@@ -15,7 +15,7 @@ from typing import IO, Any
 from kvclient import InvalidRequest
 from kvclient.content import raw_json_at
 from kvnode.tools.bulk import jsonl
-from kvnode.tools.bulk.importing import dynamodb, json_stream, streams
+from kvnode.tools.bulk.importing import dynamodb, expiry, json_stream, streams
 from kvnode.tools.bulk.importing.json_stream import JsonStream
 from kvnode.tools.bulk.importing.streams import Entry
 from kvnode.tools.bulk.jsonl import Line
@@ -175,6 +175,8 @@ class JsonReader:
         line = jsonl.parse_line(fields, text, self.advice)
         if "etag" in fields:
             self._note("ETags are neither checked nor imported; each key gets a new one")
+        if line is not None and line.expires_ms:  # unlike a backup, another program may write a time that means never
+            return line._replace(expires_ms=expiry.parse("expires_at", str(fields["expires_at"])))
         return line
 
     def _parse_member(self, name: str, value: str) -> Line:

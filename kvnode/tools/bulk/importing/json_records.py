@@ -43,6 +43,11 @@ class RecordParser:
         self._keys = columns.keys or ("key",)
         self._values = columns.values
         self._value_bytes_max = value_bytes_max
+        self._has_suggestion = False
+        self.doubts: list[str] = []
+        """The warning that no record has the expiry's field. The first record that has it clears the list."""
+        if columns.expiry is not None:
+            self.doubts.append(f"--expiry-column {jsonl.field_names([columns.expiry])} matched no record")
 
     def describe(self) -> str:
         """Return a text for the user that says which fields of a record become the key and the value."""
@@ -63,8 +68,8 @@ class RecordParser:
         stream = JsonStream(io.StringIO(raw.decode(streams.VIEW), newline=""), self._value_bytes_max)
         fields = [(streams.decode(name), streams.decode(stream.value())) for name in stream.members()]
         names = [json.loads(name) for name, _ in fields]
-        keys = [_index(names, name) for name in self._keys]
         expiry_at = self._find_expiry(names)
+        keys = [_index(names, name) for name in self._keys]
         others = [at for at in range(len(names)) if at not in keys and at != expiry_at]
         chosen = [_index(names, name) for name in self._values] or others
         if len(self._values) == 1:
@@ -86,9 +91,15 @@ class RecordParser:
 
     def _find_expiry(self, names: list[str]) -> int | None:
         """Return the index of the expiry's field, or None. A record that does not expire may lack the field."""
-        if self._expiry is None or self._expiry.casefold() not in map(str.casefold, names):
+        if self._expiry is None:
             return None
-        return _index(names, self._expiry)
+        if self._expiry.casefold() in map(str.casefold, names):
+            self.doubts.clear()
+            return _index(names, self._expiry)
+        if self.doubts and not self._has_suggestion and (likely := expiry.likely_field(self._expiry, names)):
+            self._has_suggestion = True
+            self.doubts[0] += f"; if {jsonl.field_names([likely])} holds the expiry, import again with that name"
+        return None
 
     def _without_unused_fields(self, raw: bytes) -> bytes:
         """Remove the fields that are not stored, so that they do not count towards the size limit."""

@@ -1,8 +1,8 @@
 """Read CSV and TSV as spreadsheets save them.
 
 The header is the first row that has the key column, and it determines the delimiter. Without a header, the delimiter is
-the one that gives the first rows the same number of cells. Cells are text unless the user asks for another type,
-because a table does not say whether 007 or 1,234 is a number.
+the one that gives the first rows the same number of cells. Quoted text counts for neither. Cells are text unless the
+user asks for another type, because a table does not say whether 007 or 1,234 is a number.
 """
 
 from __future__ import annotations
@@ -102,9 +102,11 @@ def find_header(head: str, delimiters: str, columns: Columns) -> Header:
     key = columns.keys[0] if columns.keys else "key"
     first_rows, headers, doubtful = [], [], []
     first_line_delimiters = set(delimiters) & set(head.lstrip().partition("\n")[0])
-    for delimiter in columns.delimiter or (hint[1] if hint else delimiters):
+    candidates = columns.delimiter or (hint[1] if hint else delimiters)
+    heads = {each: _without_quoted(head, each, candidates, columns) for each in candidates}
+    for delimiter in candidates:
         widest, others = 0, first_line_delimiters - {delimiter}
-        for header in _first_rows(head, delimiter, columns, skips_hint=bool(hint)):
+        for header in _first_rows(heads[delimiter], delimiter, columns, skips_hint=bool(hint)):
             names, width = header.names, sum(map(bool, header.names))
             if not header.has_title:
                 first_rows.append(header)
@@ -136,12 +138,25 @@ def find_header(head: str, delimiters: str, columns: Columns) -> Header:
             f" {jsonl.field_names(first.names)}; choose one with --key-column NAME{unnamed}, or pass --no-header if"
             f" this line is data{below}"
         )
-    if len(tables) > 1 and first.delimiter != "\t":
-        first = _choose_delimiter(head, tables, columns)
-    numbers = [str(at + 1) for at in range(len(first.names))]
+    if len(tables) > 1:
+        first = _choose_delimiter(heads, tables, columns)
     rows = list(_first_rows(head, first.delimiter, columns, skips_hint=bool(hint)))
+    numbers = [str(at + 1) for at in range(len(rows[0].names))]
     doubts = (*first.doubts, *_doubts_about_rows(rows, columns))
     return _checked(Header(first.delimiter, numbers, 1 if hint else 0, doubts=doubts))
+
+
+def _without_quoted(head: str, delimiter: str, candidates: str, columns: Columns) -> str:
+    """Return `head` with a space for each `delimiter` that is in a quoted cell between other `candidates`.
+
+    The csv module sees a quote only at the start of a cell. With semicolons, it would split `1,"a;b",2` in two.
+    """
+    if len(candidates) == 1 or columns.quoting == "none" or delimiter not in head or '"' not in head:
+        return head
+    content = r'[^"\\]++|""|\\.' if columns.quoting in ("backslash", "cqlsh") else r'[^"]++|""'
+    edge = rf"[{re.escape(candidates)}\r\n]"
+    quoted = re.compile(rf'(\A|{edge}) *+"(?:{content})*+"(?=({edge}|\Z))', re.DOTALL)
+    return quoted.sub(lambda cell: cell[0] if delimiter in cell.groups() else cell[0].replace(delimiter, " "), head)
 
 
 def _doubts_about_rows(rows: list[Header], columns: Columns) -> Iterator[str]:
@@ -158,21 +173,26 @@ def _doubts_about_rows(rows: list[Header], columns: Columns) -> Iterator[str]:
         yield f"column {last} is empty in the first rows, but is imported; choose columns with --value-column"
 
 
-def _choose_delimiter(head: str, first_rows: list[Header], columns: Columns) -> Header:
+def _choose_delimiter(heads: dict[str, str], first_rows: list[Header], columns: Columns) -> Header:
     """Return the right one of several ways to split the first row of a table without a header.
 
-    Raises InvalidRequest if neither the following rows nor the user's options decide it.
+    `heads` has the start of the file for each delimiter. Raises InvalidRequest if neither the following rows nor the
+    user's options decide it.
     """
     named = {*columns.keys, *columns.values, columns.expiry or "1"}
     fitting, in_every_row = {}, []
     for first in first_rows:
         width = len(first.names)
-        rows = _first_rows(head, first.delimiter, columns, skips_hint=False)
+        rows = _first_rows(heads[first.delimiter], first.delimiter, columns, skips_hint=False)
         widths = {len(row.names) for row in rows if not row.is_cut_off}
         if 1 not in widths:
             in_every_row.append(first.delimiter)
         if widths <= {width} and named <= {str(at + 1) for at in range(width)}:
             fitting[first.delimiter] = first
+    # A tab is data only if some row lacks it, and every row has another delimiter.
+    with_tabs = next((first for first in first_rows if first.delimiter == "\t"), None)
+    if with_tabs and ("\t" in in_every_row or not in_every_row):
+        return with_tabs
     # cqlsh writes commas by default. Vertical bars are its users' usual other choice, so they remain ambiguous.
     if columns.quoting == "cqlsh" and fitting.keys() == {",", ";"}:
         del fitting[";"]
@@ -428,10 +448,10 @@ class TableReader:
             self._note(f"the row {as_json(key)} is imported too; remove it if it holds totals")
         if key != key.strip():
             self._note("some keys start or end with whitespace, which is kept")
-        fields = {name: cells[at].strip() for name, at in self._attributes.items() if cells[at].strip()}
-        at = self._expiry
-        expires_ms = jsonl.parse_expiry(fields) if at is None else expiry.parse(names[at], cells[at])
-        return Line(key, self._value(cells), fields.get("store", ""), expires_ms)
+        store = cells[self._attributes["store"]].strip() if "store" in self._attributes else ""
+        at = self._attributes.get("expires_at", self._expiry)
+        expires_ms = None if at is None else expiry.parse(names[at], cells[at])
+        return Line(key, self._value(cells), store, expires_ms)
 
     def _unescaped(self, cell: str) -> str:
         """Undo cqlsh's escapes if the user asked for that, and otherwise give a notice if some seem to remain.

@@ -718,7 +718,9 @@ EXPIRING = Columns(("id",), expiry="TTL")
         (1893456000_001, 1893456000_001),
         ("2030-01-01 01:00:00.000+0100", 1893456000_000),
         ("9999-12-31T23:59:59Z", jsonl.NEVER),
-        (0, jsonl.NEVER),
+        *((cell, jsonl.NEVER) for cell in (253402300799, 253402300799_999, 253402329599, "9999-12-31 23:59:59")),
+        *((cell, jsonl.NEVER) for cell in ("0001-01-01T00:00:00Z", "0001-01-01 00:00:00 +0000 UTC", -62135596800)),
+        *((cell, jsonl.NEVER) for cell in (0, -1, 2**63 - 1, 9223372036854776000)),
         (None, jsonl.NEVER),
         ("", None),
     ],
@@ -730,7 +732,9 @@ def test_the_expiry_column_sets_the_expiry_and_is_not_stored(form, cell, expires
 
 
 @FORMS
-@pytest.mark.parametrize("cell", [3600, -1, 20301231, 20301231235959, "2030-01-01 00:00:00", "soon"])
+@pytest.mark.parametrize(
+    "cell", [3600, -2, "nan", 20301231, 203012312359, 20301231235959, "2030-01-01 00:00:00", "soon"]
+)
 def test_an_expiry_that_is_not_clearly_a_time_is_refused(form, cell):
     with pytest.raises(InvalidRequest, match=r'line .: "ttl" must be a Unix time'):
         read(logins(form, "ttl", cell), columns=EXPIRING)
@@ -782,3 +786,25 @@ def test_a_row_of_totals_is_imported_with_a_notice():
     _, lines, notes = read("key,n\na,1\nb,2\nTotal,3\n")
     assert len(lines) == 3
     assert notes == ['the row "Total" is imported too; remove it if it holds totals']
+
+
+@pytest.mark.parametrize("time", ["0001-01-01T00:00:00Z", "9999-12-31T23:59:59Z"])
+@pytest.mark.parametrize("form", ["key,value,expires_at\na,1,%s", '{"key": "a", "value": 1, "expires_at": "%s"}'])
+def test_expires_at_can_mean_never_without_the_option(form, time):
+    assert [line.expires_ms for line in read(form % time)[1]] == [jsonl.NEVER]
+
+
+@pytest.mark.parametrize("delimiter", tables.DELIMITERS)
+@pytest.mark.parametrize("other", tables.DELIMITERS)
+@pytest.mark.parametrize("text", ["tea_4.50", 'a "b"_c_d_e', "tea\nkey_value\n"])
+def test_quoted_text_never_decides_the_delimiter(delimiter, other, text):
+    text, file = text.replace("_", other), io.StringIO()
+    csv.writer(file, delimiter=delimiter, quoting=csv.QUOTE_NONNUMERIC).writerows([[1, text], [2, text]])
+    columns = Columns(has_header=False, quoting="csv")
+    assert values(file.getvalue(), format="csv", columns=columns) == {"1": text, "2": text}
+    with pytest.raises(InvalidRequest, match='no column "key"'):
+        read(file.getvalue(), format="csv")
+
+
+def test_a_tab_without_quotes_is_data_if_other_rows_lack_it():
+    assert values("1,tea\t4.50\n2,milk\n", columns=Columns(has_header=False)) == {"1": "tea\t4.50", "2": "milk"}
