@@ -52,6 +52,7 @@ KEYS = Location("a bulk get", frozenset({"keys", "parallelism", "metadata"}))
 TRANSACTION = Location("a transaction", frozenset({"operations", "metadata"}))
 TRANSACTION_METADATA = Location("the metadata of a transaction", frozenset(), is_free_form=True)
 STEP = Location("an operation", frozenset({"operation", "request"}))
+STRAY = Location("options or metadata at this level", frozenset(), is_free_form=True)
 
 _CORRECT_LOCATIONS = {
     "etag": "the etag field of an item, or the If-Match header if the key is in the path",
@@ -62,6 +63,7 @@ _CORRECT_LOCATIONS = {
 """Maps the name of each write option to a description of its correct place in a request, for error messages."""
 _NAME_CHARS_MAX = 40
 """Maximum length of a field name that is checked for misspellings. A longer one cannot resemble a known name."""
+_CONDITIONS = ("etag", "ifmatch", "ifnonematch")
 _PREFIXES = ("metadata", "options")
 _ttl_with_unit = re.compile(r"ttl(in)?(s|secs?|seconds?|ms|millis|milliseconds|mins?|minutes|hours|days)?")
 _no_letters = re.compile(r"[^a-z0-9]+")
@@ -74,10 +76,15 @@ def check(location: Location, names: Iterable[str]) -> None:
             raise errors.malformed(problem)
 
 
+def is_condition(name: str) -> bool:
+    """Return whether `name` is "etag" or a header that holds one, in any letter case and punctuation."""
+    return _normalize(name) in _CONDITIONS
+
+
 @lru_cache(maxsize=1024)  # An SDK sends the same unknown names with every request.
 def _diagnose(location: Location, name: str) -> str:
     """Return the error message for a name that is unknown in `location`, or "" if it resembles no known name."""
-    given = _normalize(name)
+    given = "etag" if is_condition(name) and not location.is_free_form else _normalize(name)
     resembles = _closely_resembles if location.is_free_form else _resembles
     near = location.response_aliases.get(given) or next(
         (known for known in sorted(location.names) if resembles(given, known)), ""

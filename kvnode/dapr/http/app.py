@@ -41,7 +41,7 @@ _NOT_SERVING = "the gateway is starting or shutting down"
 _HEADERS = frozenset({
     b"content-length", b"transfer-encoding", b"content-type", b"if-match", b"if-none-match", b"consistency",
     b"concurrency", b"cache-control", b"dapr-api-token", b"host", b"origin", b"sec-fetch-site", b"sec-fetch-mode",
-    b"sec-fetch-dest", b"authorization",
+    b"sec-fetch-dest", b"authorization", b"if-unmodified-since",
 }) | MISPLACED_HEADERS  # fmt: skip
 _SESSION = f"metadata.{SESSION_NAME}".lower().encode()
 _WRITES = frozenset({"POST", "PUT"})
@@ -184,11 +184,14 @@ class Api:
         if route is None:
             return await self._other(method, parts, request)
         if method not in _WRITES and (b"content-length" in headers or b"transfer-encoding" in headers):
-            await request.body()  # The body is ignored, but an incomplete request must not be executed.
+            body = await request.body()
+            if route.call is Call.LIST:
+                bodies.check_no_filter(body)
+            request.item = bodies.parse_lone_item(body)
         if self._states is None:
             raise errors.not_connected(route.call)
         store = self._states.store(decode_segment(parts[2]), route.call)
-        if request.query:
+        if request.query or request.item:
             options = request.options()
             store = store.in_session(get_session_token(options.metadata, options.consistency)).with_siblings(
                 options.metadata
@@ -289,6 +292,10 @@ class Api:
         options = request.options()
         metadata = options.metadata
         request.check_conditions(may_match=True)
+        if request.item and request.item.key not in ("", key):
+            raise errors.malformed(f"the body names the key {request.item.key!r:.80}, but the path names {key!r:.80}")
+        if request.query.get("match") or request.query.get("prefix"):
+            raise errors.malformed("a delete takes one key, not a prefix or a pattern: list the keys, and delete each")
         etag, concurrency = request.etag(), options.get_concurrency(metadata)
         await store.delete(Delete(key, etag, concurrency, options.get_consistency(metadata)))
         return NO_CONTENT
@@ -320,6 +327,7 @@ class Api:
             case "GET", ["metadata"]:
                 return responses.json_response(200, self._metadata.to_json())
             case "PUT", ["metadata", name]:
+                request.check_conditions()
                 self._metadata.set(decode_segment(name), _utf8(await request.body()))
                 return NO_CONTENT
             case "POST", ["shutdown"]:

@@ -30,6 +30,8 @@ _NULL = RawJson("null")
 _space = re.compile(r"[ \t\n\r]*").match
 _plain_name = re.compile(r'"([^"\\\x00-\x1f]*)"[ \t\n\r]*:[ \t\n\r]*').match
 _delimiter = re.compile(r"[ \t\n\r]*([,\]}])[ \t\n\r]*").match
+_names_option = re.compile(rb"(?i)\b(?:e[-_]?tags?|if[-_]?(?:none[-_]?)?match|concurrency|consistency)\b").search
+_names_filter = re.compile(rb"""(?i)\b(prefix|match|separator|after|before)[\\"' ]*[:=]""").search
 
 Field = TypeVar("Field")
 Reader = Callable[[str, int], tuple[Any, int]]
@@ -64,6 +66,23 @@ class Step(NamedTuple):
 def parse_items(body: bytes) -> list[StateItem]:
     """Parse the body of a save request into its items."""
     return [_item(fields) for fields in _read(body, _ITEMS, "an array of items") or ()]
+
+
+def parse_lone_item(body: bytes) -> StateItem | None:
+    """Parse the body of a get or a delete, which may have its ETag and options where a save has them.
+
+    Dapr ignores these bodies, so one that names no option may hold anything, and gives None.
+    """
+    if not _names_option(body):
+        return None
+    return _item(_read(body, _lone_item, "an item"))
+
+
+def check_no_filter(body: bytes) -> None:
+    """Raise StateError if the body of a listing tries to select keys, which only the query does."""
+    if found := _names_filter(body):
+        name = found[1].decode().lower()
+        raise errors.malformed(f'"{name}" is not supported in the body: use ?{name}=')
 
 
 def parse_bulk_get(body: bytes) -> BulkGet:
@@ -236,7 +255,9 @@ def _object(text: str, at: int, location: Location, fields: Mapping[str, Reader]
             read = fields.get(name)
         if read is None:
             field_names.check(location, (given,))
-            _, at = _any(text, at, _skip_decoder)
+            ignored, at = _any(text, at, _skip_decoder)
+            if name in ("options", "metadata") and isinstance(ignored, dict):
+                _check_stray(ignored, location)
         else:
             members[name], at = read(text, at)
         delimiter = _delimiter(text, at)
@@ -245,6 +266,24 @@ def _object(text: str, at: int, location: Location, fields: Mapping[str, Reader]
         at = delimiter.end()
         if delimiter[1] == "}":
             return members, at
+
+
+def _check_stray(options: dict[str, Any], location: Location) -> None:
+    """Raise StateError if it matters that `options` are ignored, because `location` has no place for them."""
+    names = [name for name, value in options.items() if value not in (None, "", "last-write", "eventual")]
+    if location is not field_names.KEYS:  # a transaction is strong anyway
+        names = [name for name in names if name != "consistency"]
+    field_names.check(field_names.STRAY, names)
+
+
+def _lone_item(text: str, at: int) -> tuple[dict[str, Any], int]:
+    """Parse one item, which may be in an array."""
+    if text[at] != "[":
+        return _ITEM(text, at)
+    items, at = _ITEMS(text, at)
+    if len(items) != 1:
+        raise errors.malformed(f"the body has {len(items)} items, but this call takes one: send a request for each")
+    return items[0], at
 
 
 def _name(text: str, at: int) -> tuple[str, int]:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from typing import TypeVar
 
 from google.protobuf import json_format
 from google.protobuf.message import Message
 
-from kvnode.dapr import configuration, errors, locks
+from kvnode.dapr import configuration, errors, field_names, locks
 from kvnode.dapr.errors import Call
 from kvnode.dapr.http import responses
 from kvnode.dapr.http.paths import query_pairs
@@ -41,7 +42,7 @@ async def increment(request: Request, store: StateStore, key: str) -> HttpRespon
 
 async def try_lock(request: Request, store: StateStore, key: str) -> HttpResponse:
     """Try once to acquire a lock. The fencing token is in a response header."""
-    body = _parse(await request.body(), runtime_pb2.TryLockRequest())
+    body = await _lock_request(request, runtime_pb2.TryLockRequest())
     token = await locks.try_lock(store, body.resource_id, body.lock_owner, body.expiry_in_seconds)
     headers = [] if token is None else [(locks.TOKEN_HEADER.encode(), b"%d" % token)]
     return responses.json_response(200, {"success": token is not None}, headers)
@@ -49,7 +50,7 @@ async def try_lock(request: Request, store: StateStore, key: str) -> HttpRespons
 
 async def unlock(request: Request, store: StateStore, key: str) -> HttpResponse:
     """Release a lock if the caller owns it."""
-    body = _parse(await request.body(), runtime_pb2.UnlockRequest())
+    body = await _lock_request(request, runtime_pb2.UnlockRequest())
     return responses.json_response(200, {"status": await locks.unlock(store, body.resource_id, body.lock_owner)})
 
 
@@ -67,12 +68,18 @@ async def get_configuration(request: Request, store: StateStore, key: str) -> Ht
     return responses.json_response(200, items) if items else NO_CONTENT
 
 
-def _parse(body: bytes, message: Body) -> Body:
-    """Parse the JSON text `body` into the protobuf `message`, and return that message.
+async def _lock_request(request: Request, message: Body) -> Body:
+    """Parse the JSON body of a lock or an unlock into the protobuf `message`, and return that message.
 
     As in Dapr, protobuf's JSON rules apply: `resource_id` means the same as `resourceId`, and a number may be quoted.
     """
+    request.check_conditions()
+    body = await request.body()
     try:
-        return json_format.Parse(body.decode(), message, ignore_unknown_fields=True)
+        json_format.Parse(body.decode(), message, ignore_unknown_fields=True)
+        fields = dict(json.loads(body))
     except (json_format.ParseError, ValueError, TypeError) as error:
         raise errors.malformed(f"the body is not a valid {message.DESCRIPTOR.name}: {error!s:.200}") from error
+    if any(value and field_names.is_condition(name) for name, value in fields.items()):
+        raise errors.malformed("a lock depends only on its owner, not on an ETag: remove the ETag")
+    return message

@@ -11,10 +11,20 @@ from kvclient.internal import MAX_AGE_S_MAX
 from kvnode.dapr import errors, field_names
 from kvnode.dapr.admission import Admission, Reservation
 from kvnode.dapr.errors import Call
+from kvnode.dapr.http.bodies import StateItem
 from kvnode.dapr.options import RequestOptions
 
 METADATA = "metadata."
-MISPLACED_HEADERS = frozenset({b"etag", b"ttlinseconds", b"metadata.ttlinseconds"})
+MISPLACED_HEADERS = frozenset(
+    {
+        b"etag",
+        b"ttlinseconds",
+        b"metadata.ttlinseconds",
+        b"metadata.etag",
+        b"metadata.concurrency",
+        b"options.concurrency",
+    }
+)
 """Option names that callers send as headers by mistake. A write that has one of them is rejected."""
 NO_OPTIONS = RequestOptions()
 _MAX_AGE = re.compile(r"(?:^|[ ,])max-age=([0-9]{1,9})(?:$|[ ,])")
@@ -31,12 +41,24 @@ class TooLarge(Exception):
 class Request:
     """One HTTP request, with its share of the process's limits on requests in flight and on buffered bytes."""
 
-    __slots__ = ("_body_bytes_max", "_receive", "call", "headers", "query", "read_reservation", "reservation", "scope")
+    __slots__ = (
+        "_body_bytes_max",
+        "_receive",
+        "call",
+        "headers",
+        "item",
+        "query",
+        "read_reservation",
+        "reservation",
+        "scope",
+    )
 
     def __init__(self, scope: Scope, receive: Receive, admission: Admission) -> None:
         self.scope = scope
         self.headers: dict[bytes, bytes] = {}
         self.query: Mapping[str, str] = {}
+        self.item: StateItem | None = None
+        """The ETag and options in the body of a get or a delete."""
         self.call: Call | None = None
         """The API operation of this request, once it is known. It supplies the default error code."""
         self._receive = receive
@@ -57,9 +79,14 @@ class Request:
 
         A missing or empty header gives an empty string, which means no condition. A header of just two quote characters
         is returned with its quotes. Its sender asked for a condition, so it must act as an ETag that never matches.
+
+        An ETag in `item` counts too. Raises StateError if it differs from that of the header.
         """
-        etag = self.header(b"if-match")
-        return etag[1:-1] if len(etag) > 2 and etag[0] == etag[-1] == '"' else etag
+        in_header = _unquoted(self.header(b"if-match"))
+        in_body = _unquoted(self.item.etag) if self.item else ""
+        if in_header and in_body and in_header != in_body:
+            raise errors.malformed("If-Match and the body have different ETags: send only one")
+        return in_header or in_body
 
     def check_conditions(self, *, may_match: bool = False) -> None:
         """Raise StateError if a write request has an unsupported header, such as `If-None-Match`.
@@ -69,25 +96,37 @@ class Request:
         """
         if b"if-none-match" in self.headers:
             raise errors.malformed("If-None-Match is not supported: use concurrency=first-write to create a key")
+        if b"if-unmodified-since" in self.headers:
+            raise errors.malformed("If-Unmodified-Since is not supported: use the key's ETag")
         if not may_match and self.header(b"if-match"):
-            raise errors.malformed("If-Match is not supported on this path: set the etag field of each item")
+            raise errors.malformed(
+                "If-Match is not supported on this path: remove it, or set the etag field of each item"
+            )
         for name in MISPLACED_HEADERS & self.headers.keys():
             field_names.check(field_names.HEADERS, (name.decode(),))
 
     def options(self) -> RequestOptions:
         """Return the request-wide options. Raises StateError if a name looks like a misspelled or misplaced option."""
-        query, headers = self.query, self.headers
-        if not query and b"consistency" not in headers and b"concurrency" not in headers:
+        query, headers, item = self.query, self.headers, self.item
+        if not query and item is None and b"consistency" not in headers and b"concurrency" not in headers:
             return NO_OPTIONS
         metadata = {name[len(METADATA) :]: text for name, text in query.items() if name.startswith(METADATA)}
         field_names.check(field_names.METADATA, metadata)
         field_names.check(field_names.QUERY, (name for name in query if not name.startswith(METADATA)))
-        return RequestOptions(
+        options = RequestOptions(
             query.get("consistency", ""),
             query.get("concurrency", ""),
             self.header(b"consistency"),
             self.header(b"concurrency"),
             metadata,
+        )
+        if item is None:
+            return options
+        merged = options.merge_metadata(item.metadata)
+        return RequestOptions(
+            consistency=options.get_consistency(merged, item.consistency) or "",
+            concurrency=options.get_concurrency(merged, item.concurrency) or "",
+            metadata=merged,
         )
 
     def max_age_s(self) -> float | None:
@@ -116,3 +155,7 @@ class Request:
                 raise TooLarge
             is_complete = not message.get("more_body")
         return b"".join(chunks)
+
+
+def _unquoted(etag: str) -> str:
+    return etag[1:-1] if len(etag) > 2 and etag[0] == etag[-1] == '"' else etag

@@ -352,3 +352,52 @@ async def test_grpc_reads_carry_the_session_token_in_metadata(cluster: Any) -> N
         assert (again.data, again.metadata["sessionToken"]) == (b"1", token)
     assert len(cluster.requests(m.Mutate)) == 1
     assert [request.seen for request in cluster.requests(m.SessionGet)] == [cluster.version(b"default\0k")]
+
+
+async def test_a_delete_honours_or_refuses_a_condition_in_its_body(http: httpx.AsyncClient) -> None:
+    async def save() -> str:
+        return (await http.post("/v1.0/state/s?consistency=strong", json=[{"key": "k", "value": 1}])).headers["etag"]
+
+    async def delete(**request: Any) -> int:
+        return (await http.request("DELETE", "/v1.0/state/s/k", **request)).status_code
+
+    old, current = await save(), await save()
+    first_write = {"concurrency": "first-write"}
+    for body in ({"etag": old}, [{"key": "k", "ETag": old}], f'{{"etag": "{old}"}}', {"options": first_write}):
+        assert await delete(json=body) == 409, body
+    for body in ({"If-Match": old}, {"options": {"etag": old}}, {"key": "j", "etag": current}, [{"etag": old}] * 2):
+        assert await delete(json=body) == 400, body
+    assert await delete(data={"etag": old}) == 400
+    assert await delete(json={"etag": old}, headers={"if-match": current}) == 400
+    assert await delete(json={"etag": current, "options": first_write}) == 204
+    assert await delete(content=b"unrelated") == 204
+
+
+async def test_a_get_honours_the_consistency_in_its_body(http: httpx.AsyncClient, cluster: Any) -> None:
+    await http.request("GET", "/v1.0/state/s/k", json={"options": {"consistency": "strong"}})
+    assert {request.strong for request in cluster.requests(m.Get)} == {1}
+
+
+async def test_no_route_drops_a_condition_or_a_pattern(http: httpx.AsyncClient, cluster: Any) -> None:
+    item, lock = {"key": "k", "value": 1}, {"resourceId": "r", "lockOwner": "me", "expiryInSeconds": 9}
+    step, first_write = {"operation": "upsert", "request": item}, {"options": {"concurrency": "first-write"}}
+    for route, request in (
+        ("POST /v1.0/state/s", {"json": [item | {"ifMatch": "x"}]}),
+        ("POST /v1.0/state/s", {"json": [item], "headers": {"metadata.concurrency": "first-write"}}),
+        ("POST /v1.0/state/s/transaction", {"json": {"operations": [step]} | first_write}),
+        ("POST /v1.0/state/s/transaction", {"json": {"operations": [step | first_write]}}),
+        ("POST /v1.0/state/s/transaction", {"json": {"operations": [step | {"metadata": {"ttlInSeconds": "9"}}]}}),
+        ("POST /v1.0/state/s/bulk", {"json": {"keys": ["k"], "options": {"consistency": "strong"}}}),
+        ("POST /v1.0/state/s/k/incr", {"json": {"etag": "x"}}),
+        ("GET /v1.0/state/s", {"json": {"match": "k*"}}),
+        ("DELETE /v1.0/state/s/k?If-Match=x", {}),
+        ("DELETE /v1.0/state/s/k?match=k*", {}),
+        ("DELETE /v1.0/state/s/k", {"headers": {"if-unmodified-since": "Sat, 01 Jan 2000 00:00:00 GMT"}}),
+        ("POST /v1.0-alpha1/lock/s", {"json": lock, "headers": {"if-match": "x"}}),
+        ("POST /v1.0-alpha1/unlock/s", {"json": lock | {"etag": "x"}}),
+        ("PUT /v1.0/metadata/name", {"headers": {"if-match": "x"}}),
+    ):
+        assert (await http.request(*route.split(), **request)).status_code == 400, (route, request)
+    assert cluster.requests(m.Mutate) == []
+    harmless = {"operations": [step], "options": {"concurrency": "last-write", "consistency": "strong"}}
+    assert (await http.post("/v1.0/state/s/transaction", json=harmless)).status_code == 204
