@@ -177,6 +177,13 @@ def _blocking(
     return wait
 
 
+def _blocking_generic(
+    call: Callable[Concatenate[AsyncStore[V], P], Coroutine[Any, Any, T]], *, direct: bool = False
+) -> Callable[Concatenate[Store[V], P], T]:
+    """Like `_blocking`, for a method that takes or returns the store's model. Pyright infers that only from `self`."""
+    return _blocking(call, direct=direct)
+
+
 class Store(StoreHandle[V]):
     """A named keyspace with blocking calls. Get one from `kv.store(name)`; any number of threads may share it.
 
@@ -253,7 +260,7 @@ class Store(StoreHandle[V]):
         """The type of the store's values: "value", "counter", "set" or "siblings"."""
         return self._here()[1].type
 
-    get = _blocking(AsyncStore[V].get, direct=True)
+    get = _blocking_generic(AsyncStore[V].get, direct=True)
     exists = _blocking(AsyncStore.exists, direct=True)
     count = _blocking(AsyncStore.count)
 
@@ -536,15 +543,15 @@ class Store(StoreHandle[V]):
             yield from chunk
 
     explain = _blocking(AsyncStore.explain)
-    put = _blocking(AsyncStore[V].put, direct=True)
-    put_many = _blocking(AsyncStore[V].put_many)
+    put = _blocking_generic(AsyncStore[V].put, direct=True)
+    put_many = _blocking_generic(AsyncStore[V].put_many)
     delete = _blocking(AsyncStore.delete, direct=True)
     add = _blocking(AsyncStore.add, direct=True)
     remove = _blocking(AsyncStore.remove, direct=True)
-    update = _blocking(AsyncStore[V].update)
+    update = _blocking_generic(AsyncStore[V].update)
     incr = _blocking(AsyncStore.incr, direct=True)
     touch = _blocking(AsyncStore.touch, direct=True)
-    pop = _blocking(AsyncStore[V].pop)
+    pop = _blocking_generic(AsyncStore[V].pop)
     delete_prefix = _blocking(AsyncStore.delete_prefix)
 
     def delete_many(

@@ -21,6 +21,7 @@ EXPECTED = {
     "too slow for CI; .ci/run-slow runs them": [
         r"needs Dapr's .* on the PATH",
         r"needs Helm on the PATH",
+        r"needs Pyright on the PATH",
         r"needs KVNODE_BENCHMARKS=all",
     ],
     "they do not apply": [r"the operation has no input that could be invalid"],
