@@ -37,6 +37,14 @@ def start(config: Config, options: list[str], variables: Mapping[str, str] | Non
     `config` must be the configuration that `options` select, with an absolute data directory. `variables` are added to
     the environment. Raises LocalError with the supervisor's log output if the supervisor exits.
     """
+    supervisor, status = _start(config, options, variables)
+    supervisor.returncode = 0  # it is meant to outlive this process, so Popen must not warn that it still runs
+    return status
+
+
+def _start(
+    config: Config, options: list[str], variables: Mapping[str, str] | None
+) -> tuple[subprocess.Popen[bytes], dict[str, Any]]:
     plan.prepare(config, with_gateway=NO_GATEWAY not in options)
     directory = config.data_dir
     log = directory / statefile.LOGS / LOG_NAME
@@ -51,7 +59,7 @@ def start(config: Config, options: list[str], variables: Mapping[str, str] | Non
             start_new_session=True,
         )
     try:
-        return _wait_for_nodes(directory, supervisor, log, log_from)
+        return supervisor, _wait_for_nodes(directory, supervisor, log, log_from)
     except KeyboardInterrupt:  # Ctrl-C does not reach a process in another session
         supervisor.terminate()
         supervisor.wait()
@@ -138,7 +146,7 @@ def cluster(
     plan.prepare(config, with_gateway=with_gateway)
     files.replace(directory / statefile.CONFIG_FILE, config.to_toml().encode())
     ours = ["--data-dir", str(directory), "--owner", str(os.getpid()), *([] if with_gateway else [NO_GATEWAY])]
-    reply = start(config, [*ours, *options], variables)
+    supervisor, reply = _start(config, [*ours, *options], variables)
     try:
         idle = [child.id for child in statefile.parse_children(reply) if child.state != "serving"]
         if idle:
@@ -148,3 +156,5 @@ def cluster(
     finally:
         if statefile.is_supervised(directory):
             stop(directory)
+        with suppress(subprocess.TimeoutExpired):  # it releases the directory shortly before it exits
+            supervisor.wait(STOP_MARGIN_S)

@@ -125,10 +125,12 @@ class Terminal:
         path = os.pathsep.join((str(Path(sys.prefix, "bin")), os.environ["PATH"]))
         self._environment = {**os.environ, "PATH": path, "PWD": str(directory)}
 
-    def run(self, block: Block) -> None:
+    def run(self, block: Block, *, forbids_warnings: bool = False) -> None:
         code = self._remap(block.code)
         if block.language == "python":
-            self._check(code, [sys.executable, "-c", code])
+            options = ["-X", "dev", "-W", "error"] if forbids_warnings else []
+            output = self._check(code, [sys.executable, *options, "-c", code])
+            assert not (forbids_warnings and "Warning" in output), output  # one in a finalizer is only printed
             return
         for command in split_commands(code):
             self._check(
@@ -141,7 +143,7 @@ class Terminal:
     def _remap(self, text: str) -> str:
         return re.sub(rf"\b({'|'.join(DEFAULT_PORTS)})\b", lambda found: self._ports[found[1]], text)
 
-    def _check(self, code: str, arguments: list[str | Path]) -> None:
+    def _check(self, code: str, arguments: list[str | Path]) -> str:
         exit_code = re.search(r"# exit code (\d+)", code)
         deadline_s = time.monotonic() + CONVERGENCE_TIMEOUT_S
         while True:
@@ -158,7 +160,7 @@ class Terminal:
             output = done.stdout + done.stderr
             assert done.returncode == (int(exit_code[1]) if exit_code else 0), f"{code}\n{output}"
             if not missing_output(code, output):
-                return
+                return output
             assert READS.match(code), f"{code}\nprinted {output}"
             assert time.monotonic() < deadline_s, f"{code}\nstill prints {output}"
 
@@ -188,7 +190,7 @@ def test_every_block_is_run_or_marked(page: Path) -> None:
 def test_a_page_runs_as_written(terminal: Terminal, page: Path) -> None:
     for block in parse_blocks(page.read_text()):
         if block.is_run:
-            terminal.run(block)
+            terminal.run(block, forbids_warnings=page == ROOT / "README.md")
 
 
 @pytest.mark.parametrize(
