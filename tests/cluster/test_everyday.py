@@ -96,6 +96,24 @@ def test_deleting_a_prefix_asks_on_a_terminal(url: str, monkeypatch: pytest.Monk
 
 
 @pytest.mark.slow
+def test_only_match_deletes_by_a_pattern(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVNODE_URL", f"{url}/patterns?consistency=strong")
+    with kvclient.sync.connect() as kv:
+        kv.put_many(dict.fromkeys(("u/1", "u/2", "u/33", "v/1", "v/2"), 1))
+        for literal in ("u/*", "--prefix u/*"):
+            assert "kvnode delete --match" in run(f"delete {literal}").stderr
+        for refused in ("*1", "u/1 u/2", "u/* --etag x", "u/* --prefix=", "* --prefix u --everything"):
+            assert run(f"delete --match {refused}").exit_code == 2, refused
+        assert run("delete --prefix u/ --match=").exit_code == 2
+        assert "the whole key" in run("delete --prefix u/ --match 1*").stderr
+        assert kv.count() == 5
+        assert run("delete --everything --match *1").stdout == "2\n"
+        monkeypatch.setattr(output, "is_terminal", lambda stream: stream is not sys.stdout)
+        assert 'Delete 1 key matching "u/?"' in run("delete --match u/?", "y\n").stderr
+        assert [item.key for item in kv.scan()] == ["u/33", "v/2"]
+
+
+@pytest.mark.slow
 def test_a_given_directory_keeps_the_data_and_the_url(tmp_path: Path) -> None:
     with kvnode.LocalCluster(directory=tmp_path) as first, kvclient.sync.connect(first) as kv:
         kv.put("k", 1)

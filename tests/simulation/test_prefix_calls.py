@@ -127,6 +127,21 @@ def test_delete_prefix_deletes_writes_that_only_one_replica_has(level, nodes, by
     run(delete_after_writes_to_a_cut_off_node, level, by_another_client, nodes=nodes)
 
 
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("level", ["strong", "eventual"])
+def test_a_pattern_also_selects_among_writes_that_only_one_replica_has(level):
+    async def scenario(kv, sim):
+        sim.faults.partition("n3")
+        await kv.put_many(dict.fromkeys(KEYS, 1), raise_errors=True)
+        await asyncio.sleep(8)
+        assert await kv.delete_prefix(match="k?[02468]", consistency=level) == 10
+        sim.faults.heal()
+        await asyncio.sleep(15)
+        assert await keys(kv, complete=True) == KEYS[1::2]
+
+    run(scenario)
+
+
 def test_delete_prefix_warns_and_finishes_if_a_replica_freezes(caplog):
     async def scenario(kv, sim):
         await kv.put_many(dict.fromkeys(KEYS, 1), w=3, raise_errors=True)

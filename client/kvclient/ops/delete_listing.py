@@ -3,6 +3,8 @@
 An acknowledged eventual write may exist on only one replica, which even a quorum scan can miss. The client therefore
 asks each connected node to list its keys, in addition to the ordinary scan. If a node fails, its listing is dropped. A
 k-way merge combines the listings, so no key is deleted twice. The merge keeps only one page of each listing in memory.
+
+A pattern never leaves the client. Nodes get one delete for each matching key, so no release of them can ignore it.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from kvclient.net.pool import ConnectionPool
 from kvclient.ops import scan as scans
 from kvclient.ops.batch import each
 from kvclient.ops.first_error import raise_first_error
+from kvclient.ops.glob import Glob
 from kvclient.ops.keys import Exists, Page
 from kvclient.ops.own_writes import OwnWrites, Row
 from kvclient.wire.client_messages import UNDECIDED_MARK
@@ -33,9 +36,9 @@ _log = logging.getLogger("kvclient.ops.scan")
 
 async def pages(
     pool: ConnectionPool, own: OwnWrites, store: str, prefix: str, timeout_s: float, exists: Exists,
-    *, complete: bool, timestamps: bool,
+    *, glob: Glob | None, complete: bool, timestamps: bool,
 ) -> AsyncIterator[Page]:  # fmt: skip
-    """Yield pages of the keys under `prefix` that must be deleted.
+    """Yield pages of the keys under `prefix` that match `glob`, if there is one, and must be deleted.
 
     With `complete`, the scan reads a quorum instead of one replica. The callback `exists` must test a key with the same
     consistency. With `timestamps`, a single-replica scan also fetches a write timestamp for each key, so that each
@@ -49,8 +52,13 @@ async def pages(
     replicas = pool.table.settings(store).replicas
     async with AsyncExitStack() as stack:  # an error in one listing leaves the others suspended
         listings = [await stack.enter_async_context(aclosing(listing)) for listing in (scan, *nodes)]
-        async for scanned, *by_node in await stack.enter_async_context(aclosing(aligned(listings))):
+        async for listed in await stack.enter_async_context(aclosing(aligned(listings))):
+            scanned, *by_node = (_matching(rows, glob) for rows in listed)
             yield await _to_delete(own, exists, scanned, by_node, replicas, complete=complete)
+
+
+def _matching(rows: list[Row], glob: Glob | None) -> list[Row]:
+    return rows if glob is None else [row for row in rows if glob.matches(row[0])]
 
 
 async def _to_delete(

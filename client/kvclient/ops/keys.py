@@ -123,10 +123,13 @@ async def _count_on_nodes(
     return None if None in counts or has_moved else sum(filter(None, counts))
 
 
-def check_deletable(prefix: str, *, everything: bool) -> None:
-    """Raise InvalidRequest if `prefix` is empty, which may be an accident, unless `everything` is True."""
+def check_deletable(prefix: str | None, match: str | None, *, everything: bool) -> None:
+    """Raise InvalidRequest if a delete may be an accident. `prefix` includes the literal start of `match`."""
+    if match == "":
+        raise InvalidRequest("match is empty: pass a pattern, or None to delete every key with the prefix")
     if prefix == "" and everything is not True:
-        raise InvalidRequest("an empty prefix would delete every key of the store: pass everything=True to confirm")
+        cause = "an empty prefix would" if match is None else "a pattern without a prefix or a literal start could"
+        raise InvalidRequest(f"{cause} delete every key of the store: pass everything=True to confirm")
 
 
 def use_timestamp(call: Call[Item], stamp: bytes) -> None:

@@ -183,8 +183,9 @@ class PrefixCalls(BatchCalls[V]):
 
     async def delete_prefix(
         self,
-        prefix: str,
+        prefix: str = "",
         *,
+        match: str | None = None,
         everything: bool = False,
         consistency: Consistency | None = None,
         w: Copies | None = None,
@@ -199,8 +200,9 @@ class PrefixCalls(BatchCalls[V]):
         they are fewer than R, the call logs a warning.
 
         Args:
-            prefix: The prefix of the keys to delete.
-            everything: Must be True if `prefix` is empty.
+            prefix: The prefix of the keys to delete. It is literal text, even if it has a `*`.
+            match: Delete only keys that match this pattern as a whole, as for `scan`.
+            everything: Must be True if `prefix` is empty, unless `match` starts with literal text.
             consistency: The level of the deletes; None uses the store's default. Any level but "eventual" needs a
                 quorum to list the keys.
             w: Number of replicas that must acknowledge each delete, or "any" for one durable copy on any node.
@@ -210,22 +212,26 @@ class PrefixCalls(BatchCalls[V]):
             The number of keys that were found and deleted.
 
         Raises:
-            InvalidRequest: `prefix` is empty without `everything`, or an argument is invalid.
+            InvalidRequest: `everything` is needed, `match` is empty, or an argument is invalid.
             KvError: A page could not be read or a delete failed. Other keys may have been deleted.
         """
         self._pool.check_loop()
         check_prefix("a prefix", prefix)
-        key_ops.check_deletable(prefix, everything=everything)
+        glob = None if match is None else Glob(match)
+        start = prefix if glob is None else glob.narrowed(prefix)
+        key_ops.check_deletable(start, match, everything=everything)
         self._defaults.follow_settings()
         plan = self._defaults.plans.for_write(consistency, None, w)
         timestamps = not plan.strong and plan.w <= 1 and self._is_inherited(KeyCalls.delete)  # R178
         timeout_s = self._defaults.timeout(timeout)
         complete = self._defaults.plans.level(consistency) != "eventual"
-        r = await self._reachable_r(prefix, consistency, timeout_s, complete=complete)
+        if start is None:  # no key with the prefix can match
+            return 0
+        r = await self._reachable_r(start, consistency, timeout_s, complete=complete)
         check = self._check(ReadPlan(int(complete), r), timeout_s)
         own = self._own_writes(timeout_s, complete)
         listed = delete_listing.pages(
-            self._pool, own, self._name, prefix, timeout_s, check, complete=complete, timestamps=timestamps
+            self._pool, own, self._name, start, timeout_s, check, glob=glob, complete=complete, timestamps=timestamps
         )
         return await key_ops.delete_pages(listed, partial(self._delete_page, consistency, w, timeout))
 

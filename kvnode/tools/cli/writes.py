@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvclient import InvalidRequest
+from kvclient.internal import Glob
 from kvnode.tools.admin import output
 from kvnode.tools.admin.output import JsonText
 from kvnode.tools.cli.base import command
@@ -208,16 +209,23 @@ def _exit_not_found(key: str, cluster: ClusterOptions) -> None:
     sys.exit(NOT_FOUND)
 
 
-@command(short_help="Delete a key, or all keys with a prefix.")
+@command(short_help="Delete a key, or keys by prefix or pattern.")
 @click.argument("key", required=False)
 @write_options
 @click.option("--prefix", metavar="PREFIX", help="Delete all keys that start with PREFIX, and print their number.")
+@click.option(
+    "--match",
+    metavar="PATTERN",
+    help="Delete only keys that match this pattern, as for `scan`. One that starts with a wildcard needs --prefix or"
+    " --everything.",
+)
 @click.option("--everything", is_flag=True, help="Delete all keys of the store, and print their number.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def delete(
     key: str | None,
     cluster: ClusterOptions,
     prefix: str | None,
+    match: str | None,
     everything: bool,
     yes: bool,
     w: str | None,
@@ -226,34 +234,63 @@ def delete(
 ) -> None:
     """Delete KEY. Deleting a key that does not exist also succeeds.
 
-    With --prefix or --everything, the command asks for confirmation on a terminal. It deletes the keys in batches, not
-    atomically, and is safe to repeat.
+    With --prefix, --match or --everything, the command asks for confirmation on a terminal. It deletes the keys in
+    batches, not atomically, and is safe to repeat.
     """
     given = specified(w=_parse_w(w), **checks)
-    if [key is not None, prefix is not None, everything].count(True) != 1:
-        raise click.UsageError("pass exactly one of KEY, --prefix and --everything")
+    _check_selection(key, prefix, match, everything=everything)
     if key is not None:
         cluster.use(lambda store: store.delete(key, **given))
+        _note_if_pattern("KEY", key)
         if as_json:
             output.echo(output.as_json({"key": key, "deleted": True}))
         return
-    if prefix == "":
-        raise click.UsageError("an empty --prefix would delete every key of the store; to do that, use --everything")
     if option := next((name for name in ("etag", "concurrency") if name in given), None):
-        raise click.UsageError(f"--{option} applies to one KEY, so it cannot be combined with --prefix or --everything")
+        raise click.UsageError(
+            f"--{option} applies to one KEY, so it cannot be combined with --prefix, --match or --everything"
+        )
     start = prefix or ""
     if not yes and output.is_terminal(sys.stdin) and output.is_terminal(sys.stderr):
-        _confirm(cluster, start)
-    deleted = cluster.use(lambda store: store.delete_prefix(start, everything=everything, **given))
+        _confirm(cluster, start, match)
+    deleted = cluster.use(lambda store: store.delete_prefix(start, match=match, everything=everything, **given))
+    if not deleted:
+        _note_if_pattern("PREFIX", start)
+        if match and Glob(match).narrowed(start) is None:
+            output.notice("no key with PREFIX can match, because the pattern applies to the whole key")
     output.echo(output.as_json({"prefix": start, "deleted": deleted} if as_json else deleted))
 
 
-def _confirm(cluster: ClusterOptions, prefix: str) -> None:
-    """Ask whether to delete the keys under `prefix`, and abort the command unless the user agrees."""
-    keys = cluster.run(lambda kv: kv.store(cluster.store).count(prefix))
-    which = f"with the prefix {output.as_json(prefix)} from" if prefix else "from"
+def _check_selection(key: str | None, prefix: str | None, match: str | None, *, everything: bool) -> None:
+    """Raise UsageError unless the arguments of `delete` say clearly which keys are meant."""
+    scopes = [key is not None, prefix is not None, everything].count(True)
+    if scopes > 1 or (not scopes and match is None):
+        raise click.UsageError("pass exactly one of KEY, --prefix and --everything, or a pattern with --match")
+    if prefix == "":
+        raise click.UsageError("an empty --prefix would delete every key of the store; to do that, use --everything")
+    if match is None:
+        return
+    if key is not None:
+        raise click.UsageError("--match takes no KEY; put the pattern in quotes, and pass a prefix with --prefix")
+    if not match:
+        raise click.UsageError("--match is empty; pass a pattern such as 'user/*'")
+    if not scopes and not Glob(match).narrowed(""):
+        raise click.UsageError(
+            "a pattern that starts with a wildcard could delete every key of the store; add --prefix or --everything"
+        )
+
+
+def _note_if_pattern(argument: str, text: str) -> None:
+    if "*" in text:
+        output.notice(f"{argument} is taken literally; to delete by a pattern, use `kvnode delete --match PATTERN`")
+
+
+def _confirm(cluster: ClusterOptions, prefix: str, match: str | None) -> None:
+    """Ask whether to delete the selected keys, and abort the command unless the user agrees."""
+    keys = cluster.run(lambda kv: kv.store(cluster.store).count(prefix, match=match))
+    which = f" with the prefix {output.as_json(prefix)}" if prefix else ""
+    which += f" matching {output.as_json(match)}" if match else ""
     where = f"store {cluster.store!r} at {cluster.target.address_texts[0]}"
-    output.confirm(f"Delete {keys:,} key{'' if keys == 1 else 's'} {which} {where}?", abort=True)
+    output.confirm(f"Delete {output.counted(keys, 'key')}{which} from {where}?", abort=True)
 
 
 COMMANDS: tuple[click.Command, ...] = (put, add, incr, remove, touch, pop, delete)

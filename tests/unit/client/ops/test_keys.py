@@ -75,6 +75,38 @@ async def test_with_an_old_node_new_writes_are_refused_and_the_other_calls_work(
         assert not any(request.options & m.SCAN_COUNT for request in cluster.nodes[1].kinds(m.Scan))
 
 
+@pytest.mark.parametrize("version", [5, m.VERSION])
+@pytest.mark.parametrize(
+    ("selection", "deleted"),
+    [
+        ({"match": "u/*/cart"}, {"u/1/cart"}),
+        ({"prefix": "u/", "match": "*cart"}, {"u/1/cart"}),
+        ({"match": "*cart", "everything": True}, {"u/1/cart", "v/cart"}),
+        ({"prefix": "v/", "match": "u/*"}, set()),
+        ({"match": "u/"}, set()),
+        ({"match": r"u/\*"}, {"u/*"}),
+        ({"prefix": "u/*"}, {"u/*"}),
+    ],
+)
+async def test_old_and_new_nodes_delete_only_the_keys_that_match(cluster, version, selection, deleted) -> None:
+    stored = {"u/1/cart", "u/1/name", "u/*", "v/cart"}
+    for node in cluster.nodes:
+        node.welcome_changes = {"version": version}
+    async with await cluster.connect(consistency="strong") as kv:
+        await kv.put_many(dict.fromkeys(stored, 1), raise_errors=True)
+        assert await kv.delete_prefix(**selection) == len(deleted)
+        assert {item.key async for item in kv.scan()} == stored - deleted
+
+
+async def test_a_pattern_that_may_be_an_accident_is_refused(cluster: Any, kv: Any) -> None:
+    for match in (None, "*", "?*", "[a-z]*"):
+        with pytest.raises(kvclient.InvalidRequest, match="everything=True"):
+            await kv.delete_prefix(match=match)
+    with pytest.raises(kvclient.InvalidRequest, match="match is empty"):
+        await kv.delete_prefix("u/", match="", everything=True)
+    assert cluster.requests(m.Scan) == []
+
+
 async def test_delete_prefix_reports_a_failed_delete_with_its_key(cluster: Any, kv: Any) -> None:
     await kv.put_many({"k1": 1, "k2": 2}, consistency="strong")
     cluster.everywhere(
