@@ -23,7 +23,7 @@ def store(shared_cluster, request):
 
 def test_the_program_of_the_page_runs(store, shared_cluster, capsys):
     (program,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/use-py-key-value.md").read_text(), re.DOTALL)
-    exec(program.replace("kvnode://db1,db2,db3", url_of(shared_cluster)), {})
+    exec(program.replace("kvnode://127.0.0.1:7401", url_of(shared_cluster)), {})
     assert capsys.readouterr().out == "{'theme': 'dark'}\n"
 
 

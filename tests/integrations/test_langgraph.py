@@ -147,7 +147,7 @@ def test_a_graph_resumes_after_its_process_and_a_node_are_killed(cluster):
 
 def test_the_program_of_the_page_continues_after_its_interrupt(saver, shared_cluster, capsys):
     program = programs()[0]
-    exec(program.replace("kvnode://db1,db2,db3", url_of(shared_cluster)), {})
+    exec(program.replace("kvnode://127.0.0.1:7401", url_of(shared_cluster)), {})
     assert capsys.readouterr().out == "{'amount': 30, 'is_approved': True}\n"
 
 

@@ -1,7 +1,7 @@
 """Decide Paxos proposals that their coordinator abandoned (R32, R65).
 
 A failed coordinator leaves accepted proposals behind. Some were chosen and acknowledged without any replica being
-notified, and others were not chosen. After `_QUERY_AFTER_S`, a replica queries the other replicas, which usually
+notified, and others were not chosen. After `undecided_query_s`, a replica queries the other replicas, which usually
 reveals the outcome. A proposal that remains undecided blocks eventual writes and purges, so after `resolve_after_s` a
 replica runs an identity round (a Paxos round that changes no value). The replicas wait for staggered times so that they
 do not preempt each other.
