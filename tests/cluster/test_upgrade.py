@@ -180,7 +180,8 @@ def test_a_local_cluster_is_controlled_and_stopped_after_its_release_was_replace
     tmp_path: Path, install_release: Callable[[str], Path]
 ) -> None:
     """As after `pip install --upgrade`, the running processes can no longer import a module that has moved."""
-    installed = shutil.copytree(install_release(BEFORE), tmp_path / "installed")
+    unfinished = shutil.ignore_patterns("*.pyc.*")  # another worker may be writing bytecode
+    installed = shutil.copytree(install_release(BEFORE), tmp_path / "installed", ignore=unfinished)
     write_cluster_file(tmp_path / "cluster.toml")
 
     def succeed(*arguments: str) -> str:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import subprocess
 import sys
 from collections.abc import Callable
-from functools import cache
 from pathlib import Path
 
 import pytest
@@ -38,19 +38,28 @@ def released_file(version: str, path: str) -> str:
 
 @pytest.fixture(scope="session")
 def install_release(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
-    """A function that installs a release once, and returns the directory to put on PYTHONPATH."""
+    """A function that installs a release once for all workers, and returns the directory to put on PYTHONPATH."""
     if not HAS_ROCKSDB:
         pytest.skip("needs RocksDB, the only storage engine of releases up to 0.8")
+    own = tmp_path_factory.getbasetemp()
+    shared = own.parent if "PYTEST_XDIST_WORKER" in os.environ else own
 
-    @cache
     def install(version: str) -> Path:
-        directory = tmp_path_factory.mktemp("release")
-        source, packages = directory / "source.tar", directory / "packages"
-        archive = ["git", "-C", ROOT, "archive", "--output", source, COMMITS[version]]
-        if not shutil.which("git") or subprocess.run(archive, check=False).returncode:
-            pytest.skip(f"version {version} is installed from the history, which this checkout lacks")
-        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-build-isolation", "--no-compile"]
-        subprocess.run([*pip, "--target", packages, source], env=os.environ | {"KVNODE_COMPILE": "0"}, check=True)
+        packages = shared / f"release-{version}"
+        with (shared / f"release-{version}.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if not packages.exists():
+                _install(version, tmp_path_factory.mktemp("installing")).rename(packages)
         return packages
 
     return install
+
+
+def _install(version: str, directory: Path) -> Path:
+    source, packages = directory / "source.tar", directory / "packages"
+    archive = ["git", "-C", ROOT, "archive", "--output", source, COMMITS[version]]
+    if not shutil.which("git") or subprocess.run(archive, check=False).returncode:
+        pytest.skip(f"version {version} is installed from the history, which this checkout lacks")
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-build-isolation", "--no-compile"]
+    subprocess.run([*pip, "--target", packages, source], env=os.environ | {"KVNODE_COMPILE": "0"}, check=True)
+    return packages
