@@ -30,12 +30,12 @@ import click
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is imported from the clone; it is not installed
 
 from kvnode.config.tables import STORAGE_ENGINES
-from kvnode.testing.checker.history import Recorder
 from kvnode.testing.checker.operation import describe
 from kvnode.testing.history import client_stats
 from kvnode.tools.admin import output
 from kvnode.util import files
 from kvnode.util.sanitize import sanitize_line
+from scripts.harness.call_log import CallLog
 from scripts.harness.chaos import cluster, convergence, disks, perseus, report, run, schedule, verdict
 from scripts.harness.chaos.nemeses.registry import NEMESES
 
@@ -139,8 +139,9 @@ def _run(
         disk = "a tmpfs in a user namespace" if chaos_cluster.small_disk else "simulated"
         run_log = run.RunLog(plan, nodes, disk, converge_s=converge_s)
         log(f"seed {plan.seed}: {nodes} nodes, {len(plan.windows)} fault windows, about {plan.seconds:.0f} s")
+        recorder = CallLog(time.monotonic, chaos_cluster.replicas, out)
         try:
-            asyncio.run(run.run(chaos_cluster, run_log, Recorder(time.monotonic_ns, out), clients, log))
+            asyncio.run(run.run(chaos_cluster, run_log, recorder, clients, log))
         finally:  # a dead node can end the run before its verdict
             for node_exit in chaos_cluster.unexpected_exits():
                 log(sanitize_line(f"unexpected exit: {node_exit.message}"))

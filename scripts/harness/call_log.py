@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TextIO
 
 from kvclient import EtagMismatch, Item, KvError, OperationRefused
 from kvnode.testing.checker.history import Recorder
@@ -19,8 +19,8 @@ _MODES: Final[dict[Level, Mode]] = {"quorum": "quorum", "strong": "strong"}
 class CallLog(Recorder):
     """A recorder that knows the levels, and turns errors into outcomes."""
 
-    def __init__(self, clock_s: Callable[[], float], replicas: int) -> None:
-        super().__init__(lambda: round(clock_s() * 1e9))
+    def __init__(self, clock_s: Callable[[], float], replicas: int, out: TextIO | None = None) -> None:
+        super().__init__(lambda: round(clock_s() * 1e9), out)
         self.failures: list[Failure] = []
         self.options: dict[Level, dict[str, Any]] = {
             "default": {},
@@ -44,11 +44,14 @@ class CallLog(Recorder):
     def calling(
         self, client: str, f: Function, values: Mapping[str, Value], level: Level, **fields: Any
     ) -> Iterator[list[int]]:
-        """Record a call on the keys of `values`, and yield their indexes. The block records a success itself."""
+        """Record a call on the keys of `values`, and yield their indexes. The block records a success itself.
+
+        `fields` go to `invoke`. Among them, `copies` replaces the level's W or R.
+        """
         mode, w = _MODES.get(level, "eventual"), self.options[level].get("w")
         if level == "session":
             mode, fields["session"] = "eventual" if f == "read" else "strong", client
-        fields |= {"mode": mode, "copies": 0 if w == "any" else w}
+        fields = {"mode": mode, "copies": 0 if w == "any" else w} | fields
         indexes = [self.invoke(client, f, key, value, **fields) for key, value in values.items()]
         try:
             yield indexes

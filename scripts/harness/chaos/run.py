@@ -12,9 +12,9 @@ from typing import Final
 
 import kvclient
 from kvclient import Kv
-from kvnode.testing.checker.history import Recorder
 from kvnode.testing.checker.operation import Operation, Value
 from kvnode.tools.admin import probe
+from scripts.harness.call_log import CallLog
 from scripts.harness.chaos import membership
 from scripts.harness.chaos.cluster import ChaosCluster, LocalError, LostDisk, NodeExit
 from scripts.harness.chaos.convergence import CONVERGE_S, Convergence, wait_for_convergence
@@ -121,7 +121,7 @@ class RunLog:
         return found + [(moment, converged, self.repairs) for moment, converged in self.converged.items()]
 
 
-async def run(cluster: ChaosCluster, run_log: RunLog, recorder: Recorder, clients: int, log: Log) -> None:
+async def run(cluster: ChaosCluster, run_log: RunLog, recorder: CallLog, clients: int, log: Log) -> None:
     """Execute the plan in `run_log` against the cluster, and record the results in `run_log`."""
     rng = random.Random(run_log.plan.seed)
     load = Load(cluster, recorder, random.Random(rng.getrandbits(64)))

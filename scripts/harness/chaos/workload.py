@@ -20,13 +20,13 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 import kvclient
-from kvclient import EtagMismatch, Item, Kv, KvError, OutcomeUnknown
+from kvclient import Kv, KvError, OutcomeUnknown
 from kvclient.net.addresses import parse_seeds
 from kvclient.net.pool import ConnectionPool
 from kvclient.options import Options
-from kvnode.testing.checker.history import Recorder
 from kvnode.testing.checker.operation import Function, Mode
 from scripts.harness.aimed_workload import AimedWorkload
+from scripts.harness.call_log import CallLog, Level
 from scripts.harness.chaos import evicting
 from scripts.harness.chaos.cluster import CACHE, GC_GRACE_S, ChaosCluster
 from scripts.harness.chaos.cpu_pressure import Cpu, cpu
@@ -64,6 +64,7 @@ FINAL_TIMEOUT_S_MAX: Final = 60.0
 REPAIR_S: Final = 1.0
 """Time allowed for read repairs to reach the replicas."""
 FINAL_READS_IN_FLIGHT: Final = 16
+_LEVELS: Final[dict[Mode, Level]] = {"eventual": "default", "strong": "strong"}
 
 
 _timeout: ContextVar[float] = ContextVar("timeout", default=TIMEOUT_S)
@@ -125,7 +126,7 @@ class Client:
         name: str,
         kv: Kv,
         keys: Keys,
-        recorder: Recorder,
+        recorder: CallLog,
         rng: random.Random,
         *,
         profile: ClientProfile,
@@ -140,7 +141,8 @@ class Client:
         self._node = node
         self.failures: list[FailedOperation] = []
         self._written = 0
-        self._etags: dict[str, str] = {}
+        self._etags: dict[str, str | None] = {}
+        """The ETag that this client last saw for each key, or None if the key was absent."""
 
     async def run(self, stop: asyncio.Event, go: asyncio.Event, stays: Callable[[], bool] = lambda: True) -> None:
         """Run operations until `stop` is set or `stays()` is false, pausing while `go` is clear.
@@ -193,41 +195,44 @@ class Client:
         options: dict[str, Any] = {"consistency": mode, "timeout": _timeout.get()}
         if mode == "eventual":
             options["r"] = self._rng.choice(self._copies)
-        with self._recorded(key, "read", mode=mode, copies=options.get("r", 0)) as record:
-            record.item(await self._kv.get(key.name, **options))
+        with self._recorded(key, "read", mode=mode, copies=options.get("r", 0)) as index:
+            self._recorder.returned(index, await self._kv.get(key.name, **options))
 
     async def _write(self, key: Key, mode: Mode) -> None:
         value, options = self._value(), self._eventually()
-        with self._recorded(key, "write", value, mode=mode, copies=options["w"]) as record:
+        with self._recorded(key, "write", value, mode=mode, copies=options["w"]) as index:
             if mode == "eventual":
-                record.made(await self._kv.put(key.name, value, consistency=mode, **options))
+                item = await self._kv.put(key.name, value, consistency=mode, **options)
             else:
-                record.made(await self._with_retry(lambda **id: self._kv.put(key.name, value, consistency=mode, **id)))
+                item = await self._with_retry(lambda **id: self._kv.put(key.name, value, consistency=mode, **id))
+            self._recorder.ok(index, etag=item.etag)
 
     async def _first_write(self, key: Key) -> None:
         etag = self._etags.get(key.name)
         value = self._value()
         checks: dict[str, Any] = {"etag": etag} if etag else {"create": True}
-        with self._recorded(key, "cas" if etag else "create", value, etag=etag) as record:
-            record.made(await self._with_retry(lambda **id: self._kv.put(key.name, value, **checks, **id)))
+        with self._recorded(key, "cas" if etag else "create", value, etag=etag) as index:
+            item = await self._with_retry(lambda **id: self._kv.put(key.name, value, **checks, **id))
+            self._recorder.ok(index, etag=item.etag)
 
     async def _delete(self, key: Key, mode: Mode) -> None:
         options = self._eventually()
-        with self._recorded(key, "delete", mode=mode, copies=options["w"]) as record:
+        with self._recorded(key, "delete", mode=mode, copies=options["w"]) as index:
             if mode == "eventual":
                 await self._kv.delete(key.name, consistency=mode, **options)
             else:
                 await self._with_retry(lambda **id: self._kv.delete(key.name, consistency=mode, **id))
-            record.done()
+            self._recorder.ok(index)
 
     async def _increment(self, key: Key) -> None:
         """Increment a counter with either `add` or `update`, so that the two can race on one key."""
         step = self._rng.randrange(1, 4)
-        with self._recorded(key, "incr", step) as record:
+        with self._recorded(key, "incr", step) as index:
             if self._rng.random() < 0.5:
-                record.item(await self._with_retry(lambda **id: self._kv.add(key.name, step, **id)))
-                return
-            record.item(await self._kv.update(key.name, lambda count: count + step, default=0, timeout=_timeout.get()))
+                item = await self._with_retry(lambda **id: self._kv.add(key.name, step, **id))
+            else:
+                item = await self._kv.update(key.name, lambda count: count + step, default=0, timeout=_timeout.get())
+            self._recorder.returned(index, item)
 
     async def _add(self, key: Key, mode: Mode) -> None:
         """Add a unique token to a CRDT key, and record the outcome and the returned value."""
@@ -294,62 +299,19 @@ class Client:
         etag: str | None = None,
         mode: Mode = "strong",
         copies: int = 0,
-    ) -> Iterator[_Record]:
-        """Record an operation's invocation in the history, and record its failure if the block raises KvError."""
-        count = copies if mode == "eventual" else None
-        index = self._recorder.invoke(
-            self.name, f, key.name, value, etag=etag, mode=mode, node=self._node, copies=count
-        )
-        record = _Record(self._recorder, index)
-        try:
-            yield record
-        except EtagMismatch as lost:
-            record.lost(lost.current)
-        except KvError as error:
-            self._record_failure(f"{f} of {key.name}", error, needs_majority_only=mode == "strong" and not self._node)
-            if error.outcome == "unknown" and f != "read":
-                key.unknown += 1
-                self._recorder.info(index, str(error))
-            else:
-                self._recorder.fail(index, str(error))
-        if record.etag:
-            self._etags[key.name] = record.etag
-        elif record.is_absent:
-            self._etags.pop(key.name, None)
-
-
-class _Record:
-    """Records the completion of one operation in the history."""
-
-    def __init__(self, recorder: Recorder, index: int) -> None:
-        self._recorder = recorder
-        self._index = index
-        self.etag = ""
-        self.is_absent = False
-
-    def item(self, item: Item | None) -> None:
-        """Record the item returned by a read or an increment."""
-        self._remember(item)
-        self._recorder.ok(self._index, None if item is None else item.value, self.etag or None)
-
-    def made(self, item: Item) -> None:
-        """Record the item stored by a successful write."""
-        self._remember(item)
-        self._recorder.ok(self._index, etag=item.etag)
-
-    def lost(self, current: Item | None) -> None:
-        """Record a failed condition, with the key's current item."""
-        self._remember(current)
-        self._recorder.refused(self._index, None if current is None else current.value, self.etag or None)
-
-    def done(self) -> None:
-        """Record a successful delete."""
-        self.is_absent = True
-        self._recorder.ok(self._index)
-
-    def _remember(self, item: Item | None) -> None:
-        self.etag = "" if item is None else item.etag
-        self.is_absent = item is None
+    ) -> Iterator[int]:
+        """Record an operation as `CallLog.calling` does, and remember the ETag or the failure with which it ends."""
+        fields = {"etag": etag, "node": self._node, "copies": copies if mode == "eventual" else None}
+        with self._recorder.calling(self.name, f, {key.name: value}, _LEVELS[mode], **fields) as (index,):
+            yield index
+        operation = self._recorder[index]
+        if operation.is_ok:
+            self._etags[key.name] = operation.saw_etag
+            return
+        if operation.status == "info":
+            key.unknown += 1
+        error = self._recorder.failures[-1].error
+        self._record_failure(f"{f} of {key.name}", error, needs_majority_only=mode == "strong" and not self._node)
 
 
 def _final_timeout_s() -> float:
@@ -371,7 +333,7 @@ class Load:
     """Runs all clients of a chaos run and collects their results."""
 
     cluster: ChaosCluster
-    recorder: Recorder
+    recorder: CallLog
     rng: random.Random
     keys: Keys = field(default_factory=Keys)
     stop: asyncio.Event = field(default_factory=asyncio.Event)
@@ -533,20 +495,18 @@ class Load:
                 crdt_history.final_values[node] = item and item.value
 
     async def _read_all(self, kv: Kv, keys: list[str], node: str, ways: list[tuple[Mode, int | None]]) -> None:
-        client = f"final {node}"
+        client, log = f"final {node}", self.recorder
         limit = asyncio.Semaphore(FINAL_READS_IN_FLIGHT)
+
+        async def read(key: str, mode: Mode, r: int | None) -> None:
+            with log.calling(client, "read", {key: None}, _LEVELS[mode], node=node, is_final=bool(node)) as (index,):
+                log.returned(index, await kv.get(key, consistency=mode, r=r, timeout=_final_timeout_s()))
+            if not log[index].is_ok:
+                self.failed_reads.append(FailedRead(key, mode, node, log[index].error))
 
         async def one(key: str) -> None:
             async with limit:
                 for mode, r in ways:
-                    index = self.recorder.invoke(client, "read", key, mode=mode, node=node, is_final=bool(node))
-                    try:
-                        item = await kv.get(key, consistency=mode, r=r, timeout=_final_timeout_s())
-                    except KvError as error:
-                        self.recorder.fail(index, str(error))
-                        self.failed_reads.append(FailedRead(key, mode, node, str(error)))
-                    else:
-                        value, etag = (None, None) if item is None else (item.value, item.etag)
-                        self.recorder.ok(index, value, etag)
+                    await read(key, mode, r)
 
         await asyncio.gather(*map(one, keys))

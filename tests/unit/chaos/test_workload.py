@@ -11,7 +11,7 @@ import pytest
 
 from kvclient import DeadlineExceeded, EtagMismatch, Item, OutcomeUnknown
 from kvclient.wire.values import VERSION_BYTES, Version
-from kvnode.testing.checker.history import Recorder
+from scripts.harness.call_log import CallLog
 from scripts.harness.chaos import workload
 from scripts.harness.chaos.keys import IN_FLIGHT_MAX, KEYS_PER_KIND, KINDS, OPERATIONS_MAX, UNKNOWN_MAX, Keys
 from scripts.harness.chaos.workload import Client, ClientProfile
@@ -50,7 +50,7 @@ async def recorded(kv: Any, monkeypatch: pytest.MonkeyPatch, f: str = "write", s
     monkeypatch.setattr(workload, "BURSTS", (1,))
     go = asyncio.Event()
     go.set()
-    recorder, ticks = Recorder(iter(range(1000)).__next__), random.Random(seed)
+    recorder, ticks = CallLog(iter(range(1000)).__next__, replicas=3), random.Random(seed)
     profile = ClientProfile({"register": {f: 1}})
     await Client("c1", kv, Keys(), recorder, ticks, profile=profile).run(OnlyOnce(), go)
     (operation,) = recorder.operations
