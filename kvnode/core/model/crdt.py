@@ -3,11 +3,24 @@
 Any replica can apply an operation, and so can a Paxos round. The key's Paxos register acts as one more CRDT replica,
 and its value grows only by joins. `kvclient.wire.crdt` defines the state and its encoding.
 
+Each writer (an *actor*) numbers its operations, and the pair of actor and number is a *dot*. A state has a version
+vector, `seen`, and the dots that still contribute to its value. Suppose that A adds "tea" to a set, and B receives it.
+Then B removes "tea" while A adds "milk":
+
+            seen        dots
+    at A    A:2         A1 "tea", A2 "milk"
+    at B    A:1, B:1
+    joined  A:2, B:1    A2 "milk"
+
+The join drops A1, which B has seen but no longer holds. It keeps A2, which B has not seen.
+
+A *content* is an encoded state, in which each dot is a *row*. A *body* is a content with its version and expiry.
+
 Invariants:
-- A state is a set of operations with no gaps: if it contains an operation of one writer (an *actor*), it contains all
-  earlier operations of that actor. A join is therefore a union, and is commutative, associative and idempotent.
-- No two operations have the same id (actor and number), because a join would drop one of them. A node that may have
-  lost operations in a crash therefore continues as a new actor, and so does every node after a purge.
+- A state is a set of operations with no gaps: if it contains an operation of one actor, it contains all earlier
+  operations of that actor. A join is therefore a union, and is commutative, associative and idempotent.
+- No two operations have the same dot, because a join would drop one of them. A node that may have lost operations
+  in a crash therefore continues as a new actor, and so does every node after a purge.
 
 Sources: the papers cited in `kvclient.wire.crdt`, and two bug reports of Riak. In riak_kv #679, actors were reused
 after a crash. In riak_dt #78, the join used `>=` instead of `>`.
@@ -69,13 +82,17 @@ VECTOR_BYTES_MAX: Final = 256 << 10
 _VECTOR_ENTRY_BYTES: Final = 24
 _COUNTED_ACTORS_MAX: Final = 4
 _ELEMENT_BYTES: Final = 12
+"""The work of one element in a set operation, in the unit of `work_bytes`."""
 _IN_PLACE_ELEMENTS_MAX: Final = 16
-_FLAGS: Final = bytes([ENTRY_CRDT | ENTRY_ABSENT])
+_OVERLAY_FLAGS: Final = bytes([ENTRY_CRDT | ENTRY_ABSENT])
 _PAIR: Final = struct.Struct(">QQ")
 _HASH_BITS: Final = 24
-_NEVER: Final = 1 << 64
-_NUMBER_MAX: Final = 1 << 32
 _COUNT_MAX: Final = (1 << 40) - 1
+"""The greatest operation count in a version, where it shares 64 bits with the hash."""
+_NUMBER_MAX: Final = 1 << 32
+"""The greatest operation number that a client's version vector may have."""
+_NEVER: Final = 1 << 64
+"""A time after every expiry."""
 
 
 class LimitExceeded(Exception):
@@ -144,13 +161,12 @@ def parse_op(tag: int, action: int, content: bytes, expires_at_ms: int, bytes_ma
     if read and tag != TAG_SIBLINGS:
         raise ValueError("only a write of siblings can carry a version vector")
     if action == PUT_BESIDE:
-        return CrdtOp(tag, action, parse_operand(tag, content), expires_at_ms, bytes_max, {})
+        return CrdtOp(tag, action, parse_operand(tag, content), expires_at_ms, bytes_max, read={})
     seen = decode(read).seen if read else None
     if seen and not 0 < min(seen.values()) <= max(seen.values()) <= _NUMBER_MAX:
-        raise ValueError(
-            "the version vector has an operation number that is out of range"
-        )  # Such a version vector would hide future operations.
-    return CrdtOp(tag, action, parse_operand(tag, content), expires_at_ms, bytes_max, seen)
+        # Such a version vector would hide future operations.
+        raise ValueError("the version vector has an operation number that is out of range")
+    return CrdtOp(tag, action, parse_operand(tag, content), expires_at_ms, bytes_max, read=seen)
 
 
 def apply_op(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
@@ -165,7 +181,8 @@ def apply_op(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
     # Each crash adds an actor that no operation can remove (R85). Only the first few count towards the limit, and
     # a counter, which holds nothing but its actors' subtotals, has none.
     adds_data = op.tag != TAG_COUNTER and op.action != REMOVE and bool(op.operand)
-    exempt_bytes = min(max(0, len(seen) - _COUNTED_ACTORS_MAX) * _VECTOR_ENTRY_BYTES, VECTOR_BYTES_MAX)
+    exempt_actors = max(0, len(seen) - _COUNTED_ACTORS_MAX)
+    exempt_bytes = min(exempt_actors * _VECTOR_ENTRY_BYTES, VECTOR_BYTES_MAX)
     if adds_data and len(content) - exempt_bytes > op.bytes_max:
         raise LimitExceeded
     return _pack(seen, content, origin.timestamp, _times(body, content, op, origin))
@@ -173,22 +190,24 @@ def apply_op(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
 
 def work_bytes(body: bytes, op: CrdtOp | None) -> int:
     """Estimate the cost of applying `op` to `body`, as the size of the state that is decoded and encoded."""
-    return len(body) + (len(op.operand) * _ELEMENT_BYTES if op is not None and op.tag == TAG_SET else 0)
+    elements = len(op.operand) if op is not None and op.tag == TAG_SET else 0
+    return len(body) + elements * _ELEMENT_BYTES
 
 
 def _edit(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
     """Return the content of `body` after `op`."""
     state = _state(body, op.tag)
     actor = _actor(state.seen, origin)
-    number = state.seen.get(actor, 0) + 1
-    kept, new = _KINDS[op.tag](state, op, actor, origin.timestamp)
-    dots = kept | {(actor, number + at): dot_value for at, dot_value in enumerate(new)}
+    last_number = state.seen.get(actor, 0)
+    kept, new = _APPLY_BY_TAG[op.tag](state, op, actor, origin.timestamp)
+    dots = kept | {(actor, last_number + 1 + at): dot_value for at, dot_value in enumerate(new)}
     # The put of a counter's current sum may need no new subtotal, but still replaces the expiry.
     sets_expiry = op.action == PUT and bool(op.operand)
     if dots == state.dots and not (op.read or sets_expiry):
         return body_content(body)
     seen = _union(state.seen, op.read or {})
-    seen[actor] = number + max(0, len(new) - 1)
+    # A remove adds no dot, but still takes a number. Otherwise a join could not tell that this state is the newer one.
+    seen[actor] = last_number + max(1, len(new))
     return encode(State(op.tag, seen, dots))
 
 
@@ -200,10 +219,11 @@ def _edit_set(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
     if op.tag != TAG_SET or body_tag(body) != TAG_SET or op.action == PUT or len(op.operand) > _IN_PLACE_ELEMENTS_MAX:
         return b""
     seen, rows = decode_rows(body_content(body))
-    actor, count = _actor(seen, origin), len(rows)
+    actor = _actor(seen, origin)
     if actor not in seen:  # a new actor may change the index in every row
         return b""
     place = list(seen).index(actor)
+    rows_before = len(rows)
     for element in op.operand:
         start = bisect_left(rows, (element,))
         while start < len(rows) and rows[start][0] == element:
@@ -211,7 +231,7 @@ def _edit_set(body: bytes, op: CrdtOp, origin: Origin) -> bytes:
         if op.action == ADD:
             seen[actor] += 1
             rows.insert(start, (element, place, seen[actor], None))
-    if op.action == REMOVE and len(rows) < count:
+    if op.action == REMOVE and len(rows) < rows_before:
         seen[actor] += 1
     return encode_rows(TAG_SET, seen, rows)
 
@@ -228,7 +248,9 @@ def restored_body(tag: int, operands: list[Any], timestamp: int, times: tuple[in
     empty, actor = State(tag, {}, {}), Actor(_PAIR.pack(timestamp, 0))
     values: list[DotValue] = []
     for at, operand in enumerate(operands):
-        values += _KINDS[tag](empty, CrdtOp(tag, PUT, operand), actor, timestamp - len(operands) + at)[1]
+        written_at = timestamp - len(operands) + at  # siblings are ordered by their timestamps
+        _, new = _APPLY_BY_TAG[tag](empty, CrdtOp(tag, PUT, operand), actor, written_at)
+        values += new
     seen = {actor: max(1, len(values))}
     content = encode(State(tag, seen, {(actor, 1 + at): value for at, value in enumerate(values)}))
     return _pack(seen, content, timestamp, times)
@@ -245,47 +267,63 @@ def _actor(seen: dict[Actor, int], origin: Origin) -> Actor:
     If the version vector `seen` already has an id of this node, the node reuses that id. After a crash, the node takes
     a new id instead.
     """
-    first, last = _PAIR.pack(0, origin.since)[8:], _PAIR.pack(0, origin.writer)[8:]
-    own = [actor for actor in seen if actor[8:] == last or first <= actor[8:] < last]
-    return max(own, default=Actor(_PAIR.pack(origin.timestamp, origin.writer)))
+    new = Actor(_PAIR.pack(origin.timestamp, origin.writer))
+    current = _writer_of(new)
+    oldest = min(origin.since.to_bytes(8, "big"), current)
+    own = [actor for actor in seen if oldest <= _writer_of(actor) <= current]
+    return max(own, default=new)
+
+
+def _writer_of(actor: Actor) -> bytes:
+    """Return the writer id in `actor`. It is big-endian, so the bytes compare like the number."""
+    return actor[8:]
+
+
+def _has_seen(seen: dict[Actor, int], dot: tuple[Actor, int]) -> bool:
+    actor, number = dot
+    return number <= seen.get(actor, 0)
 
 
 def _apply_counter(state: State, op: CrdtOp, actor: Actor, timestamp: int) -> tuple[Dots, list[DotValue]]:
-    """Apply a counter operation, and return a tuple of the existing entries to keep and the entries to add.
+    """Apply a counter operation, and return the dots to keep and the values of the new ones.
 
-    An entry is one writer's subtotal. It is stored under the id of the operation that wrote it (its *dot*). A put sets
-    the total, and is allowed only in a Paxos round. Adds that are concurrent with a put are added to its total.
+    Each dot holds one actor's subtotal, and an actor changes only its own. If the others sum to 7, a put of 10 makes
+    that 3. A put is allowed only in a Paxos round. Adds that are concurrent with a put are added to its total.
     """
     kept = {dot: dot_value for dot, dot_value in state.dots.items() if dot[0] != actor}
-    subtotal = op.operand - sum([part for _, part in kept.values()]) + (state.value if op.action == ADD else 0)
+    total = state.value + op.operand if op.action == ADD else op.operand
+    subtotal = total - sum([part for _, part in kept.values()])
     if op.action == ADD and abs(subtotal) > AMOUNT_MAX:
         raise LimitExceeded
-    return kept, [("", subtotal)] if subtotal else []
+    return kept, ([("", subtotal)] if subtotal else [])
 
 
 def _apply_set(state: State, op: CrdtOp, actor: Actor, timestamp: int) -> tuple[Dots, list[DotValue]]:
-    """Apply a set operation, and return a tuple of the existing entries to keep and the entries to add.
+    """Apply a set operation, and return the dots to keep and the values of the new ones.
 
-    An entry is an element of the set. It is stored under a *dot*, which is the id of the operation that added it. An
-    add gives the element a new dot even if the element is already present. A concurrent remove then deletes only the
+    An add gives the element a new dot even if the element is already present. A concurrent remove then deletes only the
     old dot, so the add wins.
     """
+    new: list[DotValue] = [] if op.action == REMOVE else [(element, None) for element in op.operand]
+    if op.action == PUT:
+        return {}, new
     replaced = frozenset(op.operand)
-    kept = {
-        dot: dot_value for dot, dot_value in state.dots.items() if op.action != PUT and dot_value[0] not in replaced
-    }
-    return kept, [] if op.action == REMOVE else [(element, None) for element in op.operand]
+    kept = {dot: (element, None) for dot, (element, _) in state.dots.items() if element not in replaced}
+    return kept, new
 
 
 def _apply_siblings(state: State, op: CrdtOp, actor: Actor, timestamp: int) -> tuple[Dots, list[DotValue]]:
+    """Apply a put of siblings, and return the dots that its client has not read, and the value of the new one."""
     read = state.seen if op.read is None else op.read
-    kept = {dot: dot_value for dot, dot_value in state.dots.items() if dot[1] > read.get(dot[0], 0)}
-    if op.operand and len(kept) >= SIBLINGS_MAX:
+    kept = {dot: dot_value for dot, dot_value in state.dots.items() if not _has_seen(read, dot)}
+    if not op.operand:
+        return kept, []
+    if len(kept) >= SIBLINGS_MAX:
         raise LimitExceeded
-    return kept, [("", (timestamp, op.operand))] if op.operand else []
+    return kept, [("", (timestamp, op.operand))]
 
 
-_KINDS: Final = {TAG_COUNTER: _apply_counter, TAG_SET: _apply_set, TAG_SIBLINGS: _apply_siblings}
+_APPLY_BY_TAG: Final = {TAG_COUNTER: _apply_counter, TAG_SET: _apply_set, TAG_SIBLINGS: _apply_siblings}
 
 
 def _times(body: bytes, content: bytes, op: CrdtOp, origin: Origin) -> tuple[int, int]:
@@ -301,7 +339,15 @@ def _times(body: bytes, content: bytes, op: CrdtOp, origin: Origin) -> tuple[int
     if op.action in (ADD, REMOVE) and not body_is_absent(body):
         return expires_ms, set_ms
     now_ms = max(timestamp_to_ms(origin.timestamp), origin.issued_ms)
-    return op.expires_at_ms, max(now_ms, set_ms + (op.expires_at_ms != expires_ms))
+    if op.expires_at_ms != expires_ms:
+        set_ms += 1  # the new expiry must win a join with the old one, even if this clock is behind
+    return op.expires_at_ms, max(now_ms, set_ms)
+
+
+def _expiry_order(times: tuple[int, int]) -> tuple[int, int]:
+    """Return the sort key of a result of `_times`. Of two expiries that were set at once, the later one wins."""
+    expires_ms, set_ms = times
+    return set_ms, expires_ms or _NEVER
 
 
 # -- Joins
@@ -326,15 +372,17 @@ def join(one: bytes, other: bytes) -> bytes:
     if one_tag != other_tag:
         return one if one_tag > other_tag else other
     one_seen, other_seen = decode_seen(body_content(one)), decode_seen(body_content(other))
+    if one_seen == other_seen:
+        return max(one, other)  # if two operations share a dot (R1), every replica drops the same one
     seen = _union(one_seen, other_seen)
     if seen == one_seen:
-        # If two operations share an id (R1), every replica drops the same one.
-        return one if seen != other_seen else max(one, other)
+        return one
     if seen == other_seen:
         return other
     timestamp = max(version_timestamp(body_version(one)), version_timestamp(body_version(other)))
-    times = max(body_times(one), body_times(other), key=lambda times: (times[1], times[0] or _NEVER))
-    return _pack(seen, _join_contents(one_tag, seen, body_content(one), body_content(other)), timestamp, times)
+    times = max(body_times(one), body_times(other), key=_expiry_order)
+    content = _join_contents(one_tag, seen, body_content(one), body_content(other))
+    return _pack(seen, content, timestamp, times)
 
 
 def _join_contents(tag: int, seen: dict[Actor, int], one: bytes, other: bytes) -> bytes:
@@ -357,7 +405,7 @@ def _decode_for(joined: dict[Actor, int], content: bytes) -> tuple[dict[Actor, i
     places = {actor: place for place, actor in enumerate(joined)}
     moved = [places[actor] for actor in seen]
     if moved != list(range(len(moved))):
-        rows = [row if moved[row[1]] == row[1] else (row[0], moved[row[1]], row[2], row[3]) for row in rows]
+        rows = [(element, moved[place], number, payload) for element, place, number, payload in rows]
     return seen, rows
 
 
@@ -366,16 +414,8 @@ def _union(one: dict[Actor, int], other: dict[Actor, int]) -> dict[Actor, int]:
 
 
 def _surviving_dots(state: State, other: State) -> Dots:
-    """Return the entries of `state` that survive a merge with `other`.
-
-    The result is keyed by *dot*, which is the id of the operation that added the entry. If `other` has seen an entry
-    but no longer holds it, the entry was removed and does not survive.
-    """
-    return {
-        dot: dot_value
-        for dot, dot_value in state.dots.items()
-        if dot in other.dots or dot[1] > other.seen.get(dot[0], 0)
-    }
+    """Return the dots of `state` that survive a join. One that `other` has seen but no longer holds was removed."""
+    return {dot: value for dot, value in state.dots.items() if dot in other.dots or not _has_seen(other.seen, dot)}
 
 
 def merge_overlay(record: bytes, one: Entry, other: Entry = NO_ENTRY) -> Entry:
@@ -384,7 +424,7 @@ def merge_overlay(record: bytes, one: Entry, other: Entry = NO_ENTRY) -> Entry:
     `one` and `other` are the writes, and `record` is the encoded Paxos value. Return NO_ENTRY if `record` already
     contains all operations of the writes.
     """
-    body = join(record, join(one[1:], other[1:]))
+    body = join(record, join(one[1:], other[1:]))  # an entry is one byte of flags, and a body
     return NO_ENTRY if body == record else make_overlay_entry(body)
 
 
@@ -393,7 +433,7 @@ def make_overlay_entry(body: bytes) -> Entry:
 
     The entry is flagged as a CRDT, so it is merged with any Paxos value of the key instead of competing by version.
     """
-    return Entry(_FLAGS + body)
+    return Entry(_OVERLAY_FLAGS + body)
 
 
 def combine_entries(base: bytes, one: Entry, other: Entry) -> Entry:
@@ -435,5 +475,9 @@ def _pack(seen: dict[Actor, int], content: bytes, timestamp: int, times: tuple[i
     zero, because no CRDT write supersedes another. The count stops at its maximum, so that a client cannot crash the
     node with a forged version vector.
     """
-    count = min(sum(seen.values()), _COUNT_MAX) << _HASH_BITS | xxh3_64_intdigest(content) >> 64 - _HASH_BITS
-    return body_pack(Version(NO_BASE_BALLOT + _PAIR.pack(timestamp, count)), *times, content)
+    count = min(sum(seen.values()), _COUNT_MAX)
+    short_hash = xxh3_64_intdigest(content) >> (64 - _HASH_BITS)
+    rank = (count << _HASH_BITS) | short_hash
+    version = Version(NO_BASE_BALLOT + _PAIR.pack(timestamp, rank))
+    expires_ms, set_ms = times
+    return body_pack(version, expires_ms, set_ms, content)
