@@ -113,9 +113,15 @@ def unpack(packed: bytes) -> Epoch:
     except (TypeError, KeyError, AttributeError, msgpack.exceptions.UnpackException) as error:
         raise ValueError(f"malformed epoch: {error!r}") from error
     return Epoch(
-        number, ring, following[0] if following else None, places, tuple(map(int, dead)), tuple(map(int, former)),
-        Ballot(base), stores,
-    )  # fmt: skip
+        number,
+        ring,
+        next=following[0] if following else None,
+        addresses=places,
+        dead=tuple(map(int, dead)),
+        former=tuple(map(int, former)),
+        base=Ballot(base),
+        stores=stores,
+    )
 
 
 def pack_ring(ring: RingRecord) -> bytes:

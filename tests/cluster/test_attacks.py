@@ -129,7 +129,8 @@ def test_invalid_json_value_affects_only_reads_of_that_key(attacked: RealCluster
     client.put(b"default\0c", b'\x01"good"')
     for command in (["export"], ["scan", "--values"], ["scan", "--json"]):
         result = attacked.kvnode(*command)
-        assert (result.returncode, "good" in result.stdout) == (0, True), result.stderr
+        assert result.returncode == 0, result.stderr
+        assert "good" in result.stdout
     assert "Traceback" not in attacked.kvnode("get", "a").stderr
     with run_gateway(make_settings(attacked)) as gateway, Http(gateway) as http:
         items = http.post("/v1.0/state/statestore/bulk", json={"keys": ["b", "c"]}).json()

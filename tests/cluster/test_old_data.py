@@ -196,7 +196,8 @@ def test_a_backup_is_restored_before_the_first_start(old: OldData, tmp_path: Pat
         refused = kvnode(
             "up", "--restore", "default.jsonl", "--no-gateway", "--data-dir", str(tmp_path), cwd=old.directory
         )
-        assert (refused.returncode, "is not a backup" in refused.stderr) == (2, True)
+        assert refused.returncode == 2
+        assert "is not a backup" in refused.stderr
         return
     up = ("up", "--detach", "--no-gateway", "--data-dir", str(tmp_path), "--restore")
     try:

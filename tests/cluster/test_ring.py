@@ -71,7 +71,8 @@ def test_an_invalid_membership_change_is_rejected_and_changes_nothing(
     shared_cluster: Any, command: str, message: str
 ) -> None:
     done = shared_cluster.kvnode(*command.split())
-    assert (done.returncode, message in done.stderr) == (4, True), done.stderr
+    assert done.returncode == 4, done.stderr
+    assert message in done.stderr
     stats = ring(shared_cluster)
     assert (stats["epoch"], stats["is_joint"]) == (1, False)
 
@@ -88,7 +89,8 @@ def test_an_invalid_membership_change_is_rejected_and_changes_nothing(
 def test_an_invalid_node_name_starts_no_process(shared_cluster: Any, command: str, message: str) -> None:
     before = [node.id for node in statefile.running(shared_cluster.directory).nodes]
     done = shared_cluster.kvnode(*command.split())
-    assert (done.returncode, message in done.stderr) == (1, True), done.stderr
+    assert done.returncode == 1, done.stderr
+    assert message in done.stderr
     assert [node.id for node in statefile.running(shared_cluster.directory).nodes] == before
 
 
@@ -103,7 +105,8 @@ def test_a_node_that_lost_its_disk_is_rebuilt_from_the_others(filled: Any) -> No
     filled.kvnode("kill", "n3")
     shutil.rmtree(filled.directory / "n3")
     done = filled.kvnode("restart", "n3")
-    assert (done.returncode, "`kvnode replace n3`" in done.stderr) == (1, True), done.stderr
+    assert done.returncode == 1, done.stderr
+    assert "`kvnode replace n3`" in done.stderr
     assert filled.node("n3").state == "waiting"
     done = filled.kvnode("replace", "n3")
     assert (done.returncode, done.stdout.splitlines()[-1]) == (
@@ -119,7 +122,8 @@ def test_a_change_without_a_majority_is_rejected(filled: Any) -> None:
     for name in ("n2", "n3"):
         filled.kvnode("kill", name)
     done = filled.kvnode("replace", "n2", "n4")
-    assert (done.returncode, "rejected: 1 of 3 nodes are reachable" in done.stderr) == (4, True), done.stderr
+    assert done.returncode == 4, done.stderr
+    assert "rejected: 1 of 3 nodes are reachable" in done.stderr
     for name in ("n2", "n3"):
         assert filled.kvnode("restart", name).returncode == 0
     assert filled.kvnode("replace", "n2", "n4").returncode == 0
@@ -231,7 +235,8 @@ def test_apply_updates_the_ring_from_an_edited_cluster_file(filled: Any, tmp_pat
         heavy = replace(config.nodes[0], weight=2.5, zone="a")
         file.write_text(replace(config, stores=stores, nodes=(heavy, *config.nodes[1:])).to_toml())
         planned = kvnode("plan", "--config", str(file))
-        assert (planned.returncode, "replicas or weights change" in planned.stdout) == (0, True), planned.stderr
+        assert planned.returncode == 0, planned.stderr
+        assert "replicas or weights change" in planned.stdout
         assert ring(filled)["epoch"] == epoch - 2
         done = kvnode("apply", "--config", str(file))
         assert done.returncode == 0, done.stderr
@@ -239,7 +244,8 @@ def test_apply_updates_the_ring_from_an_edited_cluster_file(filled: Any, tmp_pat
         assert (stats["epoch"], stats["stores"]["default"], stats["nodes"][0]["weight"]) == (epoch, [copies, 2, 2], 2.5)
         assert filled.kvnode("status", "--wait", "60").stdout.startswith("all is well")
     done = kvnode("apply", "--config", str(file))
-    assert (done.returncode, "ring 5 already matches the cluster file" in done.stderr) == (4, True)
+    assert done.returncode == 4
+    assert "ring 5 already matches the cluster file" in done.stderr
     file.write_text(replace(config, partitions=8).to_toml())
     assert "cannot change the number of partitions from 256 to 8" in kvnode("apply", "--config", str(file)).stderr
     more = tuple(

@@ -213,7 +213,8 @@ def test_a_node_with_an_unusable_or_wrong_certificate_fails_to_start(
     cert, key = config.pair("n1")
     cert.write_bytes(config.pair("n2")[0].read_bytes())
     result = command("node", "n1", "--config", str(file))
-    assert (result.returncode, "cannot be used" in result.stderr) == (2, True), result.stderr
+    assert result.returncode == 2, result.stderr
+    assert "cannot be used" in result.stderr
     key.write_bytes(config.pair("n2")[1].read_bytes())
     assert "was issued for kvnode://local/node/n2" in command("node", "n1", "--config", str(file)).stderr
     key.chmod(0o644)

@@ -73,7 +73,8 @@ def test_a_restore_declares_the_stores_that_the_target_lacks_and_changes_no_othe
         saved = json.loads(run("restore", file, "--check", "--json").stdout)["settings"]["sessions"]
         assert (saved["replicas"], saved["ttl"], saved["gc_grace"]) == (2, 900, 120)
         tried = run("restore", file, "--store", "likes", "--dry-run")
-        assert ("would declare 'likes'" in tried.stderr, "1 key would be created" in tried.stdout) == (True, True)
+        assert "would declare 'likes'" in tried.stderr
+        assert "1 key would be created" in tried.stdout
         done = run("restore", file)
         assert done.returncode == 0, done.stderr
         assert "not restored" not in done.stderr

@@ -293,11 +293,13 @@ async def test_a_backup_is_restored_after_every_disk_is_deleted(
         restorer.kill()
         restorer.communicate()
         done = new.kvnode("restore", str(file), "--json")
-        assert (done.returncode, "resuming the interrupted restore" in done.stderr) == (0, True), done.stderr
+        assert done.returncode == 0, done.stderr
+        assert "resuming the interrupted restore" in done.stderr
         assert parse_report(done)["before"] + parse_report(done)["written"] == len(expected)
         async with kvclient.connect(new.addresses) as kv:
             for store, given in {"default": 7, "statestore": 0, "forever": 0, "perishable/é \x01": 0}.items():
                 expected[store, "lock-tokens"] = [(b"%d" % (given + 2**32), True)], None
             assert await everything(kv) == expected
         again = new.kvnode("restore", str(file))
-        assert (again.returncode, "not empty" in again.stderr) == (2, True)
+        assert again.returncode == 2
+        assert "not empty" in again.stderr

@@ -257,7 +257,8 @@ async def claim_in_doubt(call) -> None:
         unknown = error
     else:
         claim(False, "an operation of the lost cluster has run again")
-    assert ("restored" in str(unknown), unknown.retryable) == (True, False)
+    assert "restored" in str(unknown)
+    assert unknown.retryable is False
 
 
 @inside(changed_once)

@@ -215,7 +215,8 @@ async def test_only_the_gateway_of_up_shows_every_store_and_edits_only_text(
             counter = {"store": "undeclared", "key": "lock-tokens", "etag": shown[0]["etag"], "kind": "json"}
             for method in ("DELETE", "PUT"):
                 refused = await http.request(method, "/key", params=counter, content=b"0")
-                assert (refused.status_code, "fencing tokens" in refused.text) == (400, True)
+                assert refused.status_code == 400
+                assert "fencing tokens" in refused.text
             http.headers["X-Forwarded-For"] = "192.0.2.1"
             assert (await http.get("/stores")).json() == ["default"]
             for path in ("/keys", "/key", "/explain"):

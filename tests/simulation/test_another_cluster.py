@@ -228,7 +228,8 @@ def test_a_gateway_serves_the_restored_stores_and_tells_its_subscribers_what_was
             await asyncio.sleep(1)
             await store.save_all([Save(key, b"lost") for key in ("key0", "later")])
             await asyncio.sleep(1)
-            assert ("s" in served, seen["all"]) == (True, {"key0": "lost", "later": "lost"})
+            assert "s" in served
+            assert seen["all"] == {"key0": "lost", "later": "lost"}
 
             for host in world.hosts:
                 world.crash(host.index)

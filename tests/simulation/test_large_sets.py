@@ -11,7 +11,7 @@ import kvclient
 from kvclient.testing import Simulator
 from kvnode.config import local
 from kvnode.core.model import crdt
-from kvnode.core.paxos.key_state import WorkingState
+from kvnode.core.paxos.key_state import _COPY_SPEEDUP, WorkingState
 from scripts.harness.simulator.mutants import large_rows
 
 pytestmark = [pytest.mark.slow, pytest.mark.patches]
@@ -87,12 +87,15 @@ def test_a_single_replica_also_works_in_bounded_steps(level, monkeypatch):
 
 
 def test_touches_of_a_large_value_run_in_bounded_steps(monkeypatch):
+    value_bytes = 4 << 20
+    touch_work_bytes = value_bytes // _COPY_SPEEDUP
+
     async def scenario(sim):
         async with kvclient.connect(sim.address, consistency="strong") as kv:
-            await kv.put("k", bytes(4 << 20))
+            await kv.put("k", bytes(value_bytes))
             counts = count_per_iteration(monkeypatch, WorkingState, "follow")
             await asyncio.gather(*(kv.touch("k", 60) for _ in range(30)))
-            assert max(counts) == 16
+            assert max(counts) == crdt.STEP_BYTES_MAX // touch_work_bytes
 
     simulate(scenario, seeds=1)
 

@@ -195,14 +195,14 @@ def play(scenario):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", list(dict(CASES)))
-def test_holds(scenario):
+def test_the_cluster_keeps_its_promise_under_load(scenario):
     play(scenario)
 
 
 @pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize(("scenario", "mutant"), CASES)
-def test_fails_under_its_mutant(scenario, mutant, monkeypatch):
+def test_a_mutant_breaks_the_promise(scenario, mutant, monkeypatch):
     mutant(monkeypatch)
     with pytest.raises((AssertionError, kvclient.KvError)):
         play(scenario)

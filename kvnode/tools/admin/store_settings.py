@@ -45,9 +45,12 @@ def parse_reply(stats: Mapping[str, Any]) -> Outcome:
     """Parse a node's reply to a request to change the store settings."""
     changes = [Change(*(each[field] for field in Change._fields)) for each in stats["store_changes"]]
     return Outcome(
-        changes, stats.get("refused", ""), stats.get("has_no_record", False), stats.get("is_outdated", False),
-        stats["epoch"],
-    )  # fmt: skip
+        changes,
+        refused=stats.get("refused", ""),
+        is_unsupported=stats.get("has_no_record", False),
+        is_outdated=stats.get("is_outdated", False),
+        epoch=stats["epoch"],
+    )
 
 
 async def replace(

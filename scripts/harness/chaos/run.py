@@ -239,9 +239,16 @@ async def _window(load: Load, run_log: RunLog, nemeses: tuple[Nemesis, ...], rng
             run_log.canaries.append(probe._replace(message=f"{nemesis.name}: {probe.message}"))
 
         ctx = FaultContext(
-            cluster, own, run_log.plan.window_s, note, run_log.probes.append, record_canary, wait_replicated,
-            len(nemeses) == 1, begun,
-        )  # fmt: skip
+            cluster,
+            rng=own,
+            seconds=run_log.plan.window_s,
+            log=note,
+            record_probe=run_log.probes.append,
+            record_canary=record_canary,
+            wait_replicated=wait_replicated,
+            is_alone=len(nemeses) == 1,
+            begun=begun,
+        )
         if "ring" not in nemesis.resources:
             await begun.wait()
         try:

@@ -53,7 +53,9 @@ def test_traceback_is_part_of_its_record(capsys: pytest.CaptureFixture[str], as_
     if as_json:
         assert rest == []
         stats = json.loads(first)
-        assert (stats["level"], stats["node"], "no such thing" in stats["traceback"]) == ("error", "n1", True)
+        assert stats["level"] == "error"
+        assert stats["node"] == "n1"
+        assert "no such thing" in stats["traceback"]
     else:
         assert rest[-1] == "  ValueError: no such thing"
         assert all(line.startswith("  ") for line in rest)

@@ -257,7 +257,8 @@ async def test_a_restarted_component_knows_its_instances_without_a_second_init(p
     assert "secret" not in (process.settings.directory / "instances.json").read_text()
     async with process.running() as client:
         found = await get(client, "k")
-        assert (found.data, "ttlExpireTime" in found.metadata) == (b"1", True)
+        assert found.data == b"1"
+        assert "ttlExpireTime" in found.metadata
         await init(client, store="others")
         assert (await get(client, "k")).data == b""
     async with process.running() as client:

@@ -106,7 +106,8 @@ async def test_an_item_may_add_to_a_number(client: Client) -> None:
     await client.call("SaveState", save_request(item("n", b"3", operation="add"), item("n", b"-1", operation="add")))
     assert (await get(client, "n")).data == b"2"
     refused = await client.refused("SaveState", save_request(item("n", b"-3", operation="add", least="0")))
-    assert (refused.code, "the value is 2" in refused.message) == (grpc.StatusCode.ABORTED, True)
+    assert refused.code == grpc.StatusCode.ABORTED
+    assert "the value is 2" in refused.message
 
 
 async def test_a_ttl_is_stored_and_its_expiry_time_returned(client: Client, cluster: Any) -> None:

@@ -261,7 +261,8 @@ def test_explain_reports_the_size_and_expiry_of_a_value() -> None:
     put(world, b"old", a)
     settle(world)
     committed = explained(world)["replicas"][0]["committed"]
-    assert (committed["value"], "expires_ms" in committed) == ("3 bytes", False)
+    assert committed["value"] == "3 bytes"
+    assert "expires_ms" not in committed
 
 
 def test_explain_modifies_nothing() -> None:

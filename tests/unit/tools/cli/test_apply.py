@@ -63,13 +63,15 @@ def test_a_setting_that_was_changed_during_the_confirmation_is_not_undone(world,
 def test_a_ring_that_was_changed_during_the_confirmation_is_not_undone(world):
     assert apply(file(2.0, drafts={}), lambda: apply(file(3.0))) == 4
     view = world.hosts[0].node.view
-    assert (view.membership.ring.nodes[0].weight, "drafts" in view.stores) == (3.0, False)
+    assert view.membership.ring.nodes[0].weight == 3.0
+    assert "drafts" not in view.stores
 
 
 def test_a_change_goes_on_if_a_part_of_it_was_made_during_the_confirmation(world):
     assert apply(file(2.0, a={"ttl_s": 60}, b={}), lambda: apply(file(a={"ttl_s": 60}))) == 0
     view = world.hosts[0].node.view
-    assert (view.membership.ring.nodes[0].weight, "b" in view.stores) == (2.0, True)
+    assert view.membership.ring.nodes[0].weight == 2.0
+    assert "b" in view.stores
 
 
 @pytest.mark.slow

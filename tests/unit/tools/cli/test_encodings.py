@@ -79,6 +79,8 @@ def test_tables_and_errors_are_printed(run: Run) -> None:
     store = {"type": "value", "has_keys": True, "replicas": 3, "ttl_s": 0}
     store |= {"consistency": "eventual", "concurrency": "last-write"}
     code, out, _ = run({TEXT: store}, "stores")
-    assert (code, b"Zo" in out) == (0, True)
+    assert code == 0
+    assert b"Zo" in out
     code, _, err = run(None, "get", "k", "--consistency", TEXT)
-    assert (code, b"Zo" in err) == (2, True)
+    assert code == 2
+    assert b"Zo" in err

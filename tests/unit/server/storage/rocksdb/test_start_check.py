@@ -121,7 +121,8 @@ async def test_other_damage_does_not_make_a_salvage_use_outdated_tables(stopped:
     os.truncate(crashed / "rows" / name, 10)
     with read_stopped(crashed) as rows:
         found = dict(rows.scan())
-    assert (key(0) in found, key(1) in found) == (False, True)
+    assert key(0) not in found
+    assert key(1) in found
     assert name in rows.damage.files
     assert manifest_of(crashed).name not in rows.damage.files
 

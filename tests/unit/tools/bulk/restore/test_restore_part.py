@@ -123,7 +123,8 @@ def test_a_time_is_read_as_kvnode_and_other_programs_print_it(time: str) -> None
 )
 def test_an_ambiguous_or_invalid_time_is_refused(time: str) -> None:
     result = CliRunner().invoke(bulk.restore, ["missing.gz", "--store", "a", "--dry-run", "--since", time])
-    assert (result.exit_code, "a time with its zone" in result.output) == (2, True)
+    assert result.exit_code == 2
+    assert "a time with its zone" in result.output
 
 
 @pytest.mark.slow
