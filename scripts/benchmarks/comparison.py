@@ -11,7 +11,8 @@ With `--many-keys`, it measures listings, batches and transactions instead, on k
 
 With `--ycsb`, it runs YCSB's workloads (`ycsb.py`). Loading takes long, so the stores are started and loaded once, and
 then take turns. Each turn begins when the store's files are in the page cache and the machine is idle. It measures
-the latency of one caller's reads and writes, each for a third of `--seconds`, and then the workloads.
+the latency of one caller's reads and writes, each for a third of `--seconds`, and then the workloads. A and F, in
+which half of the calls write, need a long `--write-seconds` to include deferred work such as compactions.
 
     scripts/compare.py --ycsb A E --only kvnode-quorum postgres
     scripts/compare.py --many-keys list-10 txn-3
@@ -66,6 +67,7 @@ OPTIONS = options(
     partitions=number(None, "number of kvnode's partitions, with --many-keys"),
     ycsb=some_of(ycsb.WORKLOADS) | {"nargs": "*", "default": None},
     records=number(100_000, "number of records, with --ycsb"),
+    write_seconds=number(None, "seconds for the workloads A and F of --ycsb (default: --seconds)", least=0.5),
     summary=path("write the medians of --ycsb into a Markdown page, between its markers"),
     figures=saved("load saved --json output instead of measuring"),
     svg=path("write a bar chart as SVG"),
@@ -75,7 +77,7 @@ _STORES: Mapping[str, Mapping[str, object]] = {"": PEERS, "many_keys": many_keys
 _OWN_OPTIONS = {
     "": {"svg", "concurrency", "keys", "value_bytes"},
     "many_keys": {"many_keys", "nodes", "partitions", "keys", "value_bytes"},
-    "ycsb": {"ycsb", "records", "summary", "concurrency"},
+    "ycsb": {"ycsb", "records", "write_seconds", "summary", "concurrency"},
 }
 """The options of each suite, apart from those that all have."""
 Turn = Callable[[], Awaitable[dict[str, float]]]
@@ -131,6 +133,18 @@ def blocking_gets(connect: Callable[[], AbstractContextManager[Any]] | None, key
         return blocking_loop(lambda rng: client.get(f"key{rng.randrange(keys):08}"), seconds)
 
 
+async def ycsb_rates(driver: ycsb.Driver, arguments: argparse.Namespace) -> dict[str, float]:
+    """Run each selected workload for its time, and return their calls per second."""
+    rates: dict[str, float] = {}
+    for name in arguments.ycsb or ycsb.WORKLOADS:
+        if arguments.write_seconds and ycsb.WORKLOADS[name].write_part >= 0.5:
+            rates |= await driver.measure([name], arguments.concurrency, arguments.write_seconds)
+            await ycsb.until_idle(arguments.write_seconds)  # its last compaction could fill a shorter measurement
+        else:
+            rates |= await driver.measure([name], arguments.concurrency, arguments.seconds)
+    return rates
+
+
 async def _ycsb_turn(name: str, arguments: argparse.Namespace, running: AsyncExitStack) -> Turn:
     """Start and load a store, which runs until `running` is closed."""
     directory = running.enter_context(tempfile.TemporaryDirectory(prefix="kvnode-compare-"))
@@ -145,7 +159,7 @@ async def _ycsb_turn(name: str, arguments: argparse.Namespace, running: AsyncExi
         await ycsb.until_idle(arguments.seconds)
         try:
             latencies = await driver.measure_latencies(arguments.seconds / 3)
-            rates = await driver.measure(arguments.ycsb or [*ycsb.WORKLOADS], arguments.concurrency, arguments.seconds)
+            rates = await ycsb_rates(driver, arguments)
         except ycsb.WrongResult as error:
             raise ycsb.WrongResult(f"{PEERS[name].title}: {error}") from None
         return rates | latencies
@@ -169,7 +183,7 @@ async def compare(names: Sequence[str], arguments: argparse.Namespace) -> dict[s
     async with AsyncExitStack() as running:
         if suite == "ycsb":
             measures = [*(arguments.ycsb or ycsb.WORKLOADS), *ycsb.LATENCIES]
-            details = {suite: {"records": arguments.records}}
+            details = {suite: {"records": arguments.records, "write_seconds": arguments.write_seconds}}
             settings |= {"keys": arguments.records, "value_bytes": ycsb.RECORD_BYTES}
             turns = {name: await _ycsb_turn(name, arguments, running) for name in names}
         elif suite == "many_keys":

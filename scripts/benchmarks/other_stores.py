@@ -350,7 +350,7 @@ def _redis_servers(directory: Path) -> Iterator[int]:
     for port in ports:
         (directory / str(port)).mkdir()
         settings = {"port": port, "bind": HOST, "dir": directory / str(port), "save": "", "repl-diskless-sync-delay": 0}
-        settings |= {"appendonly": "yes", "appendfsync": "always", "auto-aof-rewrite-min-size": "1gb"}
+        settings |= {"appendonly": "yes", "appendfsync": "always"}
         settings |= {} if port == ports[0] else {"replicaof": f"{HOST} {ports[0]}"}
         commands.append([find("redis-server"), *(word for k, v in settings.items() for word in (f"--{k}", str(v)))])
     with servers(directory, commands):

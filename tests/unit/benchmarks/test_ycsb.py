@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+from argparse import Namespace
 from collections import Counter
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -91,3 +93,15 @@ def test_ranks_follow_the_zipf_distribution():
 def test_an_option_of_another_suite_is_refused(words):
     with pytest.raises(UsageError, match="--ycsb"):
         comparison.run(bench.parse(["compare", *words.split()]))
+
+
+@pytest.mark.parametrize(("write_seconds", "expected_s"), [(30, 30), (None, 2)])
+async def test_only_the_workloads_with_many_writes_run_for_the_write_seconds(write_seconds, expected_s, monkeypatch):
+    class ReportsSeconds:
+        async def measure(self, names, workers, seconds):
+            return dict.fromkeys(names, seconds)
+
+    monkeypatch.setattr(ycsb, "until_idle", AsyncMock())
+    arguments = Namespace(ycsb=[], concurrency=1, seconds=2, write_seconds=write_seconds)
+    measured = await comparison.ycsb_rates(ReportsSeconds(), arguments)
+    assert measured == dict.fromkeys("BCDE", 2) | dict.fromkeys("AF", expected_s)
