@@ -27,7 +27,7 @@ class Reader:
         self._folder = folder
 
     def head(self) -> Head:
-        """Return the head."""
+        """Read and verify the root of the checksums."""
         try:
             return Head.decode((self._execute("SELECT data FROM head LIMIT 1").fetchone() or _NOTHING)[0])
         except files.FAILURES as error:
