@@ -17,7 +17,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from kvclient import runtime, tasks
+from kvclient import loop_end, runtime, tasks
 from kvclient.errors import KvError, NotConnected
 from kvclient.net.outage import Outage
 from kvclient.ops.watch import report_outage
@@ -81,13 +81,16 @@ class FirstConnection(Generic[Client]):
 
     async def close(self) -> None:
         """Stop connecting, or close the client."""
-        self._is_closed = True
-        if self._timer is not None:
-            self._timer.cancel()
+        self._stop_retrying()
         if self._attempt is not None and self._attempt.cancel():
             await asyncio.wait((self._attempt,))
         if self.client is not None:
             await self.client.close()
+
+    def _stop_retrying(self) -> None:
+        self._is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
 
     def _start(self, wait_s: float) -> asyncio.Task[Client]:
         """Return the task of the current connection attempt. Start one if there is none, or if the last one failed."""
@@ -95,7 +98,8 @@ class FirstConnection(Generic[Client]):
             if self._timer is not None:
                 self._timer.cancel()
             self._attempt = tasks.start(self._connect(wait_s))
-            self._attempt.add_done_callback(partial(self._on_attempt_done, tasks.at_loop_end(self.close)))
+            cancel_loop_hook = loop_end.register(loop_end.Hook(self.close, abort=self._stop_retrying))
+            self._attempt.add_done_callback(partial(self._on_attempt_done, cancel_loop_hook))
         return self._attempt
 
     async def _connect(self, wait_s: float) -> Client:

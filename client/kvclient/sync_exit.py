@@ -1,6 +1,6 @@
 """Ends the client's work on event loops when the program exits.
 
-The program's own loops that are idle and still open run once more, so that their clients release their locks (R228).
+The clients of the program's idle loops are closed, and the locks that its closed loops still hold are released (R228).
 The client's background loops are parked. The thread of a parked loop blocks forever.
 
 uvloop enters Python from C for each event. If a daemon thread does so after the interpreter is gone, the process dies
@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
-from kvclient import runtime, tasks
+from kvclient import late_release, loop_end, runtime
 from kvclient.net import threads
 
 PARK_S: Final = 1.0
@@ -77,7 +77,8 @@ class _ExitHandler:
         # At a real exit there is no calling frame. A program that runs or clears its handlers itself may continue.
         if sys._getframe().f_back is None:
             try:
-                tasks.end_idle_loops()
+                loop_end.end_idle_loops()
+                late_release.release_abandoned()
             finally:  # it waits for the nodes and runs the program's callbacks, so Ctrl-C may interrupt it
                 _park_all()
 

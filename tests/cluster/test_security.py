@@ -9,6 +9,7 @@ import signal
 import socket
 import ssl
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -513,3 +514,28 @@ def test_a_backup_requires_an_admin_user(guarded: Any, tmp_path: Path, monkeypat
     done = guarded.kvnode("backup", str(tmp_path / "backup.gz"))
     assert (done.returncode, list(tmp_path.iterdir())) == (4, [])
     assert 'it requires a rule with do = "admin"' in done.stderr
+
+
+LEFT_OPEN = """
+import asyncio, atexit, os, uvloop, kvclient
+kv = kvclient.connect({addresses!r}, **{credentials!r}, lazy=True, timeout=30, connect_timeout=30)
+for loop in asyncio.new_event_loop(), uvloop.new_event_loop():
+    loop.set_debug(False)  # it would report slow callbacks
+    loop.run_until_complete(kv.get("absent"))
+    loop.call_soon(os._exit, 3)
+    loop.close()
+loop = asyncio.new_event_loop()
+loop.set_debug(False)
+atexit.register(loop.close)
+loop.run_until_complete((lock := kv.lock("left-open", ttl=600)).acquire())
+"""
+
+
+def test_a_client_with_tls_that_is_left_open_ends_quietly_and_releases_its_lock(guarded: RealCluster) -> None:
+    """R228"""
+    credentials = credentials_for(guarded.config, "admin")
+    program = LEFT_OPEN.format(addresses=guarded.addresses, credentials=credentials)
+    ended = subprocess.run([sys.executable, "-X", "dev", "-c", program], capture_output=True, text=True, timeout=120)
+    assert (ended.returncode, ended.stderr) == (0, "")
+    with kvclient.sync.connect(guarded.addresses, **credentials, timeout=30) as kv:
+        assert kv.get("left-open", consistency="strong") is None

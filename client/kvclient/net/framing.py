@@ -190,6 +190,10 @@ class FramedProtocol(asyncio.Protocol):
             self._transport.close()
         self._end()
 
+    def discard_unsent(self) -> None:
+        """Let a closed connection give up its socket, without waiting for the node to read what was written."""
+        self._abort(self._reason)
+
     def _abort(self, reason: str) -> None:
         """Close the connection, and discard what has not been sent."""
         self._reason = self._reason or reason

@@ -19,9 +19,9 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, NamedTuple
 
-from kvclient import runtime, tasks
+from kvclient import loop_end, runtime, tasks
 from kvclient.errors import InvalidRequest, KvError, NotConnected, Overloaded
 from kvclient.net.activity import Activity
 from kvclient.net.addresses import Address, Seeds
@@ -73,6 +73,13 @@ def task_failure(error: BaseException) -> KvError:
     return failure
 
 
+class Destination(NamedTuple):
+    """What a new pool needs to reach the cluster of an earlier one."""
+
+    seeds: Seeds
+    credentials: Credentials
+
+
 class _Owner:
     """The target of a weak reference, which a compiled class cannot be."""
 
@@ -97,6 +104,8 @@ class ConnectionPool:
         """The clock estimate with which the latest connection began."""
         self.before_close: Callable[[], Awaitable[None]] | None = None
         """Awaited at the start of `close`. It can still send requests, but cannot start background tasks."""
+        self.has_leases: Callable[[], bool] = lambda: False
+        """Returns whether `before_close` has anything to do."""
         self._identity = ClusterIdentity()
         self.router: Router
         """Chooses the connection for each request. It exists once `open` has returned."""
@@ -121,7 +130,7 @@ class ConnectionPool:
         self._dial_s = min(connect_timeout_s, DIAL_S)
         self._tasks: dict[asyncio.Task[None], None] = {}
         """The background tasks. Unlike a set, a dictionary keeps the order of their cancellation deterministic."""
-        self._cancel_loop_hook = tasks.at_loop_end(self.close)
+        self._cancel_loop_hook = loop_end.register(loop_end.Hook(self.close, self._abort, self._needs_loop))
         self._is_closing = False
         self._closer: asyncio.Task[None] | None = None
         """The task that completes a cancelled `close`."""
@@ -172,6 +181,12 @@ class ConnectionPool:
         return self._credentials.hello_fields.get("client", "")
 
     @property
+    def destination(self) -> Destination:
+        """How to reach this cluster again. It lists all nodes, because the seeds may be down by then."""
+        addresses = tuple(dict.fromkeys([*self.seeds.addresses, *self.table.addresses]))
+        return Destination(Seeds(addresses, self.table.cluster, self.seeds.ca), self._credentials)
+
+    @property
     def links(self) -> dict[str, NodeConnection]:
         """The open connections by node name."""
         return {} if self._router is None else self._router.links
@@ -196,6 +211,18 @@ class ConnectionPool:
         if self.before_close is not None:
             await self.before_close()
         self._end()
+
+    def _needs_loop(self) -> bool:
+        return self.has_leases()  # it is set only after the first connections have opened
+
+    def _abort(self) -> None:
+        """Close the pool while its loop is stopped, and leave its tasks to `tasks.unwind_all`."""
+        self._end()
+        for link in [*self.links.values(), *self._lanes]:
+            link.discard_unsent()
+        for task in list(self._tasks):
+            if task.remove_done_callback(self._on_task_done):
+                del self._tasks[task]
 
     def new_owner(self) -> object:
         """Return an object whose garbage collection closes the pool."""

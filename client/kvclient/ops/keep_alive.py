@@ -16,7 +16,7 @@ from kvclient import tasks
 from kvclient.errors import KvError, NotConnected
 from kvclient.item import item_content
 from kvclient.net.pool import task_failure
-from kvclient.ops import results, strong_write
+from kvclient.ops import held_keys, results, strong_write
 from kvclient.ops.context import ClientContext
 from kvclient.ops.mutation import Mutation
 from kvclient.state.locks import RenewalTimer
@@ -38,6 +38,7 @@ async def hold(
     heartbeat = _Heartbeat(context, seen, key, put, timeout_s)
     task = context.pool.start(heartbeat.run())
     context.locks.track(task, heartbeat.timer)  # closing the client deletes the key too
+    held_keys.track(context.pool, task, heartbeat.held)
     try:
         if (error := await asyncio.shield(heartbeat.started)) is not None:
             raise error
@@ -63,6 +64,7 @@ class _Heartbeat:
         """
         self.started: asyncio.Future[KvError | None] = context.loop.create_future()
         self.timer = RenewalTimer(context.pool.stalls)
+        self.held = held_keys.HeldKey(put.name.partition(b"\0")[0].decode(), key)
 
     async def run(self) -> None:
         """Write the key until `timer` is stopped, and then delete it. A failure of the first write ends the task."""
@@ -99,8 +101,10 @@ class _Heartbeat:
     async def _write(self) -> None:
         self._report_gap()
         self._is_in_doubt, began_s = True, self._context.loop.time()
+        self.held.note_sent(self._put.content, self._put.ttl_ms / 1000)
         reply, _ = await strong_write.mutate(self._context, self._put, self._timeout_s)
         self._etag = format_etag(results.version_applied(self._seen, self._key, self._put, reply))
+        self.held.note_applied(self._etag)
         self._is_in_doubt, self._expires_s = False, began_s + self._put.ttl_ms / 1000
 
     def _report_gap(self) -> None:

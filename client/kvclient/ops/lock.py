@@ -22,6 +22,7 @@ from kvclient import runtime, tasks
 from kvclient.errors import DeadlineExceeded, EtagMismatch, KvError, LockNotAcquired, NotConnected
 from kvclient.item import Item
 from kvclient.net.pool import task_failure
+from kvclient.ops import held_keys
 from kvclient.ops.context import ClientContext
 from kvclient.ops.lock_queue import RETRY_PAUSE_S, LockQueue, LockStore, Waiter, is_transient
 from kvclient.state.locks import RenewalTimer
@@ -31,8 +32,6 @@ from kvclient.wire.lock_keys import TOKENS as TOKENS  # noqa: PLC0414
 SLEEP_S: Final = 0.1
 HOLDER_READ_S: Final = 1.0
 """Time allowed for reading who holds the lock, after `wait` has passed."""
-SENT_MAX: Final = 32
-"""More than the number of renewals that can fail in a row before a lease is lost."""
 
 _log = logging.getLogger(__name__)
 
@@ -104,8 +103,9 @@ class Lease:
         self._ttl_s, self._timeout_s, self._spare_s = ttl_s, timeout_s, spare_s
         self._slept_s = runtime.slept_s()
         self._etag: str | None = None
-        self._sent: deque[Any] = deque(maxlen=SENT_MAX)
+        self._sent: deque[Any] = deque(maxlen=held_keys.UNCONFIRMED_MAX)
         """Copies of the values that the key may have. There are several if the program mutates its `value`."""
+        self._held = held_keys.HeldKey(store.name, key, before_delete=self._expire)
         self._stalls = stalls
         self._timer = RenewalTimer(stalls)
         self._observer: Callable[[], None] = lambda: None
@@ -152,6 +152,11 @@ class Lease:
         if not self.taken.done():
             self.taken.set_result(error)
 
+    def _expire(self) -> None:
+        """End the lease after its loop has ended. Other threads may still test `lost`."""
+        self.lost.at_s = 0.0
+        self._observer()
+
     def _describe_loss(self) -> str:
         return f"the lock {self._key!r:.80} in store {self._store.name!r} was lost (ttl={self._ttl_s:g})"
 
@@ -164,10 +169,12 @@ class Lease:
         value = {"token": self.token, "holder": self._value}
         if self.token and (not self._sent or value != self._sent[-1]):
             self._sent.append(contents.decode(contents.encode(value)))
+        self._held.note_sent(contents.encode(value) if self.token else None, ttl_s)
         item = await self._store.put(
             self._key, value, create=is_first, etag=self._etag, consistency="strong", ttl=ttl_s, timeout=timeout_s
         )
         self._etag, self.lost.at_s = item.etag, began_s + self._ttl_s
+        self._held.note_applied(item.etag)
 
     async def _delete(self) -> None:
         try:
@@ -356,6 +363,7 @@ class _Attempts:
             lease.token = 1 + int.from_bytes(runtime.random_bytes(6))
         keeper = self._keeper = context.pool.start(lease.keep())
         context.locks.track(keeper, lease._timer)
+        held_keys.track(context.pool, keeper, lease._held)
         await asyncio.wait((lease.taken,))
         if (error := lease.taken.result()) is not None:
             raise error

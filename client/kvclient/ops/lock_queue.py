@@ -33,10 +33,12 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
+from kvclient import content as contents
 from kvclient import runtime
 from kvclient.errors import EtagMismatch, InternalError, KvError, NotConnected, OutcomeUnknown
 from kvclient.item import Item
 from kvclient.net.pool import task_failure
+from kvclient.ops import held_keys
 from kvclient.ops.context import ClientContext
 from kvclient.options import Concurrency, Consistency, Ttl
 from kvclient.wire.lock_keys import presence_key, queue_key
@@ -140,6 +142,7 @@ class LockQueue:
     def __init__(self, context: ClientContext, store: LockStore, lock: str) -> None:
         self._context, self._store, self._lock = context, store, lock
         self._client = runtime.random_bytes(8).hex()
+        self._held = held_keys.HeldKey(store.name, presence_key(lock, self._client))
         self._waiters: deque[Waiter] = deque()
         self._changed = asyncio.Event()
         self._is_joined = False
@@ -214,6 +217,7 @@ class LockQueue:
                 NotConnected("the client is closed: connect again")
             )
             publisher.add_done_callback(self._on_publisher_done)
+            held_keys.track(self._context.pool, publisher, self._held)
         while self._failure is None and not (waiter.ticket and self._waiters[0] is waiter):
             waiter.woken.clear()
             await waiter.woken.wait()
@@ -330,7 +334,9 @@ class LockQueue:
             self._context.pool.stalls.report(f"later waiters for the lock {self._lock!r:.80} may overtake this client")
         ttl_s = max(PRESENCE_S_MIN, min(PRESENCE_S_MAX, *(waiter.ttl_s for waiter in self._waiters)))
         key, value = presence_key(self._lock, self._client), presence._asdict()
-        await self._store.put(key, value, consistency="strong", concurrency="last-write", ttl=ttl_s)
+        self._held.note_sent(contents.encode(value), ttl_s)
+        item = await self._store.put(key, value, consistency="strong", concurrency="last-write", ttl=ttl_s)
+        self._held.note_applied(item.etag)
         self._published_first, self._presence_due_s = presence.first, now_s + ttl_s / 2
         self._presence_expires_s = now_s + ttl_s
 

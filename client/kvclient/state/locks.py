@@ -86,6 +86,10 @@ class Locks:
         for timer in self._timers.values():
             timer.wake()
 
+    def has_leases(self) -> bool:
+        """Return whether a lease is being acquired, held or released."""
+        return bool(self.leases)
+
     async def release_all(self) -> None:
         """Release all leases, and wait until their tasks have finished."""
         if self.leases:

@@ -107,17 +107,46 @@ async def abandoned():
 ACQUIRE = "loop = asyncio.new_event_loop(); loop.run_until_complete(acquire())\n"
 INTERRUPTED_EXIT = """
 import asyncio, signal
-async def connect(): return await kvclient.connect(sys.argv[1], timeout=30)
+lock = kvclient.connect(sys.argv[1], lazy=True, timeout=30).lock("lock", ttl=600)
 loop = asyncio.new_event_loop()
-left_open = loop.run_until_complete(connect())
+loop.run_until_complete(lock.acquire())
 signal.signal(signal.SIGINT, signal.default_int_handler)
 loop.call_soon(signal.raise_signal, signal.SIGINT)  # the loop next runs in the exit handler
 """
 IN_THREAD = f"thread = threading.Thread(target=exec, args=({ACQUIRE!r}, globals())); thread.start(); thread.join()"
 
 
-def run(program, served):
-    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", program, served.nodes[0].address]
+WATCHDOG = """
+import asyncio, os, sys, uvloop, kvclient
+class Owner:
+    def __del__(self):
+        self.timer.cancel()
+        {last_use}
+        self.loop.close()
+owner = Owner()
+owner.loop, owner.kv = {module}.new_event_loop(), kvclient.connect(sys.argv[1], lazy=True, timeout=30)
+owner.loop.run_until_complete(owner.kv.put("k", 1))
+owner.timer = owner.loop.call_later(0, os._exit, 3)
+sys.last_value = owner  # the interpreter drops this first, after the exit handlers
+del owner
+"""
+REGISTERED_CLOSE = """
+import asyncio, atexit, os, sys, uvloop, kvclient
+loop = {module}.new_event_loop()
+atexit.register(loop.close)
+kv = kvclient.connect(sys.argv[1].replace("127.0.0.1", "localhost"), lazy=True, timeout=30)
+loop.run_until_complete((lock := kv.lock("lock", ttl=600)).acquire())
+loop.call_soon(os._exit, 3)
+"""
+CHILD_EXITS = """
+type(loop).close(loop)
+if child := os.fork():
+    os._exit(os.waitpid(child, 0)[1])
+"""
+
+
+def run(program, served, *options):
+    command = [sys.executable, *options, "-W", "ignore::DeprecationWarning", "-c", program, served.nodes[0].address]
     return subprocess.run(command, capture_output=True, text=True, timeout=60)
 
 
@@ -185,6 +214,34 @@ def test_an_interrupt_while_the_exit_closes_a_client_does_not_crash_the_process(
     ended = run(PROGRAM.format(CONNECT + INTERRUPTED_EXIT), served)
     assert "KeyboardInterrupt" in ended.stderr
     assert ended.returncode == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("module", ["asyncio", "uvloop"])
+@pytest.mark.parametrize("last_use", ["", "self.loop.run_until_complete(self.kv.close())"], ids=["closed", "run"])
+def test_the_exit_leaves_a_loop_without_locks_to_its_owner(served, module, last_use):
+    """R228."""
+    ended = run(WATCHDOG.format(module=module, last_use=last_use), served, "-W", "always::ResourceWarning")
+    assert (ended.returncode, ended.stderr) == (0, "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("module", ["asyncio", "uvloop"])
+def test_the_exit_releases_the_lock_of_a_loop_whose_close_was_registered_early(served, module):
+    """R228."""
+    ended = run(REGISTERED_CLOSE.format(module=module), served)
+    assert (ended.returncode, ended.stderr) == (0, "")
+    with kvclient.sync.connect(served.nodes[0].address, consistency="strong", timeout=30) as kv:
+        assert kv.get("lock") is None
+
+
+@pytest.mark.slow
+def test_the_exit_of_a_forked_child_leaves_the_lock_of_a_closed_loop(served):
+    """R228."""
+    ended = run(REGISTERED_CLOSE.format(module="asyncio") + CHILD_EXITS, served)
+    assert (ended.returncode, ended.stderr) == (0, "")
+    with kvclient.sync.connect(served.nodes[0].address, consistency="strong", timeout=30) as kv:
+        assert kv.exists("lock")
 
 
 def test_the_loop_of_a_closed_client_is_forgotten(served):

@@ -14,7 +14,8 @@ from unit.client.every_call import CALLS, KEYS, both, hold
 
 import kvclient
 import kvclient.sync
-from kvclient import tasks
+from kvclient import loop_end
+from kvclient.ops import held_keys
 from kvnode import config
 from kvnode.testing.simulated import Simulator
 
@@ -287,6 +288,7 @@ def test_a_loop_that_cannot_run_again_drops_an_open_client_quietly(served, end, 
     caplog.clear()
     loop, unraisable = asyncio.new_event_loop(), []
     monkeypatch.setattr(sys, "unraisablehook", unraisable.append)
+    monkeypatch.setattr(held_keys, "_held", {})  # the cluster is gone when this process exits
     held = loop.run_until_complete(hold_both(served))
     if end == "closed by a forked child":
         with monkeypatch.context() as patch:
@@ -311,7 +313,7 @@ def test_a_loop_that_is_collected_with_the_object_that_closes_it_does_not_run_ag
         def __del__(self):
             self.loop.close()
 
-    monkeypatch.setattr(tasks, "_run_hooks", lambda loop, hooks: runs.append(len(hooks)))
+    monkeypatch.setattr(loop_end, "_end_clients", lambda loop, hooks: runs.append(len(hooks)))
     gc.collect()
     owner = Owner()
     owner.cycle, owner.loop = owner, asyncio.new_event_loop()
