@@ -95,6 +95,20 @@ def test_the_history_of_such_a_program_passes(write):
     assert f"calls:\n- `{write.__name__}` at " in str(history.check())
 
 
+def test_the_history_of_an_update_passes_if_its_retry_fails_too():
+    async def scenario(sim):
+        async with kvclient.connect(sim.address, timeout=1) as kv:
+            await update(kv)
+            sim.faults.hold_answers("n1")
+            asyncio.get_running_loop().call_later(3, sim.faults.heal)
+            await once(update, kv)
+            await holds(2)(kv)
+
+    with kvnode.History() as history:
+        Simulator(local(1))(scenario, seeds=1)
+    history.check().assert_passed()
+
+
 def test_a_blind_retry_charges_twice_and_the_failure_names_the_lost_reply():
     async def program(kv):
         for _ in range(4):
@@ -185,6 +199,22 @@ def test_only_a_pop_that_finds_its_key_can_have_an_unknown_outcome():
 
     assert kinds_of(run(lambda kv: program(kv, exists=False))) == {"delay", "refusal"}
     assert kinds_of(each for each in run(lambda kv: program(kv, exists=True)) if each.method == "pop") == OF_WRITES
+
+
+def test_a_put_after_a_pop_or_a_retried_update_is_no_lost_update():
+    async def program(kv):
+        for _ in range(8):
+            await once(update, kv)
+            other_caller = asyncio.create_task(once(incr, kv))
+            await asyncio.sleep(1)
+            await other_caller
+            await retried(lambda: kv.put("n", 100))
+            await retried(lambda: kv.pop("n"))
+            await retried(lambda: kv.put("n", 200))
+
+    with kvnode.History() as history:
+        run(program)
+    assert history.check().lost_updates == []
 
 
 def test_an_id_that_may_have_been_sent_is_never_refused():

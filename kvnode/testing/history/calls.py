@@ -345,8 +345,12 @@ def _update(recorder: Recorder, store: Store, method: str, given: Arguments, run
 
     async def retry() -> Item:
         # The id is from the error of a recorded update. The result is a value that the key had during this call.
-        with recorder.begin(method, "read", name, origin=origin) as pending:
+        pending = recorder.begin(method, "read", name, origin=origin)
+        try:
             item: Item = await named()
+        except Exception as error:  # its writes have entries of their own
+            pending.discard(type(error).__name__ if isinstance(error, KvError) else "")
+            raise
         pending.end(found=item if item_content(item) else None)
         return item
 

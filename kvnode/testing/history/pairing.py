@@ -44,6 +44,10 @@ def _is_unconditional(call: Call) -> bool:
     return call.operation.f in ("write", "delete") and not call.operation.is_checked
 
 
+def _only_reads(call: Call) -> bool:
+    return call.operation.is_read and call.method != "update"  # the result of a retried update is recorded as a read
+
+
 def _precedes(one: Call, other: Call) -> bool:
     return returned_ns(one.operation) < other.operation.call_ns
 
@@ -53,8 +57,10 @@ def _of_same_caller(calls: Sequence[Call], scope_of: Callable[[Call], str]) -> I
     scopes: dict[str, _LastCalls] = defaultdict(_LastCalls)
     for call in calls:
         last_calls = scopes[scope_of(call)]
-        previous = last_calls.before(call) if _is_unconditional(call) else None
-        if previous is not None and previous.operation.is_read and _precedes(previous, call):
+        previous = last_calls.before(call)
+        if previous is not None and previous.method == "pop" and not _precedes(previous, call):
+            continue  # the pop itself makes this read
+        if previous is not None and _is_unconditional(call) and _only_reads(previous) and _precedes(previous, call):
             yield call, previous
         last_calls.add(call)
 

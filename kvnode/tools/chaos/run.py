@@ -21,6 +21,7 @@ from kvnode.local.chaos import CALLS
 from kvnode.local.embedded import LocalCluster
 from kvnode.local.fault_log import FaultLog
 from kvnode.local.injections import Injection, last_faults
+from kvnode.local.statefile import LocalError
 from kvnode.testing.history.history import History
 from kvnode.testing.history.journal import Journal
 from kvnode.testing.history.records import Entry
@@ -146,7 +147,13 @@ def _start_gateway(cluster: LocalCluster, plan: Plan, stack: ExitStack, tell: Ca
         )
         return {}
     assert cluster.directory is not None
-    return stack.enter_context(gateway.running(cluster.directory, plan.http_port, cluster._file))
+    try:
+        return stack.enter_context(gateway.running(cluster.directory, plan.http_port, cluster._file))
+    except LocalError as error:
+        if plan.http_port is not None:
+            raise
+        tell(f"calls to Dapr's API are real, and are not tested, because {error}")  # most programs make none
+        return {}
 
 
 @dataclass
