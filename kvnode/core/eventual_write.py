@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvclient.wire.status import SLOW_NETWORK
 from kvclient.wire.values import NO_BASE_BALLOT, Ballot, Version, body_version
+from kvnode.core.health import LIMITS_S
 from kvnode.core.marks import mark
 from kvnode.core.model.crdt import is_crdt, join
 from kvnode.core.model.dedup import DedupTable, decode_txn_state, has_write_intent, latest_intent
@@ -116,6 +118,15 @@ def is_contested(key_state: KeyState, version: Version, now_ms: int) -> bool:
     if version and is_overtaken(version, key_state) and not _is_only_converted(key_state.committed, now_ms):
         return True
     return _proposes_change(key_state) and not _is_only_converted(key_state.accepted, now_ms)
+
+
+def round_trip_s_max(timeout_s: float) -> float:
+    """Return the longest round trip to a quorum at which a converted write with this timeout is worth trying (R224).
+
+    It needs four round trips: two for the strong write that it has met, and two for itself. On slow links, clients
+    hedge and rounds preempt each other, so it needs twice as many.
+    """
+    return max(timeout_s / 8, min(timeout_s / 4, LIMITS_S[SLOW_NETWORK]))
 
 
 def _proposes_change(key_state: KeyState) -> bool:

@@ -191,7 +191,7 @@ def test_a_write_without_flags_keeps_its_version() -> None:
 
 
 def test_a_write_that_is_not_convertible_is_offered_a_new_version() -> None:
-    """Clients of 0.8 send such writes."""
+    """A write that falls back after its conversion is such a write."""
     world, a, _b, _c = trio(old=b"old")
     stamp = stamp_from(world, a)
     put(world, b"strong", a)

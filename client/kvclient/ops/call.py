@@ -54,18 +54,12 @@ from kvclient.wire.values import (
     name_hash,
     version_stamp_ms,
 )
-from kvclient.wire.write_flags import CONVERTIBLE, NOT_CONVERTIBLE, mark_converted
+from kvclient.wire.write_flags import CONVERTIBLE, NOT_CONVERTIBLE, converted_timeout_ms, mark_converted
 
 T = TypeVar("T")
 _APPLIED: Final = Applied
 _WRITE_MESSAGE: Final = Write
 _fields: Final = astuple
-CONVERTED_S_MIN: Final = 0.5
-"""A converted write gets at least this much of its remaining time (R224).
-
-With less, it could expire behind a round or a transaction on a healthy cluster, and that would then hide the eventual
-write that follows. A write that the nodes reject early still leaves time for that one.
-"""
 
 
 def send(
@@ -269,8 +263,7 @@ class StrongWrite(Call[T]):
         )  # fmt: skip
         if self.is_converted:
             mark_converted(message)  # or else conversions would cause further ones forever (R244)
-            # If it is not applied, the eventual write needs time too.
-            message.deadline_ms -= max(0, min(left_ms // 2, left_ms - int(CONVERTED_S_MIN * 1000)))
+            message.deadline_ms = issued_at_ms + converted_timeout_ms(left_ms)
         if self.named is not None:
             self.named(OperationId(series.id, sequence, issued_at_ms, deadline_ms))
         return send(self.context, link, message, self.deadline_s, len(content), TRANSACTION if is_atomic else WRITE)

@@ -159,6 +159,8 @@ class _EventualAttempts(WriteAttempts[Request, State]):
         change = Mutation(message.name, self._action(), CHECK_NONE, "", message.content, message.ttl_ms, message.w)
         strong = RawWrite(context, change, self.deadline_s - context.loop.time(), operation_id=None)
         strong.is_converted = True
+        if link.is_usable:  # it has just replied, whereas the key's usual node may be silent
+            strong.link = link
         try:
             reply = await strong_write.run(strong)
         except KvError as error:
@@ -169,7 +171,7 @@ class _EventualAttempts(WriteAttempts[Request, State]):
                 raise
             return None
         self.converted = strong
-        return Won(context.router.pick(message.name) or link, reply)
+        return Won(strong.link or link, reply)  # only its coordinator shows the write at once
 
     def _on_earlier(self, reply: Reply) -> bool:
         if self._is_answer(reply):

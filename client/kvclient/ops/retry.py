@@ -122,8 +122,6 @@ class Failover:
         """Maps connections to their overdue attempts, which are still awaited after a retry on another node."""
         self.retry_until_deadline = False
         """If True, retry until the deadline even if the nodes keep rejecting the request."""
-        self.refusals_max = REFUSALS_MAX
-        """How often each node may fail the request. With 1, the client never pauses to ask a node again."""
 
     def note(self, link: NodeConnection | None, reply: Reply) -> KvError:
         """Record a failed attempt and return it as an exception."""
@@ -197,7 +195,7 @@ class Failover:
                 await context.pool.wait_for_node(min(left_s, PAUSE_S) if self.overdue else left_s)
             elif refusals == 0 or paused:
                 return link
-            elif refusals >= self.refusals_max and not self.retry_until_deadline and self._last is not None:
+            elif refusals >= REFUSALS_MAX and not self.retry_until_deadline and self._last is not None:
                 raise self._last
             else:
                 await asyncio.sleep(min(left_s, PAUSE_S * (0.5 + runtime.fraction() / 2)))

@@ -147,11 +147,19 @@ class StrongAttempts(WriteAttempts[Mutate, State]):
 
 
 class ConvertedAttempts(StrongAttempts):
-    """The attempts of a strong write that stands for an eventual one, which follows if this is not applied (R224)."""
+    """The attempts of a strong write that stands for an eventual one, which follows if this is not applied (R224).
 
-    def __init__(self, context: ClientContext, message: Mutate, deadline_s: float) -> None:
-        super().__init__(context, message, deadline_s)
-        self._failover.refusals_max = 1  # a pause could use up the time that the eventual write needs
+    It stays at its first node until it is in doubt. An attempt at a silent node would put it in doubt, and the eventual
+    write could then never follow.
+    """
+
+    def _next_state(self, link: NodeConnection | None, reply: Reply) -> State:
+        if isinstance(reply, Late):
+            return State.WAIT
+        error = self._note_failure(link, reply, may_be_applied=not is_rejected(reply))
+        if not self._is_in_doubt:
+            raise error
+        return State.FAIL_OVER
 
 
 def run(call: StrongWrite[T]) -> Awaitable[T]:

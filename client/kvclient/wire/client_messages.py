@@ -8,7 +8,6 @@ Conventions:
 
 - `number` is the sender's request id. The reply repeats it, so replies may arrive in any order.
   A client's numbers are negative only for convertible requests (see `write_flags`).
-- 13 (0.10): the settings that are declared with `since=13`.
 - `name` is the store-qualified key, or *wire name*: `store + 0x00 + key` in UTF-8. `key` is the key in a node's
   storage, or *row key*: a 2-byte partition, then the wire name.
 - Times are in milliseconds. Deadlines and issue times are in server time, which clients learn from `Welcome`.
@@ -86,6 +85,8 @@ MIN_VERSION_SHARED_LIMIT: Final = 10
 """First version in which nodes honour SCAN_SHARED_LIMIT (R200)."""
 MIN_VERSION_ANY_STORED_SIZE: Final = 11
 """First version in which clients receive stored values above the current `value_bytes_max` (R232)."""
+MIN_VERSION_OFFERS: Final = 11
+"""First version in which clients take an offered version (R224). Those of later versions also convert their writes."""
 MIN_VERSION_TAGS: Final = 8
 """First version in which nodes and clients place keys by their hash tags (R162)."""
 MIN_VERSION_STORES: Final = 7
@@ -186,7 +187,7 @@ class HealthUpdate(Message, tag=120):
 
 
 class Deferred(Message, tag=166):
-    """Reports that an eventual write waits for a strong one. Only nodes of 0.8 send it, and the client ignores it."""
+    """Asks a client of 0.8 not to hedge a write that waits for its turn (R245). Later clients ignore it."""
 
     number: int
     wait_ms: int

@@ -332,6 +332,8 @@ class NodeStatus(TypedDict, total=False):
     hot: list[HotKey]
     hot_tags: list[HotTag]
     """The most frequently requested hash tags. Present only if a store has hash tags."""
+    unprotected_clients: list[str]
+    """Addresses of the connected clients whose eventual writes an overlapping strong write can hide (R245)."""
     clients_without_tags: list[str]
     """Addresses of the connected clients that are too old to route keys by their hash tags (R165).
 
@@ -390,3 +392,11 @@ class NodeStatus(TypedDict, total=False):
 
     A report with this field has no other fields except `node`, `state`, `address` and possibly `pid`.
     """
+
+
+def describe_unprotected(addresses: list[str]) -> str:
+    """Return the warning about `unprotected_clients`, for a node's log and for `kvnode status`."""
+    return (
+        f"old clients at {', '.join(addresses)} run a release before 0.8, so their puts and deletes can be lost to an"
+        " overlapping strong write of the same key; upgrade kvclient there"
+    )

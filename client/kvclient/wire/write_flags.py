@@ -8,6 +8,7 @@ flag is therefore part of another field, and needs no check of versions. Only th
     refusal       Nothing is stored. Send the write as a strong one.     an empty stamp in `TimestampReply`
     replaceable   The client can send this write with another version.   the highest bit of the stamp in `Write`
     converted     This `Mutate` stands for a refused eventual write.     sequence numbers above 2^48
+    takes turns   A node forwards this write for a client of 0.8.        the request number 2^48
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ CONVERTIBLE: Final = -1
 NOT_CONVERTIBLE: Final = 0
 """The `number` of a `GetTimestamp`, `Write` or `Merge` is one of these two until a connection sends it."""
 REFUSAL: Final = b""
+TAKES_TURNS: Final = 1 << 48
 CONVERTED_SEQUENCE: Final = 1 << 48
+_CONVERTED_MS_MIN: Final = 500
+"""With less time, a converted write could expire behind a transaction, which would then hide the eventual write."""
 _REPLACEABLE: Final = 128
 _FLAG_BYTES: Final = [bytes([flags]) for flags in range(256)]
 
@@ -66,3 +70,8 @@ def mark_converted(message: Mutate) -> None:
 def is_converted(first_incomplete: int) -> bool:
     """Return whether the operation or series with this `first_incomplete` has the flag of `mark_converted`."""
     return first_incomplete > CONVERTED_SEQUENCE
+
+
+def converted_timeout_ms(left_ms: int) -> int:
+    """Return a converted write's share of the remaining time. An eventual write may need the rest."""
+    return max(1, left_ms - left_ms // 2, min(left_ms, _CONVERTED_MS_MIN))

@@ -212,6 +212,17 @@ class HealthMonitor:
         if self._health.causes[SLOW_DISK].is_slow and engine.groups.is_idle and engine.has_reserve:
             engine.remove_meta(_PROBE_ROW, sync=True, callback=None)
 
+    def answering_within(self, limit_s: float) -> int:
+        """Return the bitmask of the responsive nodes, without the peers that need more than `limit_s` for a write."""
+        nodes, now_s = self._peers.responsive, self._clock.monotonic_s()
+        for index, probing in self._probings.items():
+            waited_s = 0.0 if probing.sent_s is None else now_s - probing.sent_s
+            round_trip_s = max(probing.rtt_s, waited_s) - 2 * self._loop_s
+            # A probe does not wait for the peer's disk. The peer's report includes that, but is counted in ticks.
+            if max(round_trip_s, (probing.reported_s or 0.0) - TICK_S) > limit_s:
+                nodes &= ~(1 << index)
+        return nodes
+
     def _unwritable(self) -> int:
         """Return the bitmask of the nodes that cannot store writes, although they may respond (R183)."""
         nodes = self._peers.view.local_bit if self._health.is_hanging or not self._engine.writable else 0

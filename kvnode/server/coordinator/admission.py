@@ -19,7 +19,7 @@ from msgspec.structs import astuple
 from kvclient.wire import codes
 from kvclient.wire.crdt import TAG_COUNTER
 from kvclient.wire.values import NO_VERSION, STAMP_BYTES, VERSION_BYTES, Version, stamp_unpack, version_stamp_ms
-from kvclient.wire.write_flags import is_converted
+from kvclient.wire.write_flags import TAKES_TURNS, is_converted
 from kvnode.config import Limits, StoreConfig
 from kvnode.core.marks import mark
 from kvnode.core.model.hlc import is_plausible
@@ -37,6 +37,7 @@ from kvnode.server.coordinator.eventual import stalled
 from kvnode.server.coordinator.eventual.crdt import CrdtWrites
 from kvnode.server.coordinator.eventual.lww import Eventual, EventualWrite
 from kvnode.server.coordinator.eventual.reads import EventualReads
+from kvnode.server.coordinator.eventual.turns import takes_turns
 from kvnode.server.coordinator.explain import Explanations
 from kvnode.server.coordinator.optimistic_reads import OptimisticReads
 from kvnode.server.coordinator.request import LARGE_BYTES, WEIGHED_BYTES, ForwardLink, Request, RequestHandlers
@@ -428,6 +429,8 @@ class Admission:
             callback = self._contention.advising(request.link, key, callback)
         operation = Operation(steps, series, sequence, attempt, first_incomplete, issued_at_ms, deadline_ms, callback)
         operation.min_replies = placement.voters.min_replies(w)
+        if operation.is_converted:
+            self._eventual.conversion.watch(operation, placement)
         self._strong.submit(key, placement, operation)
 
     def _check_times(self, issued_at_ms: int, deadline_ms: int) -> None:
@@ -598,6 +601,8 @@ class Admission:
         since_s = self._monotonic_s() if isinstance(message, m.Mutate) else request.started_s
         until_s = since_s + _timeout_s(message, self._clock.wall_ms()) + _FORWARD_GRACE_S
         has_effect = isinstance(message, m.Mutate | m.Write | m.Merge)
+        if takes_turns(request):  # the replica cannot see the client's version (R245)
+            message.number = TAKES_TURNS
         request.weigh(_content(message))
         request.traffic = None  # the replica counts the request, even if it first began here (R134)
         for target in nodes:

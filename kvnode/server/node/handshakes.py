@@ -22,6 +22,7 @@ from kvnode.server.net.connection import Refusal, SocketLink
 from kvnode.server.net.dialer import Dialer
 from kvnode.server.net.listener import Listener
 from kvnode.server.node.incumbents import Incumbents
+from kvnode.server.node.old_clients import OldClientLog
 from kvnode.server.rebalance.store_file import StoreFile
 
 Handler = Callable[[Any, Any], None]
@@ -60,6 +61,7 @@ class Handshakes:
         self._contention = contention
         self._store_file = store_file
         self._addresses = addresses
+        self._old_clients = OldClientLog()
         self.rejected: dict[str, str] = {}
         """Maps a member's name to the reason why this node has permanently rejected that member's latest process.
 
@@ -77,6 +79,7 @@ class Handshakes:
         if self._clients.address_changed and self._identities.awaits_peers:
             callback(Refusal(codes.NOT_CONNECTED, "this node is starting at a new address; try again"))
             return
+        self._old_clients.note(link)
         callback(self._clients.welcome(link.user))
         if link.is_admitted and link.is_open and (zone := hello.get("zone")) and type(zone) is str:
             self._contention.clients[link] = zone

@@ -17,6 +17,7 @@ from kvnode.server.metrics import Statistics
 from kvnode.server.net.dialer import Dialer
 from kvnode.server.net.listener import Listener
 from kvnode.server.node.background import BackgroundTasks
+from kvnode.server.node.old_clients import is_unprotected
 from kvnode.server.replica.acceptor import Acceptor
 from kvnode.server.storage.engine import Engine
 
@@ -86,6 +87,7 @@ class StatusReport:
         clock, statistics, config = self._clock, self._statistics, self._config
         node, own_ms = config.nodes[self._view.local], clock.machine_ms() - clock.wall_ms()
         rates = statistics.rates()
+        unprotected = {link.address for link in self._listener.clients if is_unprotected(link)}
         received, total = self._background.streaming.progress()
         middle_ms = median_low([own_ms, *(offset for offset, _ in self._peers.offsets_ms())])
         return {
@@ -128,6 +130,7 @@ class StatusReport:
             "syncs": self._engine.syncs,
             **self._peer_stats(),
             **self._clients_without_tags(),
+            "unprotected_clients": sorted(unprotected)[:_LISTED_MAX],
             **self._background.stats(),
             "read_repairs": statistics.read_repairs,
             "repairs": statistics.read_repairs + self._background.responder.repaired,

@@ -32,6 +32,7 @@ from kvclient.wire.status import (
     SLOW_NETWORK,
     BudgetStatus,
     NodeStatus,
+    describe_unprotected,
 )
 from kvnode.config import is_loopback
 from kvnode.tools.admin import file_differences, locations, survival
@@ -494,6 +495,12 @@ def _versions(nodes: Sequence[NodeStatus]) -> Iterator[str]:
         oldest_first = sorted(versions, key=lambda version: [int(number) for number in re.findall(r"\d+", version)])
         listed = "; ".join(f"{version} on {', '.join(versions[version])}" for version in oldest_first)
         yield f"the nodes run different versions ({listed}): finish the upgrade"
+
+
+def unprotected_clients(nodes: Sequence[NodeStatus]) -> Iterator[str]:
+    """Yield a notice about clients before 0.8. It is not among the `problems`, because few programs mix levels."""
+    if addresses := sorted({address for node in nodes for address in node.get("unprotected_clients", ())}):
+        yield describe_unprotected(addresses)
 
 
 def _old_clients(nodes: Sequence[NodeStatus]) -> Iterator[str]:

@@ -139,6 +139,7 @@ class ClusterStatus:
         is_rebuilding = bool(ring and ring["is_joint"] and {"joining", "dead"} & set(roles.values()))
         self.is_settled = diagnosis.is_settled(table, nodes) and not is_rebuilding
         self._summary = [*self._problems] or ([diagnosis.healthy_summary(table, nodes)] if table else [])
+        self._summary += diagnosis.unprotected_clients(nodes)
         self._survival: dict[str, object] = {}
         if table is not None:
             critical = survival.critical_now(table, nodes)

@@ -13,19 +13,25 @@ got its version just before an `update` would thus be acknowledged and lost, alt
 
 from __future__ import annotations
 
+from functools import partial
+
+from kvclient.wire import codes
 from kvclient.wire.values import NO_VERSION, Version
-from kvclient.wire.write_flags import REFUSAL, is_convertible
-from kvnode.core.eventual_write import is_contested
+from kvclient.wire.write_flags import REFUSAL, converted_timeout_ms, is_convertible
+from kvnode.core.eventual_write import is_contested, round_trip_s_max
 from kvnode.core.marks import mark
-from kvnode.core.model.operation import APPLIED, Result
+from kvnode.core.model.operation import APPLIED, Operation, Result
 from kvnode.core.model.record import KeyState
 from kvnode.core.read_quorum import must_include_strong_writes
 from kvnode.server import messages as m
+from kvnode.server.cluster.health_monitor import HealthMonitor
 from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps
+from kvnode.server.cluster.timings import TICK_S
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.eventual.replication import PendingWrite
 from kvnode.server.coordinator.request import Request
 from kvnode.server.coordinator.strong.commits import Commits
+from kvnode.server.coordinator.strong.key_queue import withdraw
 from kvnode.server.coordinator.strong.recovery import parse_digests
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.replica.register_cache import Registers
@@ -34,12 +40,21 @@ from kvnode.server.replica.register_cache import Registers
 class Conversion:
     """Decides which eventual writes become strong ones, and keeps the meaning of their W."""
 
-    def __init__(self, rpcs: RpcTable, registers: Registers, strong: Strong, commits: Commits, wait_s: float) -> None:
+    def __init__(
+        self,
+        rpcs: RpcTable,
+        registers: Registers,
+        strong: Strong,
+        commits: Commits,
+        health: HealthMonitor,
+        wait_s: float,
+    ) -> None:
         """`wait_s` limits the wait for replicas to show a converted write."""
         self._rpcs = rpcs
         self._registers = registers
         self._strong = strong
         self._commits = commits
+        self._health = health
         self._wait_s = wait_s
 
     def refuses(self, write: PendingWrite, key_state: KeyState, version: Version = NO_VERSION) -> bool:
@@ -50,13 +65,33 @@ class Conversion:
         is_writing = self._strong.is_writing(write.key)  # this comes first, because it decodes no record
         if not (is_writing or (has_record and is_contested(key_state, version, self._rpcs.batcher.now_ms()))):
             return False
-        # Without a quorum the strong write would fail, and a default write must not depend on one.
-        if not write.placement.voters.can_complete_round(self._rpcs.peers.responsive):
+        # A strong write that runs out of time may stay in doubt, and a default write must not depend on a quorum.
+        strong_s = converted_timeout_ms(int(1000 * (write.deadline_s - self._rpcs.batcher.now_s()))) / 1000
+        if not self._has_timely_quorum(write.placement, write.w, strong_s):
             mark("contested-write-lacks-quorum")
             return False
         mark("contested-write-refused")
         write.request.reply_stamp(REFUSAL)
         return True
+
+    def _has_timely_quorum(self, placement: Placement, w: int, timeout_s: float) -> bool:
+        timely = self._health.answering_within(round_trip_s_max(timeout_s))
+        return placement.voters.can_complete_round(timely, w)
+
+    def watch(self, operation: Operation, placement: Placement) -> None:
+        """Reject a converted write as soon as its quorum proves slow, provided that it has not been proposed."""
+        self._rpcs.pause(partial(self._review, operation, placement), TICK_S)
+
+    def _review(self, operation: Operation, placement: Placement) -> None:
+        # Once it is proposed or retried, only a round can decide it. The deadline ends it at the latest.
+        if operation.on_result is None or not operation.is_first_try:
+            return
+        timeout_s = (operation.deadline_ms - operation.created_at_ms) / 1000
+        if self._has_timely_quorum(placement, operation.min_replies, timeout_s):
+            self.watch(operation, placement)
+        else:
+            mark("converted-write-withdrawn")
+            withdraw(operation, codes.QUORUM_UNREACHABLE)
 
     def reply(self, request: Request, key: bytes, placement: Placement, w: int, result: Result) -> None:
         """Reply to a converted write once a read of any R replicas, with W + R > N, would return it (R243)."""

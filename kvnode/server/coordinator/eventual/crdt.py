@@ -39,6 +39,7 @@ from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.eventual.conversion import Conversion
 from kvnode.server.coordinator.eventual.read_fanout import EventualRead, ReadFanout
 from kvnode.server.coordinator.eventual.replication import Batch, PendingWrite, Replication
+from kvnode.server.coordinator.eventual.turns import Turns, takes_turns
 from kvnode.server.coordinator.request import Request, error_text
 from kvnode.server.coordinator.ring_change import guarded_rpc, is_from_other_ring
 from kvnode.server.coordinator.strong.recovery import Recovery
@@ -94,6 +95,7 @@ class CrdtWrites:
         self._since = since
         self._strong = strong
         self._conversion = conversion
+        self._turns = Turns(rpcs, registers, strong)
         self._recovery = recovery
         self._fanout = fanout
         self._replication = replication
@@ -145,6 +147,10 @@ class CrdtWrites:
             return
         if has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, deadline_s)
+        # A client of 0.8 cannot be refused, so its removal waits instead (R245).
+        has_turn = crdt_op.action != m.ADD and takes_turns(request)
+        if has_turn:
+            yield from self._turns.take(rpc, write)
         # An operation on an expired value would expire with it. Only a Paxos round ends that value on all replicas.
         if self._has_expired(key, found):
             mark("merge-finds-expired-value")
@@ -162,6 +168,8 @@ class CrdtWrites:
             if self._clock.monotonic_s() > deadline_s:
                 request.fail(codes.DEADLINE_EXCEEDED)
                 return
+        if has_turn:
+            self._rpcs.pause(partial(self._turns.end, write), 0.0)  # `_apply` stores the result before it first waits
         if not self._conversion.refuses(write, self._registers.get(key).latest):  # again, after the waits
             yield from self._apply(rpc, write, crdt_op, found)
 

@@ -13,6 +13,7 @@ retry then has the same version, and so is the same write (R25). With `exactly_o
     ASSIGN_VERSION    picks a greater version, and returns it to the client
     -- the request with the value
     CONFIRM_VERSION   makes sure that the version's base is real               `_confirm_version`
+    TAKE_TURN         lets a strong write finish, only for a client of 0.8     `turns`
     REPLICATE         sends the write to all N replicas, and waits for W       `replication`
 
 `Eventual._advance` runs these states from top to bottom. A request that does both parts keeps the version, and skips
@@ -46,6 +47,7 @@ from kvnode.server.cluster.timings import undecided_wait_s
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.eventual.conversion import Conversion
 from kvnode.server.coordinator.eventual.replication import PendingWrite, Replication
+from kvnode.server.coordinator.eventual.turns import Turns, takes_turns
 from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.server.coordinator.eventual.version_queries import VersionQueries
 from kvnode.server.coordinator.hints.handoff import Hints
@@ -67,6 +69,7 @@ class State(Enum):
     QUERY_VERSIONS = auto()
     ASSIGN_VERSION = auto()
     CONFIRM_VERSION = auto()
+    TAKE_TURN = auto()
     REPLICATE = auto()
 
 
@@ -137,6 +140,7 @@ class Eventual:
         self._hlc = hlc
         self._strong = strong
         self.conversion = conversion
+        self._turns = Turns(rpcs, registers, strong)
         self._recovery = recovery
         self._hints = hints
         self._clock = runtime.clock
@@ -186,25 +190,35 @@ class Eventual:
                 return self.queries.submit(write, count)  # continues in `_on_versions`
 
         if write.state is State.ASSIGN_VERSION:
-            write.state = State.REPLICATE
+            write.state = State.TAKE_TURN
             version, is_absent = self._new_version(register, write.token)
             if write.only_needs_version:
                 return write.request.reply_stamp(stamp_pack(version, is_absent))
             write.assign(version, is_absent)
 
         if write.state is State.CONFIRM_VERSION:
-            write.state = State.REPLICATE
+            write.state = State.TAKE_TURN
             # The version has come through the client, and an invented base could outrank every future write (R7).
             if is_unconfirmed(write.version, register.latest):
                 mark("timestamp-unconfirmed")
                 return self._wait(write, self._confirm_version)
 
-        assert write.state is State.REPLICATE
+        # A client of 0.8 cannot be refused, so a strong write could hide this one (R245).
+        may_take_turn = write.state is State.TAKE_TURN and takes_turns(write.request)
+        write.state = State.REPLICATE
+        if may_take_turn and self._turns.is_needed(write.key, write.version):
+            return self._wait(write, self._take_turn)
+
+        return self._replicate(write, register)
+
+    def _replicate(self, write: EventualWrite, register: CachedRegister) -> None:
         if is_overtaken(write.version, register.latest) and stamp_is_replaceable(write.stamp):
             # The write would be hidden at once. Only its client knows whether another attempt has stored it, so the
             # node can only offer a new version. That exceeds the old one, so no second query is needed (R224).
             mark("overtaken-write-gets-offer")
             version, is_absent = self._new_version(register, write.version)
+            if takes_turns(write.request):
+                self._turns.reserve(write, refused=write.version, offered=version)
             return write.request.reply_stamp(stamp_pack(version, is_absent))
         return self._replication.submit(write)
 
@@ -230,6 +244,8 @@ class Eventual:
     def _await_base(self, rpc: Rpc, write: EventualWrite) -> Steps:
         """Resolve each doubt of `_is_clear` once. A busy key may never be clear, but its later writes only overlap."""
         key, request = write.key, write.request
+        if takes_turns(request):
+            self._turns.announce_wait(write)
         yield from self._until_decided(rpc, write)
         # The transaction's client may already know that it has committed (R56).
         if request.is_open and has_write_intent(self._registers.get(key).latest):
@@ -346,6 +362,16 @@ class Eventual:
             write.request.fail(
                 codes.INVALID_REQUEST, "invalid timestamp: it refers to a strong write that no replica has"
             )
+
+    # -- TAKE_TURN
+
+    def _take_turn(self, rpc: Rpc, write: EventualWrite) -> Steps:
+        yield from self._turns.take(rpc, write)
+        if not write.stamp:  # the version has never left this node, so no other attempt can have it
+            version, is_absent = self._new_version(self._registers.get(write.key), write.version)
+            write.assign(version, is_absent)
+        self._advance(write)
+        self._turns.end(write, write.version)
 
     # -- writes at a node that is not a replica
 

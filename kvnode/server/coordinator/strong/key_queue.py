@@ -37,6 +37,7 @@ from kvnode.core.txn.participant import CheckTxnStatus, CommitPrimary, Prewrite,
 from kvnode.server import messages as m
 from kvnode.server.cluster.batching import KeyRpc
 from kvnode.server.cluster.no_reply import NoReply
+from kvnode.server.cluster.timings import HOLD_S_MAX
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.strong.reads import Reading
 
@@ -116,8 +117,9 @@ class KeyQueue(KeyRpc):
     """The strong operations that wait for one key, and the batch that is currently running."""
 
     __slots__ = (
-        "attempts", "batch", "endings", "holder", "key", "known", "late_reply", "placement", "prewrites", "reading",
-        "refusers", "rejection_code", "round", "seen", "setbacks", "since_s", "state", "strong", "until_s", "waiting",
+        "attempts", "batch", "endings", "held_until_s", "holder", "key", "known", "late_reply", "placement",
+        "prewrites", "reading", "refusers", "rejection_code", "round", "seen", "setbacks", "since_s", "state", "strong",
+        "until_s", "waiting",
     )  # fmt: skip
 
     def __init__(self, strong: QueueOwner, key: bytes, placement: Placement) -> None:
@@ -156,6 +158,8 @@ class KeyQueue(KeyRpc):
         self.since_s = 0.0
         self.until_s = inf
         """Monotonic time at which the running round times out."""
+        self.held_until_s = inf
+        """Monotonic time at which the queued writes stop waiting for further turns (R245)."""
         self.attempts = 0
         """Number of consecutive failed rounds."""
         self.setbacks: tuple[Setback, ...] = ()
@@ -380,8 +384,24 @@ class KeyQueue(KeyRpc):
         # If only a round has found the intent, reads could meet it again and repeat that round without a pause.
         may_read = not intent.body and self.holder is None
         if own is None and may_read:
-            self.batch = [each for each in self.waiting if _is_plain_read(each)]
-            self.waiting = [each for each in self.waiting if not _is_plain_read(each)]
+            self.take_reads()
+
+    def take_reads(self) -> None:
+        """Move the waiting reads that need only a quorum into `batch`, ahead of all other operations."""
+        self.batch = [each for each in self.waiting if _is_plain_read(each)]
+        self.waiting = [each for each in self.waiting if not _is_plain_read(each)]
+
+    def hold_writes(self, now_s: float) -> bool:
+        """Take only the reads, or block if there are none. Return False if the writes may not be held (R245)."""
+        self.held_until_s = min(self.held_until_s, now_s + HOLD_S_MAX)
+        # A failed round may still be chosen, so the eventual write must wait for its retry.
+        if self.attempts or self.is_idle or now_s >= self.held_until_s:
+            return False
+        mark("queue-held-for-turn")
+        self.take_reads()  # the eventual write may be waiting for one of them
+        if not self.batch:
+            self.block()
+        return True
 
     def has_older(self, intent: Intent) -> bool:
         """Return whether a transaction older than the owner of `intent` is waiting for the key.
@@ -449,3 +469,10 @@ def fail(operation: Operation, code: str, *, is_final: bool = False, result: Res
         operation.complete(_UNKNOWN)
     else:
         operation.complete(result or Result(NOT_APPLIED, code=code, is_final=is_final))
+
+
+def withdraw(operation: Operation, code: str) -> None:
+    """Fail an operation that is queued or running. A round that includes it continues, but its result is discarded."""
+    if operation.is_read or not operation.may_be_chosen:
+        operation.deadline_ms = 0  # prevents the round from applying it
+    fail(operation, code)

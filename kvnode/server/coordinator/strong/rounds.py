@@ -71,6 +71,7 @@ from kvnode.server.coordinator.strong.key_queue import (
     batch_size,
     fail,
     may_share_round,
+    withdraw,
 )
 from kvnode.server.coordinator.strong.promise_cache import PromiseCache
 from kvnode.server.coordinator.strong.reads import AGAIN, WAIT, Found, Reading, StrongReads
@@ -162,6 +163,8 @@ class Strong(QueueOwner):
         self.contention = contention
         self.piggybacked: dict[bytes, Operation] = {}
         """For each key, a cleanup operation that joins the key's next Paxos round instead of starting its own."""
+        self.holds: dict[bytes, set[object]] = {}
+        """For each key, the turns of eventual writes for which its queued writes wait (R245)."""
         self.ready: list[KeyQueue] = []
         """The queues that `start_ready` will start."""
         self.round_s = 0.0
@@ -252,6 +255,18 @@ class Strong(QueueOwner):
             return False
         begun = [*queue.batch, *queue.waiting, *queue.prewrites.values()] if queue.attempts else queue.batch
         return any(not (each.is_read or each.is_converted) for each in begun)
+
+    def release(self, key: bytes, holder: object) -> None:
+        """Remove `holder` from the key's `holds`, if it is there."""
+        holders = self.holds.get(key)
+        if holders is None or holder not in holders:
+            return
+        holders.remove(holder)
+        if not holders:
+            del self.holds[key]
+        if (queue := self._queues.get(key)) is not None:  # even with other holders, it may have waited long enough
+            self._unblock(queue)
+            self.start_ready()
 
     def _unblock(self, queue: KeyQueue) -> None:
         if queue.state is State.BLOCKED:
@@ -515,6 +530,9 @@ class Strong(QueueOwner):
             return False
         if _has_ended(queue.waiting, self._batcher.now_ms()):
             queue.waiting = [op for op in queue.waiting if not self._end_if_late(queue, op)]
+        if self.holds and queue.key in self.holds and queue.hold_writes(self._batcher.now_s()):
+            return bool(queue.batch)
+        queue.held_until_s = inf
         queue.take_all()
         # the callback of an expired operation may have submitted more
         return bool(queue.batch) or self._take_batch(queue)
@@ -868,7 +886,7 @@ class Strong(QueueOwner):
                     # A retry may arrive long after its deadline, to learn the operation's outcome.
                     needs_outcome = operation.attempt > 1 and queue.attempts < _LATE_ROUNDS
                     if operation.deadline_ms < now_ms and not needs_outcome:
-                        _expire(operation)
+                        withdraw(operation, codes.DEADLINE_EXCEEDED)
                 if queue.awaits_slow_replica():
                     queue.until_s = max(queue.until_s, queue.since_s + timeouts.SLACK * self._round_timeout_s)
                 # A quorum read has no timeout of its own, so it would occupy the key after its clients have gone.
@@ -886,7 +904,7 @@ class Strong(QueueOwner):
     def _postpone(self, queue: KeyQueue, now_ms: int) -> None:
         for operation in queue.batch:
             if operation.deadline_ms < now_ms:  # the other rounds would keep resetting its count of `_LATE_ROUNDS`
-                _expire(operation)
+                withdraw(operation, codes.DEADLINE_EXCEEDED)
         self._reads.forget(queue)
         late = queue.late_reply
         if late is None or not late.pending:  # otherwise, the reply to the earlier request would arrive first
@@ -899,7 +917,7 @@ class Strong(QueueOwner):
         """Fail all queued and running operations. Called when draining the node has taken too long."""
         for queue in list(self._queues.values()):
             for operation in (*queue.waiting, *queue.prewrites.values(), *queue.endings, *queue.batch):
-                _expire(operation)
+                withdraw(operation, codes.DEADLINE_EXCEEDED)
 
 
 def _local_entry(register: Register) -> Entry:
@@ -932,10 +950,3 @@ def _may_use_reserve(queue: KeyQueue) -> bool:
     return queue.key.startswith(RING_PREFIX) or all(
         is_read_or_delete(each) or (is_streamed and each.identity == ACCEPT_AGAIN) for each in queue.batch
     )
-
-
-def _expire(operation: Operation) -> None:
-    """Fail an operation at its deadline. A round that includes it continues, but its result is discarded."""
-    if operation.is_read or not operation.may_be_chosen:
-        operation.deadline_ms = 0  # prevents the round from applying it
-    fail(operation, codes.DEADLINE_EXCEEDED)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Any
 
 from kvclient.net.hedging import WRITE
 from kvclient.ops.eventual_write import PutAttempts, State
+from kvclient.ops.strong_write import ConvertedAttempts, StrongAttempts
 from kvnode.core import eventual_write
 from kvnode.server.coordinator.eventual import conversion, lww
 from kvnode.server.coordinator.eventual.conversion import Conversion
@@ -48,6 +50,18 @@ def write_in_doubt_is_converted(patch: Patcher) -> None:
         return await advance(attempts, state, *arguments)
 
     patch.setattr(PutAttempts, "_advance", mutated)
+
+
+def converted_write_leaves_its_node(patch: Patcher) -> None:
+    patch.setattr(ConvertedAttempts, "_next_state", StrongAttempts._next_state)
+
+
+def write_is_converted_on_slow_links(patch: Patcher) -> None:
+    patch.setattr(conversion, "round_trip_s_max", lambda timeout_s: inf)
+
+
+def converted_write_is_never_withdrawn(patch: Patcher) -> None:
+    patch.setattr(Conversion, "watch", lambda *arguments: None)
 
 
 def quick_writes_make_others_overdue(patch: Patcher) -> None:

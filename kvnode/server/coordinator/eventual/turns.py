@@ -1,0 +1,99 @@
+"""Orders the eventual writes of clients of release 0.8 with strong writes (R245). No other client reaches this code.
+
+Such a client cannot convert a write (see `conversion`), but takes a new version if a node offers one. Its write
+therefore takes a *turn* between two strong writes:
+
+    1. Hold back the key's queued strong writes.
+    2. Wait for the running one, and tell the client not to hedge meanwhile.
+    3. Store the write if its version is still good. Otherwise offer a new one, and keep the hold until that returns.
+
+Without the hold, a busy key would overtake each new version too. A turn only delays requests, so it cannot apply a
+write twice: the client alone decides whether the version may change.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from kvclient.wire.values import NO_VERSION, Version, version_stamp_ms
+from kvclient.wire.write_flags import TAKES_TURNS, is_convertible
+from kvnode.core.eventual_write import is_contested, is_overtaken
+from kvnode.core.marks import mark
+from kvnode.server import messages as m
+from kvnode.server.cluster.rpc import Rpc, RpcTable, Steps
+from kvnode.server.cluster.timings import HOLD_S_MAX, INTENT_WAIT_S, TICK_S
+from kvnode.server.coordinator.eventual.replication import PendingWrite
+from kvnode.server.coordinator.request import Request
+from kvnode.server.coordinator.strong.rounds import Strong
+from kvnode.server.net.connection import SocketLink
+from kvnode.server.replica.register_cache import Registers
+
+_RETURN_S_MIN: Final = 0.05
+"""A client has this time and two of its round trips to return with an offered version."""
+
+
+def takes_turns(request: Request) -> bool:
+    """Return whether `request` comes from a client of release 0.8, directly or through another node."""
+    if is_convertible(request.number):
+        return False
+    link = request.link
+    if isinstance(link, SocketLink):
+        return link.greeting.get("version") == m.MIN_VERSION_OFFERS
+    return request.number == TAKES_TURNS
+
+
+class Turns:
+    """Makes an eventual write wait for the running strong write of its key, and the queued ones wait for it."""
+
+    def __init__(self, rpcs: RpcTable, registers: Registers, strong: Strong) -> None:
+        self._rpcs = rpcs
+        self._registers = registers
+        self._strong = strong
+
+    def is_needed(self, key: bytes, version: Version) -> bool:
+        """Return whether a strong write could hide a write with `version`, or may be waiting for it."""
+        is_hidden = is_overtaken(version, self._registers.get(key).latest)
+        return is_hidden or self._is_changing(key) or key in self._strong.holds
+
+    def take(self, rpc: Rpc, write: PendingWrite) -> Steps:
+        """Hold back the key's strong writes until `end`, and wait a limited time for the one that has begun."""
+        self._hold(write.key, write.request, INTENT_WAIT_S + TICK_S)
+        if wait_s := self.announce_wait(write):
+            mark("write-waits-for-its-turn")
+            yield from self._strong.until_free(rpc, write.key, self._rpcs.batcher.now_s() + wait_s)
+
+    def announce_wait(self, write: PendingWrite) -> float:
+        """Return how long `write` may wait for a strong write, and tell its client not to hedge for that time."""
+        request, peers = write.request, self._rpcs.peers
+        # Without a quorum the strong write cannot end, and a default write must not depend on one.
+        if not (self._is_changing(write.key) and write.placement.voters.can_complete_round(peers.responsive)):
+            return 0.0
+        # The wait may end a tick late, and the write needs the rest of its timeout to be stored.
+        limit_s = min(INTENT_WAIT_S, (write.deadline_s - request.started_s - TICK_S) / 2)
+        wait_s = max(0.0, request.started_s + limit_s - self._rpcs.batcher.now_s())
+        # A forwarding node relays only one reply. The client may need its hedge to avoid an unhealthy node.
+        if wait_s and isinstance(request.link, SocketLink) and not (peers.health.degraded or peers.health.sync_overdue):
+            request.link.send(m.Deferred(request.number, int(wait_s * 1000)))
+        return wait_s
+
+    def reserve(self, write: PendingWrite, refused: Version, offered: Version) -> None:
+        """Hold back the key's strong writes until the client has had time to resend the write as `offered`."""
+        batcher = self._rpcs.batcher
+        # Since it was issued, the refused version has made one round trip to the client, and has waited here.
+        age_s = (batcher.now_ms() - version_stamp_ms(refused)) / 1000
+        round_trip_s = max(0.0, age_s - (batcher.now_s() - write.request.started_s))
+        self._hold(write.key, offered, min(HOLD_S_MAX, _RETURN_S_MIN + 2 * round_trip_s))
+
+    def end(self, write: PendingWrite, version: Version = NO_VERSION) -> None:
+        """End the turn of a write that has been submitted or answered, and any reservation for its `version`."""
+        self._strong.release(write.key, version)
+        self._strong.release(write.key, write.request)
+
+    def _is_changing(self, key: bytes) -> bool:
+        key_state, now_ms = self._registers.get(key).latest, self._rpcs.batcher.now_ms()
+        return self._strong.is_writing(key) or is_contested(key_state, NO_VERSION, now_ms)
+
+    def _hold(self, key: bytes, holder: object, limit_s: float) -> None:
+        self._strong.holds.setdefault(key, set()).add(holder)
+        self._rpcs.pause(partial(self._strong.release, key, holder), limit_s)  # the holder may never return
