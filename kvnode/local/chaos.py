@@ -20,6 +20,8 @@ CALLS: Final = "calls"
 ALL: Final = "all"
 CALM_S: Final = (1.0, 3.0)
 """Shortest and longest pause between the faults of real nodes, in seconds. It leaves healthy calls to compare with."""
+CALM_WITH_CALLS_S: Final = (4.0, 8.0)
+"""The same if calls get faults too. A line needs several calls to meet them all, and makes few during an outage."""
 FAULT_S: Final = (0.5, 8.0)
 """Shortest and longest duration of a fault of real nodes, in seconds. The long ones outlast the default timeout."""
 RECOVERY_S: Final = 1.0
@@ -72,14 +74,15 @@ class Chaos:
 
     def __init__(self, faults: ProcessFaults, seed: int, kinds: Iterable[str] | None) -> None:
         """Raises ValueError if a kind is unknown, or impossible in this cluster."""
-        self.kinds = chosen = chosen_kinds(
+        self._kinds = chosen = chosen_kinds(
             kinds, [kind for kind in KINDS if faults.can_partition or kind != "partition"]
         )
         rng = random.Random(seed)
         injectors = {"kill": faults.kill, "pause": faults.pause, "partition": partitioning(faults, rng)}
         self._faults, self._seed = faults, seed
         self._running = ExitStack()
-        self._pauses = schedule(faults, rng, [injectors[kind] for kind in KINDS if kind in chosen], CALM_S, FAULT_S)
+        calm_s = CALM_WITH_CALLS_S if CALLS in chosen else CALM_S
+        self._pauses = schedule(faults, rng, [injectors[kind] for kind in KINDS if kind in chosen], calm_s, FAULT_S)
         self._ending = threading.Event()
         self._thread = threading.Thread(target=self._inject, name="kvnode-chaos", daemon=True)
         self._error: Exception | None = None
@@ -93,11 +96,15 @@ class Chaos:
             self._error = error
 
     def __enter__(self) -> None:
-        if CALLS in self.kinds:
+        if CALLS in self._kinds:
             self._running.enter_context(call_faults.injecting(self._faults._log, self._seed))
-        if self.kinds != [CALLS]:
+        self._disturb_nodes(self._running)
+
+    def _disturb_nodes(self, stack: ExitStack) -> None:
+        """Begin the faults of the nodes, which last until `stack` is closed."""
+        if self._kinds != [CALLS]:
             self._thread.start()
-            self._running.callback(self._heal)
+            stack.callback(self._heal)
 
     def __exit__(self, *error: Any) -> None:
         self._running.__exit__(*error)

@@ -23,6 +23,8 @@ from kvnode.local.call_faults import CallFaults
 from kvnode.local.injections import Kind
 
 DELAY_S: Final = 0.25
+LOST_LOCK_S: Final = 1.0
+"""The longest delay after the loss of a lock, in which the next holder must take the lock and finish its work."""
 DELAY_SHARE_MAX: Final = 0.25
 """The part of a call's timeout that a delay may take."""
 _CAUSE: Final = "injected by kvnode chaos"
@@ -86,7 +88,7 @@ class Disturbance:
             raise self.noted(error)
         if self.kind == "lost lock" and self.lease is not None:
             _take_away(self.lease)
-        await self._pause(timeout_s)  # time for the next holder's write, or for any other race
+        await self._pause(timeout_s)
         return await step()
 
     def refusal(self, *, needs_quorum: bool) -> KvError:
@@ -106,7 +108,8 @@ class Disturbance:
     async def _pause(self, timeout_s: float) -> None:
         self.faults.note(self.kind, self.method, self.site)
         await self.context.pool.enter_loop()
-        await asyncio.sleep(min(DELAY_S, timeout_s * DELAY_SHARE_MAX) * self.faults.rng.uniform(0.5, 1))
+        longest_s = LOST_LOCK_S if self.kind == "lost lock" else DELAY_S
+        await asyncio.sleep(min(longest_s, timeout_s * DELAY_SHARE_MAX) * self.faults.rng.uniform(0.5, 1))
 
 
 def _take_away(lease: Lease) -> None:

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, NamedTuple
 
 import kvclient
@@ -101,7 +102,7 @@ def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: C
         gateway.require_free(plan.http_port)
     with cluster as url:
         try:
-            kinds = cluster.chaos(kinds=plan.kinds).kinds
+            chaos = cluster.chaos(seed=plan.seed, kinds=plan.kinds)
         except ValueError as error:
             raise kvclient.ConfigError(str(error)) from error
         with History(calls_max=plan.calls_max) as history:
@@ -110,13 +111,9 @@ def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: C
             tell(f"started a temporary cluster at {url}; the seed is {plan.seed}")
             with ExitStack() as services, ExitStack() as faults:
                 # Unlike the faults of nodes, these cannot wait for the first call, because processes inherit them.
-                calls = services.enter_context(call_faults.injecting(log, plan.seed)) if CALLS in kinds else None
+                calls = services.enter_context(call_faults.injecting(log, plan.seed)) if CALLS in chaos._kinds else None
                 variables = _start_gateway(cluster, plan, services, tell)
                 history._log.zero_ns = log.now_ns()
-
-                def begin_faults() -> None:
-                    if of_nodes := [kind for kind in kinds if kind != CALLS]:
-                        faults.enter_context(cluster.chaos(seed=plan.seed, kinds=of_nodes))
 
                 def heal() -> None:
                     if calls is not None:
@@ -125,6 +122,7 @@ def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: C
                         tell("healing the cluster, and checking the calls")
                     faults.close()
 
+                begin_faults = partial(chaos._disturb_nodes, faults)
                 timer = Timer(journal, log, plan.duration_s, repeats=plan.repeats, begin_faults=begin_faults, tell=tell)
                 ticker = Ticker(log, history._log.zero_ns, tell) if plan.shows_faults else None
                 runs = _Runs(plan, interrupted, timer, ticker, journal, log)

@@ -33,8 +33,10 @@ def test_the_same_seed_gives_the_same_schedule():
     assert faults_of(7) == faults_of(7, ["partition", "kill", "pause"]) != faults_of(8)
 
 
-def test_faults_of_calls_leave_the_schedule_of_the_nodes_unchanged():
-    assert faults_of(7, "all") == faults_of(7)
+def test_with_faults_of_calls_the_nodes_have_the_same_faults_but_are_mostly_healthy():
+    pauses, faults = faults_of(7, "all")
+    assert faults == faults_of(7)[1]
+    assert sum(pauses[::2]) > 1.5 * sum(pauses[1::2])
     assert faults_of(7, "calls") == ([], [])
 
 
