@@ -123,10 +123,10 @@ def is_contested(key_state: KeyState, version: Version, now_ms: int) -> bool:
 def round_trip_s_max(timeout_s: float) -> float:
     """Return the longest round trip to a quorum at which a converted write with this timeout is worth trying (R224).
 
-    It needs four round trips: two for the strong write that it has met, and two for itself. On slow links, clients
-    hedge and rounds preempt each other, so it needs twice as many.
+    The write needs two round trips, as does the strong write that it has met, and each may be preempted. Eight must
+    therefore fit. On slow links, hedges cause further preemptions, so sixteen must fit: 156 ms each for 2.5 s.
     """
-    return max(timeout_s / 8, min(timeout_s / 4, LIMITS_S[SLOW_NETWORK]))
+    return max(timeout_s / 16, min(timeout_s / 8, LIMITS_S[SLOW_NETWORK]))
 
 
 def _proposes_change(key_state: KeyState) -> bool:

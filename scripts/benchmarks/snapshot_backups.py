@@ -116,11 +116,13 @@ def kept(directory: Path, keys: int, python: str = sys.executable, *up: str) -> 
 
 def simulated(folder: Path, arguments: argparse.Namespace) -> Figures:
     """Run seeds until they have taken 200 snapshots. The simulator's checks include each snapshot's sum."""
+    from scripts.harness.simulator.compiled import ORACLE_IS_OPTIONAL
     from scripts.harness.simulator.mutants.registry import BACKED_UP
     from scripts.harness.simulator.run import Trial, as_violations
     from scripts.harness.simulator.swarm import draw
     from scripts.harness.simulator.violation import Violation
 
+    os.environ.update(ORACLE_IS_OPTIONAL)  # the check of the snapshots does not use it
     seed = snapshots = with_faults = 0
     failed = {}
     while snapshots < 200:

@@ -93,3 +93,16 @@ def test_a_write_succeeds_beside_a_round_that_has_silently_lost_its_quorum(timeo
     with world.silenced(b, c):
         world.put("k", b"stuck", a)
         assert finished(world, delete(world, a, stamp, timeout_ms), min(1.1, timeout_ms / 1000)).kind is m.Applied
+
+
+def test_a_held_write_does_not_join_a_read_that_needs_a_round() -> None:
+    world, a, b, c = trio(old=b"old")
+    stamp = stamp_from(world, a)
+    put(world, b"first", a)
+    world.run(0.2)
+    with world.silenced(b, c):
+        applied(world, world.write("k", b"only here", a))
+    offer_in(world, delete(world, a, stamp))
+    held = world.put("k", b"second", a)
+    assert finished(world, world.request(a, m.Get, name_of("k"), 1, 0, 5000, 0)).kind is m.ItemReply
+    assert held.reply is None

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 from simulation.small import inside, run
-from simulation.test_converted_writes import repeating, zoned
+from simulation.test_converted_writes import refusals, repeating, zoned
 
 import kvclient
 from kvnode.testing.simulation.world import SimWorld
@@ -81,8 +81,40 @@ async def test_a_withdrawn_write_is_not_applied_when_its_round_continues(world: 
         item = await kv.put("k", "once")
         await links_slow_down(world, 0.001)
         await deleting
+        await asyncio.sleep(2)  # a write that was still queued would now be applied, with a strong version
         stored = await kv.get("k", consistency="strong", r=3, timeout=60)
         assert stored is None or stored.version == item.version
+
+
+@inside(zoned)
+async def test_a_put_succeeds_if_its_node_falls_silent_after_refusing_it(world: SimWorld) -> None:
+    async with kvclient.connect(world.addresses) as kv:
+        for _ in range(20):
+            await kv.incr("k")
+        before, counting = refusals(), asyncio.ensure_future(kv.incr("k"))
+        putting = asyncio.ensure_future(kv.put("k", 0, timeout=1))
+        while refusals() == before:
+            assert not putting.done(), "the put was not refused"
+            await asyncio.sleep(0.00005)
+        await asyncio.sleep(0.001)
+        world.owners(b"default\0k")[0].kill(0, silently=True)
+        await asyncio.gather(putting, counting)
+        assert (await kv.get("k")).value <= 1
+
+
+@pytest.mark.reaches("write-waits-for-its-turn")
+@inside(zoned)
+async def test_a_put_that_is_too_short_for_a_conversion_still_resets_a_busy_counter(world: SimWorld) -> None:
+    """R245."""
+    await links_slow_down(world, 0.04)
+    async with kvclient.connect(world.addresses) as kv, kvclient.connect(world.addresses) as worker:
+        for _ in range(30):  # the client learns to hedge a put after 20 ms, and the nodes measure their links
+            await kv.put("k", 0)
+            await asyncio.sleep(0.05)
+        await worker.incr("k", 10**6)
+        async with repeating(lambda: worker.incr("k"), lambda: worker.incr("k")):
+            await kv.put("k", 0, timeout=1)
+        assert (await kv.get("k", consistency="strong", r=3)).value < 10**6
 
 
 @inside(zoned)

@@ -74,6 +74,7 @@ def test_failure_can_be_shrunk_and_explained() -> None:
     assert lines[-1].what == smaller.problem.text
 
 
+@pytest.mark.patches
 def test_a_timeline_shows_only_the_replies_about_its_key() -> None:
     trial = Trial(draw(0))
     timeline = _Timeline(trial, "k")

@@ -390,7 +390,9 @@ class NodeConnection(FramedProtocol):
             self.goodbye_code = message.code
             self.close(f"it closed the connection ({message.code}): {message.reason}")
             return False
-        elif not isinstance(message, m.Deferred):
+        elif isinstance(message, m.Deferred):
+            self.requests.defer(message.number, message.wait_ms)
+        else:
             self._reject(f"unexpected {type(message).__name__} message")
             return False
         return True

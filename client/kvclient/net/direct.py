@@ -194,6 +194,7 @@ class DirectPool:
         entry.waited_s = monotonic_s() - began_s
         entry.sent_s = began_s if entry.hedge in (READ, WRITE, LOCAL_WRITE) else 0.0
         number = _adopt(node.link, entry)
+        node.link.requests.defer(number, connection.deferred_ms)
 
         def on_readable() -> None:
             if (reply := connection.receive()) is not None:
@@ -203,6 +204,8 @@ class DirectPool:
                     node.link.on_timestamp(number, reply)
                 else:
                     node.link.requests.resolve(number, reply)
+            else:
+                node.link.requests.defer(number, connection.deferred_ms)
 
         if node.link.is_open:
             self._watched[connection] = node.link, entry.deadline_s

@@ -75,6 +75,8 @@ class DirectConnection(asyncio.Protocol):
         """Start connecting to the socket address `peer`. Raises OSError or ConfigError."""
         self.welcome: dict[str, Any] | None = None
         self.on_contended: Callable[[bytes], None] | None = None
+        self.deferred_ms = 0
+        """The wait that the node has announced for the current request, or 0."""
         self.used_s = monotonic_s()
         self._outer = credentials.wrap_tls(self)
         self._decoder = frames.Decoder(WELCOME_BYTES_MAX, read_replies)
@@ -158,7 +160,9 @@ class DirectConnection(asyncio.Protocol):
         while (batch := decoder.next()) is not None:
             for message in batch:
                 if type(message) in _REPLIES:
-                    self._reply = message
+                    self._reply, self.deferred_ms = message, 0
+                elif isinstance(message, m.Deferred):
+                    self.deferred_ms = message.wait_ms
                 elif isinstance(message, m.Goodbye):
                     self._raw.close()
                     if self._reply is None and message.code in (codes.IDLE, codes.DRAINED):

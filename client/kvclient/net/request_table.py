@@ -66,6 +66,13 @@ class RequestTable:
         except asyncio.InvalidStateError:  # the caller has given up or failed over
             return
 
+    def defer(self, number: int, wait_ms: int) -> None:
+        """Postpone the hedge of a write that waits for its turn at its node, for `wait_ms` (R245)."""
+        entry = self.pending.get(number)
+        if entry is not None and wait_ms:
+            entry.waited_s = -wait_ms / 1000
+            entry.sent_s = 0.0  # the wait says nothing about the node's speed
+
     def withdraw(self, number: int) -> None:
         """Remove a request without a result, so that it can be added again later."""
         self._unweigh(number, self.pending.pop(number))

@@ -139,9 +139,10 @@ class _EventualAttempts(WriteAttempts[Request, State]):
         if state is State.CONVERT:
             # No eventual attempt is stored, and the operation id applies the strong write at most once.
             assert not self._is_in_doubt
-            if won := await self._convert(link):
+            strong = self._as_strong(link)
+            if won := await self._convert(strong):
                 return won
-            state = State.FALL_BACK
+            state, link = State.FALL_BACK, strong.link or link
 
         # The strong write is certainly not applied. If it were in doubt, `_convert` would have raised.
         assert state is State.FALL_BACK
@@ -153,25 +154,29 @@ class _EventualAttempts(WriteAttempts[Request, State]):
         await self._pause_if_in_doubt(reply)
         return await self._failover.next()
 
-    async def _convert(self, link: NodeConnection) -> Won | None:
-        """Send the write strongly. Return None if that is not applied, and there is time to fall back."""
+    def _as_strong(self, link: NodeConnection) -> RawWrite:
         context, message = self.context, self.message
         change = Mutation(message.name, self._action(), CHECK_NONE, "", message.content, message.ttl_ms, message.w)
         strong = RawWrite(context, change, self.deadline_s - context.loop.time(), operation_id=None)
         strong.is_converted = True
         if link.is_usable:  # it has just replied, whereas the key's usual node may be silent
             strong.link = link
+        return strong
+
+    async def _convert(self, strong: RawWrite) -> Won | None:
+        """Send the write strongly. Return None if that is not applied, and there is time to fall back."""
         try:
             reply = await strong_write.run(strong)
         except KvError as error:
             if error.outcome != "not applied":
                 error.retryable = self.is_retryable
                 raise
-            if context.loop.time() >= self.deadline_s:
+            if self.context.loop.time() >= self.deadline_s:
                 raise
             return None
         self.converted = strong
-        return Won(strong.link or link, reply)  # only its coordinator shows the write at once
+        assert strong.link is not None
+        return Won(strong.link, reply)  # only its coordinator shows the write at once
 
     def _on_earlier(self, reply: Reply) -> bool:
         if self._is_answer(reply):

@@ -153,13 +153,27 @@ class ConvertedAttempts(StrongAttempts):
     write could then never follow.
     """
 
+    def __init__(self, call: StrongWrite[Any], message: Mutate) -> None:
+        super().__init__(call.context, message, call.deadline_s)
+        self._call = call
+
     def _next_state(self, link: NodeConnection | None, reply: Reply) -> State:
         if isinstance(reply, Late):
-            return State.WAIT
+            return super()._next_state(link, reply)
+        self._call.link = link  # the eventual write follows at the node that has rejected this one
         error = self._note_failure(link, reply, may_be_applied=not is_rejected(reply))
+        if self._was_only_shed(reply):
+            return State.RESEND
         if not self._is_in_doubt:
             raise error
         return State.FAIL_OVER
+
+    async def _advance(self, state: State, link: NodeConnection | None, reply: Reply) -> Attempt | Won:
+        if link is not None and isinstance(reply, Late):
+            # A running node replies by the write's own deadline. Only a longer silence justifies a hedge.
+            left_ms = self.message.deadline_ms - link.clock.time_ms(self.context.loop.time())
+            await asyncio.wait([reply.reply], timeout=max(0.0, left_ms / 1000 + 2 * PAUSE_S))
+        return await super()._advance(state, link, reply)
 
 
 def run(call: StrongWrite[T]) -> Awaitable[T]:
@@ -216,7 +230,7 @@ def _attempts(call: StrongWrite[Any]) -> StrongAttempts:
     message = call.message
     assert message is not None
     if call.is_converted:  # its caller made an eventual call, which takes no operation id
-        return ConvertedAttempts(call.context, message, call.deadline_s)
+        return ConvertedAttempts(call, message)
     attempts = StrongAttempts(call.context, message, call.deadline_s, call.series)
     operation = OperationId(message.series, message.sequence, message.issued_at_ms, message.deadline_ms)
     attempts.operation_id = str(operation)
@@ -227,7 +241,9 @@ async def _send_first(call: StrongWrite[Any]) -> Reply:
     """Choose a node, and send a write under a new operation id."""
     context = call.context
     await fold_own_write(context, call.name, call.change.action, call.change.check, call.deadline_s)
-    call.link = link = await retry.Failover(context, call.name, call.deadline_s).next()
+    link = call.link
+    if link is None or not (call.is_converted and link.is_usable):  # a converted write stays at its node
+        call.link = link = await retry.Failover(context, call.name, call.deadline_s).next()
     return await call.send_first(link, context.loop.time())
 
 

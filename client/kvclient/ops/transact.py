@@ -94,7 +94,7 @@ async def run(
     """Run a transaction, and return the resulting item of each key that it changes. Raises EtagMismatch.
 
     `since_s` is the loop time of the caller's first try, if this call is a retry. `operation_id` is the caller's
-    argument, which `write` validates.
+    argument, which `strong_write` validates.
     """
     deadline_s = context.loop.time() + timeout_s
     sent = [part for rank in range(3) for part in parts if part.rank == rank]

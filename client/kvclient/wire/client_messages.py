@@ -187,7 +187,7 @@ class HealthUpdate(Message, tag=120):
 
 
 class Deferred(Message, tag=166):
-    """Asks a client of 0.8 not to hedge a write that waits for its turn (R245). Later clients ignore it."""
+    """Asks the client not to hedge a write that waits for its turn (R245). Clients of 0.9 ignore it."""
 
     number: int
     wait_ms: int

@@ -119,7 +119,7 @@ INTENT_DOUBLINGS_MAX: Final = 5
 INTENT_WAIT_S: Final = 1.0
 """Maximum time that an eventually consistent read or write waits for a transaction to release its lock on the key."""
 HOLD_S_MAX: Final = 0.5
-"""After this time, the strong writes that are held for turns run as soon as any of those ends (R245)."""
+"""After a round and this time, strong writes that are held for turns run as soon as any of those ends (R245)."""
 TXN_CHECK_S: Final = 0.5
 """Interval at which a node checks the health of a replica that has not answered a transaction step (R210)."""
 TXN_DEGRADED_S: Final = 2.0

@@ -37,7 +37,7 @@ from kvnode.server.coordinator.eventual import stalled
 from kvnode.server.coordinator.eventual.crdt import CrdtWrites
 from kvnode.server.coordinator.eventual.lww import Eventual, EventualWrite
 from kvnode.server.coordinator.eventual.reads import EventualReads
-from kvnode.server.coordinator.eventual.turns import takes_turns
+from kvnode.server.coordinator.eventual.turns import is_from_release_0_8
 from kvnode.server.coordinator.explain import Explanations
 from kvnode.server.coordinator.optimistic_reads import OptimisticReads
 from kvnode.server.coordinator.request import LARGE_BYTES, WEIGHED_BYTES, ForwardLink, Request, RequestHandlers
@@ -601,7 +601,7 @@ class Admission:
         since_s = self._monotonic_s() if isinstance(message, m.Mutate) else request.started_s
         until_s = since_s + _timeout_s(message, self._clock.wall_ms()) + _FORWARD_GRACE_S
         has_effect = isinstance(message, m.Mutate | m.Write | m.Merge)
-        if takes_turns(request):  # the replica cannot see the client's version (R245)
+        if is_from_release_0_8(request):  # the replica cannot see the client's version (R245)
             message.number = TAKES_TURNS
         request.weigh(_content(message))
         request.traffic = None  # the replica counts the request, even if it first began here (R134)

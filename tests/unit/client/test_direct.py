@@ -132,6 +132,21 @@ def test_a_refused_direct_write_is_sent_strongly(served: Any, warm: kvclient.syn
     assert warm.get("k").value == "converted"
 
 
+@pytest.mark.patches
+def test_the_wait_for_a_turn_reaches_the_loop(served: Any, warm: kvclient.sync.Kv, monkeypatch) -> None:
+    """R245. The node never replies, so the patch ends the call."""
+
+    def defer(table: Any, number: int, wait_ms: int) -> None:
+        if wait_ms:
+            table.resolve(number, m.Failed(number, kvclient.InvalidRequest.code, "not applied", 1, f"{wait_ms} ms"))
+
+    monkeypatch.setattr("kvclient.net.request_table.RequestTable.defer", defer)
+    for node in served.nodes:
+        node.rule = lambda message: m.Deferred(message.number, 700)
+    with pytest.raises(kvclient.InvalidRequest, match="700 ms"):
+        warm.put("k", 1, timeout=30)
+
+
 def test_a_direct_request_is_hedged(served: Any, warm: kvclient.sync.Kv) -> None:
     warm._shared.here().kv._pool.router.hedging._budget = 1.0
     node = served.primary("k")

@@ -29,6 +29,7 @@ from kvnode.server.cluster.rpc import NEXT_REPLY, Rpc, RpcTable, Steps
 from kvnode.server.cluster.timings import TICK_S
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.eventual.replication import PendingWrite
+from kvnode.server.coordinator.eventual.turns import is_from_release_0_8
 from kvnode.server.coordinator.request import Request
 from kvnode.server.coordinator.strong.commits import Commits
 from kvnode.server.coordinator.strong.key_queue import withdraw
@@ -58,8 +59,12 @@ class Conversion:
         self._wait_s = wait_s
 
     def refuses(self, write: PendingWrite, key_state: KeyState, version: Version = NO_VERSION) -> bool:
-        """Refuse a convertible write if a strong write could hide it unseen, and return whether it was refused."""
+        """Refuse a convertible write if a strong write could hide it unseen, and return whether it was refused.
+
+        A write that needs protection but cannot be converted gets the flag `takes_turn` instead (see `turns`).
+        """
         if not is_convertible(write.request.number):
+            write.takes_turn = is_from_release_0_8(write.request)
             return False
         has_record = len(key_state.committed_ballot) + len(key_state.accepted_ballot) > 0  # most keys have none
         is_writing = self._strong.is_writing(write.key)  # this comes first, because it decodes no record
@@ -69,6 +74,7 @@ class Conversion:
         strong_s = converted_timeout_ms(int(1000 * (write.deadline_s - self._rpcs.batcher.now_s()))) / 1000
         if not self._has_timely_quorum(write.placement, write.w, strong_s):
             mark("contested-write-lacks-quorum")
+            write.takes_turn = True
             return False
         mark("contested-write-refused")
         write.request.reply_stamp(REFUSAL)

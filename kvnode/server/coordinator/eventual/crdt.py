@@ -39,7 +39,7 @@ from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.eventual.conversion import Conversion
 from kvnode.server.coordinator.eventual.read_fanout import EventualRead, ReadFanout
 from kvnode.server.coordinator.eventual.replication import Batch, PendingWrite, Replication
-from kvnode.server.coordinator.eventual.turns import Turns, takes_turns
+from kvnode.server.coordinator.eventual.turns import Turns
 from kvnode.server.coordinator.request import Request, error_text
 from kvnode.server.coordinator.ring_change import guarded_rpc, is_from_other_ring
 from kvnode.server.coordinator.strong.recovery import Recovery
@@ -147,8 +147,8 @@ class CrdtWrites:
             return
         if has_write_intent(self._registers.get(key).latest):
             yield from self._strong.until_free(rpc, key, deadline_s)
-        # A client of 0.8 cannot be refused, so its removal waits instead (R245).
-        has_turn = crdt_op.action != m.ADD and takes_turns(request)
+        # A removal that could not be refused waits for that put instead (R245).
+        has_turn = crdt_op.action != m.ADD and write.takes_turn
         if has_turn:
             yield from self._turns.take(rpc, write)
         # An operation on an expired value would expire with it. Only a Paxos round ends that value on all replicas.
@@ -162,9 +162,9 @@ class CrdtWrites:
                 request.fail(result.code or codes.OVERLOADED, error_text(result, is_write=True) if result.code else "")
                 return
         if self._work.is_full:  # a burst of large operations would otherwise block the event loop (R221)
-            turn: Inbox[bool] = Inbox(rpc)
-            self._work.when_free(partial(turn.put, True))
-            yield from turn.get()
+            room: Inbox[bool] = Inbox(rpc)
+            self._work.when_free(partial(room.put, True))
+            yield from room.get()
             if self._clock.monotonic_s() > deadline_s:
                 request.fail(codes.DEADLINE_EXCEEDED)
                 return
@@ -208,7 +208,7 @@ class CrdtWrites:
 
     def _after_other_work(self, resume: Callable[[], None]) -> None:
         loads = self._registers.loads
-        # Take turns with the peers' links, or this node would send states faster than they are joined.
+        # Alternate with the peers' links, or this node would send states faster than they are joined.
         if loads.is_full:
             loads.when_free(resume)
         else:

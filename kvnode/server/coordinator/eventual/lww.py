@@ -13,7 +13,7 @@ retry then has the same version, and so is the same write (R25). With `exactly_o
     ASSIGN_VERSION    picks a greater version, and returns it to the client
     -- the request with the value
     CONFIRM_VERSION   makes sure that the version's base is real               `_confirm_version`
-    TAKE_TURN         lets a strong write finish, only for a client of 0.8     `turns`
+    TAKE_TURN         lets a strong write finish, if conversion is ruled out   `turns`
     REPLICATE         sends the write to all N replicas, and waits for W       `replication`
 
 `Eventual._advance` runs these states from top to bottom. A request that does both parts keeps the version, and skips
@@ -47,7 +47,7 @@ from kvnode.server.cluster.timings import undecided_wait_s
 from kvnode.server.cluster.view import Placement
 from kvnode.server.coordinator.eventual.conversion import Conversion
 from kvnode.server.coordinator.eventual.replication import PendingWrite, Replication
-from kvnode.server.coordinator.eventual.turns import Turns, takes_turns
+from kvnode.server.coordinator.eventual.turns import Turns
 from kvnode.server.coordinator.eventual.unsynced import UnsyncedWrites
 from kvnode.server.coordinator.eventual.version_queries import VersionQueries
 from kvnode.server.coordinator.hints.handoff import Hints
@@ -203,10 +203,9 @@ class Eventual:
                 mark("timestamp-unconfirmed")
                 return self._wait(write, self._confirm_version)
 
-        # A client of 0.8 cannot be refused, so a strong write could hide this one (R245).
-        may_take_turn = write.state is State.TAKE_TURN and takes_turns(write.request)
-        write.state = State.REPLICATE
-        if may_take_turn and self._turns.is_needed(write.key, write.version):
+        # A strong write could hide a write that `conversion` was unable to refuse (R245).
+        if write.state is State.TAKE_TURN and self._turns.is_needed(write, write.version):
+            write.state = State.REPLICATE
             return self._wait(write, self._take_turn)
 
         return self._replicate(write, register)
@@ -217,7 +216,7 @@ class Eventual:
             # node can only offer a new version. That exceeds the old one, so no second query is needed (R224).
             mark("overtaken-write-gets-offer")
             version, is_absent = self._new_version(register, write.version)
-            if takes_turns(write.request):
+            if write.takes_turn:
                 self._turns.reserve(write, refused=write.version, offered=version)
             return write.request.reply_stamp(stamp_pack(version, is_absent))
         return self._replication.submit(write)
@@ -244,7 +243,7 @@ class Eventual:
     def _await_base(self, rpc: Rpc, write: EventualWrite) -> Steps:
         """Resolve each doubt of `_is_clear` once. A busy key may never be clear, but its later writes only overlap."""
         key, request = write.key, write.request
-        if takes_turns(request):
+        if write.takes_turn:
             self._turns.announce_wait(write)
         yield from self._until_decided(rpc, write)
         # The transaction's client may already know that it has committed (R56).
@@ -366,7 +365,8 @@ class Eventual:
     # -- TAKE_TURN
 
     def _take_turn(self, rpc: Rpc, write: EventualWrite) -> Steps:
-        yield from self._turns.take(rpc, write)
+        if not write.stamp or stamp_is_replaceable(write.stamp):  # waiting cannot help a version that must stay
+            yield from self._turns.take(rpc, write)
         if not write.stamp:  # the version has never left this node, so no other attempt can have it
             version, is_absent = self._new_version(self._registers.get(write.key), write.version)
             write.assign(version, is_absent)

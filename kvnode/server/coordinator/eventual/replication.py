@@ -45,7 +45,7 @@ _REFUSALS: Final = (codes.CLOCK_SKEW, codes.OVERLOADED)
 class PendingWrite:
     """An eventual write whose client waits for `w` durable copies."""
 
-    __slots__ = ("deadline_s", "entry", "key", "placement", "request", "superseded", "w")
+    __slots__ = ("deadline_s", "entry", "key", "placement", "request", "superseded", "takes_turn", "w")
 
     def __init__(self, request: Request, key: bytes, placement: Placement, deadline_s: float, w: int) -> None:
         self.request = request
@@ -57,6 +57,8 @@ class PendingWrite:
         """The write in the form in which replicas store it. It is set before the write is submitted."""
         self.superseded = 0
         """1 once a replica is known to hold a greater version than this write's; otherwise 0."""
+        self.takes_turn = False
+        """Whether the write waits for an overlapping strong write, because it cannot be converted (R245)."""
 
     def reply_applied(self) -> None:
         """Tell the client that the write is durable."""

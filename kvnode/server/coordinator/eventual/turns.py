@@ -1,7 +1,7 @@
-"""Orders the eventual writes of clients of release 0.8 with strong writes (R245). No other client reaches this code.
+"""Orders an eventual write with the strong writes of its key, if it cannot be converted (R245).
 
-Such a client cannot convert a write (see `conversion`), but takes a new version if a node offers one. Its write
-therefore takes a *turn* between two strong writes:
+That is so if its client is of release 0.8, or if its quorum is too slow (see `conversion`). Such a write takes a *turn*
+between two strong writes. Unlike a conversion, a turn can be given up at any time, so it never fails the call.
 
     1. Hold back the key's queued strong writes.
     2. Wait for the running one, and tell the client not to hedge meanwhile.
@@ -17,7 +17,7 @@ from functools import partial
 from typing import Final
 
 from kvclient.wire.values import NO_VERSION, Version, version_stamp_ms
-from kvclient.wire.write_flags import TAKES_TURNS, is_convertible
+from kvclient.wire.write_flags import TAKES_TURNS
 from kvnode.core.eventual_write import is_contested, is_overtaken
 from kvnode.core.marks import mark
 from kvnode.server import messages as m
@@ -33,10 +33,8 @@ _RETURN_S_MIN: Final = 0.05
 """A client has this time and two of its round trips to return with an offered version."""
 
 
-def takes_turns(request: Request) -> bool:
+def is_from_release_0_8(request: Request) -> bool:
     """Return whether `request` comes from a client of release 0.8, directly or through another node."""
-    if is_convertible(request.number):
-        return False
     link = request.link
     if isinstance(link, SocketLink):
         return link.greeting.get("version") == m.MIN_VERSION_OFFERS
@@ -51,10 +49,12 @@ class Turns:
         self._registers = registers
         self._strong = strong
 
-    def is_needed(self, key: bytes, version: Version) -> bool:
-        """Return whether a strong write could hide a write with `version`, or may be waiting for it."""
-        is_hidden = is_overtaken(version, self._registers.get(key).latest)
-        return is_hidden or self._is_changing(key) or key in self._strong.holds
+    def is_needed(self, write: PendingWrite, version: Version) -> bool:
+        """Return whether a strong write could hide `write` at `version`, or is being held back for that version."""
+        key, holds = write.key, self._strong.holds
+        if holds and key in holds and version in holds[key]:
+            return True
+        return write.takes_turn and (self._is_changing(key) or is_overtaken(version, self._registers.get(key).latest))
 
     def take(self, rpc: Rpc, write: PendingWrite) -> Steps:
         """Hold back the key's strong writes until `end`, and wait a limited time for the one that has begun."""
@@ -95,5 +95,5 @@ class Turns:
         return self._strong.is_writing(key) or is_contested(key_state, NO_VERSION, now_ms)
 
     def _hold(self, key: bytes, holder: object, limit_s: float) -> None:
-        self._strong.holds.setdefault(key, set()).add(holder)
+        self._strong.hold(key, holder)
         self._rpcs.pause(partial(self._strong.release, key, holder), limit_s)  # the holder may never return

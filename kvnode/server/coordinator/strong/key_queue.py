@@ -61,7 +61,7 @@ class State(Enum):
     READING = "waits for the replies to a quorum read"
     VOTING = "waits for the replies to a Paxos round"
     PAUSED = "waits for a timer"
-    BLOCKED = "waits for the end of a transaction, whose intent blocks the queue"
+    BLOCKED = "waits for the end of a transaction whose intent blocks the queue, or of an eventual write's turn"
     CLOSED = "is no longer the queue of its key"
 
 
@@ -391,9 +391,10 @@ class KeyQueue(KeyRpc):
         self.batch = [each for each in self.waiting if _is_plain_read(each)]
         self.waiting = [each for each in self.waiting if not _is_plain_read(each)]
 
-    def hold_writes(self, now_s: float) -> bool:
+    def hold_writes(self, now_s: float, round_s: float) -> bool:
         """Take only the reads, or block if there are none. Return False if the writes may not be held (R245)."""
-        self.held_until_s = min(self.held_until_s, now_s + HOLD_S_MAX)
+        # The turn begins with a read, which takes as long as a round.
+        self.held_until_s = min(self.held_until_s, now_s + round_s + HOLD_S_MAX)
         # A failed round may still be chosen, so the eventual write must wait for its retry.
         if self.attempts or self.is_idle or now_s >= self.held_until_s:
             return False

@@ -256,6 +256,10 @@ class Strong(QueueOwner):
         begun = [*queue.batch, *queue.waiting, *queue.prewrites.values()] if queue.attempts else queue.batch
         return any(not (each.is_read or each.is_converted) for each in begun)
 
+    def hold(self, key: bytes, holder: object) -> None:
+        """Start no further write of `key` until `holder` is released."""
+        self.holds.setdefault(key, set()).add(holder)
+
     def release(self, key: bytes, holder: object) -> None:
         """Remove `holder` from the key's `holds`, if it is there."""
         holders = self.holds.get(key)
@@ -514,7 +518,7 @@ class Strong(QueueOwner):
         return self._on_found(queue, reading, self._reads.begin_again(reading))
 
     def _take_batch(self, queue: KeyQueue) -> bool:
-        """Select the next batch. Return False if the queue is empty or everything in it is blocked by a transaction."""
+        """Select the next batch. Return False if the queue is empty or all of it awaits a transaction or a turn."""
         if queue.is_idle:
             return False
         if queue.endings:  # they remove the lock, so behind it they would wait forever
@@ -530,7 +534,7 @@ class Strong(QueueOwner):
             return False
         if _has_ended(queue.waiting, self._batcher.now_ms()):
             queue.waiting = [op for op in queue.waiting if not self._end_if_late(queue, op)]
-        if self.holds and queue.key in self.holds and queue.hold_writes(self._batcher.now_s()):
+        if self.holds and queue.key in self.holds and queue.hold_writes(self._batcher.now_s(), self.round_s):
             return bool(queue.batch)
         queue.held_until_s = inf
         queue.take_all()
@@ -545,7 +549,7 @@ class Strong(QueueOwner):
 
     def _take_more(self, queue: KeyQueue) -> None:
         """Add newly queued operations to a batch of reads that is falling back to a Paxos round (R20)."""
-        if queue.waiting and may_share_round(queue.batch[0], queue.waiting[0]):
+        if queue.waiting and queue.key not in self.holds and may_share_round(queue.batch[0], queue.waiting[0]):
             count = min(BATCH_MAX - len(queue.batch), batch_size(queue.waiting))
             queue.batch, queue.waiting = queue.batch + queue.waiting[:count], queue.waiting[count:]
 

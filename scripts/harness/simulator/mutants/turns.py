@@ -1,4 +1,4 @@
-"""Mutants of the turns that the writes of a client of release 0.8 take (R245)."""
+"""Mutants of the turn that a write takes if it cannot be converted (R245)."""
 
 from __future__ import annotations
 
