@@ -51,8 +51,10 @@ def last_faults(injections: Iterable[Injection]) -> str:
     latest_first = sorted(injections, key=lambda each: each.at_ns)[::-1]
     harmful = [each for each in latest_first if each.kind != "delay"] or latest_first
     texts: dict[object, str] = {}
+    # These change data behind the program's back, so later refusals must not crowd them out.
+    unnamed: set[Kind | None] = {"lost reply", "lost lock"}
     for each in harmful:
-        texts.setdefault((each.kind, each.method, each.site), str(each))
-        if len(texts) == LAST_MAX:
-            break
+        if len(texts) < LAST_MAX or each.kind in unnamed:
+            texts.setdefault((each.kind, each.method, each.site), str(each))
+            unnamed.discard(each.kind)
     return f"The last faults of its calls, latest first: {'; '.join(texts.values())}." if texts else ""
