@@ -23,6 +23,7 @@ from kvclient.net.files import parse_toml, read_text, resolve_path
 from kvclient.wire.values import STORE_BYTES_MAX
 from kvnode.config.schema import (
     NAME,
+    AppliedBy,
     check_keys,
     check_mapping,
     first_duplicate,
@@ -46,6 +47,7 @@ from kvnode.config.tables import (
     StoreConfig,
     check_bare_host,
     is_loopback,
+    keys_applied_by,
 )
 from kvnode.util.system import is_outdated_mount
 
@@ -154,29 +156,9 @@ class Config:
         Without `node_id`, return the changed settings of all nodes and the gateway. `data_dir` is then left out,
         because a command-line option can override it.
         """
-
-        def keys(config: Config) -> dict[str, Any]:
-            cluster = {
-                "name": config.cluster_name,
-                "undeclared_stores": config.undeclared_stores,
-                "storage_engine": config.storage_engine,
-            }
-            tables = {
-                "[cluster]": cluster | ({"data_dir": str(config.data_dir)} if node_id else {}),
-                "[limits]": to_table(config.limits),
-                "[security]": to_table(config.security),
-                "[metrics]": to_table(config.metrics),
-                "[gateway]": {} if node_id else to_table(config.gateway),
-            }
-            for node in config.nodes:
-                if node_id in ("", node.id):
-                    tables[f"[[nodes]] {node.id}:"] = {"host": node.host, "port": node.port, "listen": node.listens_on}
-            return {f"{heading} {key}": value for heading, table in tables.items() for key, value in table.items()}
-
-        if edited is self:
-            return []
-        now = keys(edited)
-        return [key for key, value in keys(self).items() if not _is_same_value(value, now.get(key, value))]
+        means = [AppliedBy.RESTART, AppliedBy.NEW_CLUSTER, *([AppliedBy.MOVE] if node_id else [])]
+        # A node takes the number of partitions from its ring, and never reads it from the file again.
+        return [key for key in differences(self, edited, *means, node_id=node_id) if key != "[cluster] partitions"]
 
     def check_gateway_user(self) -> None:
         """Raise ConfigError if the nodes require authentication and the gateway's user is not defined."""
@@ -208,15 +190,8 @@ class Config:
 
     def to_toml(self) -> str:
         """Serialize this configuration as a cluster file that `load` can read back. `data_dir` becomes absolute."""
-        cluster = ClusterTable(
-            self.cluster_name,
-            self.partitions,
-            str(self.data_dir.absolute()),
-            self.undeclared_stores,
-            self.storage_engine,
-        )
         default = self.stores.get(DEFAULT_STORE, StoreConfig())
-        tables = [("[cluster]", _used_keys(cluster))]
+        tables = [("[cluster]", _used_keys(_cluster_table(self)))]
         tables += [("[[nodes]]", _used_keys(node)) for node in self.nodes]
         tables += [
             (f"[stores.{format_value(name)}]", _store_keys(store, default)) for name, store in self.stores.items()
@@ -225,6 +200,47 @@ class Config:
         tables += [("[metrics]", _used_keys(self.metrics)), ("[limits]", _limit_keys(self.limits))]
         tables += [(f"[users.{format_value(name)}]", vars(user)) for name, user in self.users.items()]
         return "\n\n".join(format_table(heading, keys) for heading, keys in tables if keys) + "\n"
+
+
+def differences(before: Config, after: Config, *means: AppliedBy, node_id: str = "") -> dict[str, tuple[Any, Any]]:
+    """Return both values of each setting that `after` changes and that one of `means` applies, by its name.
+
+    Stores and users are not compared, and neither are nodes that only one side has. With `node_id`, the gateway and
+    the other nodes are left out too.
+    """
+
+    def values(config: Config) -> dict[str, Any]:
+        tables: dict[str, object] = {
+            "[cluster]": _cluster_table(config),
+            "[limits]": config.limits,
+            "[security]": config.security,
+            "[metrics]": config.metrics,
+        }
+        if not node_id:
+            tables["[gateway]"] = config.gateway
+        for node in config.nodes:
+            if node_id in ("", node.id):
+                tables[f"[[nodes]] {node.id}:"] = replace(node, listen=node.listens_on)
+        found: dict[str, Any] = {}
+        for heading, table in tables.items():
+            stated = to_table(table)
+            found |= {f"{heading} {key}": stated[key] for key in keys_applied_by(type(table), *means)}
+        return found
+
+    if after is before:
+        return {}
+    now = values(after)
+    return {key: (was, now[key]) for key, was in values(before).items() if not _is_same_value(was, now.get(key, was))}
+
+
+def _cluster_table(config: Config) -> ClusterTable:
+    return ClusterTable(
+        name=config.cluster_name,
+        partitions=config.partitions,
+        data_dir=str(config.data_dir.absolute()),
+        undeclared_stores=config.undeclared_stores,
+        storage_engine=config.storage_engine,
+    )
 
 
 def load(path: str | Path) -> Config:

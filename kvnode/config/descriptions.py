@@ -9,13 +9,12 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from kvnode.config.schema import Spec, table_fields
+from kvnode.config.tables import usually_applied_by
 
 INTRODUCTION = (
-    "Unknown keys are rejected. Once the nodes have served, the cluster itself stores the node ids, zones and weights,"
-    " and all [stores.*] settings. `kvnode apply` updates them from the file, and `kvnode join`, `leave` and `replace`"
-    " change the nodes. A node also applies edits of [stores.*], except replicas, q1 and q2, when it starts or reloads."
-    " All other settings, including host and port, take effect when a node next starts. For a local cluster, that"
-    " takes `kvnode down` and `kvnode up`.",
+    "Unknown keys are rejected. Once the nodes have served, an edit takes effect as its table or setting says, and"
+    " `kvnode join`, `leave` and `replace` change the nodes. For a local cluster, a restart means `kvnode down` and"
+    " `kvnode up`.",
     'A path may start with "~" or "$HOME" for the home directory, unless it already exists under that literal name.'
     " Other variables are not expanded.",
     'A size is a number of bytes, or has a unit: "100MB" (kB, MB, GB, TB: powers of 1,000) or "512 MiB" (KiB, MiB, GiB,'
@@ -57,8 +56,16 @@ def describe(table: type) -> dict[str, Setting]:
         is_required = item.default is MISSING
         default = None if is_required or not spec.accepts(item.default) else _with_unit(item.default, spec)
         inheritance = "" if spec.is_inherited else " Other stores do not inherit it."
-        settings[key] = Setting(spec, is_required, default, docstrings[item.name] + inheritance)
+        edit = f" An edit needs {spec.applied_by.value}." if spec.applied_by else ""
+        settings[key] = Setting(spec, is_required, default, docstrings[item.name] + inheritance + edit)
     return settings
+
+
+def describe_edits(table: type) -> str:
+    """Return the sentence that says what applies an edit of `table`."""
+    has_exceptions = any(spec.applied_by for _, spec in table_fields(table).values())
+    exceptions = ", unless the setting says otherwise" if has_exceptions else ""
+    return f"An edit needs {usually_applied_by(table).value}{exceptions}."
 
 
 def _docstrings(table: type) -> dict[str, str]:

@@ -13,6 +13,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, Field, dataclass, field, fields, is_dataclass
+from enum import Enum
 from typing import Any, TypedDict, Unpack
 
 from kvclient import units
@@ -28,6 +29,17 @@ _UNITS: dict[str, tuple[Callable[[str], float | None], str]] = {
     "milliseconds": (units.parse_milliseconds, 'a duration such as "500ms"'),
 }
 """For each unit of a field, the function that converts a string to that unit, and a description of such strings."""
+
+
+class AppliedBy(Enum):
+    """What makes an edit of a setting take effect. Each value completes the sentence "An edit needs ..."."""
+
+    RELOAD = "`kvnode apply` or a reload"
+    APPLY = "`kvnode apply`"
+    RESTART = "a restart"
+    MOVE = "a move of the data while the nodes are stopped"
+    REBUILD = "a rebuild of each node with `kvnode replace`"
+    NEW_CLUSTER = "a new cluster"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +62,8 @@ class Spec:
     """
     is_inherited: bool = True
     """Whether other stores take the value from [stores.default]."""
+    applied_by: AppliedBy | None = None
+    """What applies an edit, if that is not what is usual for the table (`tables.usually_applied_by`)."""
 
     def expected(self) -> str:
         """Describe the accepted values, for error messages."""
@@ -96,6 +110,7 @@ class Options(TypedDict, total=False):
     key: str
     since: int
     is_inherited: bool
+    applied_by: AppliedBy
 
 
 def integer(default: int, low: int, high: int, unit: str = "", **options: Unpack[Options]) -> Any:

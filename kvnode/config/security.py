@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from hashlib import sha256
 from pathlib import Path
 
 from kvclient.errors import ConfigError
@@ -85,6 +86,15 @@ def read_user(name: str, raw: object) -> UserConfig:
         raise ConfigError(f"{where} may must be an array of rules; enclose them in [ ]")
     may = tuple(Rule(**read_table(Rule, rule, f"{where} may, rule {i},")) for i, rule in enumerate(rules, 1))
     return UserConfig(**read_table(UserConfig, table, where), may=may)
+
+
+def users_digest(users: Mapping[str, UserConfig]) -> str:
+    """Return a digest of the users that does not depend on the order of users, tokens or rules."""
+    ordered = [
+        (name, sorted(user.token_sha256), sorted((rule.do, rule.store, rule.prefix) for rule in user.may))
+        for name, user in sorted(users.items())
+    ]
+    return sha256(repr(ordered).encode()).hexdigest()[:16]
 
 
 def check_users(security: SecurityConfig, users: Mapping[str, UserConfig]) -> None:

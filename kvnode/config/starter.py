@@ -8,7 +8,7 @@ from typing import Any
 
 from kvclient.net.files import OVERRIDABLE
 from kvnode.config.cluster import Config, format_store
-from kvnode.config.descriptions import INTRODUCTION, Setting, describe
+from kvnode.config.descriptions import INTRODUCTION, Setting, describe, describe_edits
 from kvnode.config.schema import format_table, format_value, to_table
 from kvnode.config.tables import DEFAULT_STORE, TABLES, ClusterTable, NodeConfig, StoreConfig
 
@@ -16,6 +16,7 @@ _NODE_KEYS = ("id", "host", "port", "zone")
 _RARE_NODE_KEYS = ("listen", "weight")
 _STORE_KEYS = ("replicas", "w", "r", "consistency", "concurrency")
 _OVERRIDABLE_KEYS = ("data_dir", "w", "r", "durability")
+_OVERRIDABLE_NOTE = f"# A script may add a second line for anything marked {OVERRIDABLE}; the added line then applies."
 _WIDTH = 120
 _METRICS_PORT = 9401
 _USERS = """\
@@ -57,10 +58,13 @@ def cluster_file(config: Config, title: str, *, is_full: bool) -> str:
         if table is StoreConfig:
             shown = f"# The other stores inherit these settings, and can override them.\n[stores.{DEFAULT_STORE}]"
         if is_full:
+            shown = f"# {describe_edits(table)}\n{shown}"
             parts.append(_full_table(shown, describe(table), values, {**default, "port": _METRICS_PORT}))
         elif values:
             parts.append(_short_table(shown, describe(table) if table is StoreConfig else {}, values))
         parts += following.get(heading, [])
+    if any(OVERRIDABLE in part for part in parts):
+        parts[0] += f"\n{_OVERRIDABLE_NOTE}"
     return "\n\n".join(parts) + "\n"
 
 

@@ -20,8 +20,8 @@ from kvnode.config.cluster import (
     check_store_name_and_type,
     format_store,
 )
-from kvnode.config.schema import newer_defaults, read_table, table_fields, without_unused
-from kvnode.config.tables import DEFAULT_STORE, OWN_FIELDS, Limits, StoreConfig
+from kvnode.config.schema import AppliedBy, newer_defaults, read_table, table_fields, without_unused
+from kvnode.config.tables import DEFAULT_STORE, OWN_FIELDS, Limits, StoreConfig, keys_applied_by
 
 TABLES_BYTES_MAX: Final = 2 << 20
 """Maximum encoded size of all stores' settings.
@@ -34,7 +34,7 @@ _STORES_THAT_FIT: Final = 1024
 
 The exemption exists because release 0.4 accepts the settings of such clusters.
 """
-RING_KEYS: Final = ("replicas", "q1", "q2")
+RING_KEYS: Final = keys_applied_by(StoreConfig, AppliedBy.APPLY)
 """The store settings that determine replication, and therefore change only through a membership change (R27)."""
 FIELDS: Final = {key: item.name for key, (item, _) in table_fields(StoreConfig).items() if key not in RING_KEYS}
 """Maps each key of a [stores.*] table to its field of `StoreConfig`, except for `replicas`, `q1` and `q2`."""

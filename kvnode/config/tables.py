@@ -1,7 +1,8 @@
 """Declare the settings of the cluster file, with one dataclass for each table. `security` has the remaining tables.
 
-A field is the only declaration of its setting: its type, default, range, unit and inheritance (see `schema.Spec`). Its
-docstring is the description that users read in the reference, the chart's schema and `kvnode init --full`.
+A field is the only declaration of its setting: its type, default, range, unit and inheritance, and what applies an edit
+(see `schema.Spec`). Its docstring is the description that users read in the reference, the chart's schema and
+`kvnode init --full`.
 
 Add a field at the end of its class, because the order of the constructor's arguments is public, and give it `since`.
 """
@@ -20,6 +21,7 @@ from kvclient.net.credentials import token_in_file
 from kvclient.wire.sizes import VALUE_BYTES_CEILING, node_frame_bytes_max
 from kvclient.wire.values import TTL_MS_MAX
 from kvnode.config.schema import (
+    AppliedBy,
     choice,
     flag,
     integer,
@@ -236,7 +238,7 @@ class Limits:
 class NodeConfig:
     """A [[nodes]] table: the name, address and placement of one node."""
 
-    id: str = text(1, 64)
+    id: str = text(1, 64, applied_by=AppliedBy.NEW_CLUSTER)
     """Unique node name of letters, digits, ".", "_" or "-"."""
     host: str = text(1, 255)
     """Host name or IP address that clients and other nodes connect to."""
@@ -246,11 +248,11 @@ class NodeConfig:
     """Address to listen on, such as "0.0.0.0" in a container or behind NAT. If empty, the node listens on `host`.
     With `clients = "users"`, "0.0.0.0" and "::" each cover both IPv4 and IPv6.
     """
-    zone: str = text(0, 64, "")
+    zone: str = text(0, 64, "", applied_by=AppliedBy.APPLY)
     """Failure domain, or empty for none. The replicas of a key are spread across zones, then across the hosts of a
     zone.
     """
-    weight: float = number(1.0, 0.01, 100)
+    weight: float = number(1.0, 0.01, 100, applied_by=AppliedBy.APPLY)
     """This node's share of the partitions, relative to the other nodes."""
 
     @property
@@ -273,12 +275,12 @@ class StoreConfig:
     """
 
     name: str = DEFAULT_STORE
-    replicas: int = integer(3, 1, 7)
+    replicas: int = integer(3, 1, 7, applied_by=AppliedBy.APPLY)
     """N, the copies of each key. At most the number of nodes."""
-    q1: int = integer(0, 1, 7)
+    q1: int = integer(0, 1, 7, applied_by=AppliedBy.APPLY)
     """Paxos prepare quorum of strong operations, by default a majority. At most `replicas`, which q1 + q2 must exceed.
     """
-    q2: int = integer(0, 1, 7)
+    q2: int = integer(0, 1, 7, applied_by=AppliedBy.APPLY)
     """Paxos accept quorum of strong operations, by default a majority. At most `replicas`, which q1 + q2 must exceed.
     """
     r: int = integer(1, 1, 7)
@@ -422,17 +424,17 @@ class MetricsConfig:
 class ClusterTable:
     """The [cluster] table: the cluster's name, partition count, data directory and policy for undeclared stores."""
 
-    name: str = text(1, 64)
+    name: str = text(1, 64, applied_by=AppliedBy.NEW_CLUSTER)
     """The cluster's name. A node rejects the connections and data directories of other clusters."""
-    partitions: int = integer(256, 1, 4096)
-    """Number of partitions that keys are hashed into, fixed once the nodes have served."""
-    data_dir: str = text(1, 4096, ".kvnode")
+    partitions: int = integer(256, 1, 4096, applied_by=AppliedBy.NEW_CLUSTER)
+    """Number of partitions that keys are hashed into."""
+    data_dir: str = text(1, 4096, ".kvnode", applied_by=AppliedBy.MOVE)
     """Directory that holds one subdirectory per node, relative to the cluster file."""
     undeclared_stores: str = choice("allow", "refuse", since=6)
     """With "allow", a store without a [stores.NAME] table has the default settings. With "refuse", its requests are
     rejected.
     """
-    storage_engine: str = choice(*STORAGE_ENGINES, since=12)
+    storage_engine: str = choice(*STORAGE_ENGINES, since=12, applied_by=AppliedBy.REBUILD)
     """The database of new data directories; "auto" means RocksDB if the package rocksdict is installed, and otherwise
     SQLite. An existing directory keeps its engine.
     """
@@ -452,3 +454,14 @@ OWN_FIELDS: dict[str, Any] = {
     item.name: item.default for item, spec in table_fields(StoreConfig).values() if not spec.is_inherited
 }
 """The defaults of the fields that no store inherits. Otherwise a default store that evicts would make all evict."""
+
+
+def usually_applied_by(table: type) -> AppliedBy:
+    """Return what applies an edit of those settings of `table` that declare nothing else."""
+    return AppliedBy.RELOAD if table is StoreConfig else AppliedBy.RESTART
+
+
+def keys_applied_by(table: type, *means: AppliedBy) -> tuple[str, ...]:
+    """Return the keys of `table` whose edits one of `means` applies."""
+    usual = usually_applied_by(table)
+    return tuple(key for key, (_, spec) in table_fields(table).items() if (spec.applied_by or usual) in means)

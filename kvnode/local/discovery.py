@@ -55,6 +55,20 @@ def origin(directory: Path) -> Path | None:
     return None
 
 
+def former_directory(file: Path, data_dir: Path) -> Path | None:
+    """Return a directory that was the `data_dir` of the cluster `file` before, if it lies beside one of the two."""
+    for folder in (file.parent, data_dir.parent):
+        with suppress(OSError):
+            for directory in sorted(folder.resolve().iterdir()):
+                with suppress(LocalError):
+                    state = statefile.load(directory)
+                    if state is None or state.origin != str(file) or directory == data_dir.resolve():
+                        continue
+                    if state.overrides.data_dir in ("", str(directory)):  # otherwise --data-dir had chosen it
+                        return directory
+    return None
+
+
 def _canonical(host: str, port: int) -> tuple[str, int]:
     return "127.0.0.1" if host.lower() == "localhost" else host, port
 

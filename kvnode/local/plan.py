@@ -163,10 +163,9 @@ def _from_saved_ring(
     if replication.w or replication.r:  # the options may change W and R, but not N
         stored = checked(replace(replication, replicas=None).applied_to(stored))
     if difference and source:
-        store = stored.stores[configuration.DEFAULT_STORE]
         _log.warning(
-            "%s has %s = %s, but the ring in use has %s. Starting the stored cluster, with N=%d, W=%d, R=%d%s",
-            *(source, difference.field, difference.now, difference.was, store.replicas, store.w, store.r),
+            "%s has %s = %s, but the ring in use has %s. Starting the stored cluster%s",
+            *(source, difference.field, difference.now, difference.was),
             f". {_WRITE_OWN_FILE}" if saved_config.is_saved_copy(source) else "",
         )
     return stored

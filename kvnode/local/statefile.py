@@ -11,7 +11,6 @@ Invariants:
 from __future__ import annotations
 
 import fcntl
-import hashlib
 import json
 import os
 import signal
@@ -26,10 +25,10 @@ from typing import Any
 
 import msgspec
 
-from kvclient.errors import ConfigError
 from kvclient.internal import runtime
-from kvclient.net.files import read_json, read_text
+from kvclient.net.files import read_json
 from kvnode.config.cluster import parent_hint
+from kvnode.local.overrides import Overrides
 from kvnode.util import files, shell
 
 STATE_FILE = "supervisor.json"
@@ -87,8 +86,7 @@ class State:
     """The resolved path of the user's cluster file for which `kvnode up` ran. The file need not exist."""
     inode: int = field(default=0, compare=False)
     """The inode of the data directory, which tells a renamed directory from a copy. Release 0.5 records none."""
-    settled_digest: str = ""
-    """The `digest` of `origin` if the start applied all of that file, except for what the options of `up` override."""
+    overrides: Overrides = field(default_factory=Overrides, hash=False)
 
     def belongs_to(self, directory: Path) -> bool:
         """Return whether these processes were started in `directory`, under its present or a former name."""
@@ -126,14 +124,6 @@ def _process_started_ps(pid: int) -> str | None:
     reply = subprocess.run(["ps", "-o", "stat=,lstart=", "-p", str(pid)], capture_output=True, text=True, check=False)
     status, _, started = reply.stdout.strip().partition(" ")
     return started.strip() if started and not status.startswith("Z") else None
-
-
-def digest(file: Path) -> str:
-    """Return a digest of a cluster file's text, or "" if it is not a readable file."""
-    with suppress(OSError, ConfigError):
-        if file.is_file():
-            return hashlib.sha256(read_text(file).encode()).hexdigest()
-    return ""
 
 
 def save(directory: Path, state: State) -> None:

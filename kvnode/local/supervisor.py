@@ -21,7 +21,7 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -29,10 +29,11 @@ from typing import Any
 
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
-from kvnode.config import METRICS_VARIABLE, Config, NodeConfig
+from kvnode.config import DEFAULT_STORE, METRICS_VARIABLE, Config, NodeConfig
 from kvnode.local import edits, plan, saved_config, statefile
 from kvnode.local.child import Child, Phase, Reporter
 from kvnode.local.network import Network
+from kvnode.local.overrides import NO_OVERRIDES, Overrides
 from kvnode.local.statefile import LocalError
 from kvnode.util import files, logs
 
@@ -51,6 +52,8 @@ STOP_GRACE_S = 5.0
 OWNER_POLL_S = 0.5
 DIRECTORY_POLL_S = 0.1
 GATEWAY = "gateway"
+REQUEST_BYTES_MAX = 16 << 20
+"""Maximum size of a control request, which may hold a whole configuration."""
 
 Command = Callable[[str, Path], list[str]]
 
@@ -82,11 +85,12 @@ class Supervisor:
         network: Network | None = None,
         with_gateway: bool = False,
         origin: str = "",
+        overrides: Overrides = NO_OVERRIDES,
     ) -> None:
         """Prepare to supervise the nodes of `config`, without starting them.
 
         `start_options` are added to each node's command on its first start, but not on restarts. If `network` is given,
-        all connections between nodes go through its proxies. `origin` is recorded in the state file.
+        all connections between nodes go through its proxies. `origin` and `overrides` are recorded in the state file.
         """
         self.config = config
         self.network = network
@@ -102,14 +106,15 @@ class Supervisor:
         self._force = asyncio.Event()
         self._socket = ""
         self._origin = origin
-        self._settled_digest = ""
+        self._overrides = overrides
+        self._members = set(self.nodes)
         self._has_directory: Callable[[], bool] = lambda: True
         self._metrics: dict[str, NodeConfig] = {}
         """The metrics address of each node."""
         self._claims = ExitStack()
         self._grace_s = config.limits.drain_timeout_s + STOP_GRACE_S
 
-    async def run(self, on_started: Callable[[Supervisor], None], owner: int = 0) -> int:
+    async def run(self, on_started: Callable[[Supervisor], Awaitable[None] | None], owner: int = 0) -> int:
         """Start all nodes, and supervise them until the cluster is stopped.
 
         `on_started` is called once every node is serving or has failed.
@@ -142,16 +147,11 @@ class Supervisor:
         """All processes: the nodes, followed by the gateway if there is one."""
         return [*self.nodes.values(), *([self.gateway] if self.gateway else [])]
 
-    def settle_file(self, digest: str) -> None:
-        """Record the digest of the user's cluster file while it has no pending edits, or "" if that is unknown."""
-        self._settled_digest = digest
-        self.save()
-
     def request_stop(self) -> None:
         """Start a graceful shutdown. A second call kills the nodes that are still draining."""
         (self._force if self._stop.is_set() else self._stop).set()
 
-    async def _supervise(self, on_started: Callable[[Supervisor], None]) -> int:
+    async def _supervise(self, on_started: Callable[[Supervisor], Awaitable[None] | None]) -> int:
         server = await self._listen()
         code = 0
         try:
@@ -160,8 +160,10 @@ class Supervisor:
                 self._group.create_task(self._end_with_directory())
                 await self._start_all()
                 if not self._stop.is_set():
-                    on_started(self)
-                    if not any(node.pid for node in self.nodes.values()):
+                    any_started = any(node.pid for node in self.nodes.values())
+                    if (announcing := on_started(self)) is not None:
+                        await announcing
+                    if not any_started:
                         code = 1
                         self._stop.set()
         finally:
@@ -219,6 +221,7 @@ class Supervisor:
             self._child(like)  # validate the name, so that a typo does not add a node
         if listed is None:
             config = plan.with_node(self.config, name, like)
+            self._overrides = self._overrides.with_nodes({name})
         else:
             config = plan.checked(replace(self.config, nodes=(*self.config.nodes, listed)))
             plan.check_addresses(replace(config, nodes=(listed,)))
@@ -246,11 +249,13 @@ class Supervisor:
         if note is None:
             return
         present = {node["name"] for node in note["nodes"]}
+        left, self._members = self._members - present, present
+        self._overrides = self._overrides.with_nodes(left)
         self.nodes = {name: child for name, child in self.nodes.items() if name in present or child.phase != "down"}
         others = [node for node in self.config.nodes if node.id in self.nodes and node.id not in present]
         config = plan.with_ring(self.config, note)
         config = replace(config, nodes=(*config.nodes, *others))
-        if config != self.config:
+        if left or config != self.config:
             self.config = config
             self._write_config()
             self.save()
@@ -335,7 +340,7 @@ class Supervisor:
             gateway,
             is_proxied=self.network is not None,
             origin=self._origin,
-            settled_digest=self._settled_digest,
+            overrides=self._overrides,
         )
         try:
             statefile.save(self.directory, state)
@@ -352,7 +357,7 @@ class Supervisor:
         self._socket = str(path)
         before = os.umask(0o177)
         try:
-            return await asyncio.start_unix_server(self._serve_control, path)
+            return await asyncio.start_unix_server(self._serve_control, path, limit=REQUEST_BYTES_MAX)
         finally:
             os.umask(before)
 
@@ -390,16 +395,17 @@ class Supervisor:
                 child = self._child(request["node"])
                 self._send(child, signal.SIGCONT, "serving" if child.settled.is_set() else "starting", "resumed")
             case "start":
+                self._take_engine(str(request.get("engine", "")))
                 listed = NodeConfig(**request["listed"]) if request.get("listed") else None
                 await self._start_or_add(str(request["node"]), str(request["like"]), listed)
             case "reload":
                 before = self.config
                 self._reload(str(request["config"]), str(request.get("node", "")))
-                listings = (edits.of_stores, edits.of_users, edits.conditions)
-                return self.stats() | {"edits": [line for lines in listings for line in lines(before, self.config)]}
+                return self.stats() | {"edits": edits.of_users(before, self.config)}
             case "stores":
-                self._take_file(str(request["config"]), is_reload=False)
+                self._follow_apply(request)
             case "restart":
+                self._take_engine(str(request.get("engine", "")))
                 await self._restart(self._child(request["node"]))
             case "cut" | "slow" | "reset" | "heal":
                 self._proxied().handle(request)
@@ -455,17 +461,34 @@ class Supervisor:
         An empty `name` means all nodes. An empty `file` means the configuration that the nodes already use.
         """
         nodes = [self._child(name)] if name else list(self.nodes.values())
-        self._take_file(file, is_reload=True)
+        path = Path(file or self.config_path)
+        self._take_file(path, configuration.load(path), is_reload=True)
         for node in nodes:
             self._group.create_task(self._send_sighup(node))
 
-    def _take_file(self, file: str, *, is_reload: bool) -> None:
-        """Copy the store settings, and for a reload the users, from `file` to the nodes' configuration file.
+    def _follow_apply(self, request: dict[str, Any]) -> None:
+        """Copy the store settings that `kvnode apply` has given to the cluster to the nodes' configuration file."""
+        path = Path(request["config"])
+        # The file may have been edited since the command showed its plan (R155). Release 0.9 sends only the path.
+        applied = configuration.parse(request["text"], path.parent) if "text" in request else configuration.load(path)
+        self._take_file(path, applied, is_reload=False)
+        if request.get("is_final"):
+            # Without a reload, a node would take a return to the values of its start for an outdated file (R122).
+            for node in self.nodes.values():
+                self._group.create_task(self._send_sighup(node))
+
+    def _take_engine(self, engine: str) -> None:
+        """Make new data directories use the storage engine `engine`, unless it is empty."""
+        if engine not in ("", self.config.storage_engine):
+            self.config = plan.checked(replace(self.config, storage_engine=engine))
+            self._write_config()
+
+    def _take_file(self, path: Path, loaded: Config, *, is_reload: bool) -> None:
+        """Copy the stores, and for a reload the users, from the file `path` with the content `loaded` to the nodes'.
 
         A reload cannot change N, so a store whose N differs in the file keeps its W and R too. So does a store whose N
         has yet to fall (R155).
         """
-        loaded = configuration.load(file or self.config_path)
         self._follow_ring()
         stores = plan.with_quorums_of(self.config, loaded.stores)
         if is_reload:
@@ -476,8 +499,12 @@ class Supervisor:
         users = loaded.users if is_reload else self.config.users
         self.config = plan.checked(replace(self.config, users=users, stores=stores))
         self._write_config()
-        if file and not saved_config.is_saved_copy(Path(file)):
-            self.settle_file("")  # from now on, a return to the text of the start is an edit too
+        if not saved_config.is_saved_copy(path):
+            if is_reload:
+                self._overrides = self._overrides.after_reload(keeps_w_and_r=DEFAULT_STORE in kept)
+            else:
+                self._overrides = self._overrides.after_apply()
+            self.save()
 
     @staticmethod
     async def _send_sighup(node: Child) -> None:

@@ -570,7 +570,10 @@ def test_a_partly_started_cluster_prints_how_to_stop_it(tmp_path: Path, command:
     done = command("up", "--no-gateway", "--config", config, "--nodes", "2", "--detach")
     try:
         assert done.returncode == 1
-        assert "n2 is not serving" in done.stderr
+        first = done.stderr.splitlines()[0]
+        assert first.startswith("kvnode: n2 is not serving: ")
+        assert str(tmp_path / "data" / "n2") in first
+        assert "\\n" not in done.stderr
         assert f"stop it with `kvnode down --data-dir {tmp_path / 'data'}`" in done.stdout
     finally:
         command("down", "--config", config)

@@ -161,6 +161,10 @@ def test_a_file_that_replaces_the_options_of_up_says_what_changes(shop: Path) ->
     ]
     must("down")
     assert "[stores.default] r: 1 -> 2" in must("up -d --no-gateway -r 2")
+    must("down")
+    resumed = must("up -d --no-gateway --data-dir .kvnode")  # this does not read the file, so the option lasts
+    assert "R=2" in resumed
+    assert "not in effect" not in resumed
 
 
 def test_a_cluster_without_a_file_grows_through_init_and_apply(shop: Path) -> None:

@@ -16,15 +16,18 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner
 from support.real_clusters import kvnode
+from support.skips import needs_rocksdb
 
 import kvclient
 import kvclient.sync
 from kvnode import config as configuration
-from kvnode.config import Rule, SecurityConfig, UserConfig
+from kvnode.config import Rule, SecurityConfig, UserConfig, store_tables
 from kvnode.local import daemon, plan, statefile
 from kvnode.server.security import certificates
 from kvnode.server.storage import data_dir
+from kvnode.tools.admin import store_settings
 from kvnode.tools.cli.app import cli
+from kvnode.tools.cli.apply import ApplyRunner
 
 pytestmark = pytest.mark.slow
 
@@ -55,7 +58,7 @@ class Project:
         return done.stdout + done.stderr
 
     def up(self, *options):
-        self.run("up", "--detach", "--no-gateway", *options)
+        return self.run("up", "--detach", "--no-gateway", *options)
 
     def reports(self, quote):
         """Wait for a line of `status` that has `quote`, and return the commands that it names."""
@@ -273,6 +276,7 @@ def test_each_command_names_the_edits_that_it_has_not_applied(project):
     project.edit(nodes=(replace(n1, id="db1"), n2), partitions=64)
     assert "a node cannot be renamed (n1 -> db1)" in project.run("apply", "--yes", code=4)
     project.reports("partitions cannot change from 256 to 64")
+    assert "db1, n1" not in project.run("status")
 
     stores = {"default": replace(before.stores["default"], ttl_s=60)}
     project.edit(nodes=(n1,), partitions=before.partitions, stores=stores, undeclared_stores="refuse")
@@ -286,6 +290,70 @@ def test_each_command_names_the_edits_that_it_has_not_applied(project):
     assert "data_dir is not in effect" in project.run("apply", "--yes", code=4)
     project.edit(data_dir=before.data_dir)
     project.reports("all is well")
+
+
+def test_an_edited_data_dir_is_named_until_the_data_has_followed(project):
+    project.create(1)
+    assert "new, empty cluster" in project.up()
+    project.run("put", "tea", "4", "--timeout=60")
+    old, new = project.data, project.data.with_name("state")
+    project.edit(data_dir=new)
+    (down,) = project.reports("data_dir is not in effect")
+    assert "all is well" not in project.run("status")
+    project.run(*down)
+    project.data = new
+    assert f"the earlier data is still in {old}" in project.up()
+    project.run("down")
+    shutil.rmtree(new)
+    old.rename(new)
+    assert "empty" not in project.up()
+    assert project.run("get", "tea", "--timeout=60") == "4\n"
+
+
+@needs_rocksdb
+def test_a_rebuild_takes_the_engine_from_the_file_and_names_the_remaining_nodes(project):
+    project.create(3, partitions=4, storage_engine="rocksdb")
+    project.up()
+    assert not re.search("zone|cluster file", project.run("status", "--wait=60"))
+    project.edit(storage_engine="sqlite")
+    project.run("kill", "n1")
+    shutil.rmtree(project.data / "n1")
+    assert '"sqlite" is not in effect on n2, n3;' in project.run("replace", "n1", "--yes")
+    assert "need a restart" not in project.run("status", code=None)
+
+
+@pytest.mark.remedy("If the file is outdated instead")
+def test_a_start_reports_the_settings_of_the_nodes_if_its_file_is_outdated(project):
+    """R122"""
+    project.create(2, stores={"default": configuration.StoreConfig(replicas=2, w=2)})
+    project.up()
+    project.run("status", "--wait=60")
+    tables = store_tables.to_tables({"default": configuration.StoreConfig(w=1)})
+    addresses = [(node.host, node.port) for node in project.config.nodes]
+    assert not asyncio.run(store_settings.replace(addresses, "local", tables, dry_run=False)).refused
+    project.run("down")
+    output = project.up()
+    assert "N=2, W=1, R=1" in output
+    assert "not in effect ([stores.default] w: 1 -> 2)" in output
+    (_, show) = project.reports("If the file is outdated instead")
+    project.file.write_text(replace(project.config, stores={}).to_toml() + project.run(*show))
+    assert "not in effect" not in project.run("reload")
+    project.reports("all is well")
+
+
+def test_apply_hands_the_nodes_no_edit_that_it_has_not_shown(project):
+    """R155"""
+
+    def set_ttl(ttl_s):
+        project.edit(stores={"default": configuration.StoreConfig(replicas=1, ttl_s=ttl_s)})
+
+    project.create(1)
+    set_ttl(0)
+    project.up()
+    set_ttl(3600)
+    with patch.object(ApplyRunner, "_confirm", lambda _: set_ttl(1)):
+        project.run("apply")
+    assert "ttl: 3600 -> 1): run `kvnode apply" in project.run("status")
 
 
 @pytest.mark.remedy("has a certificate that expires")

@@ -9,12 +9,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import fields
-from hashlib import sha256
 from typing import Final
 
 from kvclient.errors import ConfigError
 from kvclient.wire.status import SettingsStatus
 from kvnode.config import Config, Limits
+from kvnode.config.security import users_digest
 
 _CHECK_S: Final = 1.0
 _log: Final = logging.getLogger("kvnode")
@@ -35,7 +35,7 @@ class FileWatch:
         self._read = read
         self._on_change = on_change
         self._started, self._node_id = started, node_id
-        self._users = _users_digest(started)
+        self._users = users_digest(started.users)
         self._error = ""
         self._next_s = 0.0
         self._reload: Callable[[], None] | None = None
@@ -52,7 +52,7 @@ class FileWatch:
 
     def on_reload(self, config: Config) -> None:
         """Record that the users of `config` are now in effect, and log its edits that a reload cannot apply."""
-        self._users = _users_digest(config)
+        self._users = users_digest(config.users)
         if keys := self._started.restart_keys(config, self._node_id):
             _log.warning("the reload does not apply the edits of %s; restart the node to apply them", ", ".join(keys))
 
@@ -94,17 +94,8 @@ class FileWatch:
             "limits": {
                 name: getattr(limits, name) for name in names if getattr(limits, name) != getattr(defaults, name)
             },
-            "needs_reload": _users_digest(self.config) != self._users,
+            "needs_reload": users_digest(self.config.users) != self._users,
             "needs_restart": bool(restart_keys),
             "restart_keys": restart_keys,
             "file_error": self._error,
         }
-
-
-def _users_digest(config: Config) -> str:
-    """Return a digest of the users that does not depend on the order of users, tokens or rules."""
-    users = [
-        (name, sorted(user.token_sha256), sorted((rule.do, rule.store, rule.prefix) for rule in user.may))
-        for name, user in sorted(config.users.items())
-    ]
-    return sha256(repr(users).encode()).hexdigest()[:16]

@@ -6,7 +6,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 from kvclient.wire.status import NodeStatus, SettingsStatus
-from kvnode.config import Limits, store_tables
+from kvnode.config import Config, Limits, store_tables
+from kvnode.config.schema import AppliedBy
+from kvnode.config.tables import ClusterTable, keys_applied_by
 from kvnode.core.store_record import LAYOUT_KEYS, differences
 
 T = TypeVar("T")
@@ -55,8 +57,33 @@ def _files(reports: Reports) -> Iterator[str]:
         yield f"the file of {names} has other users than those in effect: reload (`kvnode reload`, or SIGHUP)"
     for names, report in _groups(reports, lambda each: (each["needs_restart"], each.get("restart_keys"))):
         if report["needs_restart"]:  # release 0.4 compares only the limits
-            keys = some(report.get("restart_keys", ["[limits]"]))
-            yield f"the file of {names} has edits that need a restart ({keys}): restart one node at a time"
+            yield from _restart_edits(names, report.get("restart_keys", ["[limits]"]))
+
+
+def _restart_edits(names: str, keys: Sequence[str]) -> Iterator[str]:
+    """Yield the advice for edits that the nodes `names` would read at a restart. Some need more than that."""
+    beyond = {
+        f"[cluster] {key}": means
+        for means in AppliedBy
+        if means is not AppliedBy.RESTART
+        for key in keys_applied_by(ClusterTable, means)
+    }
+    if simple := [key for key in keys if key not in beyond]:
+        yield f"the file of {names} has edits that need a restart ({some(simple)}): restart one node at a time"
+    for key in keys:
+        if key in beyond:
+            yield f"the file of {names} has an edit of {key}, which needs {beyond[key].value}"
+
+
+def other_engines(config: Config, nodes: Sequence[NodeStatus]) -> Iterator[str]:
+    """Yield a message if some nodes use another storage engine than the one that `config` names."""
+    engine = config.storage_engine
+    names = [node["node"] for node in nodes if engine not in ("auto", node.get("storage_engine", engine))]
+    if names:
+        yield (
+            f'[cluster] storage_engine = "{engine}" is not in effect on {", ".join(names)}; it needs'
+            f" {AppliedBy.REBUILD.value} (docs/how-to/change-membership.md#change-the-storage-engine)"
+        )
 
 
 def _may_reload(report: SettingsStatus) -> bool:

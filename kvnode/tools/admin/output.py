@@ -112,6 +112,14 @@ def echo(text: str = "", *, err: bool = False) -> None:
     click.echo(text, stream if err and hasattr(stream, "rich_proxied_file") else None, err=err, color=True)
 
 
+def try_echo(text: str) -> None:
+    """Print a line to stdout, unless its terminal or pipe is closed, which must not stop a cluster."""
+    try:
+        echo(text)
+    except OSError:
+        pass
+
+
 def wrapped(text: str, stream: IO[str]) -> str:
     """Break a line of prose between words if `stream` is a terminal that is too narrow, and indent the continuation."""
     try:

@@ -1,12 +1,14 @@
-"""Say which edits of the user's cluster file are not in effect in a local cluster, and what applies them.
+"""Say what the user has asked of a local cluster that is not in effect, and what applies it.
 
-`kvnode up` runs the nodes on a copy of the file, and each command copies only some settings to it. So `up`, `restart`,
-`reload`, `plan`, `apply` and `status` all end with the answer of `not_in_effect`.
+The user asks through the cluster file and through options (`kvnode.local.overrides`). The nodes say what is in effect
+(`in_effect`), and each setting declares what applies it (`kvnode.config.tables`). `up`, `restart`, `reload`, `plan`,
+`apply`, `replace` and `status` all end with the answer of `not_in_effect`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -14,11 +16,14 @@ from typing import NamedTuple
 
 from kvclient import ConfigError
 from kvnode import config as configuration
-from kvnode.config import DEFAULT_STORE, Config, NodeConfig, store_tables
-from kvnode.config.cluster import canonical_address
+from kvnode.config import Config, NodeConfig
+from kvnode.config.cluster import canonical_address, differences
+from kvnode.config.schema import AppliedBy
 from kvnode.local import discovery, edits, plan, saved_config, statefile
-from kvnode.tools.admin import output
-from kvnode.tools.admin.file_differences import RELOAD_OBSTACLES, some
+from kvnode.local.overrides import NO_OVERRIDES, Overrides
+from kvnode.tools.admin import in_effect, output
+from kvnode.tools.admin.file_differences import RELOAD_OBSTACLES, other_engines, some
+from kvnode.tools.admin.in_effect import InEffect
 from kvnode.util import shell
 
 _LISTED_MAX = 8
@@ -29,16 +34,19 @@ class Pending(NamedTuple):
 
     message: str
     is_shown_by_plan: bool = False
-    """Whether they concern the ring or the stores, which `plan`, `apply` and `status` compare with the nodes' own."""
+    """Whether they concern the ring or the stores, which `plan` and `apply` show themselves."""
 
 
-def not_in_effect(path: Path, file: Config, running: Config) -> Iterator[Pending]:
-    """Yield the differences between `file`, the user's cluster file at `path`, and the `running` configuration."""
+def not_in_effect(path: Path, file: Config, effect: InEffect, overrides: Overrides = NO_OVERRIDES) -> Iterator[Pending]:
+    """Yield the differences between the settings in `effect`, and the cluster `file` at `path` with `overrides`."""
+    running = effect.config
     where: list[object] = [] if path.resolve() == plan.DEFAULT_CONFIG.resolve() else ["--config", path]
     where_to_stop = where
     if file.data_dir.resolve() != running.data_dir.resolve():
         where_to_stop = ["--data-dir", running.data_dir]
         where = ["--config", path, *where_to_stop]
+        if _has_edited_data_dir(file, overrides):
+            yield Pending(_describe_data_dir(running.data_dir, file))
 
     old_names = renamed(file.nodes, {node.id: (node.host, node.port) for node in running.nodes})
     impossible = list(_impossible(file, running, old_names))
@@ -46,23 +54,52 @@ def not_in_effect(path: Path, file: Config, running: Config) -> Iterator[Pending
     # The commands below would refuse such a file. They are still named, so that no edit goes unmentioned.
     later = " once the file is corrected" if impossible else ""
     file = replace(file, nodes=tuple(replace(node, id=old_names.get(node.id, node.id)) for node in file.nodes))
+    asked = overrides.applied_to(file, running)
 
-    if changes := [*_ring_changes(file, running), *edits.of_stores(running, file)]:
-        listed, apply = some(changes, _LISTED_MAX), shell.command("apply", *where)
-        yield Pending(f"the cluster file has settings that are not in effect ({listed}): run {apply}{later}", True)
-    if omitted := sorted({node.id for node in running.nodes} - {node.id for node in file.nodes}):
+    ring_changes = [] if effect.is_ring_changing else edits.of_ring(running, asked)
+    if changes := [*ring_changes, *edits.of_stores(running, asked)]:
+        apply = shell.command("apply", *where) + later + _first_keep(_undone_by_apply(file, asked))
+        listed, why = some(changes, _LISTED_MAX), _why_not_taken(effect)
+        yield Pending(f"there are settings that are not in effect ({listed}): run {apply}{why}", True)
+    if omitted := sorted({node.id for node in running.nodes} - {node.id for node in asked.nodes}):
         listed, leave = some(omitted, _LISTED_MAX), shell.command("leave", "NODE", *where)
         yield Pending(f"the cluster file omits members ({listed}): add them to it, or remove each with {leave}", True)
-    keys = running.restart_keys(replace(file, cluster_name=running.cluster_name))
-    if keys:
-        down, up = shell.command("down", *where_to_stop), shell.command("up", *where)
+    if keys := list(differences(running, asked, AppliedBy.RESTART)):
+        down = shell.command("down", *where_to_stop)
+        up = shell.command("up", *where, *overrides.options(file))
         yield Pending(
             f"the cluster file has edits that need a restart of the whole cluster ({some(keys, _LISTED_MAX)}):"
             f" run {down} and {up}{later}"
         )
-    if file.users != running.users and RELOAD_OBSTACLES.isdisjoint(keys):
-        reload = shell.command("reload", *where)
-        yield Pending(f"the cluster file has other users than those in effect: run {reload}{later}")
+    if not effect.has_users_of(asked) and RELOAD_OBSTACLES.isdisjoint(keys):
+        reload = shell.command("reload", *where) + later + _first_keep(edits.of_stores(file, asked))
+        yield Pending(f"the cluster file has other users than those in effect: run {reload}")
+    yield from map(Pending, other_engines(asked, effect.nodes))
+
+
+def _undone_by_apply(file: Config, asked: Config) -> list[str]:
+    """Return the edits that would put the requests of earlier commands into `file`."""
+    staying = {node.id for node in asked.nodes}
+    removed = [f"[[nodes]] {node.id} is removed" for node in file.nodes if node.id not in staying]
+    # The stores go first, so that a long list is not cut before W and R.
+    return [*edits.of_stores(file, asked), *edits.of_ring(file, asked), *removed]
+
+
+def _first_keep(undone: Sequence[str]) -> str:
+    """Return a clause for the advice to run a command that takes the file as it is, and would revert `undone`."""
+    if not undone:
+        return ""
+    return f", but first edit the file ({some(undone, _LISTED_MAX)}) to keep what earlier commands have set"
+
+
+def _why_not_taken(effect: InEffect) -> str:
+    """Return a sentence to append if the nodes have read store settings that they do not use."""
+    reports = [node["settings"] for node in effect.nodes if node["settings"]["stores_differ"]]
+    if reason := next((each["reason"] for each in reports if each["reason"]), ""):
+        return f". The nodes have tried, but {reason}"
+    if reports and not any(each.get("has_edits") for each in reports):  # such as after `restore` has added a store
+        return ". If the file is outdated instead, update it from `kvnode stores --toml`"
+    return ""
 
 
 def renamed(nodes: Sequence[NodeConfig], members: Mapping[str, tuple[str, int]]) -> dict[str, str]:
@@ -82,82 +119,112 @@ def describe_renames(old_names: Mapping[str, str]) -> str:
 def _impossible(file: Config, running: Config, old_names: Mapping[str, str]) -> Iterator[str]:
     if old_names:
         yield describe_renames(old_names)
-    fixed = {"name": (running.cluster_name, file.cluster_name), "partitions": (running.partitions, file.partitions)}
-    for key, (was, now) in fixed.items():
-        if was != now:
-            yield (
-                f"[cluster] {key} cannot change from {was} to {now}: restore it in the cluster file, or restore a"
-                " backup into a new cluster"
-            )
+    for key, (was, now) in differences(running, file, AppliedBy.NEW_CLUSTER).items():
+        yield (
+            f"{key} cannot change from {was} to {now}: restore it in the cluster file, or restore a backup into a new"
+            " cluster"
+        )
 
 
-def _ring_changes(file: Config, running: Config) -> Iterator[str]:
-    members = {node.id: node for node in running.nodes}
-    for node in file.nodes:
-        if (member := members.get(node.id)) is None:
-            yield f"[[nodes]] {node.id} is added"
-        else:
-            yield from _changes(f"[[nodes]] {node.id}", member, node, ("zone", "weight"))
-    for name, store in file.stores.items():
-        before = running.stores.get(name, running.stores[DEFAULT_STORE])
-        changes = _changes("", before, store, store_tables.RING_KEYS)
-        # A store that changes as the default store does would only repeat its lines.
-        shared = _changes("", running.stores[DEFAULT_STORE], file.stores[DEFAULT_STORE], store_tables.RING_KEYS)
-        if name == DEFAULT_STORE or changes != shared:
-            yield from (f"[stores.{name}]{change}" for change in changes)
+# -- a cluster and its file
 
 
-def _changes(heading: str, before: object, after: object, keys: Sequence[str]) -> list[str]:
-    values = ((key, getattr(before, key), getattr(after, key)) for key in keys)
-    return [f"{heading} {key}: {was!r} -> {now!r}" for key, was, now in values if was != now]
-
-
-def of_cluster(
-    directory: Path,
-    config: Path | None,
-    data_dir: Path | None,
-    with_options: Callable[[Config], Config] = lambda file: file,
-) -> list[Pending]:
-    """Return `not_in_effect` for the cluster in `directory`, which the options `config` and `data_dir` selected.
-
-    `with_options` overrides the file's settings as the command's other options did.
-    """
+def user_file(directory: Path, config: Path | None, data_dir: Path | None) -> Path | None:
+    """Return the file that the user edits for the cluster in `directory`, which `config` and `data_dir` selected."""
     is_guessed = saved_config.is_saved_copy(config) if config else data_dir is not None
     path = discovery.origin(directory) if is_guessed else config or plan.DEFAULT_CONFIG
     if path is None or not path.is_file() or saved_config.is_saved_copy(path):
-        return []
-    # The command has done its work, and must not fail now.
-    with suppress(ConfigError, statefile.LocalError):
-        # If the file is as it was at the start, any difference comes from options such as `up -w 2`, or from `join`.
-        if (state := statefile.load(directory)) and state.settled_digest == statefile.digest(path) != "":
-            return []
-        running = saved_config.load(directory / statefile.CONFIG_FILE)
-        try:
-            file = configuration.load(path)
-        except ConfigError as error:
-            return [Pending(f"the cluster file is invalid, so no edit of it is in effect ({error})")]
-        # The folder in which `up --data-dir` ran may have the file of another cluster.
-        if not is_guessed or {node.address for node in file.nodes} & {node.address for node in running.nodes}:
-            return list(not_in_effect(path, with_options(file), running))
-    return []
+        return None
+    if is_guessed:  # the folder in which `up --data-dir` ran may have the file of another cluster
+        with suppress(ConfigError):
+            addresses = {node.address for node in saved_config.load(directory / statefile.CONFIG_FILE).nodes}
+            if addresses.isdisjoint(node.address for node in configuration.load(path).nodes):
+                return None
+    return path
 
 
-def note_other_data_dir(config: Path | None, data_dir: Path | None) -> None:
-    """Print a notice if the cluster file's nodes run in a directory other than its `data_dir`.
+def of_cluster(effect: InEffect, path: Path | None) -> list[Pending]:
+    """Return `not_in_effect` for the user's file at `path`. Without one, the supervisor's copy has all requests."""
+    directory = effect.config.data_dir
+    try:
+        if path is None:
+            copy = directory / statefile.CONFIG_FILE
+            # The copy also lists the nodes that only wait to join.
+            return list(not_in_effect(copy, replace(saved_config.load(copy), nodes=effect.config.nodes), effect))
+        return list(not_in_effect(path, configuration.load(path), effect, _overrides(directory)))
+    except ConfigError as error:
+        return [Pending(f"the cluster file is invalid, so no edit of it is in effect ({error})")]
 
-    Commands look for the cluster in `data_dir`. After an edit of it they find none, and so compare no edits.
-    """
+
+def messages(effect: InEffect, path: Path | None) -> list[str]:
+    """Return the messages of `of_cluster`, after a warning if the nodes have not confirmed their settings."""
+    unknown = [f"the settings in effect are unknown ({effect.unknown})"] if effect.unknown else []
+    return unknown + [pending.message for pending in of_cluster(effect, path)]
+
+
+def note(directory: Path, path: Path | None) -> None:
+    """Ask the nodes of the cluster in `directory`, and print the `messages`."""
+    with suppress(ConfigError, statefile.LocalError):  # the command has done its work, and must not fail now
+        for message in messages(asyncio.run(in_effect.ask(directory)), path):
+            output.notice(message)
+
+
+def describe_overrides(effect: InEffect, path: Path) -> str:
+    """Return a line that says where earlier commands take precedence over the file at `path`, or "" if nowhere."""
+    with suppress(ConfigError):
+        file = configuration.load(path)
+        if undone := _undone_by_apply(file, _overrides(effect.config.data_dir).applied_to(file, effect.config)):
+            return f"earlier commands override the cluster file ({some(undone)})"
+    return ""
+
+
+def requested_engine(path: Path | None) -> str:
+    """Return the storage engine that the user's file at `path` asks for, or "" if there is no valid file."""
+    with suppress(ConfigError):
+        if path is not None:
+            return configuration.load(path).storage_engine
+    return ""
+
+
+def _overrides(directory: Path) -> Overrides:
+    with suppress(statefile.LocalError):
+        if state := statefile.load(directory):
+            return state.overrides
+    return NO_OVERRIDES
+
+
+# -- an edited data_dir, after which commands look for the cluster in the wrong place
+
+
+def other_data_dir(config: Path | None, data_dir: Path | None, *, only_if_edited: bool = False) -> list[str]:
+    """Return a message if the cluster file's nodes run in a directory other than its `data_dir`."""
     path = config or plan.DEFAULT_CONFIG
     if data_dir is not None or not path.is_file() or saved_config.is_saved_copy(path):
-        return
+        return []
     with suppress(ConfigError, statefile.LocalError):
         file = configuration.load(path)
         if statefile.is_supervised(file.data_dir):
-            return
+            return []
         directory = discovery.listening_on({(node.host, node.port) for node in file.nodes})
-        if directory and discovery.origin(directory) == path.resolve():
-            output.notice(
-                f"[cluster] data_dir is not in effect, because the cluster runs in {directory}: pass that as"
-                f" --data-dir, or run {statefile.down_command(directory)}, move the directory to {file.data_dir}"
-                " and start the cluster again"
-            )
+        if directory is None or directory == file.data_dir.resolve() or discovery.origin(directory) != path.resolve():
+            return []
+        if not only_if_edited or _has_edited_data_dir(file, _overrides(directory)):
+            return [_describe_data_dir(directory, file)]
+    return []
+
+
+def note_other_data_dir(config: Path | None, data_dir: Path | None, *, only_if_edited: bool = False) -> None:
+    """Print the message of `other_data_dir`, if there is one."""
+    for message in other_data_dir(config, data_dir, only_if_edited=only_if_edited):
+        output.notice(message)
+
+
+def _has_edited_data_dir(file: Config, overrides: Overrides) -> bool:
+    return overrides.data_dir not in ("", str(file.data_dir.resolve()))
+
+
+def _describe_data_dir(directory: Path, file: Config) -> str:
+    return (
+        f"[cluster] data_dir is not in effect, because the cluster runs in {directory}: pass that as --data-dir, or run"
+        f" {statefile.down_command(directory)}, move the directory to {file.data_dir} and start the cluster again"
+    )

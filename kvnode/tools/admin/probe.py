@@ -161,13 +161,24 @@ async def statuses(
     return await asyncio.gather(*(one(host, port) for host, port in addresses))
 
 
-async def request(host: str, port: int, cluster: str, query: m.Message | None, timeout_s: float) -> Reply:
-    """Connect to a node, send one client request and return the reply. With None, only connect. Raises ProbeError."""
+async def request(
+    host: str,
+    port: int,
+    cluster: str,
+    query: m.Message | None,
+    timeout_s: float,
+    identity: credentials.Credentials | None = None,
+) -> Reply:
+    """Connect to a node, send one client request and return the reply. With None, only connect. Raises ProbeError.
+
+    Without `identity`, the credentials come from the environment.
+    """
     address = f"{host}:{port}"
     try:
         addresses = await resolve(host, max(timeout_s, LOOKUP_TIMEOUT_S))
         async with asyncio.timeout(timeout_s):
-            context = (identity := credentials.find()).context()
+            identity = identity or credentials.find()
+            context = identity.context()
             reader, writer = await connect_to_any(addresses, port, asyncio.open_connection)
             try:
                 if context:

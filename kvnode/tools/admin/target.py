@@ -16,6 +16,7 @@ from typing import Any
 
 from kvclient import ConfigError, InvalidRequest
 from kvclient.internal import Address, Url, from_environment, is_url, parse_seeds, parse_url
+from kvclient.net import credentials
 from kvclient.net.credentials import VARIABLES
 from kvnode import config as configuration
 from kvnode.config import Config
@@ -48,6 +49,8 @@ class Target:
 
     `config` then holds the content of the copy.
     """
+    file: Path | None = None
+    """The path from which `config` was read."""
 
     @property
     def address_texts(self) -> tuple[str, ...]:
@@ -142,9 +145,20 @@ def use_credentials(config: Config, user: str) -> None:
     if config.security.clients != "users":
         return
     os.environ.setdefault(VARIABLES[0], str(config.ca))
+    os.environ |= dict(zip(VARIABLES[1:], _default_pair(config, user), strict=False))
+
+
+def admin_credentials(config: Config) -> credentials.Credentials:
+    """Return the credentials of a command, without changing the environment, which a supervisor's gateway inherits."""
+    if config.security.clients != "users":
+        return credentials.find()
+    return credentials.find("", *_default_pair(config, ADMIN), known_ca=str(config.ca))
+
+
+def _default_pair(config: Config, user: str) -> tuple[str, ...]:
+    """Return the certificate and key of `user`, or nothing if there is none or the environment has an identity."""
     cert, key = config.pair(user)
-    if cert.exists() and not any(name in os.environ for name in VARIABLES[1:]):
-        os.environ |= {VARIABLES[1]: str(cert), VARIABLES[2]: str(key)}
+    return (str(cert), str(key)) if cert.exists() and not any(name in os.environ for name in VARIABLES[1:]) else ()
 
 
 def find_config(config: Path | None, data_dir: Path | None) -> Path:
@@ -202,7 +216,9 @@ def from_file(path: Path) -> Target:
     """Return the cluster that a cluster file describes. Raises ConfigError."""
     config = _load(path)
     addresses = tuple(Address(node.host, node.port) for node in config.nodes)
-    return Target(addresses, tuple(node.id for node in config.nodes), config.cluster_name, config.data_dir, config)
+    return Target(
+        addresses, tuple(node.id for node in config.nodes), config.cluster_name, config.data_dir, config, file=path
+    )
 
 
 def find_directory(config: Path | None, data_dir: Path | None) -> Path:

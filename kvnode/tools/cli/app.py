@@ -17,9 +17,7 @@ import os
 import re
 import signal
 import sys
-from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -48,10 +46,11 @@ from kvnode.tools.cli.usage import usage
 from kvnode.util import files, logs
 
 if TYPE_CHECKING:
-    from kvnode.config import Config, NodeConfig
+    from kvnode.config import Config
+    from kvnode.local.overrides import Overrides
     from kvnode.local.replication import Replication
     from kvnode.local.supervisor import Supervisor
-    from kvnode.tools.admin.pending_edits import Pending
+    from kvnode.tools.admin.start_report import StartReport
 
 DONE, FAILED, USAGE, MISMATCH, REFUSED, UNKNOWN = range(6)
 _MESSAGE_CHARS_MAX = 1500
@@ -416,21 +415,22 @@ def up(
     --nodes, --replicas, -w and -r take precedence over the file, but a store keeps a value that differs from the
     default store's. Once a cluster has data, `kvnode apply` changes its nodes and replicas. Until then, a file that
     differs in those does not change W and R either.
+
+    -w, -r and --store last until the next `kvnode up`, `reload` or `apply` reads your cluster file. Without such a
+    file, the cluster keeps them.
     """
     from kvnode.local import plan
     from kvnode.local import supervisor as supervision
     from kvnode.local.network import Network
-    from kvnode.tools.admin import pending_edits
+    from kvnode.tools.admin import start_report
 
     planned = plan.make(config, data_dir, nodes, replication, stores)
-    with_options = partial(_with_options, planned.nodes if nodes is not None else (), replication, stores)
-    find_edits = partial(pending_edits.of_cluster, planned.data_dir, config, data_dir, with_options)
     if nodes == plan.AUTO and len(planned.nodes) < (cores := plan.cores()):
         output.notice(
             f"{planned.data_dir} was created with {len(planned.nodes)} nodes and keeps that size, although there are"
             f" {cores} cores; add a node with `kvnode join NODE`"
         )
-    _print_store_edits(planned)
+    report = start_report.StartReport(planned, config, data_dir, is_restored=backup is not None)
     if backup is not None:
         plan.prepare(planned, with_gateway=not no_gateway)  # a port in use is reported before the long build
         _restore(planned, [each.id for each in planned.nodes], backup)
@@ -442,14 +442,11 @@ def up(
         from kvnode.server.process.process import HOLD_REPAIR_VARIABLE
 
         os.environ[HOLD_REPAIR_VARIABLE] = "1"  # every node inherits it, also one that restarts or joins
+    source = plan.find_source(config, data_dir)
     if detach:
         extra_options = [*start_options, *(["--proxied"] if proxied else []), *(["--no-gateway"] if no_gateway else [])]
         extra_options += [f"--store={name}" for name in stores]
-        source = plan.find_source(config, data_dir)
-        is_serving = _up_detached(planned, source, nodes, [*replication.options(), *extra_options])
-        for pending in find_edits():
-            output.notice(pending.message)
-        if not is_serving:
+        if not _up_detached(planned, source, nodes, [*replication.options(), *extra_options], report):
             sys.exit(FAILED)
         return
     network = Network(planned) if proxied else None
@@ -460,36 +457,28 @@ def up(
         network=network,
         with_gateway=not no_gateway,
         origin="" if owner else str(plan.origin(config)),
+        overrides=_overrides(plan.origin(config), source, planned if nodes is not None else None, replication, stores),
     )
-    code = asyncio.run(supervisor.run(partial(_announce, plan.origin(config), find_edits), owner))
+    code = asyncio.run(supervisor.run(partial(_announce, report, is_owned=bool(owner)), owner))
     if code == 0:
-        _echo("stopped")
+        output.try_echo("stopped")
     sys.exit(code)
 
 
-def _with_options(
-    nodes: tuple[NodeConfig, ...], replication: Replication, stores: tuple[str, ...], file: Config
-) -> Config:
-    """Return `file` with what the options of `up` override, so that this is not reported as an edit."""
-    from kvnode.local import plan
+def _overrides(
+    file: Path, source: Path | None, resized: Config | None, replication: Replication, stores: tuple[str, ...]
+) -> Overrides:
+    """Return the requests that take precedence over the user's `file`, for a cluster that starts from `source`."""
+    from kvnode import config as configuration
+    from kvnode.local import overrides, saved_config
 
-    return replication.applied_to(plan.with_stores(replace(file, nodes=nodes or file.nodes), stores))
-
-
-def _print_store_edits(planned: Config) -> None:
-    """Print the store settings that change with this start."""
-    from kvnode.local import edits, plan
-
-    if not statefile.is_supervised(planned.data_dir) and (before := plan.last_served(planned.data_dir)):
-        for line in (*edits.of_stores(before, planned), *edits.conditions(before, planned)):
-            output.line(line)
-
-
-def _echo(message: str) -> None:
-    try:
-        output.echo(message)
-    except OSError:  # the terminal or pipe is closed; keep the cluster running
-        pass
+    found = overrides.NO_OVERRIDES
+    with suppress(ConfigError):
+        if file.is_file():
+            found = overrides.of_options(configuration.load(file), resized, replication, stores)
+    if source and saved_config.is_saved_copy(source) and (earlier := statefile.load(source.parent)):
+        return found.on_top_of(earlier.overrides)
+    return found
 
 
 def _log_warning(message: str) -> None:
@@ -497,58 +486,22 @@ def _log_warning(message: str) -> None:
     logging.getLogger("kvnode").warning("%s", " ".join(message.split()))
 
 
-def _announce(file: Path, find_edits: Callable[[], list[Pending]], supervisor: Supervisor) -> None:
-    is_running = _print_processes(supervisor.config, supervisor.stats(), _log_warning)
-    digest = statefile.digest(file)  # first, so that it covers no edit that the comparison has missed
-    edits = find_edits()
-    supervisor.settle_file("" if edits else digest)
-    for pending in edits:
-        _log_warning(pending.message)
-    if is_running:
-        _echo("press Ctrl-C to stop")
+async def _announce(report: StartReport, supervisor: Supervisor, *, is_owned: bool) -> None:
+    # Nobody reads the output of a program's cluster, and its tests may count the nodes' connections.
+    if await report.print(supervisor.stats(), _log_warning, with_settings=not is_owned):
+        output.try_echo("press Ctrl-C to stop")
 
 
-def _print_processes(config: Config, reply: dict[str, Any], warn: Callable[[str], None]) -> bool:
-    """Print a table of a local cluster's processes, and return whether any of them is running.
-
-    `reply` is the supervisor's status reply. For each process that is not serving, the callback `warn` gets the end of
-    its log.
-    """
-    from kvnode.tools.admin import store_summary
-
-    directory, children = _shortened(config.data_dir), statefile.parse_children(reply)
-    rows = [(child.id, child.state, child.address, child.pid or "-") for child in children]
-    _echo(output.table(("node", "state", "address", "pid"), rows))
-    stores = {name: asdict(store) for name, store in config.stores.items()}
-    warnings = [f"warning: {warning}" for warning in store_summary.quorum_warnings(stores)]
-    for line in store_summary.quorum_lines(stores) + warnings:
-        _echo(output.wrapped(line, sys.stdout))
-    for name, url in reply.get("metrics", {}).items():
-        _echo(f"metrics of {name}: {url}")
-    for child in children:
-        if child.state != "serving":
-            reason = reply["last_words"].get(child.id) or " and logged nothing"
-            warn(f"{child.id} is not serving{reason}")
-    if reply.get("page"):
-        _echo(f"live page: {reply['page']}")
-    running = any(child.pid for child in children)
-    if running:
-        _echo(f"cluster in {directory}")
-        _echo(f"logs in {directory / statefile.LOGS}")
-    else:
-        _echo(f"no node of the cluster in {directory} could be started")
-    return running
+def _print_warning(message: str) -> None:
+    first, *log = message.split("\n")
+    output.notice(first)
+    for line in log:
+        output.echo(line, err=True)
 
 
-def _shortened(directory: Path) -> Path:
-    """Return `directory` relative to the current one if it lies below that."""
-    with suppress(ValueError, FileNotFoundError):
-        if not str(relative := directory.relative_to(Path.cwd())).startswith(("~", "$")):  # not the home directory
-            return relative
-    return directory
-
-
-def _up_detached(planned: Config, config: Path | None, nodes: int | None, extra_options: list[str]) -> bool:
+def _up_detached(
+    planned: Config, config: Path | None, nodes: int | None, extra_options: list[str], report: StartReport
+) -> bool:
     """Start the cluster in the background, and return whether all its processes are serving."""
     from kvnode.local import daemon
     from kvnode.tools.admin.budget_notices import warn_about_budgets
@@ -558,8 +511,8 @@ def _up_detached(planned: Config, config: Path | None, nodes: int | None, extra_
     options += ["--config", str(config.absolute())] if config else []
     options += ["--nodes", str(len(planned.nodes))] if nodes is not None else []
     reply = daemon.start(planned, options + extra_options)
-    if _print_processes(planned, reply, output.notice):
-        _echo(f"stop it with {statefile.down_command(_shortened(directory))}")
+    if asyncio.run(report.print(reply, _print_warning)):
+        output.try_echo(f"stop it with {statefile.down_command(report.directory)}")
         warn_about_budgets(directory)
     return all(child.state == "serving" for child in statefile.parse_children(reply))
 
@@ -570,8 +523,10 @@ def _up_detached(planned: Config, config: Path | None, nodes: int | None, extra_
 def down(config: Path | None, data_dir: Path | None) -> None:
     """Drain and stop a cluster that was started with `kvnode up`."""
     from kvnode.local import daemon
+    from kvnode.tools.admin import pending_edits
 
+    pending_edits.note_other_data_dir(config, data_dir, only_if_edited=True)
     directory = target.find_directory_to_stop(config, data_dir)
     for message in daemon.stop(directory):
         output.notice(message)
-    _echo(f"stopped the cluster in {directory}")
+    output.try_echo(f"stopped the cluster in {directory}")

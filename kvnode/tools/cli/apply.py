@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 import click
 
-from kvclient import KvError
+from kvclient import ConfigError, KvError
 from kvclient.wire import client_messages as m
 from kvnode import config as configuration
 from kvnode.local import statefile
@@ -83,13 +83,22 @@ def _apply(cluster: ClusterOptions, **flags: bool) -> None:
         runner.apply()
     finally:  # most outcomes end with an exit code, also "nothing to change"
         if found.data_dir and statefile.is_supervised(found.data_dir):
-            # With only --data-dir, the command has read the saved copy, and has not seen the user's edits at all.
-            has_read_edits = cluster.config is not None or cluster.data_dir is None
-            for pending in pending_edits.of_cluster(found.data_dir, cluster.config, cluster.data_dir):
-                if not (pending.is_shown_by_plan and has_read_edits) and pending.message != runner.refusal:
-                    output.notice(pending.message)
+            _note_other_edits(cluster, found.data_dir, runner)
         elif found.data_dir:
             pending_edits.note_other_data_dir(cluster.config, cluster.data_dir)
+
+
+def _note_other_edits(cluster: ClusterOptions, directory: Path, runner: ApplyRunner) -> None:
+    from kvnode.tools.admin import in_effect, pending_edits
+
+    file = pending_edits.user_file(directory, cluster.config, cluster.data_dir)
+    # With only --data-dir, the command has read the saved copy, and has not seen the user's edits at all.
+    has_read_edits = file is None or cluster.config is not None or cluster.data_dir is None
+    with suppress(ConfigError, LocalError):  # the command has done its work, and must not fail now
+        effect = asyncio.run(in_effect.ask(directory, settle=runner.has_reloaded))
+        for pending in pending_edits.of_cluster(effect, file):
+            if not (pending.is_shown_by_plan and has_read_edits) and pending.message != runner.refusal:
+                output.notice(pending.message)
 
 
 COMMANDS = (plan, apply)
@@ -124,6 +133,8 @@ class ApplyRunner(ChangeRunner):
         """The members that the file omits."""
         self.refusal = ""
         """The message about renamed nodes, if the file was rejected for them."""
+        self.has_reloaded = False
+        """Whether the nodes of a local cluster were told to reload."""
 
     def apply(self) -> None:
         """Preview the file's store settings and its ring, and apply them."""
@@ -139,7 +150,7 @@ class ApplyRunner(ChangeRunner):
         planned = self._send_stores(dry_run=True)
         if not planned.changes and not planned.refused:
             if not self._dry_run:
-                self._update_supervisor()
+                self._update_supervisor(is_final=True)
             self.run(*new_nodes)
             return
         self._extra["store_changes"] = planned.to_json()
@@ -268,13 +279,14 @@ class ApplyRunner(ChangeRunner):
         if self._deferred and not any(self._must_wait(change, ended) for change in self._deferred):
             self._deferred = []
             self._apply_stores()
-        self._update_supervisor()  # the former number of replicas may have capped W and R in its copy
+        # The former number of replicas may have capped W and R in the supervisor's copy.
+        self._update_supervisor(is_final=self._shown is not None)
         super()._print_outcome(begun, ended)
 
     def _apply_only_stores(self) -> None:
         if not self._dry_run:
             self._confirm()
-            self._apply_stores()
+            self._apply_stores(is_final=True)
         self._print_result("" if self._dry_run else f"the store settings now match {self._request.node}")
 
     def _begin(self, before: Stats) -> Stats:
@@ -292,7 +304,7 @@ class ApplyRunner(ChangeRunner):
         store, replicas = self._config.stores.get(change.store), _replicas(ring, change.store)
         return change.key in ("w", "r") and store is not None and store.replicas < replicas
 
-    def _apply_stores(self) -> None:
+    def _apply_stores(self, *, is_final: bool = False) -> None:
         """Apply the cluster file's store settings, except for the deferred changes.
 
         The command exits instead if the settings would now cause a change that the preview did not show (R155).
@@ -309,15 +321,20 @@ class ApplyRunner(ChangeRunner):
                 break
         if outcome.refused:
             self._reject({"refused": outcome.refused})
-        self._update_supervisor()
+        self._update_supervisor(is_final=is_final)
 
-    def _update_supervisor(self) -> None:
-        """If `kvnode up` runs the cluster, have it copy the new store settings to its nodes' configuration file."""
+    def _update_supervisor(self, *, is_final: bool) -> None:
+        """If `kvnode up` runs the cluster, have it copy the new store settings to its nodes' configuration file.
+
+        `is_final` means that no further change of them follows, so the nodes reload that file.
+        """
         if self._supervised:
+            path, text = str(Path(self._request.node).absolute()), self._config.to_toml()
             with suppress(LocalError):  # a supervisor of release 0.3 lacks the request; `status` shows a stale copy
                 statefile.send_request(
-                    self._supervised, START_S, do="stores", config=str(Path(self._request.node).absolute())
+                    self._supervised, START_S, do="stores", config=path, text=text, is_final=is_final
                 )
+                self.has_reloaded |= is_final
 
     def _send_stores(self, *, dry_run: bool, if_epoch: int = 0) -> Outcome:
         from kvnode.tools.admin import store_settings

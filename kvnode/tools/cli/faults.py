@@ -38,6 +38,9 @@ def _node_command(what: str, short_help: str, text: str, timeout_s: float = REQU
         known = [child.id for child in statefile.parse_children(request(do="status"))]
         for name in names:  # a mistyped name must not leave half of the fault injected
             statefile.check_child(name, known)
+        file = pending_edits.user_file(directory, config, data_dir) if what == "restart" else None
+        if file is not None:
+            request = partial(request, engine=pending_edits.requested_engine(file))  # for a node that lost its disk
         failures = []
         for name in dict.fromkeys(names):
             try:
@@ -51,8 +54,7 @@ def _node_command(what: str, short_help: str, text: str, timeout_s: float = REQU
             else:
                 output.echo(f"{name}: {state.state}" + (f" (pid {state.pid})" if state.pid else ""))
         if what == "restart":
-            for pending in pending_edits.of_cluster(directory, config, data_dir):
-                output.notice(pending.message)
+            pending_edits.note(directory, file)
         if failures:
             raise statefile.LocalError("\n".join(failures))
 
@@ -109,8 +111,8 @@ COMMANDS = (
         "restart",
         "Restart nodes.",
         "Restart nodes of a local cluster in turn, draining those that are running. Returns once they are serving."
-        "\n\nThe nodes keep their configuration. The command names any edits of the cluster file,"
-        " and what applies them.",
+        "\n\nThe nodes keep their configuration, except that an empty data directory gets the file's storage_engine."
+        " The command names any edits of the cluster file, and what applies them.",
         RESTART_TIMEOUT_S,
     ),
     partition,

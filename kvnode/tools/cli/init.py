@@ -145,6 +145,8 @@ def _based_on(existing: Config, new: Config, count: int) -> Config:
 
 def _comparison(file: Path, config: Config, existing: Config) -> str:
     """Describe how `config`, the content of the new `file`, differs from the `existing` cluster."""
+    from kvnode.config.cluster import differences
+    from kvnode.config.schema import AppliedBy
     from kvnode.local import edits
 
     sizes = {
@@ -155,7 +157,7 @@ def _comparison(file: Path, config: Config, existing: Config) -> str:
         *(f"{name}: {was} -> {now}" for name, (was, now) in sizes.items() if was != now),
         *edits.of_stores(existing, config),
         *edits.of_users(existing, config),
-        *(f"{key} has its default" for key in existing.restart_keys(config)),
+        *(f"{key} has its default" for key in differences(existing, config, AppliedBy.RESTART, AppliedBy.REBUILD)),
     ]
     title = f"{file} describes the cluster in {file.parent / plan.DEFAULT_DATA_DIR}"
     if not lines:

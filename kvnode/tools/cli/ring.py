@@ -14,6 +14,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
+from pathlib import Path
 from typing import Any, NoReturn
 
 import click
@@ -248,7 +249,9 @@ def replace(
     of them may be lost.
     """
     request = ChangeRequest("replace", old, new or "", m.CHANGE_ACCEPT_LOSS * accept_data_loss, also_dead=also_dead)
-    ChangeRunner(cluster.target, request, **flags).run(new or old)
+    runner = ChangeRunner(cluster.target, request, **flags)
+    runner.run(new or old)
+    runner.note_pending_edits()
 
 
 @command("abort", short_help="Abort the membership change in progress.")
@@ -303,6 +306,18 @@ class ChangeRunner:
             output.notice("the change continues in the cluster; follow it with `kvnode ring`, or run `kvnode abort`")
             raise
         self._print_outcome(begun, ended)
+
+    def note_pending_edits(self) -> None:
+        """In a local cluster, print the edits that are not in effect."""
+        from kvnode.tools.admin import pending_edits
+
+        if self._supervised:
+            pending_edits.note(self._supervised, self._user_file(self._supervised))
+
+    def _user_file(self, directory: Path) -> Path | None:
+        from kvnode.tools.admin import pending_edits
+
+        return pending_edits.user_file(directory, self._found.source, directory)
 
     def _show(self, before: Stats, planned: Stats) -> None:
         """Print the change from the ring `before` to the one that is `planned`."""
@@ -394,7 +409,7 @@ class ChangeRunner:
 
         Returns False if the node is not running and this is a dry run, which starts nothing.
         """
-        from kvnode.tools.admin import probe
+        from kvnode.tools.admin import pending_edits, probe
 
         assert self._supervised is not None
         children = statefile.running(self._supervised).nodes
@@ -404,7 +419,10 @@ class ChangeRunner:
             return False
         like = self._request.node if self._request.what == "replace" else ""
         listed = next((asdict(node) for node in self._listed_nodes() if node.id == name), None)
-        reply = statefile.send_request(self._supervised, START_S, do="start", node=name, like=like, listed=listed)
+        engine = "" if self._dry_run else pending_edits.requested_engine(self._user_file(self._supervised))
+        reply = statefile.send_request(
+            self._supervised, START_S, do="start", node=name, like=like, listed=listed, engine=engine
+        )
         began_s = time.monotonic()
         while (state := _child_state(name, reply)) == "waiting" and time.monotonic() - began_s < START_S:
             if probe.has_requested_join(send_change(self._found, QUERY), name, time.monotonic() - began_s):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +13,7 @@ from kvclient import ConfigError
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.config.security import check_user_name
-from kvnode.local import plan, statefile
+from kvnode.local import edits, plan, statefile
 from kvnode.tools.admin import output, target
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import config_option, data_dir_option
@@ -117,24 +118,28 @@ def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
     The file replaces the options -w, -r and --store of `kvnode up`. The command lists what changes, and then the edits
     that need another command.
     """
-    from kvnode.tools.admin import pending_edits
+    from kvnode.tools.admin import in_effect, pending_edits
     from kvnode.tools.admin.budget_notices import warn_about_budgets
 
     directory = target.find_directory(config, data_dir)
     pending_edits.note_other_data_dir(config, data_dir)
     file = plan.find_source(config, data_dir) or directory / statefile.CONFIG_FILE
+    statefile.running(directory)
+    before = asyncio.run(in_effect.ask(directory))
     reply = statefile.send_request(directory, 10.0, do="reload", config=str(file.absolute()), node=node)
     output.line(
         f"{node or 'every node'} is reloading its certificates, and the users and stores in {file}; see its log"
     )
-    for edit in reply.get("edits", ()):  # a supervisor of release 0.6 reports none
+    after = asyncio.run(in_effect.ask(directory, settle=True, node=node))
+    changes = [] if after.unknown else edits.of_stores(before.config, after.config)
+    for edit in dict.fromkeys([*changes, *reply.get("edits", ())]):  # a supervisor of release 0.9 lists stores too
         output.line(edit)
     for each in reply["nodes"]:
         if each["state"] in ("down", "paused") and node in ("", each["id"]):
             output.notice(f"{each['id']} is {each['state']} and will reload when it is running again")
     warn_about_budgets(directory)
-    for pending in pending_edits.of_cluster(directory, config, data_dir):
-        output.notice(pending.message)
+    for message in pending_edits.messages(after, pending_edits.user_file(directory, config, data_dir)):
+        output.notice(message)
 
 
 COMMANDS = (certs, token, reload)

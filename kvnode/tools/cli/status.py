@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvclient import ConfigError
 from kvclient.wire.status import NodeStatus
 from kvnode.local import statefile
 from kvnode.tools.admin import output, target
@@ -146,11 +145,15 @@ class ClusterStatus:
             self._survival = {"survives": survival.survives(critical), "critical": critical}
             self._survival["unverified"] = survival.unverified(critical, nodes)
             self._survival["unseen"] = survival.unseen(nodes)
+            # `kvnode up` gives each node a zone of its own, which says nothing that the node's name does not.
+            shows_zones = state is None or len(set(zones.values())) < len(zones)
             if diagnosis.has_quorums(table, nodes):
-                self._summary.append(survival.describe_now(critical, nodes))
+                shown = {kind: names for kind, names in critical.items() if shows_zones or kind != "zone"}
+                self._summary.append(survival.describe_now(shown, nodes))
             if any("writable" in node for node in nodes):
                 self._summary.append("whether the nodes' cluster files agree is unknown, except to an administrator")
-            self._summary += survival.zone_lines(table, nodes)
+            if shows_zones:
+                self._summary += survival.zone_lines(table, nodes)
             self._survival["quorums"] = {name: store_summary.quorums(each) for name, each in table.store_fields.items()}
         if ring is not None:
             if not ring.get("is_spread", True) and not ring["is_joint"]:
@@ -398,7 +401,6 @@ async def fetch_status(found: target.Target) -> ClusterStatus:
 
     state = _local_state(found)
     nodes = await _query_nodes(found, state)
-    found, edits = _with_source(found)
     table, ring = await asyncio.gather(_table(found, nodes), _ring(found, nodes))
     if table is not None:  # the ring, not the cluster file, defines the membership
         here = {(name, str(address)) for name, address in zip(table.names, table.addresses, strict=True)}
@@ -411,8 +413,9 @@ async def fetch_status(found: target.Target) -> ClusterStatus:
             nodes += await _query_nodes(target.Target(addresses, names, table.cluster), None)
     if state is None:  # a supervisor knows which nodes are down
         nodes = [_with_peer_reports(node, nodes) for node in nodes]
-    if ring is not None and table is not None and found.config is not None and not ring["differs"]:
-        ring = {**ring, "differs": _store_difference(found.config, table, nodes)}
+    edits, differs = _compare_with_file(found, nodes, table, ring, is_local=state is not None)
+    if ring is not None:
+        ring = {**ring, "differs": differs}
     return ClusterStatus(table.cluster if table else found.cluster, nodes, table, state, ring, edits)
 
 
@@ -422,26 +425,28 @@ def _with_peer_reports(node: NodeStatus, nodes: Sequence[NodeStatus]) -> NodeSta
     return {**node, "state": "unreachable"} if node["state"] == "down" and is_reached else node
 
 
-def _with_source(found: target.Target) -> tuple[target.Target, list[str]]:
-    """Load the cluster file that the user edits, and return a tuple of an updated target and a list of messages.
+def _compare_with_file(
+    found: target.Target, nodes: Sequence[NodeStatus], table: Table | None, ring: Stats | None, *, is_local: bool
+) -> tuple[list[str], str]:
+    """Compare the nodes' replies with the cluster file. Return the problems, and a line about the ring and stores."""
+    from kvnode.tools.admin import file_differences, in_effect, pending_edits
 
-    `kvnode up` runs on a copy of that file. The new target holds the user's file in place of the copy. Each message
-    describes an edit that is not in effect yet.
-    """
-    from kvnode import config as configuration
-    from kvnode.tools.admin import pending_edits
-
-    if found.source is None or found.config is None:
-        return found, []
-    try:
-        source, running = configuration.load(found.source), found.config
-    except ConfigError as error:  # it was edited during --watch or --wait
-        return found, [f"the cluster file is invalid, so a restart would fail: {error}"]
-    listed = {node.id for node in source.nodes}
-    added = tuple(node for node in running.nodes if node.id not in listed)  # by `up --nodes` or `join`
-    edited = replace(source, nodes=(*source.nodes, *added))
-    pending = pending_edits.not_in_effect(found.source, source, running)
-    return replace(found, config=edited), [each.message for each in pending if not each.is_shown_by_plan]
+    if (config := found.config) is None:
+        return [], ""
+    if is_local and (file := pending_edits.user_file(config.data_dir, found.source, config.data_dir)):
+        effect = in_effect.from_replies(config, nodes, table, ring)
+        pending = pending_edits.of_cluster(effect, file)
+        differs = "; ".join(each.message for each in pending if each.is_shown_by_plan)
+        problems = [each.message for each in pending if not each.is_shown_by_plan]
+        return problems, differs or pending_edits.describe_overrides(effect, file)
+    problems = list(file_differences.other_engines(config, nodes))
+    if found.file is not None:
+        problems += pending_edits.other_data_dir(found.file, None, only_if_edited=True)
+    if ring is None:
+        return problems, ""
+    # This file may be an outdated one, so these messages do not take it for what the user wants.
+    differs = "" if ring["is_joint"] else _difference(config, ring)
+    return problems, differs or (_store_difference(config, table, nodes) if table else "")
 
 
 async def _query_nodes(found: target.Target, state: statefile.State | None) -> list[NodeStatus]:
@@ -477,19 +482,15 @@ async def _table(found: target.Target, nodes: Sequence[NodeStatus]) -> Table | N
 
 
 async def _ring(found: target.Target, nodes: Sequence[NodeStatus]) -> Stats | None:
-    """Fetch a description of the ring, or return None if no node provides one.
-
-    The result has an added field, `differs`, which says how the cluster file differs from the ring.
-    """
+    """Fetch a description of the ring, or return None if no node provides one."""
     from kvclient.wire.client_messages import ChangeMembership
     from kvnode.tools.admin import probe
 
     reachable = [address for address, node in zip(found.addresses, nodes, strict=True) if probe.serves_clients(node)]
     try:
-        stats = await probe.change(reachable, found.cluster, ChangeMembership(1, "", "", "", 0, b""))
+        return await probe.change(reachable, found.cluster, ChangeMembership(1, "", "", "", 0, b""))
     except probe.ProbeError:  # older versions do not support this query
         return None
-    return {**stats, "differs": "" if found.config is None or stats["is_joint"] else _difference(found.config, stats)}
 
 
 def _difference(config: Config, ring: Stats) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from kvnode.config.descriptions import INTRODUCTION, describe
+from kvnode.config.descriptions import INTRODUCTION, describe, describe_edits
 from kvnode.config.schema import format_value
 from kvnode.config.tables import TABLES
 from scripts.generators.reference.markdown import ROOT, definitions, prose
@@ -50,6 +50,7 @@ def page() -> Iterator[str]:
     yield "Each setting is shown with its default, and with the values that it accepts."
     for title, fields in TABLES.items():
         yield f"## `{title}`"
+        yield describe_edits(fields)
         yield definitions(_rows(fields))
     yield "## `[users.NAME]`"
     yield "[Securing a cluster](../how-to/secure.md) describes users, their tokens and their permissions."

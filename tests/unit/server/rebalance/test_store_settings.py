@@ -447,6 +447,8 @@ async def test_every_edit_that_a_reload_cannot_take_is_named(world):
     for key, edit in edits.items():
         world.hosts[0].config = replace(CONFIG, **edit)
         assert problems(world) == f"the file of n1 has edits that need a restart ({key}): restart one node at a time"
+    world.hosts[0].config = replace(CONFIG, cluster_name="other")
+    assert problems(world) == "the file of n1 has an edit of [cluster] name, which needs a new cluster"
 
 
 @inside(serving)

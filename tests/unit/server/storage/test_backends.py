@@ -6,13 +6,11 @@ import importlib.metadata
 import json
 import sqlite3
 import sys
-from dataclasses import replace
 
 import pytest
 from support.skips import needs_rocksdb
 from unit.server.storage.directories import assert_refused
 
-from kvnode.config import local
 from kvnode.server.storage import backends, data_dir
 from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.offline import read_stopped
@@ -97,8 +95,3 @@ def test_an_unfinished_restore_into_sqlite_is_refused(tmp_path):
     directory.begin_restore(lambda bits: 2, "sqlite")
     directory.close()
     assert_refused(tmp_path / NODE, "the restore into .* was interrupted")
-
-
-def test_an_edit_of_the_setting_is_named_as_not_in_effect():
-    running = local(1)
-    assert running.restart_keys(replace(running, storage_engine="sqlite")) == ["[cluster] storage_engine"]

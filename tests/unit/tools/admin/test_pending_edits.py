@@ -9,15 +9,24 @@ import pytest
 
 from kvnode import config as configuration
 from kvnode.config import NodeConfig
-from kvnode.local import discovery
+from kvnode.config.security import UserConfig, users_digest
+from kvnode.local import discovery, overrides
+from kvnode.local.replication import Replication
 from kvnode.tools.admin import pending_edits
+from kvnode.tools.admin.in_effect import InEffect
 
 RUNNING = configuration.local(3)
 N1, *OTHERS = RUNNING.nodes
 
 
-def messages(path="cluster.toml", **changes):
-    return [each.message for each in pending_edits.not_in_effect(Path(path), replace(RUNNING, **changes), RUNNING)]
+def messages(path="cluster.toml", effect=None, options=overrides.NO_OVERRIDES, **changes):
+    found = pending_edits.not_in_effect(Path(path), replace(RUNNING, **changes), effect or InEffect(RUNNING), options)
+    return [each.message for each in found]
+
+
+def reply(**settings):
+    report = {"users": users_digest({}), "stores_differ": [], "reason": ""} | settings
+    return {"node": "n1", "storage_engine": "rocksdb", "settings": report}
 
 
 def stores(**changes):
@@ -55,11 +64,46 @@ def test_the_commands_select_the_same_file_and_cluster():
 
 
 @pytest.mark.patches
-@pytest.mark.parametrize(("port", "count"), [(configuration.LOCAL_PORT, 1), (9001, 0)])
-def test_a_data_directory_is_compared_only_with_its_own_file(tmp_path, monkeypatch, port, count):
+@pytest.mark.parametrize(("port", "is_own"), [(configuration.LOCAL_PORT, True), (9001, False)])
+def test_a_data_directory_is_compared_only_with_its_own_file(tmp_path, monkeypatch, port, is_own):
     directory, origin = tmp_path / "data", tmp_path / "cluster.toml"
     directory.mkdir()
     (directory / "cluster.toml").write_text(RUNNING.to_toml())
     origin.write_text(replace(configuration.local(3, port=port), undeclared_stores="refuse").to_toml())
     monkeypatch.setattr(discovery, "origin", lambda _: origin)
-    assert len(pending_edits.of_cluster(directory, None, directory)) == count
+    assert pending_edits.user_file(directory, None, directory) == (origin if is_own else None)
+
+
+@pytest.mark.parametrize(("engine", "count"), [("auto", 0), ("rocksdb", 0), ("sqlite", 1)])
+def test_only_an_engine_that_a_node_does_not_use_needs_a_rebuild(engine, count):
+    found = messages(effect=InEffect(RUNNING, [reply()]), storage_engine=engine)
+    assert len(found) == count
+    assert all("is not in effect on n1; it needs a rebuild" in message for message in found)
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"stores": stores(ttl_s=60)}, "`kvnode apply`, but first edit the file ([stores.default] w: 1 -> 2"),
+        ({"users": {"ann": UserConfig()}}, "`kvnode reload`, but first edit the file ([stores.default] w: 1 -> 2"),
+        ({"undeclared_stores": "refuse"}, "run `kvnode down` and `kvnode up -w2`"),
+        ({"stores": stores(w=3)}, "w: 2 -> 3, also in 4 other stores): run `kvnode apply`"),
+    ],
+)
+def test_advice_keeps_an_option_unless_the_file_has_superseded_it(changes, expected):
+    options = overrides.of_options(RUNNING, None, Replication(w=2), ())
+    effect = InEffect(replace(RUNNING, stores=stores(w=2)), [reply()])
+    (message,) = messages(effect=effect, options=options, **changes)
+    assert expected in message
+
+
+@pytest.mark.parametrize("nodes", [1, 2, 30])
+def test_the_option_nodes_is_no_edit(nodes):
+    resized = configuration.local(nodes)
+    assert messages(effect=InEffect(resized), options=overrides.of_options(RUNNING, resized, Replication(), ())) == []
+
+
+def test_an_edit_that_the_nodes_have_refused_has_their_reason():
+    effect = InEffect(RUNNING, [reply(stores_differ=["hash_tags"], reason="the store has data")])
+    (message,) = messages(effect=effect, stores=stores(hash_tags=True))
+    assert message.endswith("The nodes have tried, but the store has data")

@@ -26,9 +26,11 @@ def written(path: Path, *options: str) -> configuration.Config:
     return configuration.load(path)
 
 
-def test_the_default_output_is_the_sample_cluster_file(tmp_path: Path) -> None:
+def test_the_sample_cluster_file_is_the_default_output_without_the_marks_for_scripts(tmp_path: Path) -> None:
     written(tmp_path / "new.toml")
-    assert (tmp_path / "new.toml").read_text() == (Path(__file__).parents[4] / "cluster.toml").read_text()
+    text, explanations = re.subn(r"# A script may add .*\n", "", (tmp_path / "new.toml").read_text())
+    assert explanations == 1
+    assert re.sub(r"( +#)? \(unless set again\)", "", text) == (Path(__file__).parents[4] / "cluster.toml").read_text()
 
 
 @pytest.mark.parametrize(("nodes", "given"), [(None, ()), (1, ()), (2, (2, 2)), (None, (5, 3, 3)), (30, (1,))])

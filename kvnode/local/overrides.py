@@ -1,0 +1,77 @@
+"""What the user has asked of a running local cluster through commands, instead of through its cluster file.
+
+Suppose that the file has `w = 1`, and the user runs `kvnode up -w 2`. The user has then asked for W=2, until the file
+gets another `w`, or until `reload`, `apply` or the next `up` takes the file as it is.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+from kvnode.config import DEFAULT_STORE, Config
+from kvnode.local.replication import Replication
+
+
+@dataclass(frozen=True, slots=True)
+class Overrides:
+    """The requests that take precedence over the cluster file. The supervisor keeps them in its state file."""
+
+    quorums: dict[str, tuple[int, int]] = field(default_factory=dict)
+    """For each of `--replicas`, `-w` and `-r` that was given: the file's value at the start, and the option's."""
+    stores: tuple[str, ...] = ()
+    """The stores of `--store`."""
+    nodes: tuple[str, ...] = ()
+    """The nodes that `--nodes`, `join`, `leave` or `replace` has added or removed."""
+    data_dir: str = ""
+    """The file's resolved `data_dir` at the start. While the file has that, another directory is due to an option."""
+
+    def replication(self, file: Config) -> Replication:
+        """Return the options for N, W and R that differ from `file`, and that no edit of it has superseded."""
+        default = file.stores[DEFAULT_STORE]
+        lasting = {key: given for key, (was, given) in self.quorums.items() if getattr(default, key) == was != given}
+        return Replication(**lasting)
+
+    def applied_to(self, file: Config, running: Config) -> Config:
+        """Return what the user has asked for in all. `running` has the cluster's present nodes."""
+        members, listed = {node.id for node in running.nodes}, {node.id for node in file.nodes}
+        kept = [node for node in file.nodes if node.id in members or node.id not in self.nodes]
+        added = [node for node in running.nodes if node.id in self.nodes and node.id not in listed]
+        stores = {name: file.stores[DEFAULT_STORE].inherited_by(name) for name in self.stores}
+        asked = replace(file, nodes=(*kept, *added) or file.nodes, stores={**stores, **file.stores})
+        return self.replication(file).applied_to(asked) if self.quorums or self.nodes else asked
+
+    def options(self, file: Config) -> list[str]:
+        """Return the options that the next `kvnode up` needs to keep these requests."""
+        stores = [f"--store={name}" for name in self.stores if name not in file.stores]
+        return [*self.replication(file).options(), *stores]
+
+    def with_nodes(self, names: set[str]) -> Overrides:
+        """Return these requests after a command has added or removed the nodes `names`."""
+        return replace(self, nodes=tuple(sorted(names.union(self.nodes))))
+
+    def on_top_of(self, earlier: Overrides) -> Overrides:
+        """Return these requests together with `earlier` ones, which a start from the saved configuration keeps."""
+        stores = tuple(dict.fromkeys((*earlier.stores, *self.stores)))
+        return replace(self, quorums=earlier.quorums | self.quorums, stores=stores).with_nodes(set(earlier.nodes))
+
+    def after_reload(self, *, keeps_w_and_r: bool) -> Overrides:
+        """Return what is left after a reload, which takes the stores from the file but leaves the ring alone."""
+        quorums = {key: values for key, values in self.quorums.items() if keeps_w_and_r or key == "replicas"}
+        return replace(self, quorums=quorums, stores=())
+
+    def after_apply(self) -> Overrides:
+        """Return what is left after `kvnode apply`."""
+        return Overrides(data_dir=self.data_dir)
+
+
+NO_OVERRIDES = Overrides()
+
+
+def of_options(file: Config, resized: Config | None, replication: Replication, stores: tuple[str, ...]) -> Overrides:
+    """Return the requests in the options of `kvnode up`. With `--nodes`, `resized` is the cluster that starts."""
+    default = file.stores[DEFAULT_STORE]
+    return Overrides(
+        quorums={key: (getattr(default, key), given) for key, given in replication.given.items()},
+        stores=stores,
+        data_dir=str(file.data_dir.resolve()),
+    ).with_nodes({node.id for node in file.nodes} ^ {node.id for node in (resized or file).nodes})

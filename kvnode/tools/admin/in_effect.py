@@ -1,0 +1,121 @@
+"""Ask the nodes of a local cluster which settings they use. No file can say that, because of R122.
+
+The stores, the ring, the users and the storage engines come from the nodes' replies. The other settings come from the
+supervisor's copy of the cluster file. They are read only when a process starts, and only `kvnode up` writes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from kvclient import KvError
+from kvclient.internal import Table
+from kvclient.wire import client_messages as m
+from kvclient.wire.status import NodeStatus
+from kvnode.config import Config, NodeConfig, store_tables
+from kvnode.config.security import users_digest
+from kvnode.local import edits, saved_config, statefile
+from kvnode.tools.admin import probe, target
+
+_SETTLE_S = 5.0
+"""How long a command waits for the nodes to take the settings that it has handed to them."""
+_POLL_S = 0.05
+
+
+@dataclass(frozen=True, slots=True)
+class InEffect:
+    """The settings with which a local cluster runs."""
+
+    config: Config
+    nodes: Sequence[NodeStatus] = ()
+    """The replies of the nodes that serve."""
+    unknown: str = ""
+    """Why the nodes have not reported their settings, or "". `config` then has only what they were given."""
+    is_ring_changing: bool = False
+
+    def has_users_of(self, config: Config) -> bool:
+        """Return whether every node that has replied uses the users of `config`."""
+        return all(node["settings"]["users"] == users_digest(config.users) for node in self.nodes)
+
+
+def from_replies(
+    copy: Config, nodes: Sequence[NodeStatus], table: Table | None, ring: Mapping[str, Any] | None
+) -> InEffect:
+    """Combine the supervisor's `copy` with the nodes' statuses, a routing table and a description of the ring."""
+    if table is None or ring is None:
+        return InEffect(copy, unknown="no node serves")
+    reporting = [node for node in nodes if probe.serves_clients(node) and "settings" in node]
+    if not reporting:  # other users are sent only their own stores
+        return InEffect(copy, unknown="the nodes report them only to an administrator")
+    tables = store_tables.from_welcome(table.store_fields, with_ring=True)
+    stores = {
+        name: store.with_quorums(*(tables[name][key] for key in store_tables.RING_KEYS))
+        for name, store in store_tables.from_tables(tables).items()
+    }
+    members = tuple(_member(node, copy) for node in ring["nodes"] if node["stays"])
+    config = replace(copy, nodes=members, partitions=table.partitions, stores=stores)
+    return InEffect(config, reporting, is_ring_changing=ring["is_joint"])
+
+
+def _member(described: Mapping[str, Any], copy: Config) -> NodeConfig:
+    name, (host, _, port) = described["name"], described["address"].rpartition(":")
+    node = next((node for node in copy.nodes if node.id == name), NodeConfig(name, host, int(port)))
+    return replace(node, zone=described["zone"], weight=described["weight"])
+
+
+async def ask(directory: Path, *, settle: bool = False, node: str = "") -> InEffect:
+    """Return the settings of the cluster in `directory`. Raises ConfigError or LocalError if its files are damaged.
+
+    With `settle`, first give the nodes time to take the supervisor's copy, as after a start or a reload. If only
+    one `node` reloads, wait only for that one.
+    """
+    copy, state = saved_config.load(directory / statefile.CONFIG_FILE), statefile.load(directory)
+    names = {each.id for each in state.nodes if each.state == "serving"} if state else set()
+    loop = asyncio.get_running_loop()
+    until_s = loop.time() + _SETTLE_S
+    while True:
+        try:
+            found = await _ask_once(copy, [each for each in copy.nodes if each.id in names])
+        except (probe.ProbeError, KvError) as error:
+            return InEffect(copy, unknown=str(error))
+        awaited = replace(found, nodes=[each for each in found.nodes if node in ("", each["node"])])
+        if not settle or _is_settled(awaited, copy) or loop.time() >= until_s:
+            return found
+        await asyncio.sleep(_POLL_S)
+
+
+async def _ask_once(copy: Config, serving: Sequence[NodeConfig]) -> InEffect:
+    identity = target.admin_credentials(copy)
+    errors = []
+
+    async def send(node: NodeConfig, query: m.Message) -> probe.Reply:
+        return await probe.request(node.host, node.port, copy.cluster_name, query, probe.CHANGE_TIMEOUT_S, identity)
+
+    async def status(node: NodeConfig) -> Any:
+        try:
+            return (await send(node, m.Status(1))).message.stats
+        except probe.ProbeError as error:
+            errors.append(error)
+            return {}
+
+    nodes = list(filter(probe.serves_clients, await asyncio.gather(*map(status, serving))))
+    if not nodes:
+        raise errors[0] if errors else probe.ProbeError("no node serves")
+    # Without a record, the nodes of one epoch may differ (R120). One that has not taken its file must not be hidden.
+    latest = max(nodes, key=lambda node: (node["epoch"], bool(node.get("settings", {}).get("stores_differ"))))
+    ring = await send(copy.node(latest["node"]), m.ChangeMembership(1, "", "", "", 0, b""))
+    return from_replies(copy, nodes, Table(ring.welcome), ring.message.stats)
+
+
+def _is_settled(found: InEffect, copy: Config) -> bool:
+    """Return whether every node has taken the users of `copy`, and has taken or declined its store settings."""
+    reports = [node["settings"] for node in found.nodes]
+    if not found.has_users_of(copy) or any(each["is_proposing"] for each in reports):
+        return False
+    if not edits.of_stores(found.config, copy):
+        return not any(each["stores_differ"] for each in reports)
+    return all(each["stores_differ"] and (each["reason"] or not each.get("has_edits")) for each in reports)

@@ -1,0 +1,93 @@
+"""What `kvnode up` prints once each process serves or has failed: the failures first, then the cluster as it runs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from kvclient import ConfigError
+from kvnode.config import Config
+from kvnode.local import discovery, edits, plan, statefile
+from kvnode.tools.admin import in_effect, output, pending_edits, store_summary
+from kvnode.util.sanitize import sanitize_line
+
+
+class StartReport:
+    """The report of one start. Create it before the start, which replaces the configuration of the previous one."""
+
+    def __init__(self, planned: Config, config: Path | None, data_dir: Path | None, *, is_restored: bool) -> None:
+        """`config` and `data_dir` are the options that have selected the `planned` cluster."""
+        self.directory = _shortened(planned.data_dir)
+        self._planned, self._config, self._data_dir = planned, config, data_dir
+        self._before = plan.last_served(planned.data_dir)
+        self._is_empty = self._before is None and not is_restored
+
+    async def print(self, reply: Mapping[str, Any], warn: Callable[[str], None], *, with_settings: bool = True) -> bool:
+        """Print the report for the supervisor's status `reply`, and return whether any process is running.
+
+        `warn` gets each warning. Any lines after its first are quoted from a log.
+        """
+        children = statefile.parse_children(reply)
+        for child in sorted(children, key=lambda child: child.state != "down"):  # the others may only wait for those
+            if child.state != "serving":
+                warn(_describe_failure(child.id, reply["last_words"].get(child.id, "")))
+        running, effect = {child.id for child in children if child.pid}, None
+        if running and with_settings:  # before the table, after which a script may use or stop the cluster
+            with suppress(ConfigError, statefile.LocalError):  # the directory is gone, which the supervisor reports
+                effect = await in_effect.ask(self._planned.data_dir, settle=True)
+        rows = [(child.id, child.state, child.address, child.pid or "-") for child in children]
+        output.try_echo(output.table(("node", "state", "address", "pid"), rows))
+        if not running:
+            output.try_echo(f"no node of the cluster in {self.directory} could be started")
+            return False
+        warnings = list(self._data_left_behind())
+        if effect is not None:
+            warnings += self._print_settings(effect)
+        for name, url in reply.get("metrics", {}).items():
+            if name in running:
+                output.try_echo(f"metrics of {name}: {url}")
+        if reply.get("page"):
+            output.try_echo(f"live page: {reply['page']}")
+        output.try_echo(f"{'new, empty ' if self._is_empty else ''}cluster in {self.directory}")
+        output.try_echo(f"logs in {self.directory / statefile.LOGS}")
+        for warning in warnings:
+            warn(sanitize_line(warning))
+        return True
+
+    def _print_settings(self, effect: in_effect.InEffect) -> list[str]:
+        """Print the settings that the nodes use, and return a message for each kind that is not as it was asked for."""
+        directory = self._planned.data_dir
+        if not effect.unknown:
+            changes = edits.of_stores(self._before, self._planned, effect.config) if self._before else []
+            stores = {name: asdict(store) for name, store in effect.config.stores.items()}
+            warnings = [f"warning: {warning}" for warning in store_summary.quorum_warnings(stores)]
+            output.try_echo(output.paragraphs([*changes, *store_summary.quorum_lines(stores), *warnings]))
+        return pending_edits.messages(effect, pending_edits.user_file(directory, self._config, self._data_dir))
+
+    def _data_left_behind(self) -> Iterator[str]:
+        if not self._is_empty or self._data_dir is not None:
+            return
+        if former := discovery.former_directory(plan.origin(self._config), self._planned.data_dir):
+            yield (
+                f"[cluster] data_dir has changed, and the earlier data is still in {_shortened(former)}: to use it,"
+                f" stop this cluster, and put that directory in the place of {self.directory}"
+            )
+
+
+def _describe_failure(name: str, log_tail: str) -> str:
+    """Return why a process does not serve, which is the last line of its log, and then the lines before that."""
+    if not log_tail:
+        return f"{name} is not serving and logged nothing"
+    earlier, _, cause = log_tail.rpartition(f"\n  {name}| ")
+    return f"{name} is not serving: {cause}{earlier}"
+
+
+def _shortened(directory: Path) -> Path:
+    """Return `directory` relative to the current one if it lies below that."""
+    with suppress(ValueError, FileNotFoundError):
+        if not str(relative := directory.relative_to(Path.cwd())).startswith(("~", "$")):  # not the home directory
+            return relative
+    return directory
