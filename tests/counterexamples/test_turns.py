@@ -1,4 +1,4 @@
-"""The eventual write of a client of release 0.8 takes a turn between the strong writes of its key (R245)."""
+"""An eventual write that cannot be converted takes a turn between the strong writes of its key (R245)."""
 
 from __future__ import annotations
 
@@ -106,3 +106,18 @@ def test_a_held_write_does_not_join_a_read_that_needs_a_round() -> None:
     held = world.put("k", b"second", a)
     assert finished(world, world.request(a, m.Get, name_of("k"), 1, 0, 5000, 0)).kind is m.ItemReply
     assert held.reply is None
+
+
+def test_a_write_that_fails_together_with_the_read_of_a_turn_is_not_applied() -> None:
+    world, a, _b, _c = trio(old=b"old")
+    stamp, key, strong = stamp_from(world, a), world.row_key("k"), world.hosts[a].node.strong
+    world.put("k", b"running", a)
+    delete(world, a, stamp)
+    held = world.put("k", b"held", a)
+    queue = strong._queues[key]
+    queue.end_batch()
+    queue.block()  # as if the round had found a transaction's intent
+    strong.on_ended(key, "quorum-unreachable")
+    world.run(0.2)
+    assert held.outcome == "not applied"
+    assert world.read("k", a) != b"held"

@@ -149,8 +149,8 @@ class StrongAttempts(WriteAttempts[Mutate, State]):
 class ConvertedAttempts(StrongAttempts):
     """The attempts of a strong write that stands for an eventual one, which follows if this is not applied (R224).
 
-    It stays at its first node until it is in doubt. An attempt at a silent node would put it in doubt, and the eventual
-    write could then never follow.
+    It stays at its first node until it is in doubt, or that node falls silent. An attempt at another silent node would
+    put it in doubt, and the eventual write could then never follow.
     """
 
     def __init__(self, call: StrongWrite[Any], message: Mutate) -> None:

@@ -169,7 +169,7 @@ class CrdtWrites:
                 request.fail(codes.DEADLINE_EXCEEDED)
                 return
         if has_turn:
-            self._rpcs.pause(partial(self._turns.end, write), 0.0)  # `_apply` stores the result before it first waits
+            self._turns.end(write)  # `_apply` stores the result before it first waits
         if not self._conversion.refuses(write, self._registers.get(key).latest):  # again, after the waits
             yield from self._apply(rpc, write, crdt_op, found)
 

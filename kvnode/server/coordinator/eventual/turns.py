@@ -1,7 +1,7 @@
 """Orders an eventual write with the strong writes of its key, if it cannot be converted (R245).
 
 That is so if its client is of release 0.8, or if its quorum is too slow (see `conversion`). Such a write takes a *turn*
-between two strong writes. Unlike a conversion, a turn can be given up at any time, so it never fails the call.
+between two strong writes. Unlike a conversion, a turn can be given up at any time, and leaves no doubt.
 
     1. Hold back the key's queued strong writes.
     2. Wait for the running one, and tell the client not to hedge meanwhile.
@@ -70,7 +70,9 @@ class Turns:
         if not (self._is_changing(write.key) and write.placement.voters.can_complete_round(peers.responsive)):
             return 0.0
         # The wait may end a tick late, and the write needs the rest of its timeout to be stored.
-        limit_s = min(INTENT_WAIT_S, (write.deadline_s - request.started_s - TICK_S) / 2)
+        trips_s = sorted([peers.round_trip_s(index) for index in write.placement.others])
+        storing_s = max(trips_s[: write.w - 1], default=0.0)
+        limit_s = min(INTENT_WAIT_S, (write.deadline_s - request.started_s - TICK_S - storing_s) / 2)
         wait_s = max(0.0, request.started_s + limit_s - self._rpcs.batcher.now_s())
         # A forwarding node relays only one reply. The client may need its hedge to avoid an unhealthy node.
         if wait_s and isinstance(request.link, SocketLink) and not (peers.health.degraded or peers.health.sync_overdue):
@@ -86,9 +88,10 @@ class Turns:
         self._hold(write.key, offered, min(HOLD_S_MAX, _RETURN_S_MIN + 2 * round_trip_s))
 
     def end(self, write: PendingWrite, version: Version = NO_VERSION) -> None:
-        """End the turn of a write that has been submitted or answered, and any reservation for its `version`."""
-        self._strong.release(write.key, version)
-        self._strong.release(write.key, write.request)
+        """End a write's turn, and any reservation for its `version`, in the next iteration of the event loop."""
+        # The caller may run inside the key's queue, which could go on to fail the very writes that a release starts.
+        self._rpcs.pause(partial(self._strong.release, write.key, version), 0.0)
+        self._rpcs.pause(partial(self._strong.release, write.key, write.request), 0.0)
 
     def _is_changing(self, key: bytes) -> bool:
         key_state, now_ms = self._registers.get(key).latest, self._rpcs.batcher.now_ms()

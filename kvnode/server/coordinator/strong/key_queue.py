@@ -204,12 +204,12 @@ class KeyQueue(KeyRpc):
         self.state, self.until_s = State.PAUSED, inf
 
     def block(self) -> None:
-        """Wait until the transaction that blocks the key ends, or an operation arrives that may run anyway."""
+        """Wait until the transaction or turn that blocks the key ends, or an operation may run anyway."""
         assert self.state is State.SELECTING, self.state
         self.state = State.BLOCKED
 
     def unblock(self) -> None:
-        """Stop waiting for the transaction that blocks the key. The caller must then schedule `start`."""
+        """Stop waiting for the transaction or turn that blocks the key. The caller must then schedule `start`."""
         assert self.state is State.BLOCKED, self.state
         self.state = State.READY
 
