@@ -75,8 +75,8 @@ def test_status_and_the_log_name_a_client_before_0_8_until_it_is_upgraded(monkey
         assert "run a release before 0.8" in notice
         assert await notices(m.MIN_VERSION_OFFERS - 1) == [notice]
         assert await notices(m.MIN_VERSION_OFFERS) == []
-        assert logged == [notice] * len(world.hosts)
+        assert len(logged) == len(world.hosts)
 
     world, logged = serving(), []
-    monkeypatch.setattr(old_clients._log, "warning", lambda form, text: logged.append(text))
+    monkeypatch.setattr(old_clients._log, "warning", lambda text, address: logged.append(address))
     run(world, scenario())

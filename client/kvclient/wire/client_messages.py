@@ -37,7 +37,7 @@ Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Each version a
 - 5: SCAN_UNDECIDED.
 - 6 (release 0.3), 7 (0.4), 8 (0.5), 9 (0.6), 10 (0.7) and 11 (0.8): see the `MIN_VERSION_*` constants.
 - 12 (0.9): nodes refuse convertible requests.
-- 13 (0.10): the settings that are declared with `since=13`.
+- 13 (0.10): nodes give a turn to a write that cannot be converted.
 """
 
 MIN_VERSION_MEMBERSHIP: Final = 3

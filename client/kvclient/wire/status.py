@@ -392,11 +392,3 @@ class NodeStatus(TypedDict, total=False):
 
     A report with this field has no other fields except `node`, `state`, `address` and possibly `pid`.
     """
-
-
-def describe_unprotected(addresses: list[str]) -> str:
-    """Return the warning about `unprotected_clients`, for a node's log and for `kvnode status`."""
-    return (
-        f"old clients at {', '.join(addresses)} run a release before 0.8, so their puts and deletes can be lost to an"
-        " overlapping strong write of the same key; upgrade kvclient there"
-    )

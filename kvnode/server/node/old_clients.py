@@ -6,7 +6,6 @@ import logging
 from typing import Final
 
 from kvclient.wire.client_messages import MIN_VERSION_OFFERS, PURPOSE_OPERATOR
-from kvclient.wire.status import describe_unprotected
 from kvnode.server.net.connection import SocketLink
 
 _LOGGED_MAX: Final = 256
@@ -30,4 +29,6 @@ class OldClientLog:
         """Check a client that is being admitted."""
         if is_unprotected(link) and link.address not in self._logged and len(self._logged) < _LOGGED_MAX:
             self._logged.add(link.address)
-            _log.warning("%s", describe_unprotected([link.address]))
+            _log.warning(
+                "a client at %s is older than 0.8, so strong writes can hide its puts; upgrade it", link.address
+            )

@@ -32,7 +32,6 @@ from kvclient.wire.status import (
     SLOW_NETWORK,
     BudgetStatus,
     NodeStatus,
-    describe_unprotected,
 )
 from kvnode.config import is_loopback
 from kvnode.tools.admin import file_differences, locations, survival
@@ -500,7 +499,10 @@ def _versions(nodes: Sequence[NodeStatus]) -> Iterator[str]:
 def unprotected_clients(nodes: Sequence[NodeStatus]) -> Iterator[str]:
     """Yield a notice about clients before 0.8. It is not among the `problems`, because few programs mix levels."""
     if addresses := sorted({address for node in nodes for address in node.get("unprotected_clients", ())}):
-        yield describe_unprotected(addresses)
+        yield (
+            f"old clients at {', '.join(addresses)} run a release before 0.8, so their puts and deletes can be lost to"
+            " an overlapping strong write of the same key; upgrade kvclient there"
+        )
 
 
 def _old_clients(nodes: Sequence[NodeStatus]) -> Iterator[str]:
