@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -72,6 +73,34 @@ def test_a_backup_and_a_restore_change_the_engine(tmp_path, old, new):
     with daemon.cluster(target.config, "--restore", str(tmp_path / "backup.gz")):
         assert engines(target) == [new] * 3
         assert listed(target) == VALUES
+
+
+@needs_rocksdb
+def test_the_printed_steps_move_a_local_cluster_to_a_python_without_rocksdb(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(
+        "from kvnode.server.storage import backends\nbackends.is_rocksdict_installed = lambda: False\n"
+    )
+    new_python = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])}
+
+    def run(line, environment=None):
+        line = line.replace("kvnode ", f"{shlex.quote(sys.executable)} -m kvnode ", 1)
+        return subprocess.run(
+            ["sh", "-c", line], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
+        )
+
+    cluster = planned(tmp_path / "my data", 1, "auto")
+    with daemon.cluster(cluster.config):
+        fill(cluster)
+    try:
+        refused = run("kvnode up --detach --data-dir 'my data'", new_python)
+        assert "uses RocksDB" in refused.stderr
+        for step in [line.strip() for line in refused.stderr.splitlines() if line.startswith("     ")]:
+            done = run(step, new_python if "--restore" in step else None)
+            assert done.returncode == 0, done.stderr
+        assert engines(cluster) == ["sqlite"]
+        assert listed(cluster) == VALUES
+    finally:
+        cluster.kvnode("down")
 
 
 def test_a_killed_sqlite_node_is_salvaged_after_a_compaction(tmp_path):

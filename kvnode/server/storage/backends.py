@@ -22,13 +22,13 @@ SQLITE_FILE: Final = sqlite.DATABASE
 
 def choose(setting: str) -> str:
     """Return the engine of a new data directory for the setting `storage_engine`. Raises StorageError."""
-    if setting == ROCKSDB and not _is_rocksdict_installed():
+    if setting == ROCKSDB and not is_rocksdict_installed():
         raise StorageError(
             f'[cluster] storage_engine = "{ROCKSDB}" needs the package rocksdict, which is not installed for Python'
             f' {platform.python_version()}; install it, or set "{AUTO}" to use SQLite'
         )
     if setting == AUTO:
-        setting = ROCKSDB if _is_rocksdict_installed() else SQLITE
+        setting = ROCKSDB if is_rocksdict_installed() else SQLITE
     return load(setting).name
 
 
@@ -49,12 +49,12 @@ def load(name: str, directory: Path | None = None) -> Backend:
     """Return the backend `name`, which the data directory `directory` uses. Raises StorageError if it cannot run."""
     if name == SQLITE:
         return _load_sqlite()
-    if not _is_rocksdict_installed():
+    if not is_rocksdict_installed():
         raise StorageError(
-            f"the data directory {directory} uses RocksDB, but the package rocksdict is not installed for Python"
-            f" {platform.python_version()}; install it, or use a Python for which it has a wheel (3.11 to 3.14)."
-            f' To move to SQLite instead, set storage_engine = "{SQLITE}", and then either rebuild one node at a time'
-            " from an empty directory with `kvnode replace`, or restore a backup with --restore"
+            f"{lacks_rocksdict(directory)}; use the old Python again. To move a cluster on several hosts to SQLite, set"
+            f' storage_engine = "{SQLITE}", and rebuild one node at a time from an empty directory with'
+            " `kvnode replace`. If a store has only one replica, take a backup on the old Python instead, and start on"
+            " empty directories with --restore"
         )
     try:
         from kvnode.server.storage.rocksdb.backend import BACKEND
@@ -83,7 +83,16 @@ def _load_sqlite() -> Backend:
     return BACKEND
 
 
-def _is_rocksdict_installed() -> bool:
+def lacks_rocksdict(directory: Path | None) -> str:
+    """Return why this Python cannot open the RocksDB data in `directory`."""
+    return (
+        f"the data directory {directory} uses RocksDB, but the package rocksdict is not installed for Python"
+        f" {platform.python_version()} (it has wheels for 3.11 to 3.14)"
+    )
+
+
+def is_rocksdict_installed() -> bool:
+    """Return whether the package is installed, even if it is broken."""
     if find_spec("rocksdict") is not None:
         return True
     from importlib.metadata import distributions

@@ -419,12 +419,13 @@ def up(
     -w, -r and --store last until the next `kvnode up`, `reload` or `apply` reads your cluster file. Without such a
     file, the cluster keeps them.
     """
-    from kvnode.local import plan
+    from kvnode.local import missing_engine, plan
     from kvnode.local import supervisor as supervision
     from kvnode.local.network import Network
     from kvnode.tools.admin import start_report
 
     planned = plan.make(config, data_dir, nodes, replication, stores)
+    missing_engine.check(planned, plan.find_source(config, data_dir))
     if nodes == plan.AUTO and len(planned.nodes) < (cores := plan.cores()):
         output.notice(
             f"{planned.data_dir} was created with {len(planned.nodes)} nodes and keeps that size, although there are"
