@@ -65,7 +65,7 @@ RUNS = {
     "restarts": ("--keys 40 --puts 5 --rounds 1", "restarts.FEW_KEYS, restarts.GET_S = 20, 0.2"),
     "live-page": ("--seconds 1 --pages 2", "live_page.WORKERS, live_page.STATUS_REQUESTS = 2, 20"),
     "storage": ("--keys 200 --rounds 2", ""),
-    "engines": ("--levels strong --workloads A --records 200 --rounds 1 --turn 0.2", ""),
+    "engines": ("--levels strong --workloads A --records 200 --rounds 1 --turn 0.2 --checkpoints 0", ""),
     "scaling": ("3", "cluster_size.SECONDS, cluster_size.RINGS = 0.2, cluster_size.RINGS[:1]"),
     "versions": (f"{sys.executable} {sys.executable} --rounds 1 --seconds 0.5 --keys 20", ""),
 }
