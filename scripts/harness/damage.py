@@ -104,6 +104,8 @@ async def make_sample(root: Path, keys: int, name: str) -> Sample:
     shutil.copytree(root / "stopped", root / "killed")
     if sample.engine == "rocksdb":
         _rocksdb(engine).set_options({"disable_auto_compactions": "true"})
+    else:
+        (root / "killed" / NODE / "rows" / "rows.sqlite-shm").write_bytes(b"left by release 0.9" * 1000)
     await stored_rows.stop(directory, engine)
     return sample
 

@@ -23,6 +23,8 @@ from kvnode.core.quorum import Quorums
 from kvnode.server import messages as m
 from kvnode.server.coordinator.snapshots import SNAPSHOTS_MAX
 from kvnode.server.storage.engine import Footprint
+from kvnode.server.storage.errors import SnapshotLost
+from kvnode.server.storage.snapshot import Snapshot
 from kvnode.testing.simulation.world import MAIN, SimWorld
 from kvnode.tools.bulk.backup import archive, backup, pacing, snapshot
 
@@ -318,6 +320,18 @@ async def test_a_full_journal_closes_the_snapshot(world: SimWorld) -> None:
     await pause(world)
     world.hosts[0].engine.footprint = lambda: Footprint(is_journal_full=True)
     await asyncio.sleep(0.06)
+    assert held(world)[0] == (0, False)
+
+
+@inside(serving)
+async def test_a_lost_snapshot_fails_the_backup_and_not_the_node(world: SimWorld) -> None:
+    def lost(start: bytes) -> Any:
+        raise SnapshotLost("its copy is damaged")
+
+    world.hosts[0].engine.snapshot = lambda: Snapshot(lost, [])
+    link, taken = await pause(world)
+    reply = await link.send_request(m.ReadSnapshot(0, taken.number, b"", b"\xff", 10), world.loop.now_s + 5)
+    assert "closed the snapshot" in str(reply)
     assert held(world)[0] == (0, False)
 
 

@@ -5,8 +5,8 @@ slow disk sync: the node rejects nothing and keeps serving reads. `kvnode.tools.
 together and merges their rows.
 
 A snapshot belongs to one client connection, and no other connection can read it. The pause ends at the client's request
-or at its time limit. The snapshot is closed with its connection, when its lease ends, or when the disk or
-SQLite's journal is full.
+or at its time limit. The snapshot is closed with its connection, when its lease ends, when the disk or
+SQLite's journal is full, or when its private copy fails.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from kvnode.server.coordinator.request import Request, RequestHandlers
 from kvnode.server.coordinator.scheduling.backlog import Backlog
 from kvnode.server.runtime import Runtime, TimerHandle
 from kvnode.server.storage.engine import Engine
+from kvnode.server.storage.errors import SnapshotLost
 from kvnode.server.storage.snapshot import Snapshot
 
 SNAPSHOTS_MAX: Final = 4
@@ -32,6 +33,7 @@ SNAPSHOTS_MAX: Final = 4
 PAGE_ROWS_MAX: Final = 1000
 _PAGE_BYTES: Final = 512 * 1024
 _LAST_BACKUP: Final = "last-backup"
+_CLOSED: Final = "it has closed the snapshot; see its log"
 
 _log: Final = logging.getLogger("kvnode")
 
@@ -153,14 +155,20 @@ class Snapshots:
         if (lease := self._renewed(request, message.snapshot)) is None:
             return
         rows_max = min(max(1, message.limit), PAGE_ROWS_MAX)
-        states, more = lease.snapshot.page(message.start, min(message.end, RING_PREFIX), rows_max, _PAGE_BYTES)
+        try:
+            states, more = lease.snapshot.page(message.start, min(message.end, RING_PREFIX), rows_max, _PAGE_BYTES)
+        except SnapshotLost as error:
+            _log.warning("closing the snapshot of a backup, because %s; check the disk, and back up again", error)
+            self._close(request.link)
+            request.fail(codes.INVALID_REQUEST, _CLOSED)
+            return
         request.reply(m.SnapshotPage(request.number, [snapshot_row(key, state) for key, state in states], int(more)))
 
     def _renewed(self, request: Request, number: int) -> _Lease | None:
         """Renew and return the lease of the request's snapshot. If there is none, fail the request."""
         lease = self._leases.get(request.link)
         if lease is None or lease.number != number:
-            request.fail(codes.INVALID_REQUEST, "it has closed the snapshot; see its log")
+            request.fail(codes.INVALID_REQUEST, _CLOSED)
             return None
         lease.ends_s = self._clock.monotonic_s() + m.SNAPSHOT_LEASE_S
         return lease

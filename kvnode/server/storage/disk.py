@@ -26,7 +26,6 @@ from kvnode.server.storage.database import Backend, Database, LastRun, Recovery
 from kvnode.server.storage.engine import Footprint
 from kvnode.server.storage.errors import StorageError
 from kvnode.server.storage.group_commit import Callback
-from kvnode.server.storage.log.records import Checkpoint
 from kvnode.server.storage.log.writer import LogWriter
 from kvnode.server.storage.logged_rows import LoggedRows, SaveProgress, open_log
 from kvnode.server.storage.sizes import fit_to_disk
@@ -119,16 +118,17 @@ class DiskEngine:
         except OSError as error:
             raise StorageError(f"the database in {path} cannot be opened: {error}") from error
         database = backend.open(path, limits)
-        start = Checkpoint(recovery.checkpoint.cycle + 1, secrets.randbits(64), 1)
         try:
-            log = open_log(recovery.log, database, recovery.rows, start, segment_bytes(limits), save_progress)
+            log = open_log(recovery, database, secrets.randbits(64), segment_bytes(limits), save_progress)
         except Exception as error:
             with contextlib.suppress(Exception):
                 database.close()
             if isinstance(error, StorageError):
                 raise
             raise StorageError(f"the write-ahead log in {path} cannot be opened: {error}") from error
-        return cls(log, database, backend.name, path, limits, fatal, loop, save_progress)
+        engine = cls(log, database, backend.name, path, limits, fatal, loop, save_progress)
+        engine._rows.resume(recovery)
+        return engine
 
     @property
     def syncs(self) -> int:

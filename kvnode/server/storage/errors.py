@@ -11,6 +11,10 @@ class StorageError(Exception):
     """The data directory or one of its rows cannot be used. The message gives the problem and the remedy."""
 
 
+class SnapshotLost(StorageError):
+    """A backup's snapshot cannot be read any more. The node's own rows are not affected (R68)."""
+
+
 class DamagedRow(StorageError):
     """Stored data is corrupt. It is never served or repaired in place, and the node must stop (R46, R47).
 

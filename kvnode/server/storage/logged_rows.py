@@ -26,9 +26,9 @@ from typing import Final, TypeVar
 
 from kvnode.core.model.record import KeyState
 from kvnode.server.storage import name_codec
-from kvnode.server.storage.database import Database
+from kvnode.server.storage.database import Database, Recovery
 from kvnode.server.storage.group_commit import Callback, Group, GroupCommitter
-from kvnode.server.storage.log.files import WITNESS, LogFolder
+from kvnode.server.storage.log.files import WITNESS
 from kvnode.server.storage.log.pending_rows import Item, PendingRows, overlay
 from kvnode.server.storage.log.records import CHECKPOINT_KEY, Checkpoint, Rows, record_at
 from kvnode.server.storage.log.writer import LogWriter
@@ -69,21 +69,27 @@ It blocks, and may be called on any thread.
 """
 
 
-def open_log(
-    folder: LogFolder, database: Database, rows: Rows, start: Checkpoint, segment_bytes: int, save: SaveProgress
-) -> LogWriter:
-    """Write `rows` to the database, and open a new write-ahead log at the position `start`. This blocks.
+def open_log(recovery: Recovery, database: Database, salt: int, segment_bytes: int, save: SaveProgress) -> LogWriter:
+    """Open the write-ahead log for appending. This blocks. Then pass `recovery` to `LoggedRows.resume`.
 
-    `rows` are the rows that were recovered from the old log.
+    A log with a tail is resumed, and keeps its rows. Otherwise they move to the database, and a cycle begins.
     """
-    pending = PendingRows()
-    pending.update(rows)
+    folder, tail, stored = recovery.log, recovery.tail, recovery.checkpoint
     # A corrupt witness would later suggest a sync, and an unreadable one cannot be overwritten in part.
     if (witness := folder.read(WITNESS)) is not None and record_at(witness, 0) is None:
         folder.remove(WITNESS)
-    log = LogWriter(folder, start, segment_bytes)
+    start = Checkpoint(stored.cycle + 1, salt, 1) if tail is None else stored
+    log = LogWriter(folder, start if tail is None else tail.position, segment_bytes)
     try:
-        _store(database, pending, start, NameIndex(database, start.cycle - 1))
+        index = NameIndex(database, stored.cycle)
+        if tail is None:
+            pending = PendingRows()
+            pending.update(recovery.rows)
+            _store(database, pending, start, index)
+        else:
+            log.resume(tail.segment, tail.used_bytes)
+            _write_blocking(database, [index.opened(start.cycle)])
+            database.flush()  # A killed process may have left its last checkpoint only in the page cache.
         log.append({}, True)  # A log without this record has lost its content.
         save(start)
     except BaseException:
@@ -94,16 +100,18 @@ def open_log(
 
 def _store(database: Database, pending: PendingRows, checkpoint: Checkpoint, index: NameIndex) -> None:
     """Write the `pending` rows and then the log position `checkpoint` to the database, and flush it. This blocks."""
-
-    def write(items: list[Item]) -> None:
-        while not database.write(items):
-            time.sleep(_RETRY_S)
-
     while items := pending.first(SLICE_ROWS, _SLICE_BYTES):
-        write(items)
+        _write_blocking(database, items)
         pending.drop(len(items))
-    write([_item(checkpoint), index.opened(checkpoint.cycle) if checkpoint.sequence else index.closed()])
+    _write_blocking(
+        database, [_item(checkpoint), index.opened(checkpoint.cycle) if checkpoint.sequence else index.closed()]
+    )
     database.flush()
+
+
+def _write_blocking(database: Database, items: list[Item]) -> None:
+    while not database.write(items):
+        time.sleep(_RETRY_S)
 
 
 def _item(checkpoint: Checkpoint) -> Item:
@@ -169,6 +177,18 @@ class LoggedRows:
         self._behind_timer: asyncio.TimerHandle | None = None
         self._is_witness_due = False
         self._is_stopped = False
+
+    def resume(self, recovery: Recovery) -> None:
+        """Serve the rows that `open_log` has left in the log, and repeat a checkpoint that was interrupted."""
+        tail = recovery.tail
+        if tail is None:
+            return
+        if tail.needs_both_segments:
+            self._previous.update(recovery.rows)
+            self._target = tail.position
+            self._loop.call_soon(self._write_slice)
+        else:
+            self._current.update(recovery.rows)
 
     def get(self, key: bytes) -> bytes | None:
         """Return the row of `key` with its checksum, or None."""

@@ -5,7 +5,7 @@ records who wrote last:
 
     state    cycle 8 | sequence 8 | cursor
 
-Every start of release 0.3 or later raises the log's cycle. Releases 0.1 and 0.2 can open only a closed database, whose
+Every start of releases 0.3 to 0.9 raises the log's cycle. Releases 0.1 and 0.2 can open only a closed database, whose
 state has its last sequence number; in an open one, that field is 0.
 
 A build first removes the entries that have no row, and then adds those of all rows. The cursor is the database key at

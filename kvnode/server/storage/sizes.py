@@ -122,3 +122,7 @@ class Sizes:
         It is for deletes, and for the writes that were already admitted when the disk became full.
         """
         return self.backlog_bytes + self.buffer_bytes
+
+    def reserve_bytes(self, configured_bytes: int, needs_bytes: int) -> int:
+        """Return the reserve for the setting `disk_reserve_bytes`, and a database that needs `needs_bytes`."""
+        return max(configured_bytes, needs_bytes + self.margin_bytes)

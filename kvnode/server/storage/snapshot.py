@@ -36,7 +36,8 @@ class Snapshot:
     ) -> tuple[list[tuple[bytes, KeyState]], bool]:
         """Return a tuple of the first rows with start <= key < end, and whether that range has more rows.
 
-        The page ends after `rows_max` rows, or as soon as their total size reaches `bytes_max`. Raises DamagedRow.
+        The page ends after `rows_max` rows, or as soon as their total size reaches `bytes_max`. Raises DamagedRow and
+        SnapshotLost.
         """
         assert self._rows is not None, "the snapshot is closed"
         states: list[tuple[bytes, KeyState]] = []

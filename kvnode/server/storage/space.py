@@ -63,7 +63,7 @@ class SpaceMonitor:
     @property
     def reserve_bytes(self) -> int:
         """The free space below which writes are rejected, except those that free space."""
-        return max(self.configured_bytes, self._needs_bytes + self._sizes.margin_bytes)
+        return self._sizes.reserve_bytes(self.configured_bytes, self._needs_bytes)
 
     @property
     def working_bytes(self) -> int:

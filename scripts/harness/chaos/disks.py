@@ -158,7 +158,10 @@ class Flip:
 
 @dataclass(frozen=True, slots=True)
 class BlockFlip:
-    """One bit of a block in SQLite. It is flipped through SQL, because the block may move before it is restored."""
+    """One bit of a block in SQLite. It is flipped through SQL, because the block may move before it is restored.
+
+    The node must be stopped, because it locks the file.
+    """
 
     path: Path
     number: int

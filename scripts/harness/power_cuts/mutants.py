@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
@@ -61,15 +62,15 @@ def no_sequence_check() -> Patch:
     """Recovery replays every intact record of the cycle in file order, even one from a segment's earlier use."""
     recover = log_recovery.recover
 
-    def mutant(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, manifest: str) -> Rows:
-        recover(folder, checkpoint, reached, manifest)
+    def mutant(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, manifest: str) -> Any:
+        _, tail = recover(folder, checkpoint, reached, manifest)
         files = (folder.read(name) or b"" for name in SEGMENTS if checkpoint.sequence)
         segments = [list(find_records(data, checkpoint.cycle, checkpoint.salt)) for data in files]
         rows: Rows = {}
         for records in sorted(filter(None, segments), key=lambda records: records[0].sequence):
             for record in records:
                 rows.update(decode_payload(record.payload) if record.payload else {})
-        return rows
+        return rows, tail
 
     return patch.object(log_recovery, "recover", mutant)
 
@@ -149,6 +150,23 @@ def index_omits_logged_rows() -> Patch:
     return patch.object(PendingRows, "first_entries", lambda *_: [])
 
 
+def resumes_before_torn_records() -> Patch:
+    """A log is resumed although intact records follow a torn one."""
+    tail = log_recovery._tail
+
+    def mutant(contents: Any, position: Checkpoint) -> Any:
+        ends = {sequence: end for sequence, end in contents.ends.items() if sequence < position.sequence}
+        return tail(replace(contents, ends=ends), position)
+
+    return patch.object(log_recovery, "_tail", mutant)
+
+
+def resumes_without_checkpoint() -> Patch:
+    """A resumed log reuses the segment whose checkpoint was interrupted."""
+    tail = log_recovery.Tail
+    return patch.object(log_recovery, "Tail", lambda at, segment, used_bytes, **_: tail(at, segment, used_bytes, False))
+
+
 MUTANTS: dict[str, Callable[[], Patch]] = {
     mutant.__name__: mutant
     for mutant in (
@@ -166,5 +184,7 @@ MUTANTS: dict[str, Callable[[], Patch]] = {
         index_survives_rollback,
         index_keeps_removed_rows,
         index_omits_logged_rows,
+        resumes_before_torn_records,
+        resumes_without_checkpoint,
     )
 }

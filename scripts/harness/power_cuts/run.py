@@ -2,7 +2,7 @@
 
 A run is a series of processes on one disk. Each ends in a power cut, a kill, or a clean stop after which an older
 release writes to the database. At every write, copies of the disk also lose power or their process, and are recovered.
-Recovery of a copy is in turn interrupted at each of its own writes.
+Recovery of a copy is in turn interrupted at each of its own writes. Some starts resume the log, as those on SQLite do.
 
 Every recovery must succeed, and find the state after some whole number of updates. That number must include every
 update that was acknowledged as synced and, if only the process was killed, every acknowledged update. A name index
@@ -22,10 +22,11 @@ from typing import Any
 from unittest.mock import patch
 
 from kvnode.server.storage import logged_rows, name_codec, name_index
+from kvnode.server.storage.database import Recovery
 from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.log import recovery as log_recovery
 from kvnode.server.storage.log import writer as log_writer
-from kvnode.server.storage.log.records import BLOCK_BYTES, CHECKPOINT_KEY, Checkpoint
+from kvnode.server.storage.log.records import BLOCK_BYTES, CHECKPOINT_KEY, Checkpoint, Rows
 from kvnode.server.storage.log.writer import LogWriter
 from kvnode.server.storage.logged_rows import LoggedRows, SaveProgress
 from kvnode.server.storage.row_codec import META_PREFIX, with_checksum
@@ -43,19 +44,32 @@ class Violation(Exception):
     """The log lost, invented or refused data."""
 
 
-def start_log(disk: Any, segment_bytes: int, salt: int, save: SaveProgress) -> LogWriter:
-    """Recover a simulated disk and begin a cycle, as `DiskEngine.open` does. Raises DamagedRow."""
+def start_log(
+    disk: Any, segment_bytes: int, salt: int, save: SaveProgress, *, may_resume: bool = False
+) -> tuple[LogWriter, Recovery]:
+    """Recover a simulated disk and open its log, as `DiskEngine.open` does. Raises DamagedRow."""
     checkpoint = Checkpoint.decode(disk.database.get(CHECKPOINT_KEY))
-    rows = log_recovery.recover(disk, checkpoint, disk.progress, "MANIFEST")
-    start = Checkpoint(checkpoint.cycle + 1, salt, 1)
-    return logged_rows.open_log(disk, disk.database, rows, start, segment_bytes, save)
+    rows, tail = log_recovery.recover(disk, checkpoint, disk.progress, "MANIFEST")
+    recovery = Recovery(disk, checkpoint, rows, tail=tail if may_resume else None)
+    return logged_rows.open_log(recovery, disk.database, salt, segment_bytes, save), recovery
+
+
+def _left_in_log(recovery: Recovery) -> Rows:
+    return recovery.rows if recovery.tail else {}
+
+
+def _recovered_rows(disk: SimDisk, recovery: Recovery) -> dict[bytes, bytes]:
+    logged = {key: row and with_checksum(key, row) for key, row in _left_in_log(recovery).items()}
+    return {key: row for key, row in (disk.database.rows | logged).items() if row is not None}
 
 
 class Run:
     """One seeded run."""
 
-    def __init__(self, seed: int, crash_share: float = 0.7) -> None:
-        """`crash_share` is the probability that a process does not stop cleanly."""
+    def __init__(self, seed: int, crash_share: float = 0.7, resume_share: float = 0.5) -> None:
+        """The shares are the probabilities that a process does not stop cleanly, and that a start may resume."""
+        self._resume_share = resume_share
+        self._resume_rng = random.Random(seed)
         self._crash_share = crash_share
         self.counts: Counter[str] = Counter()
         """How often each interesting event has occurred."""
@@ -83,11 +97,14 @@ class Run:
         records_progress = rng.random() < 0.85
         save = disk.save_progress if records_progress else _ignore
         self._is_recorded &= records_progress
-        log = self._recover(disk, self._acknowledged, save)
+        log, recovery = self._recover(disk, self._acknowledged, save)
         self._is_recorded = records_progress
-        self._acknowledged = self._synced = self._updates(disk.database.rows, 0)
+        self._acknowledged = self._synced = self._updates(_recovered_rows(disk, recovery), 0)
         del self._states[self._synced + 1 :]
         rows = LoggedRows(log, disk.database, loop, loop.syncer, loop.flusher, _fail, save)  # type: ignore[arg-type]
+        rows.resume(recovery)
+        if recovery.tail:
+            self.counts["resumed checkpoints" if recovery.tail.needs_both_segments else "resumed segments"] += 1
         sync_share = rng.choice((0.1, 0.6, 1.0))
         for _ in range(rng.randrange(5, 50)):
             self._update(rows, rng.random() < sync_share)
@@ -176,18 +193,20 @@ class Run:
     def _cut_recovery(self, disk: SimDisk) -> None:
         self._recover(disk.crashed(is_power_cut=True), self._synced)
 
-    def _recover(self, disk: Any, updates_min: int, save: SaveProgress | None = None) -> LogWriter:
+    def _recover(self, disk: Any, updates_min: int, save: SaveProgress | None = None) -> tuple[LogWriter, Recovery]:
         self.counts["recoveries"] += 1
+        salt, may_resume = self._rng.getrandbits(64), self._resume_rng.random() < self._resume_share
         try:
-            log = start_log(disk, SEGMENT_BYTES, self._rng.getrandbits(64), save or disk.save_progress)
+            log, recovery = start_log(disk, SEGMENT_BYTES, salt, save or disk.save_progress, may_resume=may_resume)
         except DamagedRow as error:
             raise Violation(f"recovery was refused: {error}") from error
-        self._updates(disk.database.rows, updates_min)
+        self._updates(_recovered_rows(disk, recovery), updates_min)
         if name_index.NameIndex(disk.database, log.position.cycle).is_complete:
             entries = disk.database.first_keys(name_codec.PREFIX, name_codec.END, False, 100)
-            if entries != sorted(name_codec.entries(disk.database.rows)):
+            differing = set(entries) ^ set(name_codec.entries(disk.database.rows))
+            if differing - set(name_codec.entries(_left_in_log(recovery))):  # The next checkpoint writes those.
                 raise Violation("the name index differs from the rows")
-        return log
+        return log, recovery
 
     def _updates(self, rows: dict[bytes, bytes], updates_min: int) -> int:
         """Return the number of updates after which `rows` is the state. Raises Violation if too few or none fit."""

@@ -8,7 +8,7 @@ Sizes are in bytes, and all integers are big-endian:
     payload     a MessagePack map from row keys to rows without their own checksums; nil removes a row
     checkpoint  cycle 8 | salt 8 | sequence 8
 
-Every start of the node begins a new *cycle* of the log, whose records are numbered from 1.
+A start of the node begins a new *cycle* of the log, whose records are numbered from 1, unless it resumes the last one.
 
 `synced` is the sequence number of the last record that was durable when this record was written. The header has its own
 checksum, so `synced` can be trusted even if the payload is torn. The salt is random, so that a stored value cannot
@@ -64,7 +64,7 @@ class Checkpoint(NamedTuple):
     """The position in the log at which recovery starts. The database holds the rows of all earlier records."""
 
     cycle: int
-    """How many times the log has been opened."""
+    """How many times the log has begun anew."""
     salt: int
     sequence: int
     """Sequence number of the first log record to replay, or 0 if the log was closed and nothing needs replaying."""

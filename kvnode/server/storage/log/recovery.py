@@ -28,6 +28,18 @@ from kvnode.server.storage.log.records import (
 )
 
 
+@dataclass(frozen=True, slots=True)
+class Tail:
+    """The place at which a log can be resumed (R93)."""
+
+    position: Checkpoint
+    """The position of the next record."""
+    segment: str
+    used_bytes: int
+    needs_both_segments: bool
+    """Whether the other segment also has rows that the database lacks, because a checkpoint was interrupted."""
+
+
 @dataclass(slots=True)
 class _Contents:
     """The records that recovery found in the write-ahead log's files.
@@ -37,6 +49,8 @@ class _Contents:
 
     payloads: dict[int, memoryview] = field(default_factory=dict)
     """The intact records by sequence number."""
+    ends: dict[int, tuple[str, int]] = field(default_factory=dict)
+    """The file and the offset at which each record with an intact header ends, by sequence number."""
     places: dict[int, str] = field(default_factory=dict)
     """Maps the sequence number of each record with a damaged payload to its file and offset, for error messages."""
     is_recognized: bool = False
@@ -45,8 +59,10 @@ class _Contents:
     """The highest sequence number up to which the log is known to have been synced."""
 
 
-def recover(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, suspect: str) -> Rows:
-    """Replay the write-ahead log from the position `checkpoint`, and return each key's latest row.
+def recover(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, suspect: str) -> tuple[Rows, Tail | None]:
+    """Replay the log from the position `checkpoint`, and return each key's latest row and the log's tail.
+
+    The tail is None if the log cannot be resumed.
 
     `checkpoint` is the position that the database records now. `reached` is a position that the database is known to
     have recorded earlier. `suspect` is the database's file that error messages blame if that position is lost.
@@ -67,7 +83,7 @@ def recover(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, susp
             " acknowledged rows are missing"
         )
     if not checkpoint.sequence:
-        return {}
+        return {}, None
     for name in SEGMENTS:
         if name not in files:
             raise DamagedRow(f"the write-ahead log {folder.path / name} is missing")
@@ -86,7 +102,17 @@ def recover(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, susp
             f"the write-ahead log is damaged in {place}: record {sequence} is unreadable although all records up to"
             f" {contents.synced} were synced, so acknowledged rows are missing{cause}"
         )
-    return rows
+    return rows, None if folder.unreadable else _tail(contents, checkpoint._replace(sequence=sequence))
+
+
+def _tail(contents: _Contents, position: Checkpoint) -> Tail | None:
+    last = position.sequence - 1
+    # Suppose that record 8 is torn and 9 is intact. After a new record 8, the next recovery would replay the old 9.
+    if max(contents.ends, default=None) != last:
+        return None
+    segment, _ = contents.ends[last]
+    ends = [end for name, end in contents.ends.values() if name == segment]
+    return Tail(position, segment, max(ends), needs_both_segments=len(ends) < len(contents.ends))
 
 
 def salvage(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint) -> tuple[Rows, int, list[str]]:
@@ -137,6 +163,7 @@ def _search(folder: LogFolder, files: dict[str, bytes], checkpoint: Checkpoint, 
             contents.synced = max(contents.synced, record.synced)
             if record.sequence < checkpoint.sequence:  # left over from an earlier use of the segment
                 continue
+            contents.ends[record.sequence] = name, record.end
             if record.payload is None:
                 contents.places[record.sequence] = f"{folder.path / name} at byte {record.at}"
             else:

@@ -14,7 +14,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Final
 
-from kvnode.server.storage.log.files import NAMES, LogFolder
+from kvnode.server.storage.log.files import NAMES, SEGMENTS, LogFolder
 from kvnode.server.storage.log.records import HEADER_BYTES, Checkpoint, Rows, aligned, encode_header, encode_payload
 
 _GROWTH_BYTES: Final = 256 * 1024
@@ -37,7 +37,7 @@ class LogWriter:
         rows to the database. Otherwise a power failure could keep some of those rows and lose earlier ones.
 
         `start` is the position of the first new record. The caller must store it durably in the database before
-        appending.
+        appending, or call `resume`.
         """
         self.segment_bytes = segment_bytes
         self.used_bytes = 0
@@ -55,6 +55,13 @@ class LogWriter:
             folder.sync()
             self._files = stack.pop_all()
         self._segment, self._spare, self._witness = opened
+
+    def resume(self, segment: str, used_bytes: int) -> None:
+        """Continue after the records that an earlier process has left in the first `used_bytes` of `segment`."""
+        if segment != SEGMENTS[0]:
+            self._segment, self._spare = self._spare, self._segment
+        self.used_bytes = used_bytes
+        self._synced = self._sequence - 1
 
     @property
     def position(self) -> Checkpoint:

@@ -99,7 +99,7 @@ def _check(views: Views, manifest: Manifest, database: Rdict, last: LastRun) -> 
             reason, f"the checkpoint in {path} cannot be read", path, lambda: views.find_damaged(database)
         ) from error
     checkpoint = Checkpoint.decode(row)
-    rows = log_recovery.recover(log, checkpoint, last.reached, str(manifest.path))
+    rows, _ = log_recovery.recover(log, checkpoint, last.reached, str(manifest.path))
     warning = f"{manifest.path} has a torn or damaged end, which is dropped; no row is missing"
     repair = partial(_repair, path, manifest, torn_logs)
     return Recovery(log, checkpoint, rows, repair, "" if manifest.is_stored else warning)

@@ -14,14 +14,16 @@ tree:
     blocks      MessagePack: [low, high, {key: row, or [id, checksum] of a large row}] verified by each read
     large_rows  rows that are kept apart, so that their neighbours can be read cheaply verified by each read
 
-All checksums are CRC32C, and all integers are big-endian. Only the last block can be empty.
+All checksums are CRC32C, and all integers are big-endian. Only the last block can be empty. `free_space`
+describes the large rows to which no block refers.
 """
 
 from __future__ import annotations
 
 import struct
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
+from itertools import accumulate
 from typing import Final, NamedTuple
 
 from crc32c import crc32c
@@ -33,6 +35,8 @@ SCHEMA: Final = (
     "CREATE TABLE blocks (id INTEGER PRIMARY KEY, data BLOB)",
     "CREATE TABLE large_rows (id INTEGER PRIMARY KEY, data BLOB)",
 )
+IS_STATISTICS: Final = "name GLOB 'sqlite_stat[1-4]'"
+"""Selects the tables that SQLite adds if somebody runs ANALYZE."""
 PAGE_BYTES: Final = 4096
 END: Final = b"\xff" * 4
 """The high bound of the last block. It is above all keys."""
@@ -105,17 +109,17 @@ def verified(data: object, crc: object) -> bytes:
 def split(block: Block) -> list[Block]:
     """Divide `block` into blocks of about equal size, each of which fits a page unless its keys are long."""
     items = list(block.rows.items())
-    sizes = _sizes(items)
-    total = sum(sizes)
-    even_bytes = total / max(1, -(-total // _FILL_BYTES))
-    pieces, filled = [Block(block.low, block.high, {})], 0
-    for (key, row), size in zip(items, sizes, strict=True):
-        if filled and (filled >= even_bytes or filled + size > _FILL_BYTES):
-            pieces[-1].high = key
-            pieces.append(Block(key, block.high, {}))
-            filled = 0
-        pieces[-1].rows[key] = row
-        filled += size
+    offsets = [0, *accumulate(_sizes(items))]
+    even_bytes = offsets[-1] / max(1, -(-offsets[-1] // _FILL_BYTES))
+    pieces: list[Block] = []
+    low, first = block.low, 0
+    while low != block.high:
+        even = bisect_left(offsets, offsets[first] + even_bytes)
+        fitting = bisect_right(offsets, offsets[first] + _FILL_BYTES) - 1
+        stop = max(first + 1, min(even, fitting))
+        high = items[stop][0] if stop < len(items) else block.high
+        pieces.append(Block(low, high, dict(items[first:stop])))
+        low, first = high, stop
     return pieces
 
 

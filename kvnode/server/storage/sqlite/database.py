@@ -1,15 +1,17 @@
 """Stores rows in SQLite, without ever making the event loop wait for a write or a sync (R94, R115, R250).
 
-A write only enters a buffer in memory. A flush, on another thread, stores that buffer in key order. It commits whenever
-the journal has grown by the size of a buffer, so a flush of scattered rows does not need a page of free space for each.
+A write only enters a buffer in memory. A flush, on another thread, stores that buffer in key order. Whenever the
+journal has grown by the size of a buffer, the flush *publishes* it: it syncs the journal, installs a new reader, and
+copies the journal to the file. A flush of scattered rows therefore does not need a page of free space for each.
 
-Reads look at the buffers, and then at a *reader*: a connection whose open transaction shows one committed state. Each
-commit installs a new reader. A scan or a backup keeps the one that it started with, which makes it a snapshot. SQLite
-cannot empty the journal while an old reader exists, so the journal of a long backup grows, up to a limit.
+Reads look at the buffers, and then at a *reader*: a connection whose open transaction shows one committed state. A scan
+or a backup keeps the one that it started with, which makes it a snapshot. SQLite cannot empty the journal while an old
+reader exists, so a long backup moves to a copy of its state if the disk has room for one.
 """
 
 from __future__ import annotations
 
+import itertools
 import threading
 import time
 import weakref
@@ -22,12 +24,15 @@ from kvnode.config import Limits
 from kvnode.server.storage import name_codec
 from kvnode.server.storage.database import SKIPPED_KEYS_MAX, DiskUse
 from kvnode.server.storage.engine import Footprint
-from kvnode.server.storage.errors import StorageError
+from kvnode.server.storage.errors import DamagedRow, StorageError
 from kvnode.server.storage.log.pending_rows import Item, overlay
+from kvnode.server.storage.log.records import CHECKPOINT_KEY
+from kvnode.server.storage.name_index import STATE_KEY
 from kvnode.server.storage.sizes import MIB, Sizes, free_bytes
 from kvnode.server.storage.sqlite import files
 from kvnode.server.storage.sqlite.blocks import END, PAGE_BYTES
 from kvnode.server.storage.sqlite.reader import Reader
+from kvnode.server.storage.sqlite.states import Copy, State
 from kvnode.server.storage.sqlite.write_buffer import WriteBuffer
 from kvnode.server.storage.sqlite.writer import BATCH_KEYS, Writer
 from kvnode.util.files import sync_folder
@@ -36,16 +41,20 @@ JOURNAL_BYTES_MAX = 4 << 30
 """The size of the journal at which backups fail. SQLite searches the journal for each page that it reads."""
 _BATCH_BYTES: Final = MIB
 _OVERRUN_BYTES: Final = 4 * MIB
-"""How far a transaction's journal may exceed its limit: by the pages of one batch, and those in the writer's cache."""
+"""How far the journal may exceed its limit: by the pages of one transaction."""
 _CACHE_BYTES_MIN: Final = 6 * MIB
 """The least size of a reader's page cache, which holds the inner pages and the list of 100,000 blocks.
 
-Each commit empties it.
+A new reader starts with an empty one.
 """
 _RELEASE_WAIT_S: Final = 5.0
-"""How long a commit on a full disk waits for the node to close its snapshots, which it does within a second."""
+"""How long a flush on a full disk waits for the node to close its snapshots, which it does within a second."""
+_READERS_OF_STATE: Final = 2
 _STEP_BYTES: Final = 32 * MIB
-_VACUUM_PAGES: Final = 256
+_SHRINK_STEPS: Final = 16
+"""How many steps of shrinking the file share a sync. A flush may have to wait for all of them."""
+_COPY_SHARE: Final = 1 / 8
+"""A snapshot is copied once the journal has this share of its size. At twice that, flushes wait for the copy."""
 
 
 class SqliteDatabase:
@@ -56,18 +65,28 @@ class SqliteDatabase:
         self._path = path
         self._cache_bytes = max(_CACHE_BYTES_MIN, limits.block_cache_bytes)
         self._failure: StorageError | None = None
+        self._is_replaced = False
+        """Whether another program has changed the file, so that even intact blocks may be outdated."""
+        self._has_checkpointed = False
+        self._reserve_bytes_min = limits.disk_reserve_bytes
         self._buffers: tuple[WriteBuffer, ...] = (WriteBuffer(),)
         """The buffer that takes writes, and then the one that is being flushed, if any."""
-        self._buffers_lock = threading.Lock()
-        self._writer_lock = threading.Lock()
+        self._buffers_lock = threading.RLock()
+        self._writer_lock = threading.RLock()
         self._readers: weakref.WeakSet[Reader] = weakref.WeakSet()
+        self._frozen: weakref.WeakSet[State] = weakref.WeakSet()
+        self._copies: tuple[Copy, ...] = ()
+        self._copy_numbers = itertools.count(1)
         self._background: threading.Thread | None = None
-        self._is_journal_pinned = False
+        self._pinned_bytes = 0
+        """The size of the journal when an old reader last kept it from being emptied, or 0."""
         with self._writing("opened"):
             self._sizes = Sizes.of(limits, path)
             if not (path / files.DATABASE).exists():
                 files.create(path)
-            self._writer = Writer(path)
+            self._writer = Writer(path, self._sizes.buffer_bytes)
+            files.remove_leftovers(path)
+            self._stamp = files.Stamp.of(path)
             self.sequence = self._writer.sequence
             self._size_bytes = self._writer.size_bytes()
             self._renew_reader()
@@ -80,13 +99,13 @@ class SqliteDatabase:
         for buffer in self._buffers:
             if key in buffer.rows:
                 return buffer.rows[key]
-        return self._reader.get(key)
+        return self._current_reader().get(key)
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[Item, None, None]:
         """Yield the rows with start <= key < end, from a snapshot."""
         buffers, reader = self._snapshot()
         try:
-            yield from self._rows(buffers, reader, start, end, reverse)
+            yield from _present(self._merged(buffers, reader.rows(start, end, reverse), start, end, reverse))
         finally:
             _release(buffers)
 
@@ -113,9 +132,21 @@ class SqliteDatabase:
         return keys[:count]
 
     def freeze(self, end: bytes) -> Callable[[bytes], Iterator[Item]]:
-        """Snapshot the rows with keys below `end`. The snapshot pins the journal until the result is dropped."""
-        buffers, reader = self._snapshot()
-        return lambda start: self._rows(buffers, reader, start, end, False)
+        """Snapshot the rows with keys below `end`. The snapshot takes disk space until the result is dropped."""
+        with self._buffers_lock:
+            buffers, _ = self._snapshot()
+            self._frozen.add(state := self._state)
+
+        def rows_from(start: bytes) -> Iterator[Item]:
+            self._current_reader()
+            return _present(self._merged(buffers, state.rows(start, end), start, end, False))
+
+        return rows_from
+
+    def _current_reader(self) -> Reader:
+        if self._is_replaced and self._failure is not None:
+            raise self._failure
+        return self._reader
 
     def _snapshot(self) -> tuple[list[WriteBuffer], Reader]:
         """Return the buffers that have rows, oldest first, and the reader. They do not change until `_release`."""
@@ -123,7 +154,7 @@ class SqliteDatabase:
             buffers = [buffer for buffer in reversed(self._buffers) if buffer.rows]
             for buffer in buffers:
                 buffer.scans += 1
-            return buffers, self._reader
+            return buffers, self._current_reader()
 
     def _merged(
         self, buffers: list[WriteBuffer], items: Iterator[Item], start: bytes, end: bytes, reverse: bool
@@ -133,12 +164,6 @@ class SqliteDatabase:
             with self._buffers_lock:  # `between` sorts, and a flush calls it too.
                 items = overlay(buffer.between(start, end, reverse), items, reverse)
         return items
-
-    def _rows(
-        self, buffers: list[WriteBuffer], reader: Reader, start: bytes, end: bytes, reverse: bool
-    ) -> Iterator[Item]:
-        merged = self._merged(buffers, reader.rows(start, end, reverse), start, end, reverse)
-        return (item for item in merged if item[1] is not None)
 
     # -- Writes
 
@@ -150,7 +175,7 @@ class SqliteDatabase:
             self._flush_in_background()
             return False
         added, removed = name_codec.changes(items if has_index else ())
-        changes = [*items, *((entry, b"") for entry in added), *((entry, None) for entry in removed)]
+        changes = [*items, *dict.fromkeys(added, b"").items(), *dict.fromkeys(removed).items()]
         with self._buffers_lock:
             if self._buffers[0].scans:
                 self._buffers = self._buffers[0].copy(), *self._buffers[1:]
@@ -161,66 +186,99 @@ class SqliteDatabase:
     def flush(self) -> None:
         """Make all written rows durable. A crash meanwhile keeps those with the lowest keys."""
         with self._writing("flushed"):
+            self._check_file()
             with self._buffers_lock:
-                items = self._buffers[0].between(b"", END)
-                self._buffers = WriteBuffer(), self._buffers[0]
+                buffer = self._buffers[0]
+                rows, rest = buffer.between(b"", name_codec.PREFIX), buffer.between(name_codec.PREFIX, END)
+                self._buffers = WriteBuffer(), buffer
                 self._writer.sequence = self.sequence
-            committed_bytes = files.journal_bytes(self._path)
-            for batch in _batches(items):
-                if files.journal_bytes(self._path) - committed_bytes >= self._sizes.buffer_bytes:
-                    self._commit()
-                    committed_bytes = files.journal_bytes(self._path)
-                self._writer.apply(batch)
-            self._commit()
+            new_keys = {key for batch in _batches(rows) for key in self._apply(batch)}
+            # A row that was in the file has its index entry, with two exceptions. A crash may have kept only the row,
+            # which the first checkpoint then writes again. And a build of the index adds entries for old rows.
+            may_omit_entries = self._has_checkpointed and STATE_KEY not in buffer.rows
+            for batch in _batches(_without_old_entries(rest, new_keys) if may_omit_entries else rest):
+                self._apply(batch)
+            self._publish()
+            self._has_checkpointed |= CHECKPOINT_KEY in buffer.rows
             with self._buffers_lock:
                 self._buffers = self._buffers[:1]
             # Apple's build of SQLite turns a full sync into a barrier. This sync does empty the drive's cache.
             sync_folder(self._path)
 
+    def _apply(self, batch: list[Item]) -> list[bytes]:
+        new_keys = self._writer.apply(batch)
+        if self._is_journal_due():
+            self._publish(will_continue=True)
+        return new_keys
+
     def compact(self, start: bytes, end: bytes, all_blobs: bool, is_cancelled: Callable[[], bool]) -> None:
-        """Repack the blocks from `start` to `end`, and shrink the file. Each short step is a transaction."""
-        has_free_pages = True
+        """Repack the blocks from `start` to `end`, and shrink the file. Flushes can run between its short steps."""
+        has_unused_space = True
         with suppress(StorageError):  # The next write reports it.
-            while has_free_pages and not is_cancelled():
+            while has_unused_space and not is_cancelled():
                 with self._writing("compacted"):
+                    self._check_file()
                     if start < min(end, END):
                         start = self._writer.repack(start)
-                        if self._writer.has_changes:
-                            self._commit()
                     else:
-                        has_free_pages = self._writer.vacuum(_VACUUM_PAGES)
-                        if self._writer.size_bytes() < self._size_bytes:
-                            self._commit()
+                        has_unused_space = self._shrink()
+                    if files.journal_bytes(self._path) != self._pinned_bytes:
+                        self._publish()
                 time.sleep(0.001)  # Locks are not fair, so a waiting flush needs this chance.
 
+    def _shrink(self) -> bool:
+        """Cut some unused space off the file. Return False if none remains."""
+        for _ in range(_SHRINK_STEPS):
+            if not self._writer.shrink():
+                return False
+            if self._is_journal_due():
+                break
+        return True
+
     def measure(self, is_tight: bool) -> DiskUse:
-        """Measure the files, and empty the journal if a backup that has ended left it full."""
-        if self._is_journal_pinned and len(self._readers) == 1:
+        """Measure and check the files, and empty the journal if a backup has left it full."""
+        if self._writer_lock.acquire(blocking=False):  # Otherwise the flush or the compaction checks the file.
+            try:
+                with suppress(StorageError), self._writing("used"):  # The next read or write reports it.
+                    self._check_file()
+            finally:
+                self._writer_lock.release()
+        if self._pinned_bytes and len(self._readers) == _READERS_OF_STATE:
             self._flush_in_background()
         journal_bytes = files.journal_bytes(self._path)
         log_bytes = sum(file.stat().st_size for file in self._path.glob("*.wal")) if is_tight else 0
         footprint = Footprint(
             rows_bytes=self._size_bytes,
-            compaction_bytes=self._transaction_bytes,
+            compaction_bytes=self._journal_bytes_max,
             steps=1 + self._size_bytes // _STEP_BYTES,
             is_journal_full=journal_bytes > JOURNAL_BYTES_MAX,
         )
-        # A split block needs a second page even if it gained only one small row.
-        split_bytes = min(self._size_bytes, self._sizes.compaction_bytes)
-        needs_bytes = self._sizes.flush_needs(log_bytes) + split_bytes + self._transaction_bytes + self._owed_bytes()
-        return DiskUse(footprint, needs_bytes, 0 if self._is_journal_pinned else journal_bytes)
+        return DiskUse(footprint, self._needs_bytes(log_bytes), 0 if self._pinned_bytes else journal_bytes)
 
     def close(self) -> None:
         """Close the database. Rows that were not flushed are dropped."""
         if self._background is not None:
             self._background.join()
+        for copy in self._copies:
+            copy.close()
         for reader in list(self._readers):
             reader.connection.close()
         self._writer.close()
 
     @property
-    def _transaction_bytes(self) -> int:
+    def _journal_bytes_max(self) -> int:
         return self._sizes.buffer_bytes + _OVERRUN_BYTES
+
+    def _needs_bytes(self, log_bytes: int) -> int:
+        # A split block needs a second page even if it gained only one small row.
+        split_bytes = min(self._size_bytes, self._sizes.compaction_bytes)
+        growth_bytes = split_bytes + self._owed_bytes() + sum(copy.remaining_bytes for copy in self._copies)
+        return self._sizes.flush_needs(log_bytes) + self._journal_bytes_max + growth_bytes
+
+    def _spare_bytes(self) -> int:
+        """Return the free space beyond the reserve, which includes what the copies of snapshots have yet to write."""
+        reserve_bytes = self._sizes.reserve_bytes(self._reserve_bytes_min, self._needs_bytes(0))
+        return free_bytes(self._path) - reserve_bytes
 
     def _owed_bytes(self) -> int:
         """Return by how much the file will grow when the journal is copied to it."""
@@ -242,36 +300,93 @@ class SqliteDatabase:
                 self._failure = files.storage_error(error, problem, self._path)
                 raise self._failure from error
 
-    def _commit(self) -> None:
-        self._writer.commit()
+    def _check_file(self) -> None:
+        """Fail if another program has changed the rows in the file. A `cp` ignores the lock (R250)."""
+        stamp = files.Stamp.of(self._path)
+        if stamp.inode != self._stamp.inode:
+            raise self._replaced()
+        if stamp != self._stamp:  # A `touch` or a `chmod` has this effect too.
+            try:
+                self._open_reader().verify_list()
+            except (DamagedRow, *files.FAILURES) as error:
+                if not files.is_damage(error):
+                    raise
+                raise self._replaced() from error
+            self._stamp = stamp
+
+    def _replaced(self) -> DamagedRow:
+        self._is_replaced = True
+        return DamagedRow(f"the file {self._path / files.DATABASE} was overwritten or replaced while the node ran")
+
+    def _is_journal_due(self) -> bool:
+        return files.journal_bytes(self._path) > self._pinned_bytes + self._sizes.buffer_bytes
+
+    def _publish(self, *, will_continue: bool = False) -> None:
+        """Make all transactions durable and visible, and empty the journal unless a snapshot pins it."""
+        self._writer.sync()
+        self._check_file()
         self._size_bytes = self._writer.size_bytes()
         self._renew_reader()
+        self._copy_snapshots()
         deadline_s = time.monotonic() + _RELEASE_WAIT_S
         # The next transaction would extend a pinned journal, and a write that finds no space stops the node.
-        while not (is_empty := self._empty_journal()) and self._lacks_room() and time.monotonic() < deadline_s:
+        while not self._empty_journal(will_continue):
+            self._pinned_bytes = files.journal_bytes(self._path)
+            if not self._lacks_room() or time.monotonic() >= deadline_s:
+                return
             time.sleep(0.01)
-        self._is_journal_pinned = not is_empty
+        self._pinned_bytes = 0
 
-    def _empty_journal(self) -> bool:
-        if not self._writer.copy_journal():
+    def _empty_journal(self, will_continue: bool) -> bool:
+        self._check_file()
+        is_copied = self._writer.copy_journal("FULL")
+        self._stamp = files.Stamp.of(self._path)._replace(inode=self._stamp.inode)
+        if not is_copied:
             return False
-        self._renew_reader()  # A reader that starts now uses only the file, and so lets the journal be truncated.
-        return self._writer.copy_journal(truncate=True)
+        self._renew_reader()  # A reader that starts now uses only the file, and so lets the journal start again.
+        return self._writer.copy_journal("RESTART" if will_continue else "TRUNCATE")  # Overwriting is cheaper.
+
+    def _copy_snapshots(self) -> None:
+        """Move the snapshots that have made the journal large to copies, as far as the reserve leaves room."""
+        journal_bytes = files.journal_bytes(self._path)
+        if journal_bytes <= self._sizes.buffer_bytes:
+            return
+        self._start_copies(journal_bytes)
+        if journal_bytes > 2 * self._copy_threshold_bytes(self._size_bytes):
+            for copy in self._copies:
+                copy.has_moved.wait()
+
+    def _start_copies(self, journal_bytes: int) -> None:
+        with self._buffers_lock:
+            states = [state for state in self._frozen if state.spare is not None and state is not self._state]
+        for state in states:
+            is_due = journal_bytes > self._copy_threshold_bytes(state.size_bytes)
+            if is_due and self._spare_bytes() > state.size_bytes + journal_bytes:  # The journal may double meanwhile.
+                file = self._path / files.COPY.format(next(self._copy_numbers))
+                running = [copy for copy in self._copies if copy.thread.is_alive()]
+                self._copies = *running, Copy(state, file, lambda: self._spare_bytes() < 0)
+
+    @staticmethod
+    def _copy_threshold_bytes(size_bytes: int) -> float:
+        return min(_COPY_SHARE * size_bytes, JOURNAL_BYTES_MAX / 3)
 
     def _lacks_room(self) -> bool:
-        return free_bytes(self._path) < self._owed_bytes() + 2 * self._transaction_bytes
+        return free_bytes(self._path) < self._owed_bytes() + 2 * self._journal_bytes_max
 
     def _renew_reader(self) -> None:
-        connection = files.connect(self._path / files.DATABASE, "mode=ro")
+        reader = self._open_reader()
+        self._state = State(reader, self._open_reader(), self._size_bytes)
+        self._reader = reader
+
+    def _open_reader(self) -> Reader:
+        connection = files.connect(self._path / files.DATABASE, files.READING)
         reader = Reader(connection, self._path)
         weakref.finalize(reader, connection.close).atexit = False
-        connection.executescript(
-            f"PRAGMA cache_size = {self._cache_bytes // PAGE_BYTES}; PRAGMA cell_size_check = ON;"
-            " PRAGMA mmap_size = 0; BEGIN"
-        )
-        reader.head()  # The first read fixes the state that the transaction sees.
         self._readers.add(reader)
-        self._reader = reader
+        connection.executescript(f"PRAGMA cache_size = {self._cache_bytes // PAGE_BYTES}; {files.READ_SETTINGS}")
+        if reader.head() != self._writer.head:  # The first read also fixes the state that the transaction sees.
+            raise self._replaced()
+        return reader
 
     def _flush_in_background(self) -> None:
         def flush() -> None:
@@ -284,9 +399,22 @@ class SqliteDatabase:
                 self._background.start()
 
 
+def _present(items: Iterator[Item]) -> Iterator[Item]:
+    return (item for item in items if item[1] is not None)
+
+
 def _release(buffers: list[WriteBuffer]) -> None:
     for buffer in buffers:
         buffer.scans -= 1
+
+
+def _without_old_entries(items: Iterator[Item], new_keys: set[bytes]) -> Iterator[Item]:
+    """Yield `items`, which start at the name index, except the added entries of rows that are not in `new_keys`."""
+    while some := list(itertools.islice(items, BATCH_KEYS)):
+        row_keys = name_codec.row_keys([key for key, _ in some])
+        for (key, row), row_key in zip(some, row_keys, strict=True):
+            if row_key in new_keys or row is None or key >= name_codec.END:
+                yield key, row
 
 
 def _batches(items: Iterator[Item]) -> Iterator[list[Item]]:

@@ -1,16 +1,21 @@
 """Creates and opens the database's file, and translates SQLite's errors.
 
 SQLite runs in WAL mode, in which readers never wait for the writer. Its WAL is called the *journal* here, to tell it
-from the node's own log. The file `-shm` is an index of the journal, which SQLite rebuilds at each start.
+from the node's own log.
+
+A node owns its file (R250). With the VFS `unix-excl`, the first connection that may write locks out all other
+processes, and the journal's index is in memory. That is a POSIX lock, which a process loses when it closes any
+descriptor of the file, so only SQLite may open the file of a running node.
 """
 
 from __future__ import annotations
 
+import fcntl
 import sqlite3
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
@@ -22,6 +27,13 @@ from kvnode.util import files
 DATABASE: Final = sqlite.DATABASE
 JOURNAL: Final = f"{DATABASE}-wal"
 JOURNAL_INDEX: Final = f"{DATABASE}-shm"
+"""Other programs and release 0.9 keep the journal's index in this file."""
+COPY: Final = "snapshot-{}.tmp"
+
+WRITING: Final = "mode=rw&vfs=unix-excl"
+READING: Final = "mode=ro&vfs=unix-excl"
+READ_SETTINGS: Final = "PRAGMA cell_size_check = ON; PRAGMA mmap_size = 0; BEGIN"
+_IN_USE: Final = "another program, such as the sqlite3 shell, has the file {} open; close it there, and start again"
 
 FAILURES: Final = (sqlite3.Error, ValueError)
 """What a statement or the verification of its result can raise."""
@@ -71,23 +83,57 @@ def create(folder: Path) -> None:
     files.replace(folder / DATABASE, content)
 
 
+def require_unused(folder: Path) -> None:
+    """Raise StorageError if another process has a lock on the file, as even an idle reader does. Raises OSError."""
+    with open(folder / DATABASE, "r+b") as file:
+        try:
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except (BlockingIOError, PermissionError) as error:
+            raise StorageError(_IN_USE.format(folder / DATABASE)) from error
+
+
 @contextmanager
 def opened_read_only(folder: Path) -> Iterator[sqlite3.Connection]:
     """Open a database that no node is using, and leave all of its files as they were. Raises OSError.
 
-    If it has a journal, the directory must be writable.
+    If it has a journal, the file must be writable and unused, because it is locked meanwhile.
     """
-    with ExitStack() as stack:
-        parameters = "mode=ro&immutable=1"  # Otherwise SQLite would create a journal and its index.
-        if journal_bytes(folder):
-            # Even a reader rebuilds the index, so it gets a new one. SQLite can keep that in memory instead
-            # (`readonly_shm`), but then fails on a torn header, which a power failure may leave.
-            parameters, index, kept = "mode=ro", folder / JOURNAL_INDEX, folder / f"{JOURNAL_INDEX}.kept"
-            with suppress(FileNotFoundError):
-                index.replace(kept)
-                stack.callback(kept.replace, index)
-            stack.callback(index.unlink, missing_ok=True)
-        yield stack.enter_context(closing(connect(folder / DATABASE, parameters)))
+    file = folder / DATABASE
+    if not journal_bytes(folder):
+        with closing(connect(file, "mode=ro&immutable=1")) as connection:  # Otherwise SQLite would create a journal.
+            yield connection
+        return
+    require_unused(folder)
+    with closing(connect(file, READING)) as connection:
+        # Only a connection that may write takes the lock. If it closed last, it would copy the journal to the file.
+        with closing(connect(file, WRITING)) as owner:
+            for each in (owner, connection):
+                try:
+                    each.execute("PRAGMA schema_version").fetchall()
+                except sqlite3.Error as error:  # The caller's reads meet any damage again.
+                    if error.sqlite_errorcode == sqlite3.SQLITE_BUSY:
+                        raise
+        yield connection
+
+
+def remove_leftovers(folder: Path) -> None:
+    """Remove the temporary files of earlier processes. The caller must hold the lock."""
+    for file in (folder / JOURNAL_INDEX, *folder.glob(COPY.format("*"))):
+        file.unlink(missing_ok=True)
+
+
+class Stamp(NamedTuple):
+    """The attributes of the file that change when a program writes or replaces it."""
+
+    inode: int
+    size_bytes: int
+    changed_ns: int
+
+    @classmethod
+    def of(cls, folder: Path) -> Stamp:
+        """Return the current attributes. Raises OSError."""
+        status = (folder / DATABASE).stat()
+        return cls(status.st_ino, status.st_size, status.st_ctime_ns)
 
 
 def journal_bytes(folder: Path) -> int:
@@ -103,12 +149,19 @@ def suspects(folder: Path) -> list[str]:
     return [DATABASE, JOURNAL] if journal_bytes(folder) else [DATABASE]
 
 
+def is_damage(error: BaseException) -> bool:
+    """Return whether `error` means that stored data is corrupt."""
+    code = getattr(error, "sqlite_errorcode", 0)
+    is_environment = code & 0xFF in _ENVIRONMENT and code not in _UNREADABLE
+    is_misuse = isinstance(error, sqlite3.ProgrammingError)
+    return isinstance(error, (DamagedRow, *FAILURES)) and not is_environment and not is_misuse
+
+
 def storage_error(error: BaseException, problem: str, folder: Path) -> StorageError:
     """Convert `error` into a DamagedRow that names the file if it means damage, and otherwise into a StorageError."""
     code = getattr(error, "sqlite_errorcode", 0)
-    is_environment = code & 0xFF in _ENVIRONMENT and code not in _UNREADABLE
-    if is_environment or isinstance(error, sqlite3.ProgrammingError) or not isinstance(error, FAILURES):
-        hint = "; another process has it open" if code & 0xFF == sqlite3.SQLITE_BUSY else ""
+    if not is_damage(error):
+        hint = f"; {_IN_USE.format(folder / DATABASE)}" if code & 0xFF == sqlite3.SQLITE_BUSY else ""
         return StorageError(f"{problem}: {error}{hint}")
     names = " or its journal ".join(str(folder / name) for name in suspects(folder))
     return DamagedRow(f"{problem}: the file {names} is damaged ({error})")

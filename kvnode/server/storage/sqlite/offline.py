@@ -6,7 +6,7 @@
 | A block fails its checksum | Its rows are tried one by one, because each has a checksum of its own |
 | The table `ranges` | All blocks are read by id, because each states its own range |
 
-A database with a journal is copied too if its directory is read-only, because SQLite must index that journal.
+A database with a journal is copied too if it cannot be locked, because it is read-only or open in another program.
 
 Nothing replaces a damaged inner page of the table `blocks`. The blocks below it are lost: all of them, if it is the
 root. So are the commits that follow a damaged frame of the journal, unless the node's log still has their rows.
@@ -53,10 +53,8 @@ def read_stopped(path: Path, last: LastRun, damage: Damage) -> Iterator[StoppedD
 
 
 def _read_if_intact(path: Path, stack: ExitStack) -> Reader | None:
-    with suppress(OSError, StorageError, *files.FAILURES), ExitStack() as attempt:
-        reader = checked_reader(attempt.enter_context(files.opened_read_only(path)), path)
-        stack.push(attempt.pop_all())
-        return reader
+    with suppress(OSError, StorageError, *files.FAILURES):
+        return stack.enter_context(checked_reader(path))
     return None
 
 

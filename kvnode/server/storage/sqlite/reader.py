@@ -33,6 +33,11 @@ class Reader:
         except files.FAILURES as error:
             raise files.storage_error(error, f"the database in {self._folder} cannot be read", self._folder) from error
 
+    def verify_list(self) -> None:
+        """Raise one of `files.FAILURES` unless the checksums of all blocks add up to the sum in the head."""
+        if self._execute("SELECT sum(crc) FROM ranges").fetchone() != (self.head().crc_sum,):
+            raise ValueError("its list of blocks fails its checksum")
+
     def get(self, key: bytes) -> bytes | None:
         """Return the row of `key`, or None."""
         row = self.block(key).rows.get(key)

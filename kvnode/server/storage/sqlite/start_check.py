@@ -12,8 +12,8 @@ The first test reads the table `ranges`, which is about a hundredth of the file.
 
 from __future__ import annotations
 
-import sqlite3
-from functools import partial
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +32,7 @@ _HEADERS: Final = tuple(
     for reserved_bytes in (0, 12)  # Apple's build reserves the end of each page.
 )
 """The possible starts of the file. A changed version number would turn off the journal, or make the file read-only."""
+_TABLES: Final = f"SELECT sql FROM sqlite_master WHERE NOT {blocks.IS_STATISTICS} ORDER BY rootpage"
 
 
 def check_rows(path: Path, limits: Limits, last: LastRun) -> Recovery:
@@ -45,29 +46,29 @@ def check_rows(path: Path, limits: Limits, last: LastRun) -> Recovery:
                     f" empty under its old identity; {REPLACE_NODE_ADVICE}"
                 )
             return Recovery(log)
-        with files.opened_read_only(path) as connection:
-            checkpoint = Checkpoint.decode(checked_reader(connection, path).get(CHECKPOINT_KEY))
+        files.require_unused(path)
+        with checked_reader(path) as reader:
+            checkpoint = Checkpoint.decode(reader.get(CHECKPOINT_KEY))
         names = f"{path / files.DATABASE} or its journal {path / files.JOURNAL}"  # A lost journal has the same effect.
-        rows = recovery.recover(log, checkpoint, last.reached, names)
-        # SQLite rebuilds the index in place, which would fail on an unreadable sector.
-        return Recovery(log, checkpoint, rows, partial((path / files.JOURNAL_INDEX).unlink, missing_ok=True))
+        rows, tail = recovery.recover(log, checkpoint, last.reached, names)
+        return Recovery(log, checkpoint, rows, tail=tail)
     except (OSError, *files.FAILURES) as error:
         raise files.storage_error(error, f"the database in {path} cannot be opened", path) from error
 
 
-def checked_reader(connection: sqlite3.Connection, path: Path) -> Reader:
-    """Return a reader of the database in `path`, once its structure has passed the checks.
+@contextmanager
+def checked_reader(path: Path) -> Iterator[Reader]:
+    """Open a reader of the database in `path`, once its structure has passed the checks.
 
     Raises one of `files.FAILURES`, StorageError or OSError.
     """
-    # Closing a descriptor drops the process's locks on the file, so this must precede the connection's first read.
+    # Closing a descriptor drops the process's locks on the file, so this must precede the connection.
     if not next(sectors.chunks(path / files.DATABASE), b"").startswith(_HEADERS):
         raise ValueError("its header is not as it was written")
-    connection.executescript("PRAGMA cell_size_check = ON; PRAGMA mmap_size = 0; BEGIN")
-    schema = connection.execute("SELECT sql FROM sqlite_master ORDER BY rootpage").fetchall()
-    if schema != [(statement.encode(),) for statement in blocks.SCHEMA]:
-        raise ValueError("its tables are not as they were created")
-    reader = Reader(connection, path)
-    if connection.execute("SELECT sum(crc) FROM ranges").fetchone() != (reader.head().crc_sum,):
-        raise ValueError("its list of blocks fails its checksum")
-    return reader
+    with files.opened_read_only(path) as connection:
+        connection.executescript(files.READ_SETTINGS)
+        if connection.execute(_TABLES).fetchall() != [(statement.encode(),) for statement in blocks.SCHEMA]:
+            raise ValueError("its tables are not as they were created")
+        reader = Reader(connection, path)
+        reader.verify_list()
+        yield reader

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from kvnode.server.storage import name_codec
@@ -37,14 +37,15 @@ class WriteBuffer:
         copy._row_keys, copy._index_keys = self._row_keys.copy(), self._index_keys.copy()
         return copy
 
-    def update(self, items: Iterable[Item]) -> None:
+    def update(self, items: Sequence[Item]) -> None:
         """Add or replace rows."""
         rows, row_keys, index_keys = self.rows, self._row_keys, self._index_keys
-        for key, row in items:
-            if key not in rows:
-                (row_keys if key < name_codec.PREFIX else index_keys).added.append(key)
-            rows[key] = row
-            self._bytes += len(key) + len(row or b"")
+        changes = dict(items)
+        new_keys = [key for key in changes if key not in rows]
+        row_keys.added += [key for key in new_keys if key < name_codec.PREFIX]
+        index_keys.added += [key for key in new_keys if key >= name_codec.PREFIX]
+        rows.update(changes)
+        self._bytes += sum(map(len, changes)) + sum(map(len, filter(None, changes.values())))
         for keys in (row_keys, index_keys):
             if len(keys.added) >= UNSORTED_MAX:
                 keys.sort()

@@ -111,10 +111,11 @@ async def test_the_witness_proves_that_the_last_record_was_synced(tmp_path: Path
 async def test_a_database_that_is_older_than_its_log_is_refused(copy: Path, reopened: Any) -> None:
     """R47: a database silently ignores a damaged end of its manifest or journal, and so the latest checkpoints."""
     live = Path(shutil.copytree(copy, copy.with_name("live")))
+    await reopened(live).close()  # On SQLite, this start only resumes the cycle.
     await written(reopened(live))
     for name in NAMES:
         shutil.copy(live / name, copy)
-    with pytest.raises(DamagedRow, match="has cycle 2, but the database has only reached cycle 1"):
+    with pytest.raises(DamagedRow, match=r"has cycle [23], but the database has only reached cycle 1"):
         reopened(copy)
 
 

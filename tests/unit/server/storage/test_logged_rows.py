@@ -9,6 +9,7 @@ import pytest
 
 from kvnode.server.replica.disk_space import DiskSpace
 from kvnode.server.storage.log import pending_rows
+from kvnode.server.storage.log.files import SEGMENTS
 from kvnode.server.storage.log.pending_rows import PendingRows, overlay
 from kvnode.server.storage.log.records import BLOCK_BYTES
 from kvnode.server.storage.logged_rows import LoggedRows
@@ -24,12 +25,14 @@ SEGMENT_RECORDS = 10
 class Bench:
     """The log on a simulated disk, with segments of ten small records."""
 
-    def __init__(self) -> None:
-        disk: Any = SimDisk(random.Random(0))
+    def __init__(self, crashed: SimDisk | None = None) -> None:
+        disk: Any = crashed or SimDisk(random.Random(0))
         loop: Any = Scheduler(random.Random(0))
-        log = start_log(disk, SEGMENT_RECORDS * BLOCK_BYTES, 1, disk.save_progress)
+        log, recovery = start_log(disk, SEGMENT_RECORDS * BLOCK_BYTES, 1, disk.save_progress, may_resume=True)
+        self.disk = disk
         self.database, self.loop = disk.database, loop
         self.rows = LoggedRows(log, disk.database, loop, loop.syncer, loop.flusher, pytest.fail, disk.save_progress)
+        self.rows.resume(recovery)
         self.acknowledged: list[bytes] = []
 
     def put(self, key: bytes, row: bytes = b"row") -> None:
@@ -95,3 +98,31 @@ def test_snapshots_of_pending_rows_are_sorted_and_do_not_change(monkeypatch: pyt
 def test_an_overlay_prefers_the_newer_row() -> None:
     newer, older = {b"a": b"1", b"c": None, b"e": b"1", b"f": b"1"}, {b"b": b"0", b"c": b"0", b"d": b"0"}
     assert list(overlay(iter(newer.items()), iter(older.items()))) == sorted((older | newer).items())
+
+
+@pytest.mark.parametrize("count", [SEGMENT_RECORDS // 2, 2 * SEGMENT_RECORDS])
+def test_a_resumed_log_serves_its_rows_before_a_checkpoint_and_keeps_them_through_the_next_crash(count: int) -> None:
+    """R93. With the larger count, each crash interrupts a checkpoint."""
+    bench, keys = Bench(), [b"%02d" % number for number in range(count + 2)]
+    for some in (keys[:count], keys[count:]):
+        bench.database.is_stalled = True
+        for key in some:
+            bench.put(key)
+        assert bench.acknowledged == some
+        bench = Bench(bench.disk.crashed(is_power_cut=True))
+    assert list(filter(bench.database.get, keys)) == []
+    assert list(filter(bench.rows.get, keys)) == keys
+    bench.rows.checkpoint(lambda: None)
+    bench.run()
+    assert list(filter(bench.database.get, keys)) == keys
+
+
+def test_a_record_that_follows_a_torn_one_never_comes_back() -> None:
+    """R93."""
+    bench = Bench()
+    for key in (b"torn", b"later"):
+        bench.rows.log.append({key: b"row"}, False)
+    bench.disk.open(SEGMENTS[0]).write(b"torn", b"", BLOCK_BYTES, BLOCK_BYTES)
+    for _ in range(2):
+        bench = Bench(bench.disk.crashed(is_power_cut=False))
+        assert bench.rows.get(b"later") is None

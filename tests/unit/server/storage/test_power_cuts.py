@@ -32,9 +32,11 @@ def test_no_power_cut_loses_an_acknowledged_row_or_prevents_recovery() -> None:
 @pytest.mark.patches
 @pytest.mark.parametrize("name", MUTANTS)
 def test_each_mutant_of_the_log_is_caught(name: str) -> None:
+    # While a log exists, it also shows that the database is behind.
+    crash_share = 0 if name == "no_progress_check" else 0.7
+    run = Run(0) if name.startswith("resumes_") else Run(2, crash_share, resume_share=0)
     with MUTANTS[name](), pytest.raises(Violation):
-        # While a log exists, it also shows that the database is behind.
-        Run(2, crash_share=0 if name == "no_progress_check" else 0.7).run()
+        run.run()
 
 
 @pytest.mark.slow

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import sqlite3
 import threading
 import time
 from contextlib import closing
@@ -13,12 +12,18 @@ from dataclasses import replace
 import pytest
 from support.crash_copies import copy_live
 from unit.server.storage.builders import LIMITS, key
+from unit.server.storage.directories import overwrite
 
 from kvnode.core.hint_queue import HintQueues
 from kvnode.server.coordinator.hints.store import HintStore
+from kvnode.server.storage import name_codec
 from kvnode.server.storage.disk import DiskEngine
-from kvnode.server.storage.errors import DamagedRow, StorageError
+from kvnode.server.storage.errors import DamagedRow, SnapshotLost, StorageError
+from kvnode.server.storage.log.records import CHECKPOINT_KEY
+from kvnode.server.storage.name_index import STATE_KEY
 from kvnode.server.storage.sqlite import database as sqlite_database
+from kvnode.server.storage.sqlite import free_space, states
+from kvnode.server.storage.sqlite import writer as sqlite_writer
 from kvnode.server.storage.sqlite.backend import BACKEND
 from kvnode.server.storage.sqlite.database import SqliteDatabase
 from kvnode.server.storage.sqlite.files import DATABASE, JOURNAL, journal_bytes
@@ -105,17 +110,17 @@ def test_an_open_scan_keeps_its_rows_through_writes(database, is_flushed):
     assert [first, *scan] == rows
 
 
-@pytest.mark.parametrize("step", ["commit", "copy_journal"])
+@pytest.mark.parametrize("step", ["sync", "copy_journal"])
 def test_reads_and_writes_continue_while_a_flush_waits_for_the_disk(database, monkeypatch, step):
     """R94."""
     store(database, [(key(0), b"stored")])
     database.write([(key(1), b"flushing")], has_index=False)
     is_waiting, may_continue, real = threading.Event(), threading.Event(), getattr(Writer, step)
 
-    def stalled(writer, **options):
+    def stalled(writer, *mode):
         is_waiting.set()
         may_continue.wait(60)
-        return real(writer, **options)
+        return real(writer, *mode)
 
     monkeypatch.setattr(Writer, step, stalled)
     (flush := threading.Thread(target=database.flush)).start()
@@ -141,15 +146,15 @@ def test_a_flush_of_scattered_rows_commits_in_key_order_with_a_bounded_journal(t
     roomy = replace(LIMITS, write_buffer_bytes=32 << 20)
     with closing(SqliteDatabase(tmp_path / "rows", roomy)) as database:
         store(database, [(key(number), bytes(2500 if number % 2 else 1)) for number in range(6000)])
-    sizes, copies, commit = [], [], Writer.commit
+    sizes, copies, sync = [], [], Writer.sync
 
     def observed(writer):
-        commit(writer)
+        sync(writer)
         sizes.append(journal_bytes(tmp_path / "rows"))
         copies.append(copy_live(tmp_path / "rows", tmp_path / f"crash{len(copies)}"))
 
     with closing(SqliteDatabase(tmp_path / "rows", LIMITS)) as database, monkeypatch.context() as patch:
-        patch.setattr(Writer, "commit", observed)
+        patch.setattr(Writer, "sync", observed)
         store(database, [(key(number), b"new") for number in range(0, 6000, 2)])
         assert max(sizes) <= database.measure(True).footprint.compaction_bytes
     with closing(SqliteDatabase(copies[0], LIMITS)) as crashed:
@@ -169,12 +174,11 @@ def test_a_compaction_returns_the_space_of_removed_rows(database, tmp_path, row_
     assert [name for name, _ in database.scan(b"", END)] == [key(number) for number in numbers[::kept_step]]
 
 
-def test_removed_rows_leave_no_empty_blocks_to_search(database, tmp_path):
+def test_removed_rows_leave_no_empty_blocks_to_search(database):
     store(database, [(key(number), bytes(1000)) for number in range(600)])
     for first in range(0, 600, 50):
         store(database, [(key(number), None) for number in range(first, first + 50)])
-    with closing(sqlite3.connect(tmp_path / "rows" / DATABASE)) as connection:
-        assert connection.execute("SELECT count(*) FROM blocks").fetchone() == (1,)
+    assert database._writer._execute("SELECT count(*) FROM blocks").fetchone() == (1,)
 
 
 @pytest.mark.slow
@@ -237,3 +241,170 @@ def test_a_directory_may_have_any_name(tmp_path):
     with closing(SqliteDatabase(tmp_path / "a b?mode=ro#%41 é", LIMITS)) as database:
         store(database, [(key(0), b"row")])
     assert [path.name for path in tmp_path.glob("*/*")] == [DATABASE]
+
+
+def test_a_version_of_sqlite_that_cannot_join_blobs_stores_the_same_rows(tmp_path, monkeypatch):
+    monkeypatch.setattr(sqlite_writer, "can_join_blobs", lambda connection: False)
+    rows = [(key(number), bytes(1000)) for number in range(20)]
+    with closing(SqliteDatabase(tmp_path, LIMITS)) as database:
+        store(database, rows[::2])
+        store(database, rows[1::2])
+        assert list(database.scan(b"", END)) == rows
+
+
+# -- The name index
+
+
+def store_checkpoint(database, items):
+    assert database.write([*items, (CHECKPOINT_KEY, b"position")])
+    database.flush()
+
+
+def indexed(database):
+    return name_codec.row_keys(database.first_keys(name_codec.PREFIX, name_codec.END, False, 100))
+
+
+def test_a_flush_writes_index_entries_only_for_new_and_removed_rows(database, monkeypatch):
+    store_checkpoint(database, [(key(0), b"row"), (key(1), b"row")])
+    applied, apply = {}, Writer.apply
+    monkeypatch.setattr(Writer, "apply", lambda writer, items: applied.update(items) or apply(writer, items))
+    store_checkpoint(database, [(key(0), b"new"), (key(1), None), (key(2), b"new")])
+    assert [name for name in applied if name.startswith(name_codec.PREFIX)] == name_codec.entries([key(1), key(2)])
+    assert indexed(database) == [key(0), key(2)]
+
+
+def test_the_first_checkpoint_adds_the_entry_of_a_row_that_a_crash_kept_without_it(database):
+    store(database, [(key(0), b"row")])
+    store_checkpoint(database, [(key(0), b"row")])
+    assert indexed(database) == [key(0)]
+
+
+def test_a_build_of_the_index_adds_the_entry_of_an_old_row(database):
+    store(database, [(key(0), b"row"), (CHECKPOINT_KEY, b"position")])
+    store_checkpoint(database, [(*name_codec.entries([key(0)]), b""), (STATE_KEY, b"cursor")])
+    assert indexed(database) == [key(0)]
+
+
+# -- Free space
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_free_pages", [False, True])
+def test_a_compaction_searches_only_short_lists_and_needs_only_a_bounded_journal(
+    database, tmp_path, monkeypatch, has_free_pages
+):
+    """R68. Release 0.9 put the pages of removed rows on the free list at once. Here, all other rows must move."""
+    monkeypatch.setattr(free_space, "FREE_PAGES_MAX", 500)
+    rows = [(key(number), bytes([number]) * 200_000) for number in range(80)]
+    store(database, rows)
+    store(database, [(name, None) for name, _ in rows[:40]])
+    writer, searched, journals, sizes = database._writer, [], [], []
+    if has_free_pages:
+        writer._execute("DELETE FROM large_rows WHERE id <= 40")
+    shrink, before_bytes = writer.shrink, writer.size_bytes()
+
+    def observed():
+        (free_pages,) = writer._execute("PRAGMA freelist_count").fetchone()
+        sizes.append(writer.size_bytes())
+        has_progressed = shrink()
+        if writer.size_bytes() < sizes[-1]:
+            searched.append(free_pages)
+        journals.append(journal_bytes(tmp_path / "rows"))
+        return has_progressed
+
+    monkeypatch.setattr(writer, "shrink", observed)
+    compact(database)
+    assert max(searched) <= 500
+    assert max(journals) <= database.measure(True).footprint.compaction_bytes
+    assert max(sizes) == before_bytes
+    assert (tmp_path / "rows" / DATABASE).stat().st_size < 0.51 * before_bytes
+    assert list(database.scan(b"", END)) == rows[40:]
+
+
+@pytest.mark.parametrize("row_bytes", [800, 40_000])
+def test_new_rows_reuse_the_space_of_removed_ones_without_a_compaction(database, row_bytes):
+    store(database, [(key(number), bytes(40_000)) for number in range(10)])
+    store(database, [(key(number), None) for number in range(10)])
+    store(database, [(key(number), bytes(row_bytes)) for number in range(400_000 // row_bytes)])
+    assert database.measure(True).footprint.rows_bytes < 1.5 * 400_000
+
+
+def test_a_damaged_marker_does_not_delete_a_live_row(database):
+    store(database, [(key(number), bytes(5000)) for number in range(2)])
+    store(database, [(key(0), None)])
+    assert database._writer._execute("UPDATE large_rows SET id = -2 WHERE id = -1").rowcount == 1
+    compact(database)
+    assert database.get(key(1)) == bytes(5000)
+
+
+# -- The copies of snapshots
+
+
+def version(number):
+    """Return rows that take more than a write buffer."""
+    return [(key(at), bytes([number]) * 2500) for at in range(600)]
+
+
+@pytest.fixture
+def snapshots(database):
+    store(database, version(0))
+    return [database.freeze(END)]
+
+
+@pytest.mark.slow
+def test_a_long_snapshot_moves_to_a_copy_that_is_removed_with_it(database, snapshots, tmp_path):
+    """R68."""
+    for number in (1, 2):
+        store(database, version(number))
+        assert journal_bytes(tmp_path / "rows") == 0
+    (copy,) = tmp_path.glob("rows/*.tmp")
+    assert list(snapshots.pop()(b"")) == version(0)
+    wait_until(lambda: not copy.exists())
+
+
+@pytest.mark.slow
+def test_an_unwritten_copy_counts_against_the_reserve(database, snapshots, monkeypatch):
+    before, during, write = database.measure(True), [], states.Copy._write
+
+    def observed(copy):
+        wait_until(lambda: copy in database._copies)
+        during.append(database.measure(True).needs_bytes)
+        write(copy)
+
+    monkeypatch.setattr(states.Copy, "_write", observed)
+    store(database, version(1))
+    assert during == [before.needs_bytes + before.footprint.rows_bytes]
+    assert database.measure(True).needs_bytes == before.needs_bytes
+
+
+@pytest.mark.slow
+def test_a_snapshot_stays_in_the_journal_if_its_copy_would_take_the_reserve(tmp_path, monkeypatch):
+    monkeypatch.setattr(sqlite_database, "free_bytes", lambda path: 10**9 + 10**6)
+    with closing(SqliteDatabase(tmp_path, replace(LIMITS, disk_reserve_bytes=10**9))) as database:
+        store(database, version(0))
+        snapshot = database.freeze(END)
+        store(database, version(1))
+        assert list(tmp_path.glob("*.tmp")) == []
+        assert list(snapshot(b"")) == version(0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("problem", ["the disk is full", "is damaged"])
+def test_a_failed_copy_fails_only_its_snapshot(database, snapshots, tmp_path, monkeypatch, problem):
+    copy = tmp_path / "rows" / "snapshot-1.tmp"
+    if problem == "the disk is full":
+        monkeypatch.setattr(sqlite_database, "free_bytes", lambda path: 0 if copy.exists() else 1 << 40)
+    store(database, version(1))
+    if problem == "is damaged":
+        overwrite(copy, copy.stat().st_size // 2, 10_000)
+    with pytest.raises(SnapshotLost, match=problem):
+        list(snapshots[0](b""))
+    store(database, version(2))
+    assert list(database.scan(b"", END)) == version(2)
+    assert journal_bytes(tmp_path / "rows") == 0
+
+
+def test_a_start_removes_the_copy_of_a_killed_node(tmp_path):
+    (tmp_path / "snapshot-7.tmp").touch()
+    SqliteDatabase(tmp_path, LIMITS).close()
+    assert [file.name for file in tmp_path.iterdir()] == [DATABASE]

@@ -9,7 +9,9 @@ import asyncio
 import random
 import shutil
 import sqlite3
-from contextlib import closing
+import subprocess
+import sys
+from contextlib import closing, contextmanager
 from itertools import product
 
 import pytest
@@ -20,7 +22,7 @@ from unit.server.storage.directories import contents, overwrite
 from kvnode.server.storage import row_codec
 from kvnode.server.storage.database import Damage, LastRun
 from kvnode.server.storage.disk import DiskEngine
-from kvnode.server.storage.errors import DamagedRow
+from kvnode.server.storage.errors import DamagedRow, StorageError
 from kvnode.server.storage.log.records import CHECKPOINT_KEY, Checkpoint
 from kvnode.server.storage.offline import read_stopped
 from kvnode.server.storage.sqlite import files
@@ -177,8 +179,8 @@ def crashed(folder, tmp_path):
 @pytest.mark.parametrize("has_index", [True, False])
 def test_a_check_reads_the_journal_and_changes_no_file(crashed, has_index):
     """R47."""
-    if not has_index:
-        (crashed / JOURNAL_INDEX).unlink()
+    if has_index:
+        (crashed / JOURNAL_INDEX).write_bytes(b"left by release 0.9")
     before = contents(crashed)
     assert is_served(crashed, 2)
     assert contents(crashed) == before
@@ -276,3 +278,84 @@ def test_a_salvage_reports_a_missing_file(folder):
     found, damage = salvage(folder)
     assert found == []
     assert damage.files == [DATABASE]
+
+
+# -- Other programs
+
+VIEWER = """
+import sqlite3, sys
+connection = sqlite3.connect(sys.argv[1], timeout=0)
+try:
+    print(len(connection.execute("SELECT * FROM head").fetchall()), "row", flush=True)
+except sqlite3.Error as error:
+    print(error, flush=True)
+sys.stdin.read()
+"""
+
+
+@contextmanager
+def viewer(folder):
+    """Run one query in another process, which then stays idle, and yield its result."""
+    line = [sys.executable, "-S", "-c", VIEWER, folder / DATABASE]
+    with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        yield process.stdout.readline().strip()
+
+
+@pytest.mark.slow
+def test_an_open_database_locks_out_other_programs(folder):
+    with closing(SqliteDatabase(folder, LIMITS)) as database:
+        store(database, 2)
+        database.measure(True)
+        with viewer(folder) as result:
+            assert result == "database is locked"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("state", ["folder", "crashed"])
+def test_an_idle_viewer_prevents_a_start_but_not_a_salvage(request, state):
+    folder = request.getfixturevalue(state)
+    with viewer(folder) as result:
+        assert result == "1 row"
+        before = contents(folder)
+        for start in (lambda: check_rows(folder, LIMITS, LastRun()), lambda: SqliteDatabase(folder, LIMITS)):
+            with pytest.raises(StorageError, match=r"another program.* open; close it there, and start again$"):
+                start()
+        assert contents(folder) == before
+        assert salvage(folder) == (KEYS, Damage())
+    assert is_served(folder, 1 if state == "folder" else 2)
+
+
+@pytest.mark.parametrize("statement", ["ANALYZE", "ANALYZE; VACUUM"])
+def test_the_usual_care_of_a_file_is_not_damage(folder, statement):
+    with closing(sqlite3.connect(folder / DATABASE)) as connection:
+        connection.executescript(statement)
+    assert is_served(folder, 1)
+    with closing(SqliteDatabase(folder, LIMITS)) as database:
+        store(database, 2)
+    assert is_served(folder, 2)
+    with files.opened_read_only(folder) as connection:
+        assert connection.execute("SELECT count(*) FROM sqlite_master").fetchone() == (len(SCHEMA),)
+
+
+@pytest.mark.parametrize("put_back", [shutil.copyfile, shutil.move])
+@pytest.mark.parametrize("is_idle", [True, False])
+def test_an_older_file_in_place_of_the_open_one_fails_all_reads(folder, tmp_path, put_back, is_idle):
+    older = shutil.copy(folder / DATABASE, tmp_path)
+    with closing(SqliteDatabase(folder, LIMITS)) as database:
+        database.write([(key(1000), bytes(20_000))])
+        database.flush()
+        put_back(older, folder / DATABASE)
+        if is_idle:
+            database.measure(False)
+        calls = [lambda: database.get(key(1000)), lambda: list(database.scan(b"", b"\xff"))]
+        for call in calls if is_idle else [lambda: store(database, 2), *calls]:
+            with pytest.raises(DamagedRow, match=f"{DATABASE} was overwritten or replaced"):
+                call()
+
+
+def test_a_touched_file_is_not_damaged(folder):
+    with closing(SqliteDatabase(folder, LIMITS)) as database:
+        (folder / DATABASE).touch()
+        database.measure(False)
+        store(database, 2)
+    assert is_served(folder, 2)

@@ -1,0 +1,107 @@
+"""A committed state of the database, and the private copy to which a long backup moves (R68, R115).
+
+SQLite cannot empty its journal while a connection reads an earlier state, and each write then adds a page to it. A
+thread therefore copies such a state to a file of its own, and removes that file when the backup ends. The node needs
+nothing in the copy, so a failure to write or read it fails only the backup.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import Final
+
+from kvnode.server.storage.errors import DamagedRow, SnapshotLost, StorageError
+from kvnode.server.storage.sqlite import files
+from kvnode.server.storage.sqlite.blocks import PAGE_BYTES
+from kvnode.server.storage.sqlite.reader import Reader
+
+_STEP_PAGES: Final = 256
+
+
+class State:
+    """The rows after one commit. They stay readable while this object is referenced."""
+
+    def __init__(self, reader: Reader, spare: Reader, size_bytes: int) -> None:
+        """Both readers show the state. A copy reads from `spare`, so that the event loop never waits for it."""
+        self.size_bytes = size_bytes
+        self.spare: Reader | None = spare
+        """None once a copy has begun."""
+        self.source: Reader | Copy = reader
+
+    def rows(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows with start <= key < end. Raises SnapshotLost if the state's copy has failed."""
+        yield from self.source.rows(start, end, False)
+
+
+class Copy:
+    """The copy of a state in `file`, and the thread that writes and later removes it."""
+
+    def __init__(self, state: State, file: Path, lacks_room: Callable[[], bool]) -> None:
+        self.remaining_bytes = state.size_bytes
+        """The space that the file has yet to take."""
+        self.has_moved = threading.Event()
+        """Set once the state no longer pins the journal, even if the copy has failed."""
+        self._file = file
+        self._lacks_room = lacks_room
+        self._original, state.spare = state.spare, None
+        self._reader: Reader | None = None
+        self._problem = ""
+        is_dropped = self._is_dropped = threading.Event()
+        self._state = weakref.ref(state, lambda _: is_dropped.set())
+        self.thread = threading.Thread(target=self._run, name="kvnode-snapshot", daemon=True)
+        self.thread.start()
+
+    def rows(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows with start <= key < end. Raises SnapshotLost."""
+        if self._reader is None:
+            raise SnapshotLost(f"its copy {self._file} cannot be written ({self._problem})")
+        try:
+            yield from self._reader.rows(start, end, reverse)
+        except StorageError as error:
+            problem = "is damaged" if isinstance(error, DamagedRow) else "cannot be read"
+            raise SnapshotLost(f"its copy {self._file} {problem} ({error.__cause__})") from error
+
+    def close(self) -> None:
+        """Stop copying, and remove the file."""
+        self._is_dropped.set()
+        self.thread.join()
+
+    def _run(self) -> None:
+        with suppress(OSError), ExitStack() as stack:  # The next start removes a file that remains.
+            stack.callback(self._file.unlink, missing_ok=True)
+            try:
+                self._write()
+                connection = stack.enter_context(closing(files.connect(self._file, "mode=ro&immutable=1")))
+                connection.executescript(files.READ_SETTINGS)
+                self._reader = Reader(connection, self._file.parent)
+            except (OSError, sqlite3.Error) as error:
+                self._problem = str(error)
+                return
+            finally:
+                self._move()
+            self._is_dropped.wait()
+
+    def _write(self) -> None:
+        assert self._original is not None
+        self._file.touch(0o600)
+        with closing(files.connect(self._file, "mode=rw")) as target:
+            target.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
+            self._original.connection.backup(target, pages=_STEP_PAGES, progress=self._on_step)
+
+    def _on_step(self, status: int, remaining_pages: int, pages: int) -> None:
+        self.remaining_bytes = remaining_pages * PAGE_BYTES
+        if self._is_dropped.is_set():
+            raise OSError("the snapshot is closed")
+        if self._lacks_room():
+            raise OSError("the disk is full")
+
+    def _move(self) -> None:
+        if (state := self._state()) is not None:
+            state.source = self
+        self._original, self.remaining_bytes = None, 0
+        self.has_moved.set()
