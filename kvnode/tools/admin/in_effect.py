@@ -38,8 +38,9 @@ class InEffect:
     is_ring_changing: bool = False
 
     def has_users_of(self, config: Config) -> bool:
-        """Return whether every node that has replied uses the users of `config`."""
-        return all(node["settings"]["users"] == users_digest(config.users) for node in self.nodes)
+        """Return whether the nodes use the users of `config` or, if none has replied, were given them."""
+        used = {node["settings"]["users"] for node in self.nodes} or {users_digest(self.config.users)}
+        return used == {users_digest(config.users)}
 
 
 def from_replies(

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from kvclient import ConfigError
 from kvnode import config as configuration
-from kvnode.config import Config, NodeConfig
+from kvnode.config import DEFAULT_STORE, Config, NodeConfig
 from kvnode.config.cluster import canonical_address, differences
 from kvnode.config.schema import AppliedBy
 from kvnode.local import discovery, edits, plan, saved_config, statefile
@@ -60,6 +60,9 @@ def not_in_effect(path: Path, file: Config, effect: InEffect, overrides: Overrid
     if changes := [*ring_changes, *edits.of_stores(running, asked)]:
         apply = shell.command("apply", *where) + later + _first_keep(_undone_by_apply(file, asked))
         listed, why = some(changes, _LISTED_MAX), _why_not_taken(effect)
+        # No options are recorded for a start without a file, or for one by release 0.9 or older.
+        if not overrides.data_dir and _lowers_quorums(running, asked) and not saved_config.is_saved_copy(path):
+            apply += ". That lowers W or R, so first put any -w or -r of the cluster's start into the file"
         yield Pending(f"there are settings that are not in effect ({listed}): run {apply}{why}", True)
     if omitted := sorted({node.id for node in running.nodes} - {node.id for node in asked.nodes}):
         listed, leave = some(omitted, _LISTED_MAX), shell.command("leave", "NODE", *where)
@@ -75,6 +78,11 @@ def not_in_effect(path: Path, file: Config, effect: InEffect, overrides: Overrid
         reload = shell.command("reload", *where) + later + _first_keep(edits.of_stores(file, asked))
         yield Pending(f"the cluster file has other users than those in effect: run {reload}")
     yield from map(Pending, other_engines(asked, effect.nodes))
+
+
+def _lowers_quorums(running: Config, asked: Config) -> bool:
+    was, now = running.stores[DEFAULT_STORE], asked.stores[DEFAULT_STORE]
+    return now.w < was.w or now.r < was.r
 
 
 def _undone_by_apply(file: Config, asked: Config) -> list[str]:
@@ -173,7 +181,10 @@ def describe_overrides(effect: InEffect, path: Path) -> str:
     """Return a line that says where earlier commands take precedence over the file at `path`, or "" if nowhere."""
     with suppress(ConfigError):
         file = configuration.load(path)
-        if undone := _undone_by_apply(file, _overrides(effect.config.data_dir).applied_to(file, effect.config)):
+        asked = _overrides(effect.config.data_dir).applied_to(file, effect.config)
+        # Scripts expect an empty `ring.differs` from `status --json` after `join` or `up --nodes` has added nodes.
+        listed = tuple(node for node in asked.nodes if node in file.nodes)
+        if undone := _undone_by_apply(file, replace(asked, nodes=listed or asked.nodes)):
             return f"earlier commands override the cluster file ({some(undone)})"
     return ""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict
@@ -23,7 +24,9 @@ class StartReport:
         self.directory = _shortened(planned.data_dir)
         self._planned, self._config, self._data_dir = planned, config, data_dir
         self._before = plan.last_served(planned.data_dir)
-        self._is_empty = self._before is None and not is_restored
+        # Nodes that were started one by one have data, but no saved configuration.
+        has_data = any(os.path.exists(planned.data_dir / node.id) for node in planned.nodes)
+        self._is_empty = self._before is None and not has_data and not is_restored
 
     async def print(self, reply: Mapping[str, Any], warn: Callable[[str], None], *, with_settings: bool = True) -> bool:
         """Print the report for the supervisor's status `reply`, and return whether any process is running.

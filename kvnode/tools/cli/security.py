@@ -131,7 +131,8 @@ def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
         f"{node or 'every node'} is reloading its certificates, and the users and stores in {file}; see its log"
     )
     after = asyncio.run(in_effect.ask(directory, settle=True, node=node))
-    changes = [] if after.unknown else edits.of_stores(before.config, after.config)
+    label = "requested: " if after.unknown else ""
+    changes = [label + change for change in edits.of_stores(before.config, after.config)]
     for edit in dict.fromkeys([*changes, *reply.get("edits", ())]):  # a supervisor of release 0.9 lists stores too
         output.line(edit)
     for each in reply["nodes"]:

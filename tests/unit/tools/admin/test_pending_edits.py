@@ -4,16 +4,20 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from click.testing import CliRunner
 
 from kvnode import config as configuration
 from kvnode.config import NodeConfig
 from kvnode.config.security import UserConfig, users_digest
-from kvnode.local import discovery, overrides
+from kvnode.local import discovery, overrides, statefile
 from kvnode.local.replication import Replication
-from kvnode.tools.admin import pending_edits
+from kvnode.tools.admin import budget_notices, pending_edits
 from kvnode.tools.admin.in_effect import InEffect
+from kvnode.tools.admin.start_report import StartReport
+from kvnode.tools.cli.app import cli
 
 RUNNING = configuration.local(3)
 N1, *OTHERS = RUNNING.nodes
@@ -107,3 +111,52 @@ def test_an_edit_that_the_nodes_have_refused_has_their_reason():
     effect = InEffect(RUNNING, [reply(stores_differ=["hash_tags"], reason="the store has data")])
     (message,) = messages(effect=effect, stores=stores(hash_tags=True))
     assert message.endswith("The nodes have tried, but the store has data")
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_advice_warns_of_a_lower_w_if_the_options_of_the_start_are_not_recorded(is_recorded):
+    options = overrides.of_options(RUNNING, None, Replication(), ()) if is_recorded else overrides.NO_OVERRIDES
+    (message,) = messages(effect=InEffect(replace(RUNNING, stores=stores(w=2))), options=options)
+    assert ("lowers W or R" in message) != is_recorded
+
+
+def test_edited_users_are_named_although_no_node_has_reported_its_own():
+    (message,) = messages(effect=InEffect(RUNNING, unknown="no node serves"), users={"ann": UserConfig()})
+    assert message.endswith("run `kvnode reload`")
+
+
+@pytest.mark.patches
+def test_a_node_that_has_joined_is_no_difference_for_status(tmp_path, monkeypatch):
+    (file := tmp_path / "cluster.toml").write_text(RUNNING.to_toml())
+    monkeypatch.setattr(pending_edits, "_overrides", lambda _: overrides.Overrides(nodes=("n4",)))
+    assert pending_edits.describe_overrides(InEffect(configuration.local(4)), file) == ""
+
+
+@pytest.mark.patches
+def test_a_reload_that_no_node_confirms_still_names_a_lower_w(tmp_path, monkeypatch):
+    config = replace(RUNNING, data_dir=tmp_path / "data")
+    config.data_dir.mkdir()
+    (copy := config.data_dir / statefile.CONFIG_FILE).write_text(replace(config, stores=stores(w=2)).to_toml())
+    (file := tmp_path / "cluster.toml").write_text(config.to_toml())
+
+    def reload(*_, **__):
+        copy.write_text(file.read_text())
+        return {"nodes": []}
+
+    monkeypatch.setattr(statefile, "send_request", reload)
+    monkeypatch.setattr(statefile, "running", lambda _: None)
+    monkeypatch.setattr(budget_notices, "warn_about_budgets", lambda _: None)
+    printed = CliRunner().invoke(cli, ["reload", "--config", str(file)], catch_exceptions=False).output
+    assert "requested: [stores.default] w: 2 -> 1" in printed
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("has_data", [False, True])
+async def test_a_first_start_on_existing_node_directories_is_not_called_empty(tmp_path, capsys, monkeypatch, has_data):
+    if has_data:
+        (tmp_path / "n1").mkdir()
+    report = StartReport(replace(RUNNING, data_dir=tmp_path), None, tmp_path, is_restored=False)
+    child = SimpleNamespace(id="n1", state="serving", address=N1.address, pid=1)
+    monkeypatch.setattr(statefile, "parse_children", lambda _: [child])
+    await report.print({}, pytest.fail, with_settings=False)
+    assert ("new, empty" in capsys.readouterr().out) != has_data
