@@ -6,7 +6,7 @@ therefore do not compete for a job, and never list the waiting ones. Every few s
 were taken but are neither finished nor locked.
 
 Jobs must be idempotent. A job runs twice if its worker dies or is partitioned after finishing it but before deleting
-it.
+it. It also runs twice if it finishes before a retry of its submission.
 
 Start a cluster with `kvnode up`. Run `job_queue.py` for each worker, and `job_queue.py NAME SECONDS` to submit a job.
 """
@@ -23,6 +23,7 @@ TRIES_MAX = 5
 """A job is abandoned after this many attempts. `kvnode scan --store jobs --values failed/` lists such jobs."""
 RETRY_S = 2
 """The interval at which a worker looks for jobs that have failed or lost their worker."""
+SUBMIT_RETRIES_MAX = 20
 
 Handler = Callable[[Any], Awaitable[None]]
 
@@ -48,7 +49,15 @@ async def submit(jobs: kvclient.Store, name: str, work: Any) -> None:
             tx.put(f"name/{name}", number)
             tx.put(key_of(number), {"name": name, "work": work, "tries": 1})
 
-    await jobs.atomically(enqueue)
+    for _ in range(SUBMIT_RETRIES_MAX):
+        try:
+            return await jobs.atomically(enqueue)
+        except kvclient.InvalidRequest:
+            raise  # a bug in the caller, not an outage
+        except kvclient.KvError as error:
+            print("will retry after", repr(error), file=sys.stderr)
+            await asyncio.sleep(0.5)
+    return await jobs.atomically(enqueue)
 
 
 def count_attempt(job: Any) -> Any:
@@ -146,7 +155,7 @@ async def wait(seconds: float) -> None:
 
 
 async def main() -> None:
-    async with kvclient.connect() as kv:  # KVNODE_URL, or else 127.0.0.1:7401
+    async with kvclient.connect(lazy=True) as kv:  # KVNODE_URL, or else 127.0.0.1:7401
         jobs = kv.store("jobs", consistency="strong")
         if len(sys.argv) == 3:
             await submit(jobs, sys.argv[1], float(sys.argv[2]))

@@ -37,7 +37,7 @@ async def count_step(me: str, tx: kvclient.Transaction) -> None:
 
 
 async def main() -> None:
-    async with kvclient.connect() as kv:  # KVNODE_URL, or else 127.0.0.1:7401
+    async with kvclient.connect(lazy=True) as kv:  # KVNODE_URL, or else 127.0.0.1:7401
         while True:
             try:
                 await (lead(kv, sys.argv[1]) if len(sys.argv) > 1 else follow(kv))

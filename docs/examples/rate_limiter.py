@@ -7,6 +7,7 @@ Start a cluster with `kvnode up`, then run this.
 """
 
 import asyncio
+import uuid
 
 import kvclient
 
@@ -23,10 +24,10 @@ async def is_allowed(requests: kvclient.Store, user: str, limit: int = 100, wind
 
 
 async def main() -> None:
-    async with kvclient.connect() as kv:  # KVNODE_URL, or else 127.0.0.1:7401
+    async with kvclient.connect(lazy=True) as kv:  # KVNODE_URL, or else 127.0.0.1:7401
         requests = kv.store("requests")
-        await requests.delete("ada", consistency="strong")  # reset the count of an earlier run
-        results = await asyncio.gather(*(is_allowed(requests, "ada", limit=5) for _ in range(8)))
+        user = str(uuid.uuid4())  # one whom no earlier run has counted
+        results = await asyncio.gather(*(is_allowed(requests, user, limit=5) for _ in range(8)))
         print(results.count(True), "of", len(results), "requests may pass")
 
 

@@ -6,7 +6,8 @@ Start a cluster with `kvnode up`, then run this.
 
 import asyncio
 import secrets
-from collections.abc import Callable
+import sys
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import kvclient
@@ -48,16 +49,32 @@ def order(product: str, amount: int) -> Callable[[Any], Any]:
     return lambda session: {**session, "cart": {**session["cart"], product: amount}}
 
 
-async def main() -> None:
-    async with kvclient.connect() as kv:  # KVNODE_URL, or else 127.0.0.1:7401
-        logins = kv.store("logins", consistency="strong")  # a logout takes effect on every server at once
-        cookie = await log_in(logins, "ada")
-        await asyncio.gather(change(logins, cookie, order("tea", 2)), change(logins, cookie, order("milk", 1)))
-        session = await resume(logins, cookie)
-        print(session["user"], "has", session["cart"])
-        await logins.delete(cookie)
+async def request(handler: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+    """Stand in for a server that answers 503, and a user who tries again. Each handler here is safe to repeat."""
+    for _ in range(20):
         try:
-            await resume(logins, cookie)
+            return await handler(*arguments)
+        except kvclient.InvalidRequest:
+            raise  # a bug in the handler, not an outage
+        except kvclient.KvError as error:
+            print("503:", error, file=sys.stderr)
+            await asyncio.sleep(0.2)
+    return await handler(*arguments)
+
+
+async def main() -> None:
+    async with kvclient.connect(lazy=True) as kv:  # KVNODE_URL, or else 127.0.0.1:7401
+        logins = kv.store("logins", consistency="strong")  # a logout takes effect on every server at once
+        cookie = await request(log_in, logins, "ada")
+        await asyncio.gather(
+            request(change, logins, cookie, order("tea", 2)),
+            request(change, logins, cookie, order("milk", 1)),
+        )
+        session = await request(resume, logins, cookie)
+        print(session["user"], "has", session["cart"])
+        await request(logins.delete, cookie)  # a logout that has failed may have left the session open
+        try:
+            await request(resume, logins, cookie)
         except LoggedOut:
             print("and is logged out")
 

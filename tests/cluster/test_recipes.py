@@ -64,9 +64,9 @@ def test_a_recipe_prints_the_expected_output_on_two_runs(shared_cluster: Any, na
 
 
 def test_every_recipe_is_run_here() -> None:
-    """The remaining examples are run in `tests/dapr`."""
+    """The remaining examples are run in `tests/dapr`, and the one with a deliberate bug by the README."""
     dapr = {"actor_with_dapr", "workflow_with_dapr", "state_with_dapr_sdk", "stateful_service"}
-    others = {path.stem for path in EXAMPLES.glob("*.py")} - {*OUTPUTS, *LONG_RUNNING}
+    others = {path.stem for path in EXAMPLES.glob("*.py")} - {*OUTPUTS, *LONG_RUNNING, "double_charge"}
     assert others == {"state_with_requests", "state_with_httpx", *dapr}
 
 
