@@ -504,7 +504,7 @@ def test_each_fault_has_a_row_beside_the_healthy_time():
         sim.faults.heal()
 
     headings, *rows = (re.split(r"  +", line) for line in str(history_of(program).check()).splitlines()[4:8])
-    assert headings == ["fault", "from", "for", "calls", "unknown outcomes", "longest wait", "errors"]
+    assert headings == ["fault", "from", "for", "calls", "unknown outcomes", "max wait", "errors"]
     assert [(row[0], row[-4], row[-3], row[-1]) for row in rows] == [
         ("no fault", "1", "0", "none"),
         ("n1 unable to reply", "2", "1", "1 DeadlineExceeded, 1 OutcomeUnknown"),

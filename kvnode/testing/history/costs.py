@@ -15,7 +15,7 @@ from kvnode.testing.history.merge import Recording
 from kvnode.testing.history.records import Entry
 from kvnode.testing.history.wording import listed
 
-HEADINGS: Final = ("fault", "from", "for", "calls", "unknown outcomes", "longest wait", "errors")
+HEADINGS: Final = ("fault", "from", "for", "calls", "unknown outcomes", "max wait", "errors")
 
 
 @dataclass
@@ -44,7 +44,7 @@ class Cost:
         """Return the row of a table with `HEADINGS`."""
         return (
             self.fault or "no fault",
-            "" if self.began_s is None else f"{self.began_s:.3f} s",
+            "-" if self.began_s is None else f"{self.began_s:.3f} s",
             f"{self.duration_s:.3f} s",
             f"{self.calls:,}",
             f"{self.unknown_outcomes:,}",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
@@ -67,6 +68,13 @@ def _numbered(outages: Sequence[costs.Cost]) -> list[costs.Cost]:
     return [replace(each, fault=f"{number}. {each.fault}") for number, each in enumerate(outages, 1)]
 
 
+def headline(text: str, style: str) -> str:
+    """Return the first sentence of `text` as the headline, and the others as a paragraph with `names` as code."""
+    first, *others = re.split(r"(?<=\.) ", escape(text), maxsplit=1)
+    details = (re.sub(r"`([\w.]+)`", r"<code>\1</code>", f"<p>{each}</p>") for each in others)
+    return f'<p class="headline {style}">{first}</p>{"".join(details)}'
+
+
 def repetition(seed: int, command: str) -> str:
     """Return the paragraph that says how to repeat a run."""
     return f'<p class="faint">Seed {seed}. To repeat the run: <code class="command">{escape(command)}</code></p>'
@@ -88,7 +96,7 @@ def findings(title: str, found: Sequence[Finding], results: Results) -> Iterator
     groups = grouped(found)
     for number, group in enumerate(groups[:DRAWN_MAX], 1):
         finding = group[0]
-        yield f"<h2>{title}, cause {number} of {len(groups):,}: key {escape(finding.key)}</h2>"
+        yield f"<h2>{title} {number} of {len(groups):,}: key {escape(finding.key)}</h2>"
         yield f"<p>{escape(finding.message)} {escape(wording.repeats(group))}</p>"
         others = [call for call in results.calls.get(finding.key, ()) if call.method]
         evidence = [call.operation for call in finding.calls]

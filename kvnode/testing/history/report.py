@@ -166,15 +166,15 @@ class HistoryReport:
     def _findings(self) -> dict[str, Sequence[Finding]]:
         results = self._results
         return {
-            "Violations": results.violations,
-            "Stale reads": results.stale_reads,
-            "Lost updates": results.lost_updates,
-            "Unfenced writes": results.unfenced_writes,
+            "Violation": results.violations,
+            "Stale read": results.stale_reads,
+            "Lost update": results.lost_updates,
+            "Unfenced write": results.unfenced_writes,
         }
 
     def _sections(self) -> Iterator[str]:
         """Yield the lines below the table, which the caller wraps."""
-        sections = {title: list(map(_group_description, grouped(each))) for title, each in self._findings().items()}
+        sections = {f"{kind}s": list(map(_group_description, grouped(each))) for kind, each in self._findings().items()}
         sections |= {"Unknown": self.unknown, "Unchecked": self._named_reasons()}
         for title, texts in sections.items():
             shown = texts if title == "Unchecked" else texts[:PRINTED_MAX]  # there are only a few reasons
@@ -208,7 +208,8 @@ class HistoryReport:
         results, (headline, *summary) = self._results, [*filter(None, [problem]), *self._summary()]
         is_clean = self and not self._has_anomalies and not problem
         style = "holds" if is_clean else "violated" if self.violations else "unknown"
-        yield f'<p class="headline {style}">{escape(headline)}</p><p>{escape(" ".join(summary))}</p>'
+        yield page.headline(headline, style)
+        yield f"<p>{escape(' '.join(summary))}</p>"
         if command:
             yield page.repetition(seed, command)
         yield from page.overview(results)

@@ -36,6 +36,8 @@ PROGRAM_FAILED, VIOLATED, ANOMALIES, INCONCLUSIVE = 6, 7, 8, 9
 NODES = 3
 WORKLOAD_S = 12.0
 REPEAT_S = 30.0
+_FULL_TABLE_COLUMNS = 100
+"""On a narrower terminal, the whole table of faults would break the names of errors."""
 
 
 class _NothingToReportError(Exception):
@@ -295,6 +297,10 @@ def _print(report: HistoryReport, *, is_clean: bool, err: bool) -> None:
             "red" if report.violations else "green" if is_clean and report and not report._has_anomalies else "yellow"
         )
         headline = output.SafeText(click.style(output.wrapped(headline, sys.stdout), fg=colour, bold=True))
-    output.echo(output.paragraphs([headline, *summary, "", output.table(HEADINGS, report._fault_rows())]))
+    headings, *rows = map(list, [HEADINGS, *report._fault_rows()])
+    if shutil.get_terminal_size().columns < _FULL_TABLE_COLUMNS:
+        for row in (headings, *rows):
+            del row[HEADINGS.index("unknown outcomes")]  # most of them are among the errors too
+    output.echo(output.paragraphs([headline, *summary, "", output.table(headings, rows)]))
     for line in report._sections():
         output.line(line)
