@@ -159,6 +159,7 @@ async def main() -> None:
         jobs = kv.store("jobs", consistency="strong")
         if len(sys.argv) == 3:
             await submit(jobs, sys.argv[1], float(sys.argv[2]))
+            print("submitted", sys.argv[1])
         else:
             await work(jobs, wait)
 

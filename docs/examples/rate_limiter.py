@@ -31,4 +31,5 @@ async def main() -> None:
         print(results.count(True), "of", len(results), "requests may pass")
 
 
-asyncio.run(main())
+if __name__ == "__main__":
+    asyncio.run(main())
