@@ -38,6 +38,10 @@ def login(request):
 
 @require_POST
 def buy(request, product):
+    """Reserve one item. This never oversells, but a request that fails can take an item that reaches no cart.
+
+    The FastAPI shop shows an order that is safe to repeat: one transaction, with an idempotency key.
+    """
     if "user" not in request.session:
         return JsonResponse({"error": "log in first"}, status=401)
     try:
