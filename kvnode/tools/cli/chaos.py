@@ -226,11 +226,16 @@ def _require_known(option: str, names: Sequence[str], known: Sequence[str]) -> N
 
 def _catch_signals(interrupted: threading.Event, stack: ExitStack) -> None:
     """Let the first signal end the run with a report. A second Ctrl-C ends it without one."""
+    is_first = True
 
     def interrupt(number: int, frame: object) -> None:
-        if interrupted.is_set() and number == signal.SIGINT:
+        nonlocal is_first
+        if is_first:
+            # A second signal, as from `timeout`, can arrive inside `set`, whose lock is not reentrant.
+            is_first = False
+            interrupted.set()
+        elif number == signal.SIGINT:
             raise KeyboardInterrupt
-        interrupted.set()
 
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) != signal.SIG_IGN:  # as under `nohup`
