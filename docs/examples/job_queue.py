@@ -68,17 +68,18 @@ def count_attempt(job: Any) -> Any:
 
 async def run(jobs: kvclient.Store, job: kvclient.Item, handler: Handler) -> None:
     """Run a job and delete it. A job that fails stays queued."""
+    # The ETag guards the whole transaction, so a late worker cannot delete the name of a newer job.
+    changes: dict[str, Any] = {job.key: kvclient.Delete(etag=job.etag), f"name/{job.value['name']}": kvclient.Delete()}
     if job.value["tries"] > TRIES_MAX:
-        await jobs.put(f"failed/{job.key}", job.value)
+        changes[f"failed/{job.key}"] = kvclient.Put(job.value)
     else:
         try:
             await handler(job.value["work"])
         except Exception as error:
             print("will retry", job.value["name"], "after", repr(error), file=sys.stderr)
             return
-    await jobs.delete(f"name/{job.value['name']}")  # first, so that a name never outlives its job
     with suppress(kvclient.EtagMismatch):  # another worker has restarted the job
-        await jobs.delete(job.key, etag=job.etag)
+        await jobs.transact(changes)
 
 
 async def run_first_attempt(jobs: kvclient.Store, key: str, handler: Handler) -> None:

@@ -126,3 +126,17 @@ def test_no_job_is_lost_when_workers_die_and_a_job_that_always_fails_is_abandone
         assert left == [f"failed/{queue.key_of(4)}", "submitted", "taken"]
 
     simulate(scenario, seeds=2)
+
+
+def test_a_late_worker_leaves_the_name_of_a_newer_job():
+    async def scenario(sim):
+        async with kvclient.connect(sim.address) as kv:
+            jobs = kv.store("jobs", consistency="strong")
+            await queue.submit(jobs, "mail", 0)
+            first = await jobs.get(queue.key_of(1))
+            await queue.run(jobs, first, asyncio.sleep)
+            await queue.submit(jobs, "mail", 0)
+            await queue.run(jobs, first, asyncio.sleep)
+            assert await jobs.exists("name/mail")
+
+    simulate(scenario, seeds=1)
