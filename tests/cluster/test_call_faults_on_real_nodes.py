@@ -1,5 +1,6 @@
 """`LocalCluster.chaos(kinds="calls")`, with a blocking client and with subprocesses."""
 
+import multiprocessing
 from contextlib import suppress
 
 import pytest
@@ -42,3 +43,18 @@ def test_short_processes_share_the_faults_of_their_line(cluster, monkeypatch):
     assert "injected by kvnode chaos" in second.stderr
     origin = history.check()._results.recording.entries[0].origin
     assert (origin.site, origin.is_anonymous) == ("kvnode put", True)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_is_not_said_to_lose_the_lock_that_its_parent_keeps(cluster):
+    def write():
+        for _ in range(8):
+            with suppress(kvclient.KvError):
+                kv.touch("forked", 600)
+
+    with kvclient.sync.connect(cluster.url, timeout=30) as kv, cluster.chaos(kinds="calls"), kv.lock("job", ttl=60):
+        child = multiprocessing.get_context("fork").Process(target=write)
+        child.start()
+        child.join()
+    kinds = {each.kind for each in cluster.faults._log.all_injections() if each.method == "touch"}
+    assert kinds == {"delay", "refusal", "lost request", "lost reply"}

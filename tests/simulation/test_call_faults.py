@@ -314,3 +314,21 @@ def test_a_client_of_another_cluster_is_never_disturbed(is_other_simulation):
         assert other.all_injections() == []
 
     Simulator(local(1))(scenario, seeds=1)
+
+
+@pytest.mark.parametrize(
+    ("call", "error"),
+    [
+        (lambda kv: kv.get(""), kvclient.InvalidRequest),
+        (lambda kv: kv.put("n", object()), kvclient.InvalidRequest),
+        (lambda kv: kv.incr("n", operation_id="x"), kvclient.InvalidRequest),
+        (lambda kv: kv.incr("n", colour="red"), TypeError),
+    ],
+)
+def test_a_call_that_the_client_rejects_gets_no_fault(call, error):
+    async def program(kv):
+        for _ in range(6):
+            with pytest.raises(error):
+                await call(kv)
+
+    assert run(program) == []

@@ -6,17 +6,20 @@ reply was lost has succeeded. Only the program's own call is disturbed, never th
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence, Sized
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial, wraps
+from inspect import signature
 from pathlib import Path
 from typing import Any, Final, cast
 
 from kvclient import EtagMismatch, Item, Kv, KvError, Lease, NotConnected, OperationId, OutcomeUnknown, Store, tasks
 from kvclient.internal import CALLS
+from kvclient.operation_ids import parse_operation_id
 from kvclient.ops import results
 from kvclient.ops.context import ClientContext
 from kvclient.ops.strong_write import mutate
@@ -61,6 +64,7 @@ class _Outer:
 _outer: Final[ContextVar[_Outer | None]] = ContextVar("the program's call", default=None)
 _leases: Final[dict[Lease, tuple[int, CallFaults]]] = {}
 """The locks of this process, each with the thread or task that holds it."""
+os.register_at_fork(after_in_child=_leases.clear)  # the parent renews them, so a child cannot take them away
 
 
 def join(client: Store, directory: Path) -> None:
@@ -176,6 +180,9 @@ class Injector:
         fault = self.draw(outer.method, outer.origin, possible, key) if possible else None
         if fault is None:
             return await run()
+        if not _is_valid(store, method, run):
+            fault.put_back()
+            return await run()
         needs_quorum = is_strong and store._defaults.settings.replicas > 1
         if not CALLS[method].writes:
             return await fault.read(run, timeout_s, needs_quorum=needs_quorum)
@@ -289,11 +296,26 @@ class Injector:
             try:
                 yield lease
             finally:
-                del _leases[lease]
+                _leases.pop(lease, None)
 
     def transaction(self, lease: Lease | None, timeout_s: float) -> TransactionObserver:
         """Disturb an `atomically` or a `snapshot`."""
         return _Transaction(self, self.inner.transaction(lease, timeout_s), lease, timeout_s)
+
+
+def _is_valid(store: Store, method: str, run: partial[Any]) -> bool:
+    """Check a call's signature, key, value and operation id. A call with a wrong one never reaches a cluster."""
+    try:
+        given = signature(run.func).bind(*run.args, **run.keywords).arguments
+        if "key" in given and not isinstance(given["key"], Mapping):
+            store._defaults.row_name(given["key"])
+        if method == "put" and store.type == "value" and "value" in given:
+            store._defaults.encode(given["value"])
+        if (operation_id := run.keywords.get("operation_id")) is not None:
+            parse_operation_id(operation_id)
+    except (KvError, TypeError):
+        return False
+    return True
 
 
 def _has_result(call: Update, base: Item | None) -> bool:
