@@ -184,10 +184,7 @@ class Api:
         if route is None:
             return await self._other(method, parts, request)
         if method not in _WRITES and (b"content-length" in headers or b"transfer-encoding" in headers):
-            body = await request.body()
-            if route.call is Call.LIST:
-                bodies.check_no_filter(body)
-            request.item = bodies.parse_lone_item(body)
+            request.item = bodies.parse_lone_item(await request.body(), route.call)
         if self._states is None:
             raise errors.not_connected(route.call)
         store = self._states.store(decode_segment(parts[2]), route.call)

@@ -14,14 +14,14 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from kvclient import InvalidRequest, RawJson
 from kvclient.content import raw_json_at
 from kvnode.dapr import errors, field_names
-from kvnode.dapr.errors import StateError
+from kvnode.dapr.errors import Call, StateError
 from kvnode.dapr.field_names import Location
 from kvnode.dapr.options import ITEMS_MAX
 
@@ -30,8 +30,8 @@ _NULL = RawJson("null")
 _space = re.compile(r"[ \t\n\r]*").match
 _plain_name = re.compile(r'"([^"\\\x00-\x1f]*)"[ \t\n\r]*:[ \t\n\r]*').match
 _delimiter = re.compile(r"[ \t\n\r]*([,\]}])[ \t\n\r]*").match
-_names_option = re.compile(rb"(?i)\b(?:e[-_]?tags?|if[-_]?(?:none[-_]?)?match|concurrency|consistency)\b").search
-_names_filter = re.compile(rb"""(?i)\b(prefix|match|separator|after|before)[\\"' ]*[:=]""").search
+_assigned_names = re.compile(r"""\b([\w.-]{1,40}+)[\\"' ]{0,8}[:=]""").findall
+_FILTERS = frozenset({"prefix", "match", "separator", "after", "before"})
 
 Field = TypeVar("Field")
 Reader = Callable[[str, int], tuple[Any, int]]
@@ -68,21 +68,40 @@ def parse_items(body: bytes) -> list[StateItem]:
     return [_item(fields) for fields in _read(body, _ITEMS, "an array of items") or ()]
 
 
-def parse_lone_item(body: bytes) -> StateItem | None:
-    """Parse the body of a get or a delete, which may have its ETag and options where a save has them.
+def parse_lone_item(body: bytes, call: Call | None) -> StateItem | None:
+    """Parse the body of a read or a delete, which may have its ETag and options where a save has them.
 
-    Dapr ignores these bodies, so one that names no option may hold anything, and gives None.
+    Dapr ignores these bodies, so one that sets no option of `call` may hold anything, and gives None.
     """
-    if not _names_option(body):
-        return None
-    return _item(_read(body, _lone_item, "an item"))
-
-
-def check_no_filter(body: bytes) -> None:
-    """Raise StateError if the body of a listing tries to select keys, which only the query does."""
-    if found := _names_filter(body):
-        name = found[1].decode().lower()
+    names = {name.casefold().rpartition(".")[2] for name in _given_names(body)}
+    if call is Call.LIST and (name := min(names & _FILTERS, default="")):
         raise errors.malformed(f'"{name}" is not supported in the body: use ?{name}=')
+    is_delete = call is Call.DELETE
+    has_etag = is_delete and ("etags" in names or any(map(field_names.is_condition, names)))
+    if not (has_etag or "consistency" in names or (is_delete and "concurrency" in names)):
+        return None
+    item = _item(_read(body, _lone_item, "an item"))
+    if has_etag and not item.etag:
+        raise errors.malformed('the ETag in the body is misplaced: send {"etag": ...}, or the If-Match header')
+    return item
+
+
+def _given_names(body: bytes) -> Iterator[str]:
+    """Yield the names that `body` sets, at any depth but outside the values of items. It need not be JSON."""
+    try:
+        pending = [_read(body, partial(_any, decoder=_skip_decoder), "JSON")]
+    except StateError:
+        yield from _assigned_names(body.decode(errors="replace"))
+        return
+    while pending:
+        part = pending.pop()
+        if isinstance(part, list):
+            pending += part
+        elif isinstance(part, dict):
+            for name, member in part.items():
+                if member not in (None, "") and name.casefold() != "value":
+                    yield name
+                    pending.append(member)
 
 
 def parse_bulk_get(body: bytes) -> BulkGet:

@@ -373,6 +373,26 @@ async def test_a_delete_honours_or_refuses_a_condition_in_its_body(http: httpx.A
     assert await delete(content=b"unrelated") == 204
 
 
+@pytest.mark.parametrize("body", [{"operation": "delete", "request": {"key": "k", "etag": "x"}}, {"_etag": "x"}])
+async def test_a_delete_refuses_a_misplaced_etag_in_its_body(http: httpx.AsyncClient, cluster: Any, body: Any) -> None:
+    assert (await http.request("DELETE", "/v1.0/state/s/k", json=body)).status_code == 400
+    assert cluster.requests(m.Mutate) == []
+
+
+@pytest.mark.parametrize(
+    ("route", "body"),
+    [
+        ("GET /v1.0/state/s/k", '[{"key": "k", "etag": "x"}, {"key": "j"}]'),
+        ("GET /v1.0/state/s", '[{"key": "k", "value": {"before": 1}}]'),
+        ("DELETE /v1.0/state/s/k", "removed by the consistency check"),
+        ("DELETE /v1.0/state/s/k", '{"data": 1, "etag": null}'),
+    ],
+)
+async def test_a_body_without_an_option_for_its_call_is_ignored(http: httpx.AsyncClient, route: str, body: str) -> None:
+    response = await http.request(*route.split(), content=body)
+    assert response.is_success, response.text
+
+
 async def test_a_get_honours_the_consistency_in_its_body(http: httpx.AsyncClient, cluster: Any) -> None:
     await http.request("GET", "/v1.0/state/s/k", json={"options": {"consistency": "strong"}})
     assert {request.strong for request in cluster.requests(m.Get)} == {1}
