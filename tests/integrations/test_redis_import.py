@@ -150,13 +150,13 @@ def test_a_second_run_updates_the_keys_that_match(run, redis, store, capsys) -> 
     assert contents(store) == {f"n:{number}": number for number in range(count)} | {"n:7": 8}
 
 
-@pytest.mark.patches
 def test_a_pattern_that_matches_no_key_is_named(run, redis) -> None:
     assert "the input was empty" in run().conclude()
     redis.set("user:1", 1)
     assert "may be incomplete: --match 'user:' matched no key" in run(match="user:").conclude()
 
 
+@pytest.mark.patches
 def test_a_key_that_disappears_after_the_scan_counts_as_expired(run, redis, store, monkeypatch) -> None:
     redis.mset({"gone": 1, "kept": 2})
     redis.hset("hash", "a", 1)

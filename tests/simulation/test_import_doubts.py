@@ -114,6 +114,19 @@ def test_expired_rows_that_cannot_be_checked_are_a_doubt(monkeypatch):
     Simulator(CONFIG)(scenario, seeds=1)
 
 
+def test_an_own_write_that_the_majority_lacks_is_a_doubt():
+    async def scenario(sim):
+        async with kvclient.connect(sim.address) as kv:
+            sim.faults.partition("n3")
+            said = await run(kv, *map(live, "abcdefgh"), *map(expired, "abcdefgh"), level="eventual")
+            sim.faults.heal()
+            await asyncio.sleep(15)
+            assert await contents(kv), "no write went to the node that was cut off"
+            assert "may be incomplete: the keys of some expired rows may remain" in said
+
+    Simulator(CONFIG)(scenario, seeds=1)
+
+
 @in_a_cluster
 async def test_an_expiry_field_that_no_record_has_is_named_with_the_likely_one(world):
     kv, plain = await kvclient.connect(world.addresses), {"key": "p", "value": 1}

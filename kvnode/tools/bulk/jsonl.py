@@ -208,11 +208,11 @@ def parse_fields(raw: bytes) -> tuple[dict[str, Any], str]:
 
 
 def _truncated_int(digits: str) -> int:
-    """Parse only the first 18 characters of a JSON integer, because Python refuses to convert very long ones.
+    """Parse only the first 20 characters of a JSON integer, because Python refuses to convert very long ones.
 
     Stored values are not affected, because they are copied from the original text.
     """
-    return int(digits[:18])
+    return int(digits[:20])
 
 
 def _check_fields(fields: dict[str, Any], advice: str) -> None:

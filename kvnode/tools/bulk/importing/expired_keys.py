@@ -8,7 +8,6 @@ renewed after the export, and the import cannot tell which.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
 from functools import partial
 
 from kvclient import EtagMismatch, InvalidRequest, Item, KvError, Store
@@ -40,6 +39,8 @@ class ExpiredKeys:
         """The name of each remaining key, or "" beyond `NAMES_MAX`."""
         self._has_more = False
         self._unchecked = 0
+        self._has_missed_own = False
+        """True if a delete did not find this run's write, which may still be on its way to the majority."""
         self._failure: KvError | None = None
 
     def note_written(self, store: Store, item: Item) -> None:
@@ -61,7 +62,7 @@ class ExpiredKeys:
         try:
             if self._failure is not None and self._failure.retryable:  # each row would wait for the same outage
                 self._unchecked += 1
-            elif await self._retry(partial(_remains, store, key, self._written.pop(digest, None))):
+            elif await self._retry(partial(self._remains, store, key, self._written.pop(digest, None))):
                 self._note_remaining(digest, f"{output.as_json(key)} in store {store.name!r}")
         except KvError as error:
             self._unchecked += 1
@@ -86,7 +87,7 @@ class ExpiredKeys:
                 f"the keys of {output.counted(self._unchecked, 'expired row')} may remain, because they could not be"
                 f" checked: {error_text.format_error(self._failure)}"
             )
-        if self._had_doubts or (self._has_more and not count):
+        if self._had_doubts or self._has_missed_own or (self._has_more and not count):
             yield "the keys of some expired rows may remain, and are not listed; import again to list them"
 
     def _note_remaining(self, digest: int, name: str) -> None:
@@ -96,12 +97,14 @@ class ExpiredKeys:
             self._has_more = True
 
     def _update_checkpoint(self) -> None:
-        self._progress.has_expired_keys = bool(self._had_doubts or self._remaining or self._has_more or self._unchecked)
+        has_unlisted = self._had_doubts or self._has_more or self._has_missed_own
+        self._progress.has_expired_keys = bool(has_unlisted or self._remaining or self._unchecked)
 
-
-async def _remains(store: Store, key: str, own: Version | None, left_s: float) -> bool:
-    """Delete the version `own` of `key`, if there is one, and return whether the key still exists."""
-    if own is not None:
-        with suppress(EtagMismatch):
-            await store.delete(key, etag=format_etag(own), consistency="strong", timeout=left_s)
-    return await store.exists(key, consistency="strong", timeout=left_s)
+    async def _remains(self, store: Store, key: str, own: Version | None, left_s: float) -> bool:
+        """Delete the version `own` of `key`, if there is one, and return whether the key still exists."""
+        if own is not None:
+            try:
+                await store.delete(key, etag=format_etag(own), consistency="strong", timeout=left_s)
+            except EtagMismatch as mismatch:
+                self._has_missed_own |= mismatch.current is None
+        return await store.exists(key, consistency="strong", timeout=left_s)

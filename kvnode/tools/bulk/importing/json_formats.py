@@ -172,11 +172,13 @@ class JsonReader:
         if usual := jsonl.parse_usual(raw):
             return usual
         fields, text = jsonl.parse_fields(raw)
-        line = jsonl.parse_line(fields, text, self.advice)
+        expires_at = fields.get("expires_at")
+        # Other programs write times in more ways than a backup, which is all that `parse_line` accepts.
+        line = jsonl.parse_line(fields if expires_at is None else fields | {"expires_at": None}, text, self.advice)
         if "etag" in fields:
             self._note("ETags are neither checked nor imported; each key gets a new one")
-        if line is not None and line.expires_ms:  # unlike a backup, another program may write a time that means never
-            return line._replace(expires_ms=expiry.parse("expires_at", str(fields["expires_at"])))
+        if line is not None and expires_at is not None:
+            return line._replace(expires_ms=expiry.parse("expires_at", str(expires_at)))
         return line
 
     def _parse_member(self, name: str, value: str) -> Line:

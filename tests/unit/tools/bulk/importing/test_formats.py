@@ -788,8 +788,8 @@ def test_a_row_of_totals_is_imported_with_a_notice():
     assert notes == ['the row "Total" is imported too; remove it if it holds totals']
 
 
-@pytest.mark.parametrize("time", ["0001-01-01T00:00:00Z", "9999-12-31T23:59:59Z"])
-@pytest.mark.parametrize("form", ["key,value,expires_at\na,1,%s", '{"key": "a", "value": 1, "expires_at": "%s"}'])
+@pytest.mark.parametrize("time", ['"0001-01-01T00:00:00Z"', '"9999-12-31T23:59:59Z"', 253402300799, -1, 2**63 - 1])
+@pytest.mark.parametrize("form", ["key,value,expires_at\na,1,%s", '{"key": "a", "value": 1, "expires_at": %s}'])
 def test_expires_at_can_mean_never_without_the_option(form, time):
     assert [line.expires_ms for line in read(form % time)[1]] == [jsonl.NEVER]
 
