@@ -50,6 +50,8 @@ async def _check(root: Path, acknowledged: int, name: str) -> int:
     directory, engine = stored_rows.start(root, engine=name)
     writes = int(engine.load_meta("writes") or 0)
     rows = dict(engine.scan(b"", b"\xff"))
+    engine.checkpoint((stored := asyncio.Event()).set)  # A listing includes the removals that a resumed log holds.
+    await stored.wait()
     indexed = engine.keys_by_name(b"", b"\xff", False, _KEYS)
     await stored_rows.stop(directory, engine)
     if indexed != list(rows):
