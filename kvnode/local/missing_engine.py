@@ -1,6 +1,6 @@
 """Explains how to move a local cluster from RocksDB to a Python that has only SQLite (R249).
 
-All its nodes share one Python, so none of them can start, and no replica remains from which to rebuild another.
+If all its nodes use RocksDB, none of them can start, and no replica remains from which to rebuild another.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from kvnode.server.storage.errors import StorageError
 
 
 def check(config: Config, source: Path | None) -> None:
-    """Raise LocalError with the steps if this Python cannot open a node's data. `source` is the cluster file."""
+    """Raise LocalError with the steps if this Python can open no node's data. `source` is the cluster file."""
     directory = config.data_dir
-    if backends.is_rocksdict_installed() or not any(_has_rocksdb(directory / node.id) for node in config.nodes):
+    if backends.is_rocksdict_installed() or not all(_has_rocksdb(directory / node.id) for node in config.nodes):
         return
     # Only the nodes' directories move, because the one above them has the cluster's settings.
     nodes = sorted(file.parent for file in directory.glob(f"*/{data_dir.IDENTITY_FILE}"))

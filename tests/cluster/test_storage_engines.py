@@ -103,6 +103,33 @@ def test_the_printed_steps_move_a_local_cluster_to_a_python_without_rocksdb(tmp_
         cluster.kvnode("down")
 
 
+def test_a_sqlite_directory_of_release_0_9_opens_whole_and_rolls_back(tmp_path, install_release):
+    cluster = planned(tmp_path / "cluster", 1, "sqlite")
+    (tmp_path / "cluster.toml").write_text(
+        '[cluster]\nname = "old"\nstorage_engine = "sqlite"\n[stores.default]\nreplicas = 1\n'
+        f'[[nodes]]\nid = "n1"\nhost = "127.0.0.1"\nport = {cluster.config.nodes[0].port}\n'
+    )
+    old, expected = os.environ | {"PYTHONPATH": str(install_release("0.9.0"))}, {}
+
+    def run(environment, *words):
+        subprocess.run([sys.executable, "-m", "kvnode", *words], cwd=tmp_path, env=environment, timeout=120, check=True)
+
+    for turn, (release, is_killed) in enumerate([(old, False), (os.environ, True), (old, True), (os.environ, False)]):
+        try:
+            run(release, "up", "--detach", "--no-gateway")
+            assert listed(cluster) == expected
+            fill(cluster)
+            run(release, "compact")  # These rows are now in the database, and the next one is only in the log.
+            with kvclient.sync.connect(cluster.addresses, timeout=60) as kv:
+                kv.put("key/0", turn, consistency="strong")
+            expected = VALUES | {"key/0": turn}
+            if is_killed:
+                run(release, "kill", "n1")
+        finally:
+            run(release, "down")
+    assert (tmp_path / ".kvnode/n1/rows/rows.sqlite").exists()
+
+
 def test_a_killed_sqlite_node_is_salvaged_after_a_compaction(tmp_path):
     cluster = planned(tmp_path / "cluster", 1, "sqlite")
     with daemon.cluster(cluster.config):

@@ -78,6 +78,10 @@ def open_log(recovery: Recovery, database: Database, salt: int, segment_bytes: i
     # A corrupt witness would later suggest a sync, and an unreadable one cannot be overwritten in part.
     if (witness := folder.read(WITNESS)) is not None and record_at(witness, 0) is None:
         folder.remove(WITNESS)
+    if tail is not None and tail.unproven_content is not None:
+        # After a failed sync, the last records may be only in the page cache, where another sync skips them (R45).
+        # They may also be acknowledged, so they go to a new file: a power cut could tear a write in place.
+        folder.replace(tail.segment, tail.unproven_content)
     start = Checkpoint(stored.cycle + 1, salt, 1) if tail is None else stored
     log = LogWriter(folder, start if tail is None else tail.position, segment_bytes)
     try:

@@ -4,6 +4,8 @@ After a power cut, each unsynced sector holds any of the contents that it has ha
 that was being written may be unreadable as a whole. A file's size, and the creation or removal of a file, may be old or
 new. The database keeps its flushed rows, and any prefix of the later batches, because it also flushes by itself.
 Like SQLite, it may keep only the lowest keys of those batches.
+
+After a failed sync, the unsynced writes stay readable, but no later sync stores them, as on Linux.
 """
 
 from __future__ import annotations
@@ -47,9 +49,16 @@ class SimFile:
         self._disk.on_write()
 
     def sync(self) -> None:
-        """Make all writes durable."""
-        self._durable, self._unsynced = self.cached, []
+        """Make all writes durable, except those whose sync has failed."""
+        content = self._durable.ljust(self.size, b"\0")
+        for at, data in self._unsynced:
+            content = _spliced(content, at, data)
+        self._durable, self._unsynced = content[: self.size], []
         self._disk.on_write()
+
+    def fail_sync(self) -> None:
+        """Mark the unsynced pages clean without storing them."""
+        self._unsynced = []
 
     def truncate(self, size: int) -> None:
         """Shorten the file."""
@@ -185,6 +194,12 @@ class SimDisk:
             self.on_write()
         return self._files[name]
 
+    def replace(self, name: str, content: bytes) -> None:
+        """Rename a synced file with `content` to `name`, and sync the directory."""
+        self._files[name] = SimFile(self, content)
+        self.on_write()
+        self.sync()
+
     def remove(self, name: str) -> None:
         """Remove a file."""
         del self._files[name]
@@ -210,6 +225,13 @@ class SimDisk:
         """Return the disk as a killed process would leave it, but with nothing in the log's files."""
         disk = self.crashed(is_power_cut=False)
         disk._files = {name: SimFile(disk) for name in disk._files}
+        return disk
+
+    def after_failed_sync(self) -> SimDisk:
+        """Return the disk as a process would leave it that stops now, because it cannot sync the log."""
+        disk = self.crashed(is_power_cut=False)
+        for file in disk._files.values():
+            file.fail_sync()
         return disk
 
     def crashed(self, *, is_power_cut: bool) -> SimDisk:

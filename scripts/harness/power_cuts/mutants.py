@@ -24,7 +24,7 @@ from kvnode.server.storage.log.records import (
 from kvnode.server.storage.log.writer import LogWriter
 from kvnode.server.storage.logged_rows import LoggedRows
 from kvnode.server.storage.name_index import NameIndex
-from scripts.harness.power_cuts.disk import SimFile
+from scripts.harness.power_cuts.disk import SimDisk, SimFile
 
 Patch = AbstractContextManager[Any]
 
@@ -154,17 +154,31 @@ def resumes_before_torn_records() -> Patch:
     """A log is resumed although intact records follow a torn one."""
     tail = log_recovery._tail
 
-    def mutant(contents: Any, position: Checkpoint) -> Any:
+    def mutant(files: dict[str, bytes], contents: Any, position: Checkpoint) -> Any:
         ends = {sequence: end for sequence, end in contents.ends.items() if sequence < position.sequence}
-        return tail(replace(contents, ends=ends), position)
+        return tail(files, replace(contents, ends=ends), position)
 
     return patch.object(log_recovery, "_tail", mutant)
 
 
 def resumes_without_checkpoint() -> Patch:
     """A resumed log reuses the segment whose checkpoint was interrupted."""
-    tail = log_recovery.Tail
-    return patch.object(log_recovery, "Tail", lambda at, segment, used_bytes, **_: tail(at, segment, used_bytes, False))
+    tail: Any = log_recovery.Tail
+    return patch.object(log_recovery, "Tail", lambda *fields, needs_both_segments: tail(*fields, False))
+
+
+def resumes_after_failed_sync() -> Patch:
+    """A resumed log only syncs its last records again."""
+    return patch.object(SimDisk, "replace", lambda disk, name, content: None)
+
+
+def resumes_by_overwriting() -> Patch:
+    """A resumed log writes its records again in place, where a power cut can tear them."""
+
+    def mutant(disk: SimDisk, name: str, content: bytes) -> None:
+        disk.open(name).write(b"", content, 0, len(content))
+
+    return patch.object(SimDisk, "replace", mutant)
 
 
 MUTANTS: dict[str, Callable[[], Patch]] = {
@@ -186,5 +200,7 @@ MUTANTS: dict[str, Callable[[], Patch]] = {
         index_omits_logged_rows,
         resumes_before_torn_records,
         resumes_without_checkpoint,
+        resumes_after_failed_sync,
+        resumes_by_overwriting,
     )
 }

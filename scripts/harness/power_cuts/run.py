@@ -3,6 +3,7 @@
 A run is a series of processes on one disk. Each ends in a power cut, a kill, or a clean stop after which an older
 release writes to the database. At every write, copies of the disk also lose power or their process, and are recovered.
 Recovery of a copy is in turn interrupted at each of its own writes. Some starts resume the log, as those on SQLite do.
+In runs with such starts, one more copy fails a sync, is recovered, and then loses power.
 
 Every recovery must succeed, and find the state after some whole number of updates. That number must include every
 update that was acknowledged as synced and, if only the process was killed, every acknowledged update. A name index
@@ -179,6 +180,10 @@ class Run:
             copy = disk.crashed(is_power_cut=is_power_cut)
             copy.on_write = partial(self._cut_recovery, copy)
             self._recover(copy, self._synced if is_power_cut else self._acknowledged)
+        if self._resume_share:
+            copy = disk.after_failed_sync()
+            self._recover(copy, self._acknowledged)
+            self._cut_recovery(copy)
         self._check_damage(disk, [self._rng.choice(disk.database.earlier or [{}])])
 
     def _check_damage(self, disk: SimDisk, databases: list[dict[bytes, bytes]]) -> None:

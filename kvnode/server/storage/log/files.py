@@ -116,6 +116,10 @@ class LogFolder:
         """Open a file for writing, and create it if necessary."""
         return LogFile(self.path / name)
 
+    def replace(self, name: str, content: bytes) -> None:
+        """Replace a file that is not open, atomically and durably."""
+        files.replace(self.path / name, content)
+
     def remove(self, name: str) -> None:
         """Remove a file."""
         (self.path / name).unlink()

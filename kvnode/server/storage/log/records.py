@@ -156,9 +156,9 @@ def record_at(data: bytes, at: int) -> Record | None:
 
 
 def find_records(data: bytes, cycle: int, salt: int) -> Iterator[Record]:
-    """Yield the records that one run of the node wrote to a log file, skipping any damage.
+    """Yield the records of one cycle in a log file, skipping any damage.
 
-    `data` is the file's content. `cycle` and `salt` identify the run, and are stored in each record's header.
+    `data` is the file's content. `cycle` and `salt` identify the cycle, and are stored in each record's header.
     """
     at = 0
     while at < len(data):

@@ -36,6 +36,8 @@ class Tail:
     """The position of the next record."""
     segment: str
     used_bytes: int
+    unproven_content: bytes | None
+    """The used part of the segment as recovery read it, or None if its last record is known to have been synced."""
     needs_both_segments: bool
     """Whether the other segment also has rows that the database lacks, because a checkpoint was interrupted."""
 
@@ -44,7 +46,7 @@ class Tail:
 class _Contents:
     """The records that recovery found in the write-ahead log's files.
 
-    It covers only the node's last run, from a checkpoint on.
+    It covers only the log's last cycle, from a checkpoint on.
     """
 
     payloads: dict[int, memoryview] = field(default_factory=dict)
@@ -54,7 +56,7 @@ class _Contents:
     places: dict[int, str] = field(default_factory=dict)
     """Maps the sequence number of each record with a damaged payload to its file and offset, for error messages."""
     is_recognized: bool = False
-    """True if at least one record header from the node's last run is intact."""
+    """True if at least one record header from the log's last cycle is intact."""
     synced: int = 0
     """The highest sequence number up to which the log is known to have been synced."""
 
@@ -102,25 +104,27 @@ def recover(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, susp
             f"the write-ahead log is damaged in {place}: record {sequence} is unreadable although all records up to"
             f" {contents.synced} were synced, so acknowledged rows are missing{cause}"
         )
-    return rows, None if folder.unreadable else _tail(contents, checkpoint._replace(sequence=sequence))
+    return rows, None if folder.unreadable else _tail(files, contents, checkpoint._replace(sequence=sequence))
 
 
-def _tail(contents: _Contents, position: Checkpoint) -> Tail | None:
+def _tail(files: dict[str, bytes], contents: _Contents, position: Checkpoint) -> Tail | None:
     last = position.sequence - 1
     # Suppose that record 8 is torn and 9 is intact. After a new record 8, the next recovery would replay the old 9.
     if max(contents.ends, default=None) != last:
         return None
     segment, _ = contents.ends[last]
     ends = [end for name, end in contents.ends.values() if name == segment]
-    return Tail(position, segment, max(ends), needs_both_segments=len(ends) < len(contents.ends))
+    used_bytes = max(ends)
+    unproven_content = files[segment][:used_bytes] if contents.synced < last else None
+    return Tail(position, segment, used_bytes, unproven_content, needs_both_segments=len(ends) < len(contents.ends))
 
 
 def salvage(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint) -> tuple[Rows, int, list[str]]:
     """Replay all intact records of a damaged write-ahead log from `checkpoint` on, skipping the others.
 
     Return a tuple of each key's latest row, the number of lost records, and the names of the damaged files. A missing
-    log file counts as one lost record. If the database is damaged too, `checkpoint` may be from an earlier run than the
-    log. The replay then starts at the log's oldest record.
+    log file counts as one lost record. If the database is damaged too, `checkpoint` may be from an earlier cycle than
+    the log. The replay then starts at the log's oldest record.
     """
     files = _read(folder)
     firsts = _first_records(files)

@@ -57,7 +57,7 @@ class LogWriter:
         self._segment, self._spare, self._witness = opened
 
     def resume(self, segment: str, used_bytes: int) -> None:
-        """Continue after the records that an earlier process has left in the first `used_bytes` of `segment`."""
+        """Continue after the records, which must be durable, in the first `used_bytes` of `segment`."""
         if segment != SEGMENTS[0]:
             self._segment, self._spare = self._spare, self._segment
         self.used_bytes = used_bytes

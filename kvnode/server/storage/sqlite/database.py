@@ -39,6 +39,8 @@ from kvnode.util.files import sync_folder
 
 JOURNAL_BYTES_MAX = 4 << 30
 """The size of the journal at which backups fail. SQLite searches the journal for each page that it reads."""
+COPY_WAIT_S = 5.0
+"""How long a flush waits for the copies of snapshots. After that, the journal grows until they are complete."""
 _BATCH_BYTES: Final = MIB
 _OVERRUN_BYTES: Final = 4 * MIB
 """How far the journal may exceed its limit: by the pages of one transaction."""
@@ -50,11 +52,12 @@ A new reader starts with an empty one.
 _RELEASE_WAIT_S: Final = 5.0
 """How long a flush on a full disk waits for the node to close its snapshots, which it does within a second."""
 _READERS_OF_STATE: Final = 2
+"""The current state has a reader and a spare. Any further reader belongs to an older state, and pins the journal."""
 _STEP_BYTES: Final = 32 * MIB
 _SHRINK_STEPS: Final = 16
 """How many steps of shrinking the file share a sync. A flush may have to wait for all of them."""
 _COPY_SHARE: Final = 1 / 8
-"""A snapshot is copied once the journal has this share of its size. At twice that, flushes wait for the copy."""
+"""A snapshot is copied once the journal has this share of its size. At twice that, a flush waits for the copy."""
 
 
 class SqliteDatabase:
@@ -138,15 +141,18 @@ class SqliteDatabase:
             self._frozen.add(state := self._state)
 
         def rows_from(start: bytes) -> Iterator[Item]:
-            self._current_reader()
+            self._raise_if_replaced()
             return _present(self._merged(buffers, state.rows(start, end), start, end, False))
 
         return rows_from
 
     def _current_reader(self) -> Reader:
+        self._raise_if_replaced()
+        return self._reader
+
+    def _raise_if_replaced(self) -> None:
         if self._is_replaced and self._failure is not None:
             raise self._failure
-        return self._reader
 
     def _snapshot(self) -> tuple[list[WriteBuffer], Reader]:
         """Return the buffers that have rows, oldest first, and the reader. They do not change until `_release`."""
@@ -222,6 +228,7 @@ class SqliteDatabase:
                         start = self._writer.repack(start)
                     else:
                         has_unused_space = self._shrink()
+                    # A step that wrote nothing leaves the journal empty or at its pinned size, and needs no sync.
                     if files.journal_bytes(self._path) != self._pinned_bytes:
                         self._publish()
                 time.sleep(0.001)  # Locks are not fair, so a waiting flush needs this chance.
@@ -239,8 +246,7 @@ class SqliteDatabase:
         """Measure and check the files, and empty the journal if a backup has left it full."""
         if self._writer_lock.acquire(blocking=False):  # Otherwise the flush or the compaction checks the file.
             try:
-                with suppress(StorageError), self._writing("used"):  # The next read or write reports it.
-                    self._check_file()
+                self._failure = self._failure or self._find_damage()  # The next read or write reports it.
             finally:
                 self._writer_lock.release()
         if self._pinned_bytes and len(self._readers) == _READERS_OF_STATE:
@@ -254,6 +260,17 @@ class SqliteDatabase:
             is_journal_full=journal_bytes > JOURNAL_BYTES_MAX,
         )
         return DiskUse(footprint, self._needs_bytes(log_bytes), 0 if self._pinned_bytes else journal_bytes)
+
+    def _find_damage(self) -> DamagedRow | None:
+        # The check writes nothing, so the next measurement can repeat it after an error such as a lack of descriptors.
+        with suppress(OSError, StorageError, *files.FAILURES):
+            try:
+                self._check_file()
+            except DamagedRow as error:
+                return error
+            except FileNotFoundError:
+                return DamagedRow(f"the file {self._path / files.DATABASE} was removed while the node ran")
+        return None
 
     def close(self) -> None:
         """Close the database. Rows that were not flushed are dropped."""
@@ -353,8 +370,9 @@ class SqliteDatabase:
             return
         self._start_copies(journal_bytes)
         if journal_bytes > 2 * self._copy_threshold_bytes(self._size_bytes):
+            deadline_s = time.monotonic() + COPY_WAIT_S
             for copy in self._copies:
-                copy.has_moved.wait()
+                copy.wait_once(deadline_s - time.monotonic())
 
     def _start_copies(self, journal_bytes: int) -> None:
         with self._buffers_lock:
@@ -368,6 +386,7 @@ class SqliteDatabase:
 
     @staticmethod
     def _copy_threshold_bytes(size_bytes: int) -> float:
+        # A flush waits at twice this size, which leaves the last third of the journal before backups fail.
         return min(_COPY_SHARE * size_bytes, JOURNAL_BYTES_MAX / 3)
 
     def _lacks_room(self) -> bool:

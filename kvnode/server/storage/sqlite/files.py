@@ -118,7 +118,7 @@ def opened_read_only(folder: Path) -> Iterator[sqlite3.Connection]:
 
 def remove_leftovers(folder: Path) -> None:
     """Remove the temporary files of earlier processes. The caller must hold the lock."""
-    for file in (folder / JOURNAL_INDEX, *folder.glob(COPY.format("*"))):
+    for file in (folder / JOURNAL_INDEX, *folder.glob(COPY.format("*")), *folder.glob("*.wal.new")):
         file.unlink(missing_ok=True)
 
 

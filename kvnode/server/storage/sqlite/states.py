@@ -46,6 +46,7 @@ class Copy:
         """The space that the file has yet to take."""
         self.has_moved = threading.Event()
         """Set once the state no longer pins the journal, even if the copy has failed."""
+        self._was_awaited = False
         self._file = file
         self._lacks_room = lacks_room
         self._original, state.spare = state.spare, None
@@ -65,6 +66,12 @@ class Copy:
         except StorageError as error:
             problem = "is damaged" if isinstance(error, DamagedRow) else "cannot be read"
             raise SnapshotLost(f"its copy {self._file} {problem} ({error.__cause__})") from error
+
+    def wait_once(self, timeout_s: float) -> None:
+        """Wait for `has_moved`. Later calls return at once, so that a slow copy delays only one flush."""
+        if not self._was_awaited:
+            self._was_awaited = True
+            self.has_moved.wait(timeout_s)
 
     def close(self) -> None:
         """Stop copying, and remove the file."""

@@ -126,3 +126,15 @@ def test_a_record_that_follows_a_torn_one_never_comes_back() -> None:
     for _ in range(2):
         bench = Bench(bench.disk.crashed(is_power_cut=False))
         assert bench.rows.get(b"later") is None
+
+
+def test_a_record_whose_sync_failed_leaves_no_hole_in_a_resumed_log() -> None:
+    """R45, R93."""
+    bench = Bench()
+    bench.put(b"before")
+    bench.rows.log.append({b"failed": b"row"}, False)
+    bench = Bench(bench.disk.after_failed_sync())
+    bench.put(b"after")
+    bench = Bench(bench.disk.crashed(is_power_cut=True))
+    keys = [b"before", b"failed", b"after"]
+    assert list(filter(bench.rows.get, keys)) == keys

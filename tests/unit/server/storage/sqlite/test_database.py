@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import random
+import sqlite3
 import threading
 import time
 from contextlib import closing
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from support.crash_copies import copy_live
@@ -22,7 +24,7 @@ from kvnode.server.storage.errors import DamagedRow, SnapshotLost, StorageError
 from kvnode.server.storage.log.records import CHECKPOINT_KEY
 from kvnode.server.storage.name_index import STATE_KEY
 from kvnode.server.storage.sqlite import database as sqlite_database
-from kvnode.server.storage.sqlite import free_space, states
+from kvnode.server.storage.sqlite import files, free_space, states
 from kvnode.server.storage.sqlite import writer as sqlite_writer
 from kvnode.server.storage.sqlite.backend import BACKEND
 from kvnode.server.storage.sqlite.database import SqliteDatabase
@@ -236,6 +238,29 @@ def test_a_write_that_finds_no_space_is_final_but_is_not_called_damage(database)
         database.write([(key(1), b"row")])
 
 
+@pytest.mark.parametrize("step", ["stat", "connect"])
+def test_a_passing_error_of_a_measurement_does_not_stop_writes(database, tmp_path, monkeypatch, step):
+    with pytest.raises(sqlite3.OperationalError) as cannot_open:
+        files.connect(tmp_path / "absent", files.READING)
+    database._stamp = database._stamp._replace(changed_ns=0)  # as after a `touch`
+    with monkeypatch.context() as patch:
+        if step == "stat":
+            patch.setattr(files.Stamp, "of", Mock(side_effect=OSError("out of memory")))
+        else:
+            patch.setattr(files, "connect", Mock(side_effect=cannot_open.value))
+        database.measure(True)
+    store(database, [(key(0), b"row")])
+    assert database.get(key(0)) == b"row"
+
+
+def test_a_measurement_that_finds_the_file_removed_stops_writes(database, tmp_path):
+    (tmp_path / "rows" / DATABASE).unlink()
+    with pytest.raises(FileNotFoundError):
+        database.measure(True)
+    with pytest.raises(DamagedRow, match="was removed"):
+        database.write([(key(0), b"row")])
+
+
 def test_a_directory_may_have_any_name(tmp_path):
     """SQLite gets the path as a URI."""
     with closing(SqliteDatabase(tmp_path / "a b?mode=ro#%41 é", LIMITS)) as database:
@@ -329,6 +354,29 @@ def test_new_rows_reuse_the_space_of_removed_ones_without_a_compaction(database,
     assert database.measure(True).footprint.rows_bytes < 1.5 * 400_000
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("row_bytes", [2000, 200_000])
+def test_removals_and_a_compaction_free_a_full_disk_within_the_working_space(
+    database, tmp_path, monkeypatch, row_bytes
+):
+    """R68. The disk has room only for the journal, which is smaller than the removed rows."""
+
+    def used_bytes():
+        return sum(file.stat().st_size for file in tmp_path.glob("rows/*"))
+
+    rows = [(key(number), bytes(row_bytes)) for number in range(16_000_000 // row_bytes)]
+    store(database, rows)
+    full_bytes, peaks, sync = used_bytes(), [], Writer.sync
+    disk_bytes = full_bytes + database.measure(True).footprint.compaction_bytes
+    monkeypatch.setattr(sqlite_database, "free_bytes", lambda path: disk_bytes - used_bytes())
+    monkeypatch.setattr(Writer, "sync", lambda writer: (sync(writer), peaks.append(used_bytes())))
+    store(database, [(name, None) for name, _ in rows[::2]])
+    compact(database)
+    assert max(peaks) <= disk_bytes
+    assert used_bytes() < 0.6 * full_bytes
+    assert list(database.scan(b"", END)) == rows[1::2]
+
+
 def test_a_damaged_marker_does_not_delete_a_live_row(database):
     store(database, [(key(number), bytes(5000)) for number in range(2)])
     store(database, [(key(0), None)])
@@ -346,7 +394,8 @@ def version(number):
 
 
 @pytest.fixture
-def snapshots(database):
+def snapshots(database, monkeypatch):
+    monkeypatch.setattr(sqlite_database, "COPY_WAIT_S", 60)
     store(database, version(0))
     return [database.freeze(END)]
 
@@ -360,6 +409,20 @@ def test_a_long_snapshot_moves_to_a_copy_that_is_removed_with_it(database, snaps
     (copy,) = tmp_path.glob("rows/*.tmp")
     assert list(snapshots.pop()(b"")) == version(0)
     wait_until(lambda: not copy.exists())
+
+
+@pytest.mark.slow
+def test_flushes_continue_while_a_copy_is_stalled(database, snapshots, monkeypatch):
+    may_continue, write = threading.Event(), states.Copy._write
+    monkeypatch.setattr(states.Copy, "_write", lambda copy: (may_continue.wait(60), write(copy)))
+    for number, wait_s in ((1, 0.01), (2, 600)):  # Only the first flush waits.
+        monkeypatch.setattr(sqlite_database, "COPY_WAIT_S", wait_s)
+        store(database, version(number))
+    (copy,) = database._copies
+    assert not copy.has_moved.is_set()
+    may_continue.set()
+    assert copy.has_moved.wait(60)
+    assert list(snapshots[0](b"")) == version(0)
 
 
 @pytest.mark.slow
@@ -404,7 +467,8 @@ def test_a_failed_copy_fails_only_its_snapshot(database, snapshots, tmp_path, mo
     assert journal_bytes(tmp_path / "rows") == 0
 
 
-def test_a_start_removes_the_copy_of_a_killed_node(tmp_path):
+def test_a_start_removes_the_copies_of_a_killed_node(tmp_path):
+    (tmp_path / "segment-0.wal.new").touch()
     (tmp_path / "snapshot-7.tmp").touch()
     SqliteDatabase(tmp_path, LIMITS).close()
     assert [file.name for file in tmp_path.iterdir()] == [DATABASE]
