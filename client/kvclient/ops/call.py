@@ -58,6 +58,8 @@ from kvclient.wire.write_flags import CONVERTIBLE, NOT_CONVERTIBLE, converted_ti
 
 T = TypeVar("T")
 _APPLIED: Final = Applied
+_GET: Final = Get
+_ITEM_REPLY: Final = ItemReply
 _WRITE_MESSAGE: Final = Write
 _fields: Final = astuple
 
@@ -180,7 +182,7 @@ class Read(Call[Item | None]):
 
         If a reply is older, other replicas are asked (R112).
         """
-        self.message = Get(0, name, strong, r, int(timeout_s * 1000) or 1, flags)
+        self.message = _GET(0, name, strong, r, int(timeout_s * 1000) or 1, flags)
 
     def start(self) -> Awaitable[Reply] | None:
         """Send the read."""
@@ -189,7 +191,7 @@ class Read(Call[Item | None]):
 
     def is_answer(self, reply: Reply) -> bool:
         """Return whether `reply` is a successful read, and not older than the version that the client has seen."""
-        return type(reply) is ItemReply and reply.body >= self.seen_version  # a body begins with its version
+        return type(reply) is _ITEM_REPLY and reply.body >= self.seen_version  # a body begins with its version
 
     def finish(self, reply: Reply) -> Item | None:
         """Return the item, or None if the key does not exist."""
