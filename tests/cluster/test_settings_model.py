@@ -218,7 +218,7 @@ def test_a_file_that_is_put_back_after_apply_takes_effect_at_the_next_start(mach
     machine.up()
     machine.edit(w=1, r=1)
     machine.step("apply")
-    time.sleep(TICK_S)  # a node that learns of the change after its reload notes both at its next tick
+    time.sleep(TICK_S)  # a node notes its reload at its next tick
     machine.down()
     machine.undo()
     machine.step("up")

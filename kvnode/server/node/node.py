@@ -437,8 +437,6 @@ class Node:
         self.authenticator.load_users(config)
         self.file.on_reload(config)
         self.store_file.load(store_tables.to_tables(config.stores))
-        if self.admission.is_serving:  # a stop before the next tick would forget the reload
-            self.store_file.tick(self.runtime.clock.monotonic_s())
 
     # -- periodic work
 
