@@ -430,10 +430,11 @@ def _release(buffers: list[WriteBuffer]) -> None:
 def _without_old_entries(items: Iterator[Item], new_keys: set[bytes]) -> Iterator[Item]:
     """Yield `items`, which start at the name index, except the added entries of rows that are not in `new_keys`."""
     while some := list(itertools.islice(items, BATCH_KEYS)):
-        row_keys = name_codec.row_keys([key for key, _ in some])
-        for (key, row), row_key in zip(some, row_keys, strict=True):
-            if row_key in new_keys or row is None or key >= name_codec.END:
+        entries = [key for key, _ in some if key < name_codec.END]  # The metadata follows them.
+        for (key, row), row_key in zip(some, name_codec.row_keys(entries), strict=False):
+            if row_key in new_keys or row is None:
                 yield key, row
+        yield from some[len(entries) :]
 
 
 def _batches(items: Iterator[Item]) -> Iterator[list[Item]]:
