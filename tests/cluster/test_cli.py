@@ -493,7 +493,8 @@ def test_up_prints_its_nodes_and_drains_them_on_sigterm(tmp_path: Path) -> None:
     assert up.stdout.readline().split()[:2] == ["n1", "serving"]
     up.send_signal(signal.SIGTERM)
     out, error = up.communicate(timeout=60)
-    assert (up.returncode, "WARNING" in error) == (0, False)
+    assert up.returncode == 0
+    assert "WARNING" not in error
     assert out.endswith("stopped\n")
 
 

@@ -61,7 +61,8 @@ def test_the_commands_use_the_cluster_and_store_of_the_url(url: str, monkeypatch
     assert [run(line).exit_code for line in ("touch b 60", "put b 2 --ttl keep")] == [0, 0]
     with kvclient.sync.connect() as kv:
         item: Any = kv.get("b")
-        assert (item.value, item.expires_at is not None) == (2, True)
+        assert item.value == 2
+        assert item.expires_at is not None
     assert json.loads(run("delete --everything --json").stdout) == {"prefix": "", "deleted": 1}
 
 
@@ -135,7 +136,8 @@ def test_options_take_precedence_over_the_url_whose_token_stays_hidden(monkeypat
     monkeypatch.setattr(os, "environ", {"KVNODE_URL": "kvnode://:s3cr3t@db?ca=ca.pem", "KVNODE_CERT": "other.pem"})
     assert target.find(("other:1",)).address_texts == ("other:1",)
     found = target.find()
-    assert (found.address_texts, "s3cr3t" in repr(found)) == (("db:7401",), False)
+    assert found.address_texts == ("db:7401",)
+    assert "s3cr3t" not in repr(found)
     assert (os.environ["KVNODE_TOKEN"], os.environ.get("KVNODE_CERT")) == ("s3cr3t", None)
     os.environ["KVNODE_URL"] = "kvnode://s3cr3t@db"
     with pytest.raises(kvclient.InvalidRequest, match=r"^KVNODE_URL: invalid connection URL") as refused:

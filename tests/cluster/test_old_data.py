@@ -138,7 +138,9 @@ def test_killed_and_stopped_nodes_of_an_earlier_release_are_salvaged(old: OldDat
     directories = sorted(found.parent for found in old.directory.glob("**/rows"))
     assert len(directories) == NODES
     result = salvage_directories(directories, tmp_path / "out.gz")
-    assert (any(result.damage.values()), result.outdated, result.doubts) == (False, [], [])
+    assert not any(result.damage.values())
+    assert result.outdated == []
+    assert result.doubts == []
     lines = filter(None, map(jsonl.parse, gzip.decompress((tmp_path / "out.gz").read_bytes()).splitlines()))
     found = {(line.store, line.key): encode(line.value) for line in lines}
     expected = {name: None if item is None else item_content(item.apart()[-1]) for name, item in old.items.items()}

@@ -131,7 +131,8 @@ def test_systemd_accepts_the_unit_file(tmp_path: Path) -> None:
     unit.write_text(text)
     unit.chmod(0o644)
     verified = run("systemd-analyze", "verify", unit)
-    assert (verified.returncode, unit.name in verified.stderr) == (0, False), verified.stderr
+    assert verified.returncode == 0, verified.stderr
+    assert unit.name not in verified.stderr
     unit.write_text(text.replace("ProtectHome", "ProtectHouse"))  # that is only a warning
     assert unit.name in run("systemd-analyze", "verify", unit).stderr
 

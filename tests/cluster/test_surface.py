@@ -60,7 +60,9 @@ def test_released_exit_codes_json_fields_metrics_and_routes_still_exist(tmp_path
 @pytest.mark.parametrize("file", sorted(surface.RELEASES.glob("*.pickle")), ids=lambda path: path.stem)
 def test_objects_pickled_by_a_release_load(file):
     item, *errors, put, delete, add, check, operation_id, raw, health, mismatch = pickle.loads(file.read_bytes())
-    assert (item.key, item.value, item.expires_at > item.created_at) == ("pickled", {"a": 1}, True)
+    assert item.key == "pickled"
+    assert item.value == {"a": 1}
+    assert item.expires_at > item.created_at
     assert {(isinstance(error, kvclient.KvError), str(error)) for error in errors} == {(True, "text")}
     assert (put, delete) == (kvclient.Put(1, etag="e"), kvclient.Delete("e"))
     assert (add, check) == (kvclient.Add(1, least=0), kvclient.Check("e"))

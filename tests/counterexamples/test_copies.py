@@ -351,7 +351,8 @@ async def a_lease_is_kept_or_reported_lost_when_its_client_reconnects(world):
             await restore_from(world, backup)
             await asyncio.sleep(1)
             claim(bool(later.lost), "a holder trusts a lock that others can acquire")
-            assert (bool(saved.lost), await read(world, "worker")) == (False, 1)
+            assert not saved.lost
+            assert await read(world, "worker") == 1
 
 
 CASES = [

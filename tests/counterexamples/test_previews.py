@@ -207,7 +207,9 @@ async def test_the_table_shows_where_long_values_and_expiry_times_differ(world, 
     table.add(*shop.found)
     table.flush()
     row = capsys.readouterr().out.splitlines()[1]
-    assert ('xgood" (expires never)' in row, 'xbad" (expires 20' in row, len(row) < 200) == (True,) * 3
+    assert 'xgood" (expires never)' in row
+    assert 'xbad" (expires 20' in row
+    assert len(row) < 200
 
 
 @pytest.mark.parametrize("fault", ["refusal", "crash", "join"])

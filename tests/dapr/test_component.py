@@ -85,7 +85,8 @@ async def test_the_component_serves_a_sidecars_full_call_sequence(
     async with kvclient.connect(real_cluster.addresses) as kv:
         item = await kv.store("carts").get(f"app||{key}", consistency="strong")
         assert item is not None
-        assert (item.value, item.expires_at is not None) == (b"2", True)
+        assert item.value == b"2"
+        assert item.expires_at is not None
 
 
 async def test_a_killed_component_restarts_with_its_socket_and_instances(

@@ -87,7 +87,8 @@ def test_the_sync_client_saves_gets_and_deletes(client: DaprClient, key: str) ->
     assert client.get_state("statestore", key).data == b""
     client.save_state("statestore", key, "text", options=STRONG)
     found = client.get_state("statestore", key, state_metadata={"consistency": "strong"})
-    assert (found.text(), bool(found.etag)) == ("text", True)
+    assert found.text() == "text"
+    assert found.etag
     client.save_state("statestore", key, b"\x00\xff")
     client.delete_state("statestore", key, options=STRONG)
     gone = client.get_state("statestore", key, state_metadata={"consistency": "strong"})
@@ -195,7 +196,8 @@ def test_the_sdk_reads_and_sets_gateway_metadata(client: DaprClient, process: Ga
 async def test_the_async_client_saves_gets_and_deletes(aio_client: AioClient, key: str) -> None:
     await aio_client.save_state("strong", key, "text", options=FIRST_WRITE)
     found = await aio_client.get_state("strong", key)
-    assert (found.text(), bool(found.etag)) == ("text", True)
+    assert found.text() == "text"
+    assert found.etag
     with pytest.raises(DaprInternalError) as caught:  # This client exposes the status only through `__cause__`.
         await aio_client.save_state("strong", key, "x", options=FIRST_WRITE)
     assert isinstance(caught.value.__cause__, grpc.aio.AioRpcError)

@@ -71,7 +71,8 @@ async def test_a_strategy_counts_costs_and_can_be_cleared(
     assert await result(storage.check())
     assert await result(limiter.hit(limit, "ada", cost=3))
     stats = await result(limiter.get_window_stats(limit, "ada"))
-    assert (stats.remaining, stats.reset_time > time.time() + 60) == (2, True)
+    assert stats.remaining == 2
+    assert stats.reset_time > time.time() + 60
     assert [await result(limiter.test(limit, "ada", cost=cost)) for cost in (2, 3)] == [True, False]
     assert [await result(limiter.hit(limit, "ada", cost=cost)) for cost in (2, 1)] == [True, False]
     assert not await result(limiter.hit(limit, "bob", cost=6))

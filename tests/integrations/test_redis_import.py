@@ -189,7 +189,8 @@ def test_a_value_does_not_get_the_expiry_time_of_its_successor(run, redis, store
 
     monkeypatch.setattr(redis_source.RedisSource, "_run", send_and_replace)
     run()
-    assert (store.get("k").value, store.get("k").expires_at is None) == (b"temporary", False)
+    assert store.get("k").value == b"temporary"
+    assert store.get("k").expires_at is not None
 
 
 @pytest.mark.patches
@@ -313,10 +314,12 @@ def test_no_error_shows_the_password(run, port, caplog, given, message) -> None:
 
 def test_neither_a_usage_error_nor_the_server_repeats_the_password(run, url, tmp_path) -> None:
     done = kvnode("import", "--match", "a", "b", url)
-    assert ("extra argument" in done.stderr, "s3cret" in done.stderr) == (True, False)
+    assert "extra argument" in done.stderr
+    assert "s3cret" not in done.stderr
     with redis_server(tmp_path, "--rename-command", "AUTH", "") as port, pytest.raises(ConfigError) as refused:
         run(f"redis://:s3cret{'x' * 200}@127.0.0.1:{port}")
-    assert ("unknown command" in str(refused.value), "s3cret" in str(refused.value)) == (True, False)
+    assert "unknown command" in str(refused.value)
+    assert "s3cret" not in str(refused.value)
 
 
 def test_tls_verifies_the_server(tmp_path) -> None:
@@ -422,7 +425,8 @@ def test_django_sessions_and_cache_entries_survive_the_move(run, node, store, ur
     with override_settings(CACHES={"default": new}):
         assert dict(SessionStore(session.session_key).items()) == login
         found = caches["default"].get_many(values)
-        assert (found, found["yes"] is True) == (values, True)
+        assert found == values
+        assert found["yes"] is True
         assert caches["default"].incr("n") == -40
     expires = store.get(f"django:shop:1:{session.cache_key}").expires_at
     assert expires.timestamp() == pytest.approx(time.time() + settings.SESSION_COOKIE_AGE, abs=300)

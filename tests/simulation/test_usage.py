@@ -177,7 +177,9 @@ async def test_the_cluster_sum_is_one_copy_with_any_node_down_and_names_what_is_
         report = await kv.usage()
         assert counts_of(report)["cache"] == expected["cache"]
         pair = report["stores"]["pair"]
-        assert (pair["keys"] < 30, pair["partitions_missing"] > 0, pair["complete"]) == (True, True, False)
+        assert pair["keys"] < 30
+        assert pair["partitions_missing"] > 0
+        assert pair["complete"] is False
         for host in world.hosts:
             if host not in replicas:
                 world.crash(host.index)

@@ -37,4 +37,6 @@ def test_every_skip_is_listed_and_an_unexpected_one_fails(
     record(tmp_path / "outcomes", "a.py::test_a", reason)
     assert skips.main([str(tmp_path / "outcomes"), *options]) == code
     first, second, *_ = capsys.readouterr().out.splitlines()
-    assert (first.startswith(reason), "NOT EXPECTED" in first, second) == (True, bool(code), "    a.py::test_a")
+    assert first.startswith(reason)
+    assert ("NOT EXPECTED" in first) == bool(code)
+    assert second == "    a.py::test_a"

@@ -110,7 +110,8 @@ async def test_defaults_of_client_store_and_cluster_are_used_in_that_order(clust
     assert (mutate.ttl_ms, mutate.deadline_ms - mutate.issued_at_ms) == (9000, 3000)
     (get,) = cluster.requests(m.Get)
     assert (get.strong, get.r, get.timeout_ms) == (1, 0, 3000)
-    assert (write.ttl_ms, 2000 < write.timeout_ms <= 3000) == (0, True)
+    assert write.ttl_ms == 0
+    assert 2000 < write.timeout_ms <= 3000
     assert (last.ttl_ms, last.deadline_ms - last.issued_at_ms) == (1000, 2000)
 
 

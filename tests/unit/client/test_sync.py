@@ -45,7 +45,8 @@ def test_every_call_has_a_working_blocking_form(served: Any) -> None:
         assert kv.put("k", 1, operation_id=operation) == kv.put("k", 1, operation_id=str(operation))
         assert [state.value for state in itertools.islice(users.watch("ada"), 1)] == [3]
         with users.lock("l", ttl=5) as lease:
-            assert (lease.token, bool(lease.lost)) == (1, False)
+            assert lease.token == 1
+            assert not lease.lost
             with pytest.raises(kvclient.LockNotAcquired), users.lock("l", ttl=5, wait=0):
                 pass
         assert lease.lost

@@ -98,7 +98,8 @@ def test_an_error_that_quotes_a_huge_argument_stays_short(capsys: pytest.Capture
     for argument in ("x" * 100_000, "x " * 50_000):
         assert app._exit_code(InvalidRequest(f"cannot use {argument}; try another")) == app.USAGE
         message = capsys.readouterr().err
-        assert (len(message) < 2000, message.endswith("; try another\n")) == (True, True)
+        assert len(message) < 2000
+        assert message.endswith("; try another\n")
 
 
 @pytest.mark.parametrize("depth", [500, 50_000, 1_000_000])

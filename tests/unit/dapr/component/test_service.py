@@ -371,7 +371,9 @@ async def test_only_one_component_can_use_a_directory(process: Process, cluster:
 async def test_get_returns_the_value_and_etag_or_nothing_for_a_missing_key(client: Client) -> None:
     await client.call("Set", set_request("app||k", b"\x00\xff"))
     found = await get(client, "app||k")
-    assert (found.data, bool(found.etag.value), dict(found.metadata)) == (b"\x00\xff", True, {})
+    assert found.data == b"\x00\xff"
+    assert found.etag.value
+    assert dict(found.metadata) == {}
     absent = await get(client, "app||none")
     assert (absent.data, absent.HasField("etag")) == (b"", False)
 

@@ -98,7 +98,8 @@ async def get(client: Client, key: str, store: str = "s", **fields: Any) -> runt
 async def test_an_empty_value_exists_and_has_an_etag(client: Client) -> None:
     await client.call("SaveState", save_request(item("k", b"")))
     found = await get(client, "k")
-    assert (found.data, bool(found.etag)) == (b"", True)
+    assert found.data == b""
+    assert found.etag
 
 
 async def test_an_item_may_add_to_a_number(client: Client) -> None:

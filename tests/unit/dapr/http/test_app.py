@@ -325,7 +325,8 @@ async def test_a_session_continues_with_the_token_of_its_last_response(cluster: 
     assert [request.seen for request in cluster.requests(m.SessionGet)] == [made]
     gone = await http.delete("/v1.0/state/s/k", params={"metadata.sessionToken": token})
     absent = await http.get("/v1.0/state/s/k", params={"metadata.sessionToken": gone.headers["metadata.sessiontoken"]})
-    assert (absent.status_code, "metadata.sessiontoken" in absent.headers) == (204, True)
+    assert absent.status_code == 204
+    assert "metadata.sessiontoken" in absent.headers
     assert len(cluster.requests(m.Mutate)) == 2
     assert "metadata.sessiontoken" not in (await http.get("/v1.0/state/s/k")).headers
 

@@ -50,7 +50,8 @@ def test_version_names_the_build_and_keeps_the_line_that_programs_parse(monkeypa
     assert cli.main(["--version"], standalone_mode=False) == 0
     out, err = capsys.readouterr()
     assert out == f"kvnode {__version__}{suffix}\n"
-    assert ("pure Python" in err, "compiled" in out + err) == (not is_compiled, is_compiled)
+    assert ("pure Python" in err) != is_compiled
+    assert ("compiled" in out + err) == is_compiled
 
 
 @pytest.mark.parametrize(

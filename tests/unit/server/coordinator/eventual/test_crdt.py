@@ -68,7 +68,8 @@ def test_status_reports_the_crdt_operation_rate_and_value_sizes() -> None:
     merge(world, 0, m.PUT, "tea")
     world.run(1.0)
     stats = world.hosts[0].node.stats()
-    assert (stats["merging"]["siblings_max"], stats["rates"]["merge"] > 0) == (3, True)
+    assert stats["merging"]["siblings_max"] == 3
+    assert stats["rates"]["merge"] > 0
     assert 300 < stats["merging"]["bytes_max"] < 500
 
 

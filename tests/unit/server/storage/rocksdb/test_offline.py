@@ -58,7 +58,8 @@ def test_the_rows_of_a_zeroed_log_page_are_counted(tmp_path: Path) -> None:
     directory = crashed(tmp_path, flushed=False)
     overwrite(only(directory, "*.log"), 8192, 4096)
     count, damage = read(directory)
-    assert (count + damage.rows, ROWS - 50 < count < ROWS) == (ROWS, True)
+    assert count + damage.rows == ROWS
+    assert ROWS - 50 < count < ROWS
 
 
 def test_a_torn_tail_is_not_damage(tmp_path: Path) -> None:
@@ -98,7 +99,8 @@ def test_a_crash_of_the_unverified_read_costs_only_its_block(tmp_path: Path, mon
     monkeypatch.setattr(sys, "executable", str(crashing))
     overwrite(only(directory, "*.sst"), 9000)
     found, damage = read(directory)
-    assert (ROWS - 50 < found < ROWS, damage) == (True, Damage(regions=1))
+    assert ROWS - 50 < found < ROWS
+    assert damage == Damage(regions=1)
 
 
 def test_a_missing_log_and_a_missing_manifest_are_reported_and_cost_no_row_of_a_table(tmp_path: Path) -> None:
