@@ -46,7 +46,7 @@ def test_short_processes_share_the_faults_of_their_line(cluster, monkeypatch):
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_forked_child_is_not_said_to_lose_the_lock_that_its_parent_keeps(cluster):
+def test_a_forked_child_is_not_reported_to_lose_the_lock_that_its_parent_keeps(cluster):
     def write():
         for _ in range(8):
             with suppress(kvclient.KvError):

@@ -173,7 +173,7 @@ def test_a_writer_that_observes_its_key_through_a_stale_client_loses_nothing():
         ("get create put", 0),
     ],
 )
-def test_a_race_of_callers_that_cannot_be_told_apart_is_possible(monkeypatch, requests, races):
+def test_a_race_of_anonymous_callers_is_possible(monkeypatch, requests, races):
     async def program(sim, gateway, _):
         for number, method in enumerate(requests.split()):
             if method in ("put", "create"):

@@ -49,9 +49,9 @@ async def contents(kv):
 async def test_the_key_of_an_expired_row_is_kept_and_reported_once(world, capsys):
     kv = await kvclient.connect(world.addresses)
     await run(kv, expired("a"), expired("b"), column=None)
-    said = await run(kv, expired("a"), expired("a"), expired("b"), expired("missing"), expired(""))
-    assert "may be incomplete: 2 keys that the input calls expired remain" in said
-    assert "may be newer" in said
+    summary = await run(kv, expired("a"), expired("a"), expired("b"), expired("missing"), expired(""))
+    assert "may be incomplete: 2 keys that the input calls expired remain" in summary
+    assert "may be newer" in summary
     assert "the key \"b\" in store 'default' remains" in capsys.readouterr().err
     assert list(await contents(kv)) == ["a", "b"]
 
@@ -61,8 +61,8 @@ async def test_the_key_of_an_expired_row_is_kept_and_reported_once(world, capsys
 async def test_the_last_row_of_a_key_wins_even_if_it_has_expired(world, level):
     kv = await kvclient.connect(world.addresses)
     await kv.put("renewed", "old", w=3)
-    said = await run(kv, live("ended"), expired("ended"), expired("renewed"), live("renewed"), level=level)
-    assert said.endswith("; complete")
+    summary = await run(kv, live("ended"), expired("ended"), expired("renewed"), live("renewed"), level=level)
+    assert summary.endswith("; complete")
     await asyncio.sleep(1)
     assert await contents(kv) == {"renewed": "imported"}
 
@@ -107,8 +107,8 @@ def test_expired_rows_that_cannot_be_checked_are_a_doubt(monkeypatch):
     async def scenario(sim):
         async with kvclient.connect(sim.address) as kv:
             sim.faults.kill("n2", "n3")
-            said = await run(kv, *(expired(f"k{number}") for number in range(100)), level="eventual")
-            assert "the keys of 100 expired rows may remain, because they could not be checked" in said
+            summary = await run(kv, *(expired(f"k{number}") for number in range(100)), level="eventual")
+            assert "the keys of 100 expired rows may remain, because they could not be checked" in summary
 
     monkeypatch.setattr(importer, "PAUSE_S", 5.0)  # the whole timeout, so that nothing is retried
     Simulator(CONFIG)(scenario, seeds=1)
@@ -118,11 +118,11 @@ def test_an_own_write_that_the_majority_lacks_is_a_doubt():
     async def scenario(sim):
         async with kvclient.connect(sim.address) as kv:
             sim.faults.partition("n3")
-            said = await run(kv, *map(live, "abcdefgh"), *map(expired, "abcdefgh"), level="eventual")
+            summary = await run(kv, *map(live, "abcdefgh"), *map(expired, "abcdefgh"), level="eventual")
             sim.faults.heal()
             await asyncio.sleep(15)
             assert await contents(kv), "no write went to the node that was cut off"
-            assert "may be incomplete: the keys of some expired rows may remain" in said
+            assert "may be incomplete: the keys of some expired rows may remain" in summary
 
     Simulator(CONFIG)(scenario, seeds=1)
 
@@ -130,15 +130,15 @@ def test_an_own_write_that_the_majority_lacks_is_a_doubt():
 @in_a_cluster
 async def test_an_expiry_field_that_no_record_has_is_named_with_the_likely_one(world):
     kv, plain = await kvclient.connect(world.addresses), {"key": "p", "value": 1}
-    said = await run(kv, plain, live("a"), column="ttl")
-    assert 'may be incomplete: --expiry-column "ttl" matched no record; if "expiresAt" holds' in said
+    summary = await run(kv, plain, live("a"), column="ttl")
+    assert 'may be incomplete: --expiry-column "ttl" matched no record; if "expiresAt" holds' in summary
     assert 'if "until" holds' in await run(kv, plain | {"until": 0}, column="untill")
     assert (await run(kv, plain, live("a"), plain)).endswith("; complete")
 
 
 @pytest.mark.parametrize(("column", "end"), [("expiresAt", "; complete"), ("ttl", "with that name")])
 @in_a_cluster
-async def test_a_resumed_import_judges_the_expiry_field_by_all_records(world, column, end):
+async def test_a_resumed_import_checks_the_expiry_field_against_all_records(world, column, end):
     kv, progress = await kvclient.connect(world.addresses), Checkpoint(None, SOURCE)
     progress.done = 1
     assert (await run(kv, live("a"), {"key": "p", "value": 1}, column=column, progress=progress)).endswith(end)

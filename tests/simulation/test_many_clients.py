@@ -34,7 +34,7 @@ def slots(world, field="clients"):
 
 @pytest.mark.slow
 @inside(limited)
-async def test_a_client_beyond_the_limit_is_told_the_setting_and_evicts_no_idle_one(world):
+async def test_a_client_beyond_the_limit_gets_the_settings_name_and_evicts_no_idle_one(world):
     async with connected(world, LIMIT) as clients:
         links = [list(kv._pool.links.values()) for kv in clients]
         await asyncio.sleep(70)
@@ -146,7 +146,7 @@ async def test_a_suspended_client_loses_its_slots_and_reconnects_for_its_next_ca
 
 
 CASES = {
-    mutants.idle_clients_are_evicted: test_a_client_beyond_the_limit_is_told_the_setting_and_evicts_no_idle_one,
+    mutants.idle_clients_are_evicted: test_a_client_beyond_the_limit_gets_the_settings_name_and_evicts_no_idle_one,
     mutants.silent_clients_keep_their_slots: test_a_suspended_client_loses_its_slots_and_reconnects_for_its_next_call,
     mutants.extra_connections_keep_their_slots: (
         test_large_values_use_the_main_connection_when_the_lane_is_closed_or_rejected

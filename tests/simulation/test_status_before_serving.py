@@ -45,7 +45,7 @@ async def test_a_founder_names_the_nodes_that_it_waits_for(world):
 @pytest.mark.slow
 @pytest.mark.remedy("reject each other", "were not restored from the same backup")
 @inside(stopped)
-async def test_founders_without_the_backup_are_told_to_restore_it(world):
+async def test_founders_without_the_backup_are_advised_to_restore_it(world):
     for index, content in enumerate((backup(), None, None)):
         start_from(world, index, content)
     for index in (1, 2):

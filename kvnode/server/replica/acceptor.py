@@ -421,7 +421,7 @@ class Acceptor:
                 continue
             if verdict is Verdict.SUPERSEDED:
                 outcomes[at] = m.ENTRY_SUPERSEDED
-            # The acknowledgement of an unchanged row vouches for the write that made it so, which may be unsynced.
+            # The acknowledgement of an unchanged row also covers the write that made it so, which may be unsynced.
             if verdict is _DONE or register.pins or is_standing_in:
                 self._put(register, link, _NO_REPLY)
                 is_writing = True

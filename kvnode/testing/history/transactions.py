@@ -209,8 +209,8 @@ def _removals(calls: Sequence[Call], setup: Setup) -> Iterator[_Removal]:
             latest_ns = returned_ns(operation) if _is_certain(call) else NEVER_NS
             yield _Removal(operation.call_ns, latest_ns, call)
         elif operation.ttl_ms > 0 and operation.status != "fail":
-            shortest_life_ns = max(0, operation.ttl_ms * 1e6 - setup.clock_error_s * 1e9)
-            yield _Removal(operation.call_ns + shortest_life_ns, NEVER_NS)
+            shortest_ttl_ns = max(0, operation.ttl_ms * 1e6 - setup.clock_error_s * 1e9)
+            yield _Removal(operation.call_ns + shortest_ttl_ns, NEVER_NS)
 
 
 class _Graph:

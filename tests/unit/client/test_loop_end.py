@@ -18,7 +18,7 @@ both_loops = pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop
 
 
 @contextmanager
-def no_complaints(caplog):
+def no_warnings_or_logs(caplog):
     """Check that the block and the collection of its garbage neither warn nor log."""
     gc.collect()
     caplog.clear()
@@ -51,7 +51,7 @@ async def connect_and_unlock(served):
 
 @both_loops
 def test_closing_a_loop_closes_the_sockets_and_runs_no_callback(served, new_loop, caplog):
-    with no_complaints(caplog):
+    with no_warnings_or_logs(caplog):
         loop, ran = new_loop(), []
         kv = loop.run_until_complete(connect_and_unlock(served))
         assert sockets_to(served)
@@ -64,7 +64,7 @@ def test_closing_a_loop_closes_the_sockets_and_runs_no_callback(served, new_loop
 
 
 def test_the_original_close_of_asyncio_closes_the_sockets(served, caplog):
-    with no_complaints(caplog):
+    with no_warnings_or_logs(caplog):
         loop = asyncio.new_event_loop()
         close = loop.close
         kv = loop.run_until_complete(connect_and_unlock(served))
@@ -91,7 +91,7 @@ def test_a_socket_is_closed_although_its_node_has_stopped_reading(served, new_lo
         for peer in served.nodes[0].peers:
             peer.transport.pause_reading()
 
-    with no_complaints(caplog):
+    with no_warnings_or_logs(caplog):
         loop = new_loop()
         kv = loop.run_until_complete(connect_and_unlock(served))
         asyncio.run_coroutine_threadsafe(stop_reading(), served.loop).result()
@@ -117,7 +117,7 @@ def test_a_client_ends_quietly_at_each_step_of_connecting(new_loop, addresses, b
         call.close()
 
     monkeypatch.setattr(dial, "resolve", resolve)
-    with socket.create_server(("127.0.0.1", 0), backlog=backlog) as listener, no_complaints(caplog):
+    with socket.create_server(("127.0.0.1", 0), backlog=backlog) as listener, no_warnings_or_logs(caplog):
         for iterations in range(12):
             loop, ran = new_loop(), []
             kv = kvclient.connect(f"127.0.0.1:{listener.getsockname()[1]}", lazy=True, timeout=30)

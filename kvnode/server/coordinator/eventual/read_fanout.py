@@ -158,7 +158,7 @@ class ReadFanout:
 
     def _send(self, attempt: _Attempt, replicas: tuple[int, ...], kind: RequestKind) -> None:
         self._attempts[attempt] = None
-        # A read that has waited takes its room at once, or all the waiting reads would start together.
+        # A read that has waited reserves its memory at once, or all the waiting reads would start together.
         needs_room = not attempt.uses_digests or attempt.read.is_next
         if not needs_room or self._reserve_join(attempt):
             self._batcher.send(attempt, replicas, kind, (attempt.read.key,), len(attempt.read.key))
@@ -173,7 +173,7 @@ class ReadFanout:
     def _reserve_join(self, attempt: _Attempt) -> bool:
         """Return whether `attempt` may fetch states. If not, end it, and queue its read unless that is answered."""
         read = attempt.read
-        if attempt.crdt_bytes or not read.placement.is_crdt:  # it has its room already, or has nothing to join
+        if attempt.crdt_bytes or not read.placement.is_crdt:  # already reserved, or nothing to join
             return True
         size_bytes = len(exposed_body(self._registers.get(read.key).durable))
         if size_bytes < JOINED_BYTES_MIN:

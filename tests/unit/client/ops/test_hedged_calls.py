@@ -291,12 +291,12 @@ async def test_a_write_takes_only_one_offered_version(cluster: Any, kv: kvclient
 
 
 @pytest.mark.parametrize("refuse", [overtake, contest])
-@pytest.mark.parametrize("fate", ["HOLD", "DROP"])
+@pytest.mark.parametrize("fault", ["HOLD", "DROP"])
 async def test_a_write_keeps_its_version_if_another_attempt_may_be_stored(
-    cluster: Any, hedger: kvclient.Kv, fate: str, refuse: Any
+    cluster: Any, hedger: kvclient.Kv, fault: str, refuse: Any
 ) -> None:
     primary = cluster.primary("k")
-    primary.rule = lambda message: getattr(primary, fate) if type(message) is m.Write else None
+    primary.rule = lambda message: getattr(primary, fault) if type(message) is m.Write else None
     for node in others(cluster):
         refuse(node)
     await hedger.put("k", "in doubt")

@@ -33,7 +33,7 @@ def codes(server: ListenerFixture) -> list[str]:
     return [link.code for link in server.handler.links]
 
 
-async def test_client_beyond_the_limit_is_told_the_setting_but_nodes_are_admitted() -> None:
+async def test_client_beyond_the_limit_gets_the_settings_name_but_nodes_are_admitted() -> None:
     async with open_listener(connections_max=8) as server:
         clients = [await server.client() for _ in range(8)]
         assert await rejection(server) == (
