@@ -80,7 +80,7 @@ def version_to_exceed(digests: list[Digest], key_state: KeyState) -> tuple[Versi
     is_locked = False
     for digest in digests:
         decided = max(decided, digest.overlay_version)
-        if not digest.is_settled:  # R38
+        if not digest.is_settled:  # a settled tombstone counts as no key (R38)
             decided = max(decided, digest.committed_version)
         proposed = max(proposed, digest.accepted_version)
         is_locked = is_locked or digest.is_locked

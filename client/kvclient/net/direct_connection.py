@@ -166,7 +166,7 @@ class DirectConnection(asyncio.Protocol):
                 elif isinstance(message, m.Goodbye):
                     self._raw.close()
                     if self._reply is None and message.code in (codes.IDLE, codes.DRAINED):
-                        self._reply = UNSENT  # R21
+                        self._reply = UNSENT  # the node did not run the request, so it is safe to repeat (R21)
                 elif isinstance(message, m.Welcome) and self.welcome is None:
                     self.welcome = message.fields
                 elif isinstance(message, m.Contended) and self.on_contended is not None:

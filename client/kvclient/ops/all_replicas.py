@@ -67,7 +67,12 @@ class AllReplicas:
     ) -> list[tuple[NodeConnection, Reply]]:
         wait_s = min(self._timeout_s, REPLY_WAIT_S)
         deadline_s, wait_ms = self._pool.loop.time() + wait_s, max(1, round(wait_s * 1000))
-        sent = [link.send_request(Get(0, name, int(strong), 1, wait_ms, 0), deadline_s) for link in links]
+        sent = [
+            link.send_request(
+                Get(number=0, name=name, strong=int(strong), r=1, timeout_ms=wait_ms, explain=0), deadline_s
+            )
+            for link in links
+        ]
         return [(link, await reply) for link, reply in zip(links, sent, strict=True)]
 
     async def connect(self) -> None:

@@ -457,7 +457,7 @@ class TxnRetryLoop:
 
     async def _get(self, name: bytes) -> bytes:
         """Read a key strongly and return its encoded version and value, which may be a tombstone."""
-        message = Get(0, name, 1, 0, max(1, int(self._left_s() * 1000)), 0)
+        message = Get(number=0, name=name, strong=1, r=0, timeout_ms=max(1, int(self._left_s() * 1000)), explain=0)
         try:
             body = (await read.get(self._context, message, self._began_s + self._timeout_s)).body
         except DeadlineExceeded as error:

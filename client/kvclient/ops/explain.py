@@ -87,10 +87,14 @@ async def peek(context: ClientContext, name: bytes, timeout_s: float) -> bytes:
     deadline_s, timeout_ms = context.loop.time() + timeout_s, max(1, int(timeout_s * 1000))
     await context.pool.reconnect_idle(deadline_s)
     links, until_s = context.router.replicas(name), context.loop.time() + min(timeout_s / 2, REPLY_TIMEOUT_S)
-    sent = [link.send_request(Get(0, name, 0, 1, timeout_ms, GET_HEADER), until_s) for link in links]
+    sent = [
+        link.send_request(Get(number=0, name=name, strong=0, r=1, timeout_ms=timeout_ms, explain=GET_HEADER), until_s)
+        for link in links
+    ]
     headers = zip(links, await asyncio.gather(*sent), strict=True)
     versions = {link: body_version(reply.body) for link, reply in headers if isinstance(reply, ItemReply)}
-    newest, get = max(versions, key=versions.__getitem__, default=None), Get(0, name, 0, 1, timeout_ms, 0)
+    newest = max(versions, key=versions.__getitem__, default=None)
+    get = Get(number=0, name=name, strong=0, r=1, timeout_ms=timeout_ms, explain=0)
     first = UNSENT if newest is None else await send(context, newest, get, deadline_s, 0, NEVER)
     return (await read.resume(context, get, deadline_s, newest, first, Version(b""))).body
 

@@ -141,7 +141,7 @@ async def run(
             applied = Applied(0, versions[part.name], kept_expiry_ms)
             item = results.item_applied(seen, part.key, last_write, applied, issued_at_ms)
             made[part.label] = part.present(item) if last_write.content else None
-        elif checked := versions[part.name]:  # R50
+        elif checked := versions[part.name]:  # a later put must outrank the version that was checked (R50)
             seen.record(name_hash(part.name), checked, True, "")
     return made
 

@@ -81,7 +81,7 @@ async def watch(
 
 async def _read(context: ClientContext, name: bytes, timeout_s: float) -> bytes:
     """Read the key strongly."""
-    message = Get(0, name, 1, 0, int(timeout_s * 1000) or 1, 0)
+    message = Get(number=0, name=name, strong=1, r=0, timeout_ms=int(timeout_s * 1000) or 1, explain=0)
     return (await read.get(context, message, context.loop.time() + timeout_s)).body
 
 

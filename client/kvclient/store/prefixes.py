@@ -222,7 +222,8 @@ class PrefixCalls(BatchCalls[V]):
         key_ops.check_deletable(start, match, everything=everything)
         self._defaults.follow_settings()
         plan = self._defaults.plans.for_write(consistency, None, w)
-        timestamps = not plan.strong and plan.w <= 1 and self._is_inherited(KeyCalls.delete)  # R178
+        # A delete with a higher W may need its version from a quorum, which a scan cannot give (R178).
+        timestamps = not plan.strong and plan.w <= 1 and self._is_inherited(KeyCalls.delete)
         timeout_s = self._defaults.timeout(timeout)
         complete = self._defaults.plans.level(consistency) != "eventual"
         if start is None:  # no key with the prefix can match

@@ -365,7 +365,7 @@ class Purge:
             is_late = due[0][0] < now_s - _LATE_S or self._is_full
             self._check(heapq.heappop(due)[1], may_purge=may_purge, is_late=is_late)
             checked += 1
-            if self._registers.loads.is_full:  # R192
+            if self._registers.loads.is_full:  # more large rows would delay the group commit (R192)
                 break
         if checked >= _BATCH_ROUNDS and not self._registers.loads.is_full:
             self._on_free()  # the pass may have ended only to keep this loop iteration short

@@ -105,7 +105,7 @@ class TxnRecovery:
             self._known[key] = now_s, since_s if still else now_s, still or names
             if still and placement.is_local:  # a joining node acts only once it is a replica (R40)
                 self._end(key, placement, tail, still, now_s - since_s)
-            if self._registers.loads.is_full:  # R192
+            if self._registers.loads.is_full:  # more large rows would delay the group commit (R192)
                 return
 
     def _is_busy(self) -> bool:

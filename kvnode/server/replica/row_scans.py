@@ -94,7 +94,7 @@ class RowScans:
         register = self._cache.get(key)
         key_state = stored if register is None else register.durable
         if key_state.accepted_ballot or has_write_intent(key_state):
-            return not is_deleted(key_state)  # R96
+            return not is_deleted(key_state)  # a proposal that only repeats a tombstone hides no write (R96)
         return body_tag(key_state.overlay, ENTRY_BODY_AT) >= EMPTY_CRDT
 
     def visible(self, key: bytes, stored: KeyState, now_ms: int) -> bytes:

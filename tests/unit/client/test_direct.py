@@ -16,6 +16,7 @@ import kvclient
 import kvclient.sync
 from kvclient.net import direct
 from kvclient.net.direct_connection import DirectConnection
+from kvclient.wire.write_flags import is_convertible
 from kvnode.core.model.version import version_successor
 from kvnode.server import messages as m
 
@@ -105,7 +106,7 @@ def test_a_late_reply_is_received_on_the_loop_without_sending_again(
         served.loop.call_soon_threadsafe(node.release)
         assert call.result() == warm.get("k")
     assert (len(served.requests(m.GetTimestamp)), len(served.requests(m.Write))) == (1, 1)
-    assert served.requests(m.Write)[0].number < 0, "the write is no longer convertible"
+    assert is_convertible(served.requests(m.Write)[0].number)
     assert type(node.extra_requests[-1]) is m.Get, "the connection must serve the next call"
     assert direct_peers(node) == connections
 

@@ -174,7 +174,7 @@ class Evictor:
                     return recency.needs_scan
                 elif (key := recency.pop()) and not self._begin(key):
                     return True  # all keys may be busy, so wait for the next event
-                if self._registers.loads.is_full:  # R192
+                if self._registers.loads.is_full:  # more large rows would delay the group commit (R192)
                     break
             self._wake()
             return True

@@ -133,7 +133,8 @@ class IntentResolver:
         since_s = self._polling.get(key)
         if since_s is None:
             return
-        if self._registers.loads.is_full and self._registers.peek(key) is None:  # R192
+        # Loading another large row would delay the group commit (R192).
+        if self._registers.loads.is_full and self._registers.peek(key) is None:
             self._registers.loads.when_free(partial(self._poll, key))
             return
         intent = latest_intent(self._registers.get(key).latest)

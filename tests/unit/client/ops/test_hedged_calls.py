@@ -9,7 +9,7 @@ import pytest
 
 import kvclient
 from kvclient.net import connection, hedging
-from kvclient.wire.write_flags import stamp_is_replaceable
+from kvclient.wire.write_flags import is_convertible, stamp_is_replaceable
 from kvnode.core.model.version import version_successor
 from kvnode.server import messages as m
 
@@ -277,7 +277,7 @@ def contest(node: Any, strong_reply: Any = lambda message: None) -> None:
     """Make `node` refuse every convertible write, and answer strong writes with `strong_reply`."""
 
     def rule(message: m.Message) -> m.Message | None:
-        if isinstance(message, m.Write) and message.number < 0:
+        if isinstance(message, m.Write) and is_convertible(message.number):
             return m.TimestampReply(message.number, b"")
         return strong_reply(message) if isinstance(message, m.Mutate) else None
 
@@ -311,7 +311,7 @@ async def test_a_converted_write_that_is_not_applied_becomes_eventual_again(
 ) -> None:
     contest(cluster.primary("k"), lambda message: m.Failed(message.number, error.code, "not applied", 1, "no"))
     await kv.put("k", 1, exactly_once=exactly_once)
-    assert [write.number < 0 for write in cluster.requests(m.Write)] == [True, False]
+    assert [is_convertible(write.number) for write in cluster.requests(m.Write)] == [True, False]
     assert (await kv.get("k")).value == 1
 
 
@@ -336,4 +336,4 @@ async def test_a_converted_write_leaves_time_for_an_eventual_one(
 async def test_a_write_to_any_node_is_not_convertible(cluster: Any, kv: kvclient.Kv) -> None:
     await kv.put("k", 1, w="any")
     requests = [*cluster.requests(m.GetTimestamp), *cluster.requests(m.Write)]
-    assert [request.number < 0 for request in requests] == [False, False]
+    assert [is_convertible(request.number) for request in requests] == [False, False]
