@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 import kvclient
+import kvclient.sync
 from kvclient.wire import frames
 from kvclient.wire.client_messages import PURPOSE_EXTRA
 from kvclient.wire.values import Version, body_version
@@ -32,6 +33,12 @@ FRAME_BYTES_MAX = 64 << 20
 READ = m.reader(m.HANDSHAKES, m.HEARTBEATS, m.CLIENT_REQUESTS)
 
 Rule = Callable[[Any], Any]
+
+
+def set_hedging(kv: kvclient.Kv | kvclient.sync.Kv, *, is_allowed: bool) -> None:
+    """Allow or forbid a client's hedged requests. No public option does that."""
+    client = kv._shared.here().kv if isinstance(kv, kvclient.sync.Kv) else kv
+    client._pool.router.hedging._budget = math.inf if is_allowed else -math.inf
 
 
 class Node:
@@ -213,7 +220,7 @@ class ScriptedCluster:
         """Connect a client. Unless it `hedges`, its hedging budget is empty, so a held request stays on its node."""
         kv = await kvclient.connect([node.address for node in self.nodes if node.port], **options)
         if not hedges:
-            kv._pool.router.hedging._budget = float("-inf")
+            set_hedging(kv, is_allowed=False)
         self.clients.append(kv)
         return kv
 

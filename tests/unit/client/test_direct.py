@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+from support.scripted_cluster import set_hedging
 
 import kvclient
 import kvclient.sync
@@ -42,7 +43,7 @@ def direct_peers(node: Any) -> set[Any]:
 def warm(served: Any) -> Iterator[kvclient.sync.Kv]:
     """A client that does not hedge, with a direct connection to the primary of the key "k"."""
     with kvclient.sync.connect(served.nodes[0].address) as kv:
-        kv._shared.here().kv._pool.router.hedging._budget = float("-inf")
+        set_hedging(kv, is_allowed=False)
         while not served.primary("k").extra_requests:
             kv.get("k")
         yield kv
@@ -149,7 +150,7 @@ def test_the_wait_for_a_turn_reaches_the_loop(served: Any, warm: kvclient.sync.K
 
 
 def test_a_direct_request_is_hedged(served: Any, warm: kvclient.sync.Kv) -> None:
-    warm._shared.here().kv._pool.router.hedging._budget = 1.0
+    set_hedging(warm, is_allowed=True)
     node = served.primary("k")
     node.rule = lambda message: node.HOLD
     assert warm.add("k", 1, timeout=30).value == 1
@@ -162,15 +163,14 @@ def test_an_interrupted_call_closes_its_connection_and_stays_incomplete(
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
-    context = warm._shared.here().kv._context
-    series = context.series
     monkeypatch.setattr(DirectConnection, "wait", interrupt)
     with pytest.raises(KeyboardInterrupt):
         warm.put("k", 1, consistency="strong")
     monkeypatch.undo()
     wait_until(lambda: not direct_peers(served.primary("k")))
-    assert context.series is not series
-    assert warm.get("other") is None
+    warm.put("other", 1, consistency="strong")
+    interrupted, following = served.requests(m.Mutate)
+    assert following.series != interrupted.series
 
 
 @pytest.mark.slow

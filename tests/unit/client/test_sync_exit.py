@@ -245,9 +245,9 @@ def test_the_exit_of_a_forked_child_leaves_the_lock_of_a_closed_loop(served):
 
 
 def test_the_loop_of_a_closed_client_is_forgotten(served):
-    with kvclient.sync.connect(served.nodes[0].address) as kv:
-        loop = kv._shared.here()._loop
-        assert loop in sync_exit._loops
+    before = set(sync_exit._loops)
+    with kvclient.sync.connect(served.nodes[0].address):
+        (loop,) = set(sync_exit._loops) - before
     assert loop not in sync_exit._loops
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from support.scripted_cluster import set_hedging
+
 import kvclient
 import kvclient.sync
 from kvnode.server import messages as m
@@ -33,7 +35,7 @@ def test_a_sync_client_learns_of_contention_on_a_direct_connection(served):
     local = next(node for node in served.nodes if node is not primary)
     served.stats["zones"] = {node.name: "here" if node is local else "there" for node in served.nodes}
     with kvclient.sync.connect(local.address, zone="here") as kv:
-        kv._shared.here().kv._pool.router.hedging._budget = float("-inf")
+        set_hedging(kv, is_allowed=False)
         while not local.extra_requests:
             kv.get("k")
         assert {hello["zone"] for hello in local.hellos} == {"here"}
