@@ -31,6 +31,7 @@ from kvnode.server.storage.name_index import STATE_KEY
 from kvnode.server.storage.sizes import MIB, Sizes, free_bytes
 from kvnode.server.storage.sqlite import files
 from kvnode.server.storage.sqlite.blocks import END, PAGE_BYTES
+from kvnode.server.storage.sqlite.key_filter import KeyFilter
 from kvnode.server.storage.sqlite.reader import Reader
 from kvnode.server.storage.sqlite.states import Copy, State
 from kvnode.server.storage.sqlite.write_buffer import WriteBuffer
@@ -44,11 +45,8 @@ COPY_WAIT_S = 5.0
 _BATCH_BYTES: Final = MIB
 _OVERRUN_BYTES: Final = 4 * MIB
 """How far the journal may exceed its limit: by the pages of one transaction."""
-_CACHE_BYTES_MIN: Final = 6 * MIB
-"""The least size of a reader's page cache, which holds the inner pages and the list of 100,000 blocks.
-
-A new reader starts with an empty one.
-"""
+_CACHE_BYTES_MIN: Final = 2 * MIB
+"""The least size of a reader's page cache, which is for the inner pages. A new reader starts with an empty one."""
 _RELEASE_WAIT_S: Final = 5.0
 """How long a flush on a full disk waits for the node to close its snapshots, which it does within a second."""
 _READERS_OF_STATE: Final = 2
@@ -74,6 +72,7 @@ class SqliteDatabase:
         self._reserve_bytes_min = limits.disk_reserve_bytes
         self._buffers: tuple[WriteBuffer, ...] = (WriteBuffer(),)
         """The buffer that takes writes, and then the one that is being flushed, if any."""
+        self._filter = KeyFilter()
         self._buffers_lock = threading.RLock()
         self._writer_lock = threading.RLock()
         self._readers: weakref.WeakSet[Reader] = weakref.WeakSet()
@@ -98,11 +97,12 @@ class SqliteDatabase:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the row of `key`, or None."""
-        # A flush installs its reader before it drops its buffer, so this order needs no lock.
+        # A flush updates the filter and the reader before it drops its buffer, so this order needs no lock.
         for buffer in self._buffers:
             if key in buffer.rows:
                 return buffer.rows[key]
-        return self._current_reader().get(key)
+        reader = self._current_reader()
+        return None if self._filter.excludes(key) else reader.get(key)
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[Item, None, None]:
         """Yield the rows with start <= key < end, from a snapshot."""
@@ -186,6 +186,7 @@ class SqliteDatabase:
             if self._buffers[0].scans:
                 self._buffers = self._buffers[0].copy(), *self._buffers[1:]
             self._buffers[0].update(changes)
+            self._filter.removals += len(removed)
             self.sequence += len(changes)
         return True
 
@@ -199,6 +200,7 @@ class SqliteDatabase:
                 self._buffers = WriteBuffer(), buffer
                 self._writer.sequence = self.sequence
             new_keys = {key for batch in _batches(rows) for key in self._apply(batch)}
+            self._update_filter(new_keys)
             # A row that was in the file has its index entry, with two exceptions. A crash may have kept only the row,
             # which the first checkpoint then writes again. And a build of the index adds entries for old rows.
             may_omit_entries = self._has_checkpointed and STATE_KEY not in buffer.rows
@@ -210,6 +212,16 @@ class SqliteDatabase:
                 self._buffers = self._buffers[:1]
             # Apple's build of SQLite turns a full sync into a barrier. This sync does empty the drive's cache.
             sync_folder(self._path)
+
+    def _update_filter(self, new_keys: set[bytes]) -> None:
+        """Add `new_keys`, and extend the filter by a block for each, which costs about as much as their lookups did."""
+        if self._filter.is_stale:
+            self._filter = KeyFilter()
+        self._filter.add(new_keys)
+        for _ in range(len(new_keys) // BATCH_KEYS):
+            if self._filter.is_complete:
+                break
+            self._filter.extend(self._writer.blocks_from(self._filter.end))
 
     def _apply(self, batch: list[Item]) -> list[bytes]:
         new_keys = self._writer.apply(batch)

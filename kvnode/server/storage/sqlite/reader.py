@@ -10,6 +10,7 @@ from typing import Final
 from kvnode.server.storage import row_codec
 from kvnode.server.storage.sqlite import files
 from kvnode.server.storage.sqlite.blocks import END, Block, Head, Stored, decode, verified
+from kvnode.server.storage.sqlite.statements import blob
 
 _BLOCK: Final = "SELECT data, crc FROM ranges LEFT JOIN blocks USING (id) WHERE low {} ? ORDER BY low DESC LIMIT 1"
 _BLOCK_OF: Final = _BLOCK.format("<=")
@@ -64,7 +65,7 @@ class Reader:
     def block(self, key: bytes, *, is_below: bool = False) -> Block:
         """Return the block whose range has `key` or, with `is_below`, the keys just below it."""
         try:
-            data, crc = self._execute(_BLOCK_BELOW if is_below else _BLOCK_OF, (key,)).fetchone() or _NOTHING
+            data, crc = self._execute(_BLOCK_BELOW if is_below else _BLOCK_OF, (blob(key),)).fetchone() or _NOTHING
             block = decode(verified(data, crc))
             if not (block.low < key <= block.high if is_below else block.low <= key < block.high):
                 raise ValueError("the search ends at the block of other keys")

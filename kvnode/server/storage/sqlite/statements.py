@@ -14,6 +14,8 @@ from typing import Final
 
 _STATEMENT_ROWS: Final = (64, 16, 4, 1)
 """The numbers of rows that one statement writes. Each needs a prepared statement of its own."""
+blob: Final = bytearray
+"""`sqlite3` binds this type at once, whereas it searches for an adapter for each `bytes`."""
 
 
 def write_many(connection: sqlite3.Connection, statement: str, rows: Sequence[tuple[object, ...]]) -> None:

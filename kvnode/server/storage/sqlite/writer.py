@@ -24,7 +24,7 @@ from kvnode.server.storage.log.pending_rows import Item
 from kvnode.server.storage.sqlite import blocks, files, free_space
 from kvnode.server.storage.sqlite.blocks import END, Block, Head, Stored
 from kvnode.server.storage.sqlite.reader import Reader
-from kvnode.server.storage.sqlite.statements import can_join_blobs, integers, write_many
+from kvnode.server.storage.sqlite.statements import blob, can_join_blobs, integers, write_many
 from kvnode.util.files import sync_data
 
 BATCH_KEYS: Final = 256
@@ -54,8 +54,6 @@ _BLOCKS_OF: Final = (
 _BLOCKS_FROM: Final = f"SELECT low FROM ranges WHERE low >= ? ORDER BY low LIMIT {BATCH_KEYS}"
 _REPACK_GAIN: Final = 0.8
 """Blocks are repacked only if at most this fraction of them remains."""
-_blob: Final = bytearray
-"""`sqlite3` binds this type at once, whereas it searches for an adapter for each `bytes`."""
 
 
 class _Loaded(Struct, gc=False):
@@ -111,13 +109,13 @@ class Writer:
         self._commit()
         return changes.new_keys
 
+    def blocks_from(self, start: bytes) -> list[Block]:
+        """Return up to `BATCH_KEYS` adjacent blocks, beginning with that of the key `start`."""
+        return [each.block for each in self._load_run(start)]
+
     def repack(self, start: bytes) -> bytes:
         """Join sparse blocks, beginning with that of the key `start`, and return the key at which to continue."""
-        (first,), _ = self._load([start])
-        low = first.block.low
-        run = self._select(_BLOCKS_FROM, [low])
-        if not run or [each.block.low for each in run] != [low, *(each.block.high for each in run[:-1])]:
-            raise ValueError("the ranges of its blocks are not contiguous")
+        run = self._load_run(start)
         pieces = blocks.split(_joined(run))
         if len(pieces) <= _REPACK_GAIN * len(run):
             self._execute("BEGIN IMMEDIATE")
@@ -170,10 +168,18 @@ class Writer:
             raise ValueError("a block is missing")
         return loaded, stops
 
+    def _load_run(self, start: bytes) -> list[_Loaded]:
+        (first,), _ = self._load([start])
+        low = first.block.low
+        run = self._select(_BLOCKS_FROM, [low])
+        if not run or [each.block.low for each in run] != [low, *(each.block.high for each in run[:-1])]:
+            raise ValueError("the ranges of its blocks are not contiguous")
+        return run
+
     def _select(self, lows: str, keys: list[bytes]) -> list[_Loaded]:
         """Return the blocks whose low bounds the query `lows` finds with the parameters `keys`, in order."""
         statement = _SELECT.format(data="data" if self._can_join_blobs else "hex(data)", lows=lows)
-        ids, crcs, sizes, joined = self._execute(statement, list(map(_blob, keys))).fetchone()
+        ids, crcs, sizes, joined = self._execute(statement, list(map(blob, keys))).fetchone()
         content = (joined or b"") if self._can_join_blobs else unhexlify(joined or b"")
         loaded, at = [], 0
         # A missing block has no size. The checksums, or the caller's check of the bounds, reveal that.
@@ -244,8 +250,8 @@ class Writer:
             written += [(ids.pop() if ids else self._new_block_id(), each.low, blocks.encode(each)) for each in pieces]
             unused_ids += [(block_id,) for block_id in ids]
             unused_lows += [(each.block.low,) for each in run[1:]]
-        ranges = [(_blob(low), block_id, crc32c(data)) for block_id, low, data in written]
-        contents = [(block_id, _blob(data)) for block_id, _, data in written]
+        ranges = [(blob(low), block_id, crc32c(data)) for block_id, low, data in written]
+        contents = [(block_id, blob(data)) for block_id, _, data in written]
         self._crc_sum += sum([crc for _, _, crc in ranges]) - sum([each.crc for run in runs for each in run])
         write_many(self._connection, "DELETE FROM ranges WHERE low IN ({})", unused_lows)
         write_many(self._connection, "DELETE FROM blocks WHERE id IN ({})", unused_ids)
