@@ -52,6 +52,8 @@ _RELEASE_WAIT_S: Final = 5.0
 _READERS_OF_STATE: Final = 2
 """The current state has a reader and a spare. Any further reader belongs to an older state, and pins the journal."""
 _STEP_BYTES: Final = 32 * MIB
+_FILTER_STEPS_MAX: Final = 64
+"""How many runs of blocks one flush may read for the key filter. Each has up to 1 MiB."""
 _SHRINK_STEPS: Final = 16
 """How many steps of shrinking the file share a sync. A flush may have to wait for all of them."""
 _COPY_SHARE: Final = 1 / 8
@@ -101,8 +103,8 @@ class SqliteDatabase:
         for buffer in self._buffers:
             if key in buffer.rows:
                 return buffer.rows[key]
-        reader = self._current_reader()
-        return None if self._filter.excludes(key) else reader.get(key)
+        self._raise_if_replaced()
+        return None if self._filter.excludes(key) else self._reader.get(key)
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[Item, None, None]:
         """Yield the rows with start <= key < end, from a snapshot."""
@@ -146,21 +148,18 @@ class SqliteDatabase:
 
         return rows_from
 
-    def _current_reader(self) -> Reader:
-        self._raise_if_replaced()
-        return self._reader
-
     def _raise_if_replaced(self) -> None:
         if self._is_replaced and self._failure is not None:
             raise self._failure
 
     def _snapshot(self) -> tuple[list[WriteBuffer], Reader]:
         """Return the buffers that have rows, oldest first, and the reader. They do not change until `_release`."""
+        self._raise_if_replaced()
         with self._buffers_lock:
             buffers = [buffer for buffer in reversed(self._buffers) if buffer.rows]
             for buffer in buffers:
                 buffer.scans += 1
-            return buffers, self._current_reader()
+            return buffers, self._reader
 
     def _merged(
         self, buffers: list[WriteBuffer], items: Iterator[Item], start: bytes, end: bytes, reverse: bool
@@ -200,7 +199,7 @@ class SqliteDatabase:
                 self._buffers = WriteBuffer(), buffer
                 self._writer.sequence = self.sequence
             new_keys = {key for batch in _batches(rows) for key in self._apply(batch)}
-            self._update_filter(new_keys)
+            self._filter.add(new_keys)
             # A row that was in the file has its index entry, with two exceptions. A crash may have kept only the row,
             # which the first checkpoint then writes again. And a build of the index adds entries for old rows.
             may_omit_entries = self._has_checkpointed and STATE_KEY not in buffer.rows
@@ -212,16 +211,16 @@ class SqliteDatabase:
                 self._buffers = self._buffers[:1]
             # Apple's build of SQLite turns a full sync into a barrier. This sync does empty the drive's cache.
             sync_folder(self._path)
+            self._extend_filter(len(new_keys))
 
-    def _update_filter(self, new_keys: set[bytes]) -> None:
-        """Add `new_keys`, and extend the filter by a block for each, which costs about as much as their lookups did."""
+    def _extend_filter(self, new_keys: int) -> None:
+        """Let the filter cover about one more block for each new key, so that only a node that inserts pays for it."""
         if self._filter.is_stale:
             self._filter = KeyFilter()
-        self._filter.add(new_keys)
-        for _ in range(len(new_keys) // BATCH_KEYS):
-            if self._filter.is_complete:
-                break
-            self._filter.extend(self._writer.blocks_from(self._filter.end))
+        with suppress(*files.FAILURES):  # The filter ends before a damaged block, so a read of that block reports it.
+            for _ in range(min(new_keys // BATCH_KEYS, _FILTER_STEPS_MAX)):
+                if not self._filter.is_complete:
+                    self._filter.extend(self._writer.blocks_from(self._filter.end))
 
     def _apply(self, batch: list[Item]) -> list[bytes]:
         new_keys = self._writer.apply(batch)

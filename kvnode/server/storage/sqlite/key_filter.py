@@ -1,7 +1,10 @@
-"""A Bloom filter of the keys in the file, which saves the write of a new key the read of a block (R250).
+"""A Bloom filter of the keys in the file, with which the lookup of an absent key need not read a block (R250).
 
-The filter is only in memory, and has one hash function. It starts without knowledge, and grows to cover the keys from
-the lowest upwards as its owner reads verified blocks. One thread at a time may change it, while others ask it.
+Every write of a new key makes such a lookup. The filter is only in memory, so after a start it covers no key, and then
+grows from the lowest key upwards. Suppose that it has seen the blocks below `dog`. If the bit of `cub` is clear, `cub`
+is absent. The lookup of `elk` still reads a block.
+
+Only the thread that flushes sets bits, while any thread may test them.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ REMOVALS_MAX = _BITS // 8
 
 
 class KeyFilter:
-    """Knows of most absent keys below `end` that they are absent. It must be told of every new key."""
+    """A Bloom filter with one hash function, for the keys below `end`. Every new key must be passed to `add`."""
 
     def __init__(self) -> None:
         self.end = b""
@@ -46,7 +49,7 @@ class KeyFilter:
         return not self._bits[bit >> 3] & (1 << (bit & 7))
 
     def add(self, keys: Iterable[bytes]) -> None:
-        """Record keys that have entered the file."""
+        """Record keys that have entered the file. An empty filter skips them, because `extend` will read them."""
         if bits := self._bits:
             for checksum in map(crc32c, keys):
                 bit = checksum % _BITS

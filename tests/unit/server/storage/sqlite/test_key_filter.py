@@ -65,15 +65,24 @@ def test_removed_keys_are_forgotten_after_many_removals(database, reads, monkeyp
     monkeypatch.setattr(key_filter, "REMOVALS_MAX", BATCH_KEYS - 1)
     store(database, batch(2) + batch(3))
     store(database, batch(2), None)
-    assert all(map(database.get, OLD + batch(3)))
+    assert [name for name in OLD + batch(3) if database.get(name) is None] == []
     store(database, batch(4) + batch(5))
     reads.clear()
-    assert not any(map(database.get, batch(2)))
+    assert list(filter(database.get, batch(2))) == []
     assert reads == []
 
 
 def test_the_filter_does_not_pass_over_a_lost_block(database):
     lost = sorted(OLD)[10]
     assert database._writer._execute("DELETE FROM ranges WHERE low = ?", (lost,)).rowcount == 1
-    with pytest.raises(DamagedRow, match="not contiguous"):
-        store(database, batch(2))
+    store(database, batch(2))
+    with pytest.raises(DamagedRow):
+        database.get(lost)
+
+
+def test_rows_are_found_after_a_compaction_has_joined_blocks_across_the_end_of_the_filter(database):
+    store(database, batch(2))
+    store(database, OLD, b"small")
+    database.compact(b"", b"\xff", False, lambda: False)
+    store(database, batch(3))
+    assert {database.get(name) for name in OLD} == {b"small"}
