@@ -151,6 +151,16 @@ def test_a_read_and_a_write_on_two_clients_are_paired():
         history_of(program).check().assert_passed(allow_anomalies=False)
 
 
+def test_a_caller_that_writes_through_two_clients_and_observes_through_a_third_loses_nothing():
+    async def program(sim, ada, bob):
+        async with kvclient.connect(sim.address) as observer:
+            for price, writer in enumerate((ada, ada, bob)):
+                await writer.put("tea", price)
+                await observer.get("tea", max_age=60)
+
+    assert history_of(program).check().lost_updates == []
+
+
 def test_a_writer_that_observes_its_key_through_a_stale_client_loses_nothing():
     async def program(sim, reader, writer):
         for price in range(3):

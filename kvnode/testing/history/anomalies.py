@@ -20,7 +20,7 @@ from kvnode.testing.checker.operation import KEEP_TTL, Value
 from kvnode.testing.checker.rules import Setup
 from kvnode.testing.history.merge import Call
 from kvnode.testing.history.origins import has_exact_version, shows_state
-from kvnode.testing.history.pairing import client_of, reads_by_change
+from kvnode.testing.history.pairing import client_of, is_anonymous, reads_by_change
 from kvnode.testing.history.running import Running
 from kvnode.testing.history.values import plain
 
@@ -197,8 +197,8 @@ class Anomalies:
 
 
 def _is_observer(read: Call, lost: Call, change: Call) -> bool:
-    """Return whether a caller made both writes on one client, and only looked at the key through another."""
-    is_one_writer = lost.callers == change.callers and client_of(lost) == client_of(change)
+    """Return whether one caller made both writes, and only looked at the key through another client."""
+    is_one_writer = lost.callers == change.callers and not is_anonymous(change)
     return is_one_writer and client_of(read) != client_of(change)
 
 
