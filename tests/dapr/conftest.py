@@ -20,33 +20,36 @@ from kvnode.server.security import certificates
 __all__ = ["cluster", "own_packages"]
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def real_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
-    """A three-node cluster shared by all tests. Each test uses its own keys."""
+    """A three-node cluster shared by the tests of a module. Each test uses its own keys.
+
+    A cluster for the session would idle in each worker until the last test, at a few percent of a core.
+    """
     with run_cluster(tmp_path_factory.mktemp("dapr") / "cluster") as running:
         yield running
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def settings(real_cluster: RealCluster) -> GatewaySettings:
     """The settings of the shared gateway, from which tests can derive their own."""
     return make_settings(real_cluster)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def gateway(settings: GatewaySettings) -> Iterator[Gateway]:
-    """A gateway shared by all tests."""
+    """A gateway shared by the tests of a module."""
     with run_gateway(settings) as running:
         yield running
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def new_gateway(settings: GatewaySettings) -> Callable[..., AbstractContextManager[Gateway]]:
     """A factory for gateways with modified settings: `with new_gateway(token="x") as gateway`."""
     return lambda **changes: run_gateway(replace(settings, **changes))
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def http(gateway: Gateway) -> Iterator[Http]:
     """A client of the shared gateway."""
     with Http(gateway) as client:
