@@ -35,7 +35,7 @@ from kvnode.server.storage.sqlite.key_filter import KeyFilter
 from kvnode.server.storage.sqlite.reader import Reader
 from kvnode.server.storage.sqlite.states import Copy, State
 from kvnode.server.storage.sqlite.write_buffer import WriteBuffer
-from kvnode.server.storage.sqlite.writer import BATCH_KEYS, Writer
+from kvnode.server.storage.sqlite.writer import BATCH_KEYS, RUN_BLOCKS, Writer
 from kvnode.util.files import sync_folder
 
 JOURNAL_BYTES_MAX = 4 << 30
@@ -218,7 +218,7 @@ class SqliteDatabase:
         if self._filter.is_stale:
             self._filter = KeyFilter()
         with suppress(*files.FAILURES):  # The filter ends before a damaged block, so a read of that block reports it.
-            for _ in range(min(new_keys // BATCH_KEYS, _FILTER_STEPS_MAX)):
+            for _ in range(min(new_keys // RUN_BLOCKS, _FILTER_STEPS_MAX)):
                 if not self._filter.is_complete:
                     self._filter.extend(self._writer.blocks_from(self._filter.end))
 

@@ -27,8 +27,10 @@ from kvnode.server.storage.sqlite.reader import Reader
 from kvnode.server.storage.sqlite.statements import blob, can_join_blobs, integers, write_many
 from kvnode.util.files import sync_data
 
-BATCH_KEYS: Final = 256
-"""Maximum number of keys in one call of `Writer.apply`. Old versions of SQLite allow 999 parameters."""
+BATCH_KEYS: Final = 128
+"""Maximum number of keys in one call of `Writer.apply`. More would take more memory, and no less CPU time."""
+RUN_BLOCKS: Final = 256
+"""Maximum number of adjacent blocks that are read together."""
 _READERS_WAIT_MS: Final = 100
 """How long the journal waits for scans of an earlier state. Only a backup keeps one open for longer."""
 _SETTINGS: Final = f"""
@@ -36,7 +38,7 @@ _SETTINGS: Final = f"""
     PRAGMA fullfsync = ON;
     PRAGMA wal_autocheckpoint = 0;
     PRAGMA busy_timeout = {_READERS_WAIT_MS};
-    PRAGMA cache_size = -4000;
+    PRAGMA cache_size = -2000;
     PRAGMA cell_size_check = ON;
     PRAGMA mmap_size = 0;
     PRAGMA secure_delete = OFF;
@@ -51,7 +53,7 @@ _BLOCKS_OF: Final = (
     "SELECT (SELECT low FROM ranges WHERE low <= column1 ORDER BY low DESC LIMIT 1)"
     f" FROM (VALUES {','.join(['(?)'] * BATCH_KEYS)})"
 )
-_BLOCKS_FROM: Final = f"SELECT low FROM ranges WHERE low >= ? ORDER BY low LIMIT {BATCH_KEYS}"
+_BLOCKS_FROM: Final = f"SELECT low FROM ranges WHERE low >= ? ORDER BY low LIMIT {RUN_BLOCKS}"
 _REPACK_GAIN: Final = 0.8
 """Blocks are repacked only if at most this fraction of them remains."""
 
@@ -110,7 +112,7 @@ class Writer:
         return changes.new_keys
 
     def blocks_from(self, start: bytes) -> list[Block]:
-        """Return up to `BATCH_KEYS` adjacent blocks, beginning with that of the key `start`."""
+        """Return up to `RUN_BLOCKS` adjacent blocks, beginning with that of the key `start`."""
         return [each.block for each in self._load_run(start)]
 
     def repack(self, start: bytes) -> bytes:

@@ -11,9 +11,9 @@ from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.sqlite import key_filter
 from kvnode.server.storage.sqlite.database import SqliteDatabase
 from kvnode.server.storage.sqlite.reader import Reader
-from kvnode.server.storage.sqlite.writer import BATCH_KEYS
+from kvnode.server.storage.sqlite.writer import RUN_BLOCKS
 
-OLD = [key(number, 1) for number in range(BATCH_KEYS + 50)]
+OLD = [key(number, 1) for number in range(RUN_BLOCKS + 50)]
 ROW = bytes(2500)
 """Each old row takes a block, so the filter needs two steps to cover them."""
 
@@ -40,7 +40,7 @@ def store(database, keys, row=b"new"):
 
 
 def batch(partition):
-    return [key(number, partition) for number in range(BATCH_KEYS)]
+    return [key(number, partition) for number in range(RUN_BLOCKS)]
 
 
 def test_absent_keys_need_no_read_as_far_as_new_keys_have_extended_the_filter(database, reads):
@@ -62,7 +62,7 @@ def test_old_and_new_rows_are_found_at_each_extent_of_the_filter(database):
 
 
 def test_removed_keys_are_forgotten_after_many_removals(database, reads, monkeypatch):
-    monkeypatch.setattr(key_filter, "REMOVALS_MAX", BATCH_KEYS - 1)
+    monkeypatch.setattr(key_filter, "REMOVALS_MAX", RUN_BLOCKS - 1)
     store(database, batch(2) + batch(3))
     store(database, batch(2), None)
     assert [name for name in OLD + batch(3) if database.get(name) is None] == []
