@@ -25,6 +25,8 @@ from scripts.harness.simulator.violation import fail_check
 FENCED: Final = "fenced"
 """The `req` of a write under the lock."""
 _LONG_TTL_S: Final = 3600
+_WITHOUT_TTL: Final = ("read", "exists", "delete", "pop")
+"""The operations that store no value, so that the TTL of their call does not apply to them."""
 _LOCK: Final = "lock"
 _LISTING: Final[ContextVar[Call]] = ContextVar("listing")
 """The running task's listing, if that may continue with fewer replicas."""
@@ -120,7 +122,8 @@ class Call:
     def begin(self, f: Function, key: str, value: Value = None, **fields: Any) -> None:
         """Record the start of an operation, which is strong unless `fields` say otherwise."""
         step = self.step
-        ttl_ms = KEEP_TTL if step.ttl == "keep" else 1000 * (step.ttl or 0)
+        ttl = None if f in _WITHOUT_TTL else step.ttl
+        ttl_ms = KEEP_TTL if ttl == "keep" else 1000 * (ttl or 0)
         fields = {"client": step.by, "session": self._session, "ttl_ms": ttl_ms, **fields}
         self.indexes.append(self._recorder.invoke(f=f, key=key, value=value, **fields))
         self._open[key].append(self.indexes[-1])
@@ -311,8 +314,12 @@ async def _incr(call: Call) -> None:
         fail_check("bound", f"{step.name} returns {item.value}, beyond its bound of {BOUND}")
 
 
+def _required_ttl_s(step: Step) -> int:
+    return step.ttl if isinstance(step.ttl, int) else _LONG_TTL_S
+
+
 async def _touch(call: Call) -> None:
-    ttl_s = call.step.ttl if isinstance(call.step.ttl, int) else _LONG_TTL_S
+    ttl_s = _required_ttl_s(call.step)
     call.begin("touch", call.key, ttl_ms=1000 * ttl_s)
     call.end_with(call.key, None, result=await call.send(call.key, ttl=ttl_s))
 
@@ -353,10 +360,10 @@ def _begin_part(call: Call, key: str, part: Part) -> Operation:
     value, ttl = call.step.value, call.step.ttl
     etag = call.expected[key][1] if part in ("check", "swap", "take") else None
     if part == "check":
-        call.begin("read", key, ttl_ms=0)
+        call.begin("read", key)
         return kvclient.Check(etag)
     if part in ("delete", "take"):
-        call.begin("delete", key, etag=etag, ttl_ms=0)
+        call.begin("delete", key, etag=etag)
         return kvclient.Delete(etag)
     if part == "add":
         call.begin("incr", key, value)
@@ -375,7 +382,7 @@ async def _atomically(call: Call) -> None:
         return items
 
     if deletes := call.step.parts == ("delete",):
-        call.begin("delete", call.key, ttl_ms=0)
+        call.begin("delete", call.key)
     else:
         call.begin("update", call.key, call.step.value)
     for key in call.step.keys[1:]:
@@ -399,8 +406,9 @@ async def _get_or_compute(call: Call) -> None:
 
 
 async def _keep_alive(call: Call) -> None:
-    call.begin("write", call.key, call.step.value, ttl_ms=1000 * _LONG_TTL_S)
-    async with call.send(call.key, call.step.value, ttl=_LONG_TTL_S):
+    ttl_s = _required_ttl_s(call.step)
+    call.begin("write", call.key, call.step.value, ttl_ms=1000 * ttl_s)
+    async with call.send(call.key, call.step.value, ttl=ttl_s):
         call.end(call.key)
         call.begin("pop", call.key)  # the block does not report the outcome of its delete
 
