@@ -406,6 +406,7 @@ async def _get_or_compute(call: Call) -> None:
 
 
 async def _keep_alive(call: Call) -> None:
+    """Record no refresh, so the step's TTL must be much longer than the scenario."""
     ttl_s = _required_ttl_s(call.step)
     call.begin("write", call.key, call.step.value, ttl_ms=1000 * ttl_s)
     async with call.send(call.key, call.step.value, ttl=ttl_s):
