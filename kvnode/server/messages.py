@@ -194,6 +194,10 @@ class BelowFloor(Message, tag=38):
     floor: Ballot
 
 
+STALE_WRITE: Final = "stale"
+"""The code of `Refused` for an eventual write that is too old (R37). It is never sent to a client."""
+
+
 class Refused(Message, tag=39):
     """The request was rejected without effect, for example because of a stale epoch, clock skew or a full disk."""
 

@@ -134,7 +134,7 @@ class Request:
         return isinstance(self.link, ForwardLink)
 
     def restart(self) -> None:
-        """Hand the request back to `Admission`, because the ring has changed. The caller must drop its work on it."""
+        """Hand the request back to `Admission`, as after a change of the ring. The caller must drop its work on it."""
         assert not self.may_have_effect  # it could take effect twice
         if self.is_open and not self.is_restarting:
             self.is_restarting = True

@@ -395,7 +395,7 @@ class Acceptor:
             # A later delete may have been purged already, and the write would bring the key back (R37).
             mark("entry-stale")
             text = "the write is older than gc_grace, and the key may have been purged"
-            link.send(m.Refused(number, "stale", text))
+            link.send(m.Refused(number, m.STALE_WRITE, text))
         else:
             reply = _WRITTEN(number, int(verdict is Verdict.SUPERSEDED))
             self.reply_when_durable(register, link, reply, is_changed=verdict is _DONE)
@@ -439,7 +439,8 @@ class Acceptor:
         self._hlc.observe(timestamp, now_ms)
         # Most writes are younger than every store's gc_grace, which spares them the lookup of their own.
         is_late = now_ms - timestamp_to_ms(timestamp) > self._view.grace_ms_min
-        if is_late and self._is_stale(register.key, register, entry_version(entry), now_ms):
+        is_too_old = is_late and self._is_stale(register.key, register, entry_version(entry), now_ms)
+        if is_too_old and not _has_crdt_state(register.latest, entry):
             self.stale += 1
             return Verdict.STALE
         verdict = self._store(register.key, register, entry)
@@ -723,6 +724,11 @@ def _split(records: list[list[bytes]]) -> list[list[bytes]]:
         if entry:
             eventual.append([key, NO_BALLOT, b"", b"", entry])
     return committed + eventual
+
+
+def _has_crdt_state(state: KeyState, entry: Entry) -> bool:
+    """Return whether `entry` is a CRDT state that adds nothing to the replica's, so that it cannot revive a key."""
+    return entry[0] & ENTRY_CRDT != 0 and holds(state, NO_BALLOT, entry)
 
 
 def _relay_targets(link: Link, placement: Placement | None) -> int:

@@ -165,7 +165,7 @@ class Call:
         """Record the item that an operation read or wrote, or its error."""
         if isinstance(result, kvclient.InvalidRequest) or type(result) is KvError:  # the latter wraps a client's bug
             raise result
-        if isinstance(result, KvError) and result.retryable:
+        if isinstance(result, KvError) and (result.retryable or result.outcome == "unknown"):
             self.outage = result
         is_partial = not CALLS[self.step.name].reports_outcome or "raise_errors" in self.step.also
         if not isinstance(result, KvError):

@@ -199,9 +199,11 @@ class CrdtWrites:
         if entry_version(register.latest.overlay) != body_version(body):
             mark("merge-refused-locally")
             _, refusal = yield NEXT_REPLY
+            if isinstance(refusal, m.Refused) and refusal.code == m.STALE_WRITE:
+                request.restart()  # `found` is old and unchanged, and may have been purged since the read (R220)
+                return
             # A node that does not vote in the new ring yet may need long to clear its old rows, so do not wait (R42).
-            code = refusal.code if isinstance(refusal, m.Refused) else codes.OVERLOADED
-            request.fail(codes.QUORUM_UNREACHABLE if is_from_other_ring(refusal) else code)
+            request.fail(codes.QUORUM_UNREACHABLE if is_from_other_ring(refusal) else codes.OVERLOADED)
             return
         request.may_have_effect = True
         yield from self._replication.complete(rpc, batch)  # joining the same state twice changes nothing

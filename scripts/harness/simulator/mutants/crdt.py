@@ -180,3 +180,7 @@ def put_beside_is_not_deduplicated(patch: Patcher) -> None:
             remember(key, operation, *outcome)
 
     patch.setattr(change, "_remember", forgetful)
+
+
+def old_crdt_state_is_always_rejected(patch: Patcher) -> None:
+    patch.setattr("kvnode.server.replica.acceptor._has_crdt_state", lambda state, entry: False)

@@ -206,6 +206,39 @@ def test_a_no_op_is_acknowledged_once_w_replicas_have_the_current_value() -> Non
     assert values(world) == [[]] * 3
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("type_", "first", "action", "operand"), [("set", ["a"], m.REMOVE, ["b"]), ("counter", 5, m.ADD, 0)]
+)
+def test_a_no_op_on_a_value_older_than_gc_grace_succeeds(type_, first, action, operand) -> None:
+    """R37."""
+    world = World(3, store=StoreConfig("default", type=type_, gc_grace_s=GRACE_S))
+    add(world, 0, first, w=3)
+    world.run(GRACE_S + 1)
+    for w in 1, 2, 3:
+        call = merge(world, 1, action, operand, w=w)
+        world.run(1.0)
+        assert crdt_value(call) == first
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("at", [0, 2])
+def test_a_no_op_on_an_old_value_reaches_a_replica_that_lacks_it(at) -> None:
+    """R220: the read repairs that replica, whether or not it is the coordinator."""
+    world = World(3, store=StoreConfig("default", type="set", gc_grace_s=GRACE_S))
+    world.on_post = lambda source, target, message: (
+        not isinstance(message, m.Entry | m.Hints | m.Records) or target != 2
+    )
+    add(world, 0, ["a"], w=2)
+    world.run(GRACE_S + 1)
+    assert not world.register(2, "k").latest.overlay
+    world.on_post = lambda source, target, message: True
+    call = merge(world, at, m.REMOVE, ["b"], w=3)
+    world.run(1.0)
+    assert crdt_value(call) == ["a"]
+    assert values(world) == [["a"]] * 3
+
+
 @pytest.mark.reaches("merge-refused-locally")
 def test_an_operation_rejected_by_a_full_disk_is_not_sent_to_other_replicas() -> None:
     """R88: other replicas must not hold an operation that its coordinator lacks."""
