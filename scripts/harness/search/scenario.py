@@ -57,6 +57,11 @@ def _overlaps(start: Start, a: Operation, b: Operation) -> bool:
     return is_earlier_write and b.is_checked and b.mode != "strong" and start.r > max(1, start.n - (a.copies or 0))
 
 
+def _seen_at(operations: list[Operation], value: int) -> list[int]:
+    """Return the times at which calls have returned `value`. The result of "exists" is a count, not a value."""
+    return [each.return_ns or 0 for each in operations if each.saw == value and each.f != "exists"]
+
+
 async def _run_in_turn(calls: list[Call], pause_s: float) -> None:
     for call in calls:
         await call.run()
@@ -76,6 +81,7 @@ class Scenario:
         self.on_step: Callable[[Step], None] | None = None
         self._recorder, self._locks = Recorder(self.now_ns), LockChecker()
         self._sessions = {name: client.session() for name, client in cluster.clients.items()}
+        self._first_owners = {key: self._owners(key) for key in cluster.row_keys}
         self._calls: dict[int, Call] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._moving = "token", cluster.clients[PLAIN_CLIENT].session()
@@ -121,23 +127,30 @@ class Scenario:
                 # Without a fault, every call learns the outcome of an intent in time (R56).
                 if call.is_secondary(operations[at].key) and not self._is_healthy:
                     operations[at] = replace(operations[at], may_be_intent=True)
+                if self._may_be_on_former_replica(operations[at]):
+                    operations[at] = replace(operations[at], copies=0)
             if call.has_warned:
                 operations[call.indexes[0]] = replace(operations[call.indexes[0]], mode="eventual", copies=0)
             if len(call.attempts) > 1 and call is call.attempts[0]:
                 for history in by_key(operations[at] for attempt in call.attempts for at in attempt.indexes):
                     for each in join_attempts(list(history.operations), has_one_sum=call.type in ("value", "counter")):
                         operations[each.index] = each
-            if (
-                len(call.step.parts) > 1
-                and call.type != "counter"
-                and (seen := [each.return_ns or 0 for each in operations if each.saw == call.step.value])
-            ):
+            if len(call.step.parts) > 1 and call.type != "counter" and (seen := _seen_at(operations, call.step.value)):
                 for at in call.indexes:
                     if operations[at].status == "info" and operations[at].may_change:
                         operations[at] = replace(
                             operations[at], status="ok", return_ns=min(seen), client="", session=""
                         )
         return operations
+
+    def _may_be_on_former_replica(self, write: Operation) -> bool:
+        """Return whether a write with W = 1 may be only on a node that has lost its key since the start (R41)."""
+        if not (write.may_change and write.copies == 1 < self.cluster.start.n):
+            return False
+        return bool(self._first_owners[write.key] - self._owners(write.key))
+
+    def _owners(self, key: str) -> set[str]:
+        return {host.name for host in self.cluster.owners(key)}
 
     async def play(self, step: Step, chooser: Chooser | None = None) -> None:
         """Play one step. `chooser` may hold further points."""
