@@ -309,7 +309,7 @@ class Admission:
     # -- starting again in a new ring (see `ring_change`)
 
     def _restart(self, request: Request) -> None:
-        """Begin a request again after a pause, in which the nodes can exchange their rings (R242)."""
+        """Begin a request again after a pause, in which the nodes can exchange rings (R242) or repairs (R220)."""
         mark("request-restarts")
         request.has_passed_gates = True
         request.leave_fence()  # the new ring may change the store's type, so the write must ask again

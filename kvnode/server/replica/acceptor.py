@@ -440,7 +440,7 @@ class Acceptor:
         # Most writes are younger than every store's gc_grace, which spares them the lookup of their own.
         is_late = now_ms - timestamp_to_ms(timestamp) > self._view.grace_ms_min
         is_too_old = is_late and self._is_stale(register.key, register, entry_version(entry), now_ms)
-        if is_too_old and not _has_crdt_state(register.latest, entry):
+        if is_too_old and not _is_redundant_crdt_state(register.latest, entry):
             self.stale += 1
             return Verdict.STALE
         verdict = self._store(register.key, register, entry)
@@ -726,7 +726,7 @@ def _split(records: list[list[bytes]]) -> list[list[bytes]]:
     return committed + eventual
 
 
-def _has_crdt_state(state: KeyState, entry: Entry) -> bool:
+def _is_redundant_crdt_state(state: KeyState, entry: Entry) -> bool:
     """Return whether `entry` is a CRDT state that adds nothing to the replica's, so that it cannot revive a key."""
     return entry[0] & ENTRY_CRDT != 0 and holds(state, NO_BALLOT, entry)
 

@@ -103,6 +103,11 @@ class Cluster:
         """Return the replicas of `key` in the newest ring."""
         return self.world.owners(self._name(key))
 
+    def acting_replicas(self, key: str) -> set[str]:
+        """Return the serving nodes that are replicas of `key` in their own ring, which may be outdated."""
+        serving = (host for host in self.world.hosts if host.is_serving)
+        return {host.name for host in serving if host.node.view.of_key(self.row_keys[key]).is_local}
+
     def rows(self, key: str) -> dict[str, KeyState]:
         """Return the durable state of `key` on each running replica that can read its disk."""
         hosts = [host for host in self.owners(key) if host.is_up and not host.disk.is_unreadable]

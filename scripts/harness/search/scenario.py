@@ -81,7 +81,6 @@ class Scenario:
         self.on_step: Callable[[Step], None] | None = None
         self._recorder, self._locks = Recorder(self.now_ns), LockChecker()
         self._sessions = {name: client.session() for name, client in cluster.clients.items()}
-        self._first_owners = {key: self._owners(key) for key in cluster.row_keys}
         self._calls: dict[int, Call] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._moving = "token", cluster.clients[PLAIN_CLIENT].session()
@@ -127,7 +126,7 @@ class Scenario:
                 # Without a fault, every call learns the outcome of an intent in time (R56).
                 if call.is_secondary(operations[at].key) and not self._is_healthy:
                     operations[at] = replace(operations[at], may_be_intent=True)
-                if self._may_be_on_former_replica(operations[at]):
+                if call.may_be_on_former_replica(operations[at]):
                     operations[at] = replace(operations[at], copies=0)
             if call.has_warned:
                 operations[call.indexes[0]] = replace(operations[call.indexes[0]], mode="eventual", copies=0)
@@ -142,15 +141,6 @@ class Scenario:
                             operations[at], status="ok", return_ns=min(seen), client="", session=""
                         )
         return operations
-
-    def _may_be_on_former_replica(self, write: Operation) -> bool:
-        """Return whether a write with W = 1 may be only on a node that has lost its key since the start (R41)."""
-        if not (write.may_change and write.copies == 1 < self.cluster.start.n):
-            return False
-        return bool(self._first_owners[write.key] - self._owners(write.key))
-
-    def _owners(self, key: str) -> set[str]:
-        return {host.name for host in self.cluster.owners(key)}
 
     async def play(self, step: Step, chooser: Chooser | None = None) -> None:
         """Play one step. `chooser` may hold further points."""

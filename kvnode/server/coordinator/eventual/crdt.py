@@ -200,6 +200,7 @@ class CrdtWrites:
             mark("merge-refused-locally")
             _, refusal = yield NEXT_REPLY
             if isinstance(refusal, m.Refused) and refusal.code == m.STALE_WRITE:
+                mark("merge-restarts-with-stale-state")
                 request.restart()  # `found` is old and unchanged, and may have been purged since the read (R220)
                 return
             # A node that does not vote in the new ring yet may need long to clear its old rows, so do not wait (R42).

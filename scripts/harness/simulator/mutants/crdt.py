@@ -183,4 +183,4 @@ def put_beside_is_not_deduplicated(patch: Patcher) -> None:
 
 
 def old_crdt_state_is_always_rejected(patch: Patcher) -> None:
-    patch.setattr("kvnode.server.replica.acceptor._has_crdt_state", lambda state, entry: False)
+    patch.setattr("kvnode.server.replica.acceptor._is_redundant_crdt_state", lambda state, entry: False)

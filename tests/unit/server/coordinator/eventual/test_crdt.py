@@ -10,10 +10,12 @@ from support.fixed_schedules import catch
 from support.purge_steps import GRACE_S, WINDOW_S, absent_everywhere
 from support.world import Call, World, name_of
 
+from kvclient.wire import codes
 from kvclient.wire.crdt import TAG_SIBLINGS, Actor, State, decode, encode
 from kvclient.wire.values import body_content
 from kvnode.config import Limits, StoreConfig
 from kvnode.server import messages as m
+from kvnode.server.coordinator.read_repair import ReadRepair
 from scripts.harness.simulator.mutants.crdt import accept_ignores_unmerged_crdt_overlay
 
 
@@ -221,10 +223,7 @@ def test_a_no_op_on_a_value_older_than_gc_grace_succeeds(type_, first, action, o
         assert crdt_value(call) == first
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("at", [0, 2])
-def test_a_no_op_on_an_old_value_reaches_a_replica_that_lacks_it(at) -> None:
-    """R220: the read repairs that replica, whether or not it is the coordinator."""
+def world_with_an_old_set_that_the_third_node_lacks() -> World:
     world = World(3, store=StoreConfig("default", type="set", gc_grace_s=GRACE_S))
     world.on_post = lambda source, target, message: (
         not isinstance(message, m.Entry | m.Hints | m.Records) or target != 2
@@ -232,11 +231,31 @@ def test_a_no_op_on_an_old_value_reaches_a_replica_that_lacks_it(at) -> None:
     add(world, 0, ["a"], w=2)
     world.run(GRACE_S + 1)
     assert not world.register(2, "k").latest.overlay
+    return world
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("at", [0, 2])
+def test_a_no_op_on_an_old_value_reaches_a_replica_that_lacks_it(at) -> None:
+    """R220: the read repairs that replica, whether or not it is the coordinator."""
+    world = world_with_an_old_set_that_the_third_node_lacks()
     world.on_post = lambda source, target, message: True
     call = merge(world, at, m.REMOVE, ["b"], w=3)
     world.run(1.0)
     assert crdt_value(call) == ["a"]
     assert values(world) == [["a"]] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.patches
+@pytest.mark.reaches("merge-restarts-with-stale-state")
+def test_a_no_op_on_an_old_value_ends_at_its_deadline_if_the_coordinator_is_never_repaired(monkeypatch) -> None:
+    """R220."""
+    monkeypatch.setattr(ReadRepair, "repair", lambda *arguments: False)
+    world = world_with_an_old_set_that_the_third_node_lacks()
+    call = merge(world, 2, m.REMOVE, ["b"], w=3)
+    world.run(6.0)
+    assert call.refusal[:2] == (codes.DEADLINE_EXCEEDED, "not applied")
 
 
 @pytest.mark.reaches("merge-refused-locally")
