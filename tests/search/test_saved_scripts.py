@@ -40,6 +40,13 @@ def test_a_trace_shows_the_messages_of_a_membership_change(runner, capfd) -> Non
     assert "digest 16 bytes" in capfd.readouterr().out
 
 
+@pytest.mark.patches
+def test_a_trace_shows_the_reply_to_a_strong_crdt_operation(runner, capfd) -> None:
+    outcome = runner.run(parse(SCRIPTS["disk_has_both_parts_of_a_join"]), is_traced=True)
+    assert not outcome.failure, str(outcome)
+    assert "applied <>+" in capfd.readouterr().out
+
+
 @pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize(("name", "mutant"), MUTANTS)

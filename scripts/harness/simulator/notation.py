@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from kvclient.wire.values import BODY_HEADER_BYTES, body_content, body_version
+from kvclient.wire.values import BODY_HEADER_BYTES, VERSION_BYTES, body_content, body_version
 from kvnode.core.model.record import KeyState
 from kvnode.core.paxos.register import Digest
 from kvnode.server import messages as m
@@ -162,7 +162,7 @@ _FORMATTERS: Final[dict[type, Callable[[Notation, Any], str]]] = {
     m.Failed: lambda notation, message: f"{message.code}, {message.outcome}",
     m.ItemReply: lambda notation, message: notation._body(message.body),
     m.Conflict: lambda notation, message: notation._body(message.body),
-    m.Applied: lambda notation, message: notation._version(message.version),
+    m.Applied: lambda notation, message: notation._version(message.payload[:VERSION_BYTES]),  # it may be a CRDT's body
     m.TimestampReply: lambda notation, message: notation._version(message.stamp[1:]),
     m.Mutate: lambda notation, message: f"attempt {message.attempt}",
     m.Get: lambda notation, message: "strong" if message.strong else f"eventual r={message.r}",

@@ -36,7 +36,8 @@ from kvclient.wire.values import (
     Version,
 )
 from kvnode.core.eventual_write import placeholder_base
-from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState, Record
+from kvnode.core.model.crdt import merge_overlay
+from kvnode.core.model.record import EMPTY_KEY_STATE, Entry, KeyState, Record, entry_is_crdt, entry_version
 from kvnode.core.model.version import (
     ABSENT_VERSION,
     PURGE_PLACEHOLDER,
@@ -543,10 +544,7 @@ class Oracle:
         known = self._keys[key]
         if any(change >= version for change in known.changes):
             return
-        holders = sum(
-            max(Version(key_state.overlay[1:45]), key_state.committed.version) >= version
-            for key_state in known.disks.values()
-        )
+        holders = sum(_durable_version(key_state, known) >= version for key_state in known.disks.values())
         copies = min(copies, self.live_replica_count(key))
         if holders + (known.holders.get(version, 0) & self._lost).bit_count() < copies:
             fail_check(
@@ -604,3 +602,11 @@ def _name(key: bytes) -> str:
 
 def _record(record: Record) -> str:
     return f"{record.content[1:41]!r} ({version_text(record.version)})"
+
+
+def _durable_version(disk: KeyState, known: _Key) -> Version:
+    """Return the greatest version on a disk. A CRDT includes a chosen proposal, whose commit needs no sync (R65)."""
+    overlay = disk.overlay
+    if overlay and entry_is_crdt(overlay) and disk.accepted_ballot and disk.accepted.version in known.changes:
+        overlay = merge_overlay(disk.accepted.body, overlay) or overlay
+    return max(entry_version(overlay), disk.committed.version)
