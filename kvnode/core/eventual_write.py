@@ -8,9 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvclient.wire.status import SLOW_NETWORK
 from kvclient.wire.values import NO_BASE_BALLOT, Ballot, Version, body_version
-from kvnode.core.health import LIMITS_S
 from kvnode.core.marks import mark
 from kvnode.core.model.crdt import is_crdt, join
 from kvnode.core.model.dedup import DedupTable, decode_txn_state, has_write_intent, latest_intent
@@ -32,6 +30,9 @@ from kvnode.core.paxos.register import Register, visible_body
 
 PAUSE_MS: Final = 500
 """How long after the program's last strong write of a key the converted writes still contest it (R244)."""
+
+_LONG_ROUND_TRIP_S: Final = 0.45
+"""With longer round trips, a client hedges a strong write before its two phases can end."""
 
 
 def placeholder_base(ballot: Ballot, placeholder: Record) -> Ballot:
@@ -123,10 +124,12 @@ def is_contested(key_state: KeyState, version: Version, now_ms: int) -> bool:
 def round_trip_s_max(timeout_s: float) -> float:
     """Return the longest round trip to a quorum at which a converted write with this timeout is worth trying (R224).
 
-    The write needs two round trips, as does the strong write that it has met, and each may be preempted. Eight must
-    therefore fit. On slow links, hedges cause further preemptions, so sixteen must fit: 156 ms each for 2.5 s.
+    A higher limit makes default writes time out. A lower one loses acknowledged writes, because the turn that they take
+    instead cannot hold back the strong writes of another node.
     """
-    return max(timeout_s / 16, min(timeout_s / 8, LIMITS_S[SLOW_NETWORK]))
+    unhedged_s = min(timeout_s / 3, _LONG_ROUND_TRIP_S)  # a prepare, an accept, and one round trip to spare
+    hedged_s = timeout_s / 16  # each hedge preempts the running round, which then starts again
+    return max(unhedged_s, hedged_s)
 
 
 def _proposes_change(key_state: KeyState) -> bool:

@@ -106,7 +106,7 @@ async def test_a_put_succeeds_if_its_node_falls_silent_after_refusing_it(world: 
 @inside(zoned)
 async def test_a_put_that_is_too_short_for_a_conversion_still_resets_a_busy_counter(world: SimWorld) -> None:
     """R245."""
-    await links_slow_down(world, 0.04)
+    await links_slow_down(world, 0.09)
     async with kvclient.connect(world.addresses) as kv, kvclient.connect(world.addresses) as worker:
         for _ in range(30):  # the client learns to hedge a put after 20 ms, and the nodes measure their links
             await kv.put("k", 0)

@@ -60,6 +60,10 @@ def write_is_converted_on_slow_links(patch: Patcher) -> None:
     patch.setattr(conversion, "round_trip_s_max", lambda timeout_s: inf)
 
 
+def write_is_not_converted_between_regions(patch: Patcher) -> None:
+    patch.setattr(conversion, "round_trip_s_max", lambda timeout_s: max(timeout_s / 16, min(timeout_s / 8, 0.06)))
+
+
 def converted_write_is_never_withdrawn(patch: Patcher) -> None:
     patch.setattr(Conversion, "watch", lambda *arguments: None)
 
