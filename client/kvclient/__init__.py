@@ -72,7 +72,7 @@ from kvclient.transaction import Add, Check, Delete, Put
 
 _moved.install()
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 __all__ = [
     "AccessDenied",
