@@ -26,7 +26,7 @@ from kvclient.wire.integers import split_sum
 from kvclient.wire.values import Ballot, Version
 
 PROTOCOL_VERSION: Final = 1
-VERSION: Final = 13
+VERSION: Final = 14
 """The feature version: a number that says which optional parts of the protocol a node or a client supports.
 
 Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Each version adds features:
@@ -38,6 +38,7 @@ Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Each version a
 - 6 (release 0.3), 7 (0.4), 8 (0.5), 9 (0.6), 10 (0.7) and 11 (0.8): see the `MIN_VERSION_*` constants.
 - 12 (0.9): nodes refuse convertible requests.
 - 13 (0.10): nodes give a turn to a write that cannot be converted.
+- 14 (0.11): the settings that are declared with `since=14`.
 """
 
 MIN_VERSION_MEMBERSHIP: Final = 3
