@@ -34,6 +34,14 @@ def history_of(program, nodes=1, *, lazy=False):
     return history
 
 
+async def in_the_background(work):
+    """Run `work` to its end without awaiting it, which would make its calls those of this task."""
+    task = asyncio.create_task(work)
+    while not task.done():
+        await asyncio.sleep(0.1)
+    task.result()
+
+
 def lines_in(text):
     """Return the source of the lines of this file that `text` names."""
     source = inspect.getsource(inspect.getmodule(lines_in)).splitlines()
@@ -149,6 +157,27 @@ def test_a_read_and_a_write_on_two_clients_are_paired():
 
     with pytest.raises(AssertionError, match="1 lost update"):
         history_of(program).check().assert_passed(allow_anomalies=False)
+
+
+@pytest.mark.parametrize(
+    ("poller", "work", "value", "is_possible"),
+    [
+        ("observer", "incr", 0, True),
+        ("observer", "incr", 1, True),
+        ("observer", "put", 0, True),
+        ("observer", "put", 1, False),
+        ("app", "incr", 0, False),
+    ],
+)
+def test_a_reset_after_another_clients_poll_is_only_a_possible_loss(poller, work, value, is_possible):
+    async def program(sim, app, observer):
+        await app.put("done", 0)
+        await {"app": app, "observer": observer}[poller].get("done")
+        await in_the_background(getattr(app, work)("done", 5))
+        await app.put("done", value)
+
+    [text] = history_of(program).check().lost_updates
+    assert ("Possible lost update" in text) == is_possible
 
 
 def test_a_caller_that_writes_through_two_clients_and_observes_through_a_third_loses_nothing():
@@ -480,6 +509,98 @@ def test_a_late_write_is_unfenced_only_if_it_cannot_have_checked_a_token(write, 
             await asyncio.sleep(1.5)
             sim.faults.heal()
             await write(ada, stored.etag)
+
+    assert len(history_of(program).check().unfenced_writes) == unfenced
+
+
+async def overwrite(tx):
+    await tx.get("report")
+    tx.put("report", "outdated")
+
+
+async def keep(tx):
+    tx.put("report", (await tx.get("report")).value)
+
+
+async def remove(tx):
+    await tx.get("report")
+    tx.delete("report")
+
+
+async def lose_the_lock(sim):
+    sim.faults.pause("n1")
+    await asyncio.sleep(1.5)
+    sim.faults.heal()
+
+
+async def put_as_holder(kv, lock="runner"):
+    async with kv.lock(lock, ttl=5):
+        await kv.put("report", "current")
+
+
+async def put_with_the_lease_in_another_task(kv):
+    async with kv.lock("runner", ttl=5) as lease:
+        await in_the_background(kv.transact("report", kvclient.Put("current"), lease=lease))
+
+
+async def delete_as_holder(kv):
+    async with kv.lock("runner", ttl=5):
+        await kv.delete("report")
+
+
+async def put_as_holder_and_afterwards(kv):
+    await put_as_holder(kv)
+    await kv.put("report", "edited")
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "write", "unfenced"),
+    [
+        (put_as_holder, lambda kv: kv.atomically(overwrite), 1),
+        (put_as_holder, lambda kv: kv.atomically(remove), 1),
+        (put_as_holder, lambda kv: kv.atomically(check_one_key_and_put_another), 1),
+        (put_as_holder, lambda kv: kv.update("report", lambda _: "outdated"), 1),
+        (put_with_the_lease_in_another_task, lambda kv: kv.atomically(overwrite), 1),
+        (delete_as_holder, lambda kv: kv.atomically(overwrite), 1),
+        (put_as_holder_and_afterwards, lambda kv: kv.atomically(keep), 0),
+        (put_as_holder_and_afterwards, lambda kv: kv.update("report", lambda old: old), 0),
+        (put_as_holder, lambda kv: kv.update("summary", lambda _: "late"), 0),
+        (lambda kv: put_as_holder(kv, lock="another"), lambda kv: kv.atomically(overwrite), 0),
+        (lambda kv: kv.put("report", "edited"), lambda kv: kv.atomically(overwrite), 0),
+    ],
+)
+def test_a_late_conditional_write_is_unfenced_if_it_overwrites_a_later_holder(meanwhile, write, unfenced):
+    async def program(sim, ada, bob):
+        await put_as_holder(bob)
+        async with ada.lock("runner", ttl=1):
+            await lose_the_lock(sim)
+            await in_the_background(meanwhile(bob))
+            await write(ada)
+        await put_as_holder(bob)
+
+    assert len(history_of(program).check().unfenced_writes) == unfenced
+
+
+def test_a_late_update_that_begins_first_but_is_applied_after_a_later_holders_write_is_unfenced():
+    async def program(sim, ada, bob):
+        await bob.put("report", "first")
+        async with ada.lock("runner", ttl=1):
+            await lose_the_lock(sim)
+            async with bob.lock("runner", ttl=5):
+                etag = (await bob.get("report")).etag
+                await asyncio.gather(ada.update("report", lambda _: "late"), bob.put("report", "current", etag=etag))
+
+    assert len(history_of(program).check().unfenced_writes) == 1
+
+
+@pytest.mark.parametrize(("last", "unfenced"), [("ada", 1), ("bob", 0)])
+def test_two_holders_in_one_task_are_told_apart_by_their_clients(last, unfenced):
+    async def program(sim, ada, bob):
+        async with ada.lock("runner", ttl=1):
+            await lose_the_lock(sim)
+            async with bob.lock("runner", ttl=5):
+                await bob.update("report", lambda _: "current")
+                await {"ada": ada, "bob": bob}[last].atomically(overwrite)
 
     assert len(history_of(program).check().unfenced_writes) == unfenced
 

@@ -6,7 +6,7 @@
 3. `origins` prepares each key for `kvnode.testing.checker`, which finds broken promises. `segments` divides a busy key.
    `locks` checks the holders of locks, and `transactions` the order across keys.
 4. `anomalies` finds the stale reads and lost updates that the promises allow, with the `pairing` of reads and writes.
-   `costs` counts what each fault cost.
+   `fencing` finds the writes under a lost lock, and `costs` counts what each fault cost.
 5. `report` presents the `findings`, in the text of `wording`. Its `page` has `charts` of `client_stats`.
 
 `history` starts and ends a recording, and `check` runs stages 3 and 4.

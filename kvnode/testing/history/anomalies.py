@@ -49,6 +49,8 @@ class Anomaly(NamedTuple):
     missed: Call
     by: Call
     basis: Call | None = None
+    may_be_reset: bool = False
+    """Whether `by` may be independent of `basis`, a read through another client."""
 
 
 def _greatest(timed: Iterable[tuple[float, Call]], rank: Callable[[Call], Any]) -> Running[Call]:
@@ -176,7 +178,9 @@ class Anomalies:
         """Yield the writes that came between a caller's read and its unconditional change."""
         ordered = sorted(self._writes, key=lambda call: (call.wrote, has_exact_version(call)))
         replaced = {later: earlier for earlier, later in pairwise(ordered) if earlier.wrote}
-        for change, read in reads_by_change(self._calls).items():
+        reads = reads_by_change(self._calls)
+        constants = {_caller_and_value(call) for call in self._writes if _is_plain_put(call) and call not in reads}
+        for change, read in reads.items():
             lost = replaced.get(change)
             if lost is None or _is_observer(read, lost, change):
                 continue
@@ -184,7 +188,11 @@ class Anomalies:
                 continue
             may_follow = _ended(lost) > _began(read) or read in missing
             if may_follow and _began(lost) < _ended(change) and self._is_unseen(lost, read):
-                yield Anomaly(Kind.OVERWRITTEN, lost, change, read)
+                # A test often polls through a second client, and then resets the key. Two puts are still a race,
+                # unless the caller also writes this value without having read the key.
+                is_race = _is_plain_put(lost) and _caller_and_value(change) not in constants
+                may_be_reset = client_of(read) != client_of(change) and not is_race
+                yield Anomaly(Kind.OVERWRITTEN, lost, change, read, may_be_reset)
 
     def _is_unseen(self, write: Call, read: Call) -> bool:
         """Return whether `read` would have returned something else after `write`."""
@@ -194,6 +202,14 @@ class Anomalies:
             return _value(write) is ABSENT
         removal = self._source([ABSENT], _ended(read))  # the write may have expired before the read
         return _value(write) is not ABSENT and (removal is None or _ended(removal) < _began(write))
+
+
+def _is_plain_put(call: Call) -> bool:
+    return call.operation.f == "write"
+
+
+def _caller_and_value(write: Call) -> tuple[tuple[int, ...], str]:
+    return write.callers, plain(_value(write))
 
 
 def _is_observer(read: Call, lost: Call, change: Call) -> bool:

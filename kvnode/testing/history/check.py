@@ -14,7 +14,7 @@ from kvnode.testing.checker import report as checker
 from kvnode.testing.checker.check import check_history
 from kvnode.testing.checker.operation import Operation
 from kvnode.testing.checker.rules import Setup
-from kvnode.testing.history import locks, origins, segments, transactions
+from kvnode.testing.history import fencing, locks, origins, segments, transactions
 from kvnode.testing.history.anomalies import Anomalies, Kind
 from kvnode.testing.history.costs import Cost, costs, faults_of, last_event_ns, outages
 from kvnode.testing.history.findings import Finding
@@ -97,7 +97,7 @@ def check(recording: Recording, faults: FaultLog, exempt: Collection[str], *, is
     anomalies = [each for name in calls if name not in skipped for each in Anomalies(calls[name], setups[name]).find()]
     anomalies.sort(key=lambda each: each.by.operation.call_ns)
     worded = [(each.kind, wording.anomaly(each, setups[each.by.operation.key])) for each in anomalies]
-    unfenced = locks.unfenced_writes(recording, lambda name: not _is_exempt(name, exempt))
+    unfenced = fencing.unfenced_writes(recording, lambda name: not _is_exempt(name, exempt))
     during = faults_of(recording, fault_list)
     end_ns = last_event_ns(recording, during)
     healthy, fault_costs = costs(recording, during, end_ns)

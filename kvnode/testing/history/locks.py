@@ -1,16 +1,14 @@
-"""Checks the holders of one lock (R81), and finds the writes that a holder made after it had lost the lock."""
+"""Checks the holders of one lock (R81)."""
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from kvnode.testing.checker.operation import ANY_ETAG, Operation
-from kvnode.testing.history.merge import Call, Key, Recording, call_of
-from kvnode.testing.history.records import Entry, Hold, shown
+from kvnode.testing.checker.operation import Operation
+from kvnode.testing.history.merge import Call, Key
+from kvnode.testing.history.records import Hold, shown
 
 LEASES: Final = "leases"
 TOKENS: Final = "tokens"
@@ -72,39 +70,3 @@ def violation(holds: Sequence[Hold], *, may_overlap: bool) -> tuple[str, list[Ca
         if longest is None or hold.until_ns > longest.until_ns:
             longest = hold
     return None
-
-
-def unfenced_writes(recording: Recording, matters: Callable[[str], bool]) -> Iterator[tuple[Hold, Call]]:
-    """Yield each hold whose caller began a blind write after the loss, with the first on a key that matters."""
-    lost = [hold for hold in recording.holds if hold.until_ns < min(hold.left_ns, recording.end_ns)]
-    if not lost:
-        return
-    writes: dict[int, list[Entry]] = defaultdict(list)
-    for entry in _blind_writes(recording.entries):
-        for caller in entry.origin.callers:
-            writes[caller].append(entry)
-    for hold in lost:
-        own = writes[hold.origin.callers[0]]
-        first = bisect_right(own, hold.until_ns, key=lambda entry: entry.call_ns)
-        beyond = bisect_right(own, hold.left_ns, key=lambda entry: entry.call_ns)
-        for entry in own[first:beyond]:
-            if entry.lease != (hold.name, hold.token) and matters(entry.name):
-                yield hold, call_of(entry, shown(entry.name))
-                break
-
-
-def _blind_writes(entries: Sequence[Entry]) -> Iterator[Entry]:
-    """Yield the program's acknowledged writes that no comparison of fencing tokens can have guarded."""
-    # A token in one key guards all keys of its transaction.
-    guarded = {entry.transaction for entry in entries if entry.transaction and _may_check_token(entry)}
-    for entry in entries:
-        has_written = entry.status == "ok" and entry.result and entry.f not in ("read", "exists")
-        is_guarded = _may_check_token(entry) or entry.transaction in guarded
-        if has_written and not is_guarded and not entry.origin.is_lock:
-            yield entry
-
-
-def _may_check_token(entry: Entry) -> bool:
-    """Return whether a call takes effect only on a state that the program has seen, and so could have rejected."""
-    has_unrecorded_steps = entry.excluded is not None and entry.excluded.name == "steps"
-    return entry.f in ("update", "create", "exists") or entry.etag not in (None, ANY_ETAG) or has_unrecorded_steps

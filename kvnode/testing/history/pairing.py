@@ -13,6 +13,7 @@ from typing import Final
 
 from kvnode.testing.checker.keyed import returned_ns
 from kvnode.testing.history.merge import Call
+from kvnode.testing.history.records import plain_client
 
 _ITSELF: Final = 0
 """Stands for a caller's own calls, as opposed to those of a task or group that it waits for."""
@@ -36,8 +37,8 @@ def is_anonymous(call: Call) -> bool:
 
 
 def client_of(call: Call) -> str:
-    """Return a call's client, without the suffix that it gets whenever it has forgotten the key."""
-    return call.operation.client.partition(".")[0]
+    """Return the client that made a call."""
+    return plain_client(call.operation.client)
 
 
 def _is_unconditional(call: Call) -> bool:

@@ -142,6 +142,11 @@ def full(calls_max: int) -> Reason:
     return Reason("stopped", f"the history was full after {calls_max:,} calls; raise calls_max")
 
 
+def plain_client(client: str) -> str:
+    """Return a client's name without the suffix that it gets whenever it has forgotten a key."""
+    return client.partition(".")[0]
+
+
 def shown(name: str) -> str:
     """Return a key as a report names it."""
     store, _, key = name.partition("\0")

@@ -44,10 +44,11 @@ class HistoryReport:
         self.lost_updates: list[str] = list(map(_description, results.lost_updates))
         """The acknowledged writes that were lost to a call that had not seen them, as their level allows.
 
-        A loss is only *possible* if that call is a delete, or came through the gateway or the command line.
+        A loss is only *possible* if that call is a delete, may be a reset after another client's read, or came through
+        the gateway or the command line.
         """
         self.unfenced_writes: list[str] = list(map(_description, results.unfenced_writes))
-        """For each holder that wrote without any condition after it had lost its lock, the first such write."""
+        """For each holder that lost its lock, the first late write that had no condition or overwrote a successor."""
         self.unknown: list[str] = [f"Key {key}: {why}." for key, why in results.unknown.items()]
         """The keys whose check ran out of budget."""
         self.unchecked: list[str] = [sanitize(reason.text) for reason in results.unchecked]

@@ -63,7 +63,7 @@ class Wording:
 
     def anomaly(self, anomaly: Anomaly, setup: Setup) -> Finding:
         """Describe a stale read or a lost update."""
-        kind, missed, by, basis = anomaly
+        kind, missed, by, basis, _ = anomaly
         lines = missed.site, by.site
         if kind is Kind.STALE:
             story = f"{self._event(by)}, although {self._event(missed)}"
@@ -179,6 +179,8 @@ def _doubt(anomaly: Anomaly) -> str:
         return "That is correct if the key had to go whatever it held, as in a logout."
     if is_anonymous(anomaly.by):
         return "That is a race only if the writer had read the key, but these callers cannot be told apart."
+    if anomaly.may_be_reset:
+        return "That is correct if the write is a reset, which does not depend on what the other client read."
     return ""
 
 
