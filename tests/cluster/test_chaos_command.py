@@ -98,10 +98,10 @@ def test_a_program_that_is_stopped_before_it_has_started_gets_no_message_about_a
     assert capfd.readouterr().err == ""
 
 
-def test_a_failed_program_has_its_own_exit_code(tmp_path):
-    program = "import kvclient.sync; kvclient.sync.connect(timeout=30).incr('n'); exit(3)"
+def test_a_program_that_fails_before_any_signal_has_its_own_exit_code(tmp_path):
+    program = "import kvclient.sync; kvclient.sync.connect(timeout=30).incr('n'); exit(130)"
     report = chaos(tmp_path, *QUICK, "--", sys.executable, "-c", program)
-    assert (report["exit_code"], report["problem"]) == (6, "The program failed, with exit code 3.")
+    assert (report["exit_code"], report["problem"]) == (6, "The program failed, with exit code 130.")
 
 
 SERVICE = """
@@ -136,11 +136,13 @@ CALLS = ("--nodes", "1", "--faults", "calls")
 def test_a_service_gets_its_signal_after_the_faults_and_before_its_workers_and_its_exit_code_counts(tmp_path):
     done = kvnode("chaos", *CALLS, "--duration", "0.1", "--", sys.executable, "-c", SERVICE, cwd=tmp_path)
     assert done.returncode == 6
-    assert "the program failed, with exit code 3." in done.stderr
+    assert "the program got SIGTERM at the end of --duration, and then failed, with exit code 3." in done.stderr
     assert "did not test the program's error handling" in done.stderr
 
 
-@pytest.mark.parametrize(("trap", "code"), [("-", None), ("exit 143", None), ("exit 0", 0), ("exit 3", 3)])
+@pytest.mark.parametrize(
+    ("trap", "code"), [("-", None), ("exit 143", None), ("exit 130", None), ("exit 1", 1), ("exit 0", 0), ("exit 3", 3)]
+)
 def test_a_stopped_program_has_an_exit_code_only_if_it_chooses_one(trap, code):
     ready, stdout = os.pipe()
     program = Program(["sh", "-c", f"trap '{trap}' TERM; echo; while :; do sleep 0.01; done"], os.environ, -1, stdout)
@@ -163,6 +165,15 @@ def test_the_variables_of_another_sidecar_stay_with_a_warning(tmp_path, monkeypa
     done = kvnode("chaos", *CALLS, "--", "sh", "-c", "echo $DAPR_HTTP_PORT $DAPR_HTTP_ENDPOINT", cwd=tmp_path)
     assert done.stdout == "1\n"
     assert "calls to that sidecar are real" in done.stderr
+    assert "temporary gateway" not in done.stderr
+
+
+def test_one_line_names_the_variables_that_were_set_and_how_to_keep_a_sidecar(tmp_path):
+    done = kvnode("chaos", *CALLS, "--", "sh", "-c", "env | grep -o '^DAPR_[A-Z_]*'", cwd=tmp_path)
+    [line] = [line for line in done.stderr.splitlines() if "temporary gateway" in line]
+    fact, remedy = line.split("; ")
+    assert set(re.findall(r"DAPR_\w+", fact)) == set(done.stdout.split())
+    assert remedy == "to keep its own sidecar, set DAPR_HTTP_PORT before this command"
 
 
 def test_a_port_that_is_taken_is_refused(tmp_path):

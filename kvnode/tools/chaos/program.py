@@ -17,6 +17,8 @@ from typing import Final
 from kvnode.tools.admin import watchdog
 
 POLL_S: Final = 0.02
+_INTERRUPTED: Final = 128 + signal.SIGINT
+"""The exit code after Ctrl-C. Many services handle SIGTERM in the same way."""
 
 
 class Program:
@@ -54,9 +56,9 @@ class Program:
     def stop(self) -> int | None:
         """Send SIGTERM to the command and then to its descendants, and SIGKILL to those that do not end.
 
-        Return the command's exit code, or None if these signals have ended it.
+        Return the command's exit code, or None if these signals have ended it, or it has then ended as by Ctrl-C.
         """
         os.close(self._alive)
         code = self._watchdog.wait()
         os.close(self._signals)
-        return None if code == watchdog.TERMINATED else code
+        return None if code in (watchdog.TERMINATED, _INTERRUPTED) else code

@@ -66,6 +66,8 @@ class Outcome(NamedTuple):
     """How often the program ended with each code of its own."""
     failed_run_ns: tuple[int, int]
     """The beginning and the end of the first run that failed."""
+    ended_after_signal: bool
+    """Whether the exit code came after the SIGTERM that ends the duration."""
 
     @property
     def has_calls(self) -> bool:
@@ -130,7 +132,7 @@ def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: C
             names = dict.fromkeys(record.name for _, record in journal.records() if isinstance(record, Entry))
             history._log.is_auditing = True
             asyncio.run(_read_all(url, list(names)))
-    return Outcome(history.check(exempt=plan.exempt), runs.exit_codes, runs.failed_run_ns)
+    return Outcome(history.check(exempt=plan.exempt), runs.exit_codes, runs.failed_run_ns, runs.ended_after_signal)
 
 
 def _start_gateway(cluster: LocalCluster, plan: Plan, stack: ExitStack, tell: Callable[[str], None]) -> dict[str, str]:
@@ -146,12 +148,19 @@ def _start_gateway(cluster: LocalCluster, plan: Plan, stack: ExitStack, tell: Ca
         return {}
     assert cluster.directory is not None
     try:
-        return stack.enter_context(gateway.running(cluster.directory, plan.http_port, cluster._file))
+        variables = stack.enter_context(gateway.running(cluster.directory, plan.http_port, cluster._file))
     except LocalError as error:
         if plan.http_port is not None:
             raise
         tell(f"calls to Dapr's API are real, and are not tested, because {error}")  # most programs make none
         return {}
+    # A launcher such as `dapr run` sets only the ports, and Dapr's SDKs prefer the endpoints.
+    also = "" if plan.http_port is None else ", and omit --http-port"
+    tell(
+        f"the program gets {', '.join(variables)} for the temporary gateway; to keep its own sidecar, set"
+        f" DAPR_HTTP_PORT before this command{also}"
+    )
+    return variables
 
 
 @dataclass
@@ -166,6 +175,7 @@ class _Runs:
     log: FaultLog
     exit_codes: Counter[int] = field(default_factory=Counter)
     failed_run_ns: tuple[int, int] = (0, 0)
+    ended_after_signal: bool = False
 
     def supervise(self, environment: Mapping[str, str], heal: Callable[[], None]) -> None:
         """Run the program, and call `heal` once: before the signal that ends its time, or else at the end."""
@@ -184,6 +194,7 @@ class _Runs:
                 after_signal = program.stop()
             if code is None and not plan.repeats:  # a run that --repeat cuts short has not finished its work
                 code = after_signal
+                self.ended_after_signal = True
             # Ctrl-C also reaches the program, whose reaction to it is no failure.
             if code is not None and not self.interrupted.is_set():
                 self._count(code, began_ns)

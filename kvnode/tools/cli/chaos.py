@@ -84,8 +84,8 @@ def _split(context: click.Context, parameter: click.Parameter, values: tuple[str
     type=Duration(),
     metavar="SECONDS",
     help="Heal the cluster this long after the program's first call, and send the program SIGTERM. Its exit code then"
-    " counts, unless it is 143 or --repeat is given. A program that has made no call by then gets a minute more."
-    " Default: never, or 30 with --repeat, or 12 without a program.",
+    " counts, unless it is 130 or 143, or --repeat is given. A program that has made no call by then gets a minute"
+    " more. Default: never, or 30 with --repeat, or 12 without a program.",
 )
 @click.option(
     "--repeat",
@@ -250,7 +250,10 @@ def _exit_code(outcome: Outcome, allow_unchecked: Sequence[str], *, fail_on_anom
     if codes := [code for code in runs if code]:
         share = f" in {runs.total() - runs[0]:,} of {runs.total():,} runs" if runs.total() > 1 else ""
         when = "" if outcome.has_calls or outcome.has_unrecorded_calls else " before its first call"
-        failure = f"The program failed{when}{share}, with exit code {', '.join(map(str, codes))}."
+        stopped = " got SIGTERM at the end of --duration, and then" if outcome.ended_after_signal else ""
+        failure = f"The program{stopped} failed{when}{share}, with exit code {', '.join(map(str, codes))}."
+        if outcome.ended_after_signal:
+            failure += " If that is how it normally stops, let it exit with 0."
         return PROGRAM_FAILED, f"{failure} {outcome.last_faults()}".rstrip()
     if fail_on_anomalies and report._has_anomalies:
         return ANOMALIES, f"The history has {report._anomalies()}."
