@@ -71,6 +71,8 @@ def parse_items(body: bytes) -> list[StateItem]:
 def parse_lone_item(body: bytes, call: Call | None) -> StateItem | None:
     """Parse the body of a read or a delete, which may have its ETag and options where a save has them.
 
+    The options may also be at the top level, as in `{"consistency": "strong"}`.
+
     Dapr ignores these bodies, so one that sets no option of `call` may hold anything, and gives None.
     """
     names = {name.casefold().rpartition(".")[2] for name in _given_names(body)}
@@ -80,10 +82,22 @@ def parse_lone_item(body: bytes, call: Call | None) -> StateItem | None:
     has_etag = is_delete and ("etags" in names or any(map(field_names.is_condition, names)))
     if not (has_etag or "consistency" in names or (is_delete and "concurrency" in names)):
         return None
-    item = _item(_read(body, _lone_item, "an item"))
+    fields = _read(body, _lone_item, "an item")
+    item = _item(fields)
     if has_etag and not item.etag:
         raise errors.malformed('the ETag in the body is misplaced: send {"etag": ...}, or the If-Match header')
-    return item
+    return item._replace(
+        concurrency=_lone_option(fields, "concurrency", item.concurrency),
+        consistency=_lone_option(fields, "consistency", item.consistency),
+    )
+
+
+def _lone_option(fields: Mapping[str, Any], name: str, in_options: str) -> str:
+    """Return the option `name` from the top level of a body, or else its value `in_options`."""
+    at_top = _text(fields, name)
+    if at_top and in_options and at_top != in_options:
+        raise errors.malformed(f"{name} is {at_top!r:.80}, but options.{name} is {in_options!r:.80}: send only one")
+    return at_top or in_options
 
 
 def _given_names(body: bytes) -> Iterator[str]:
@@ -298,8 +312,9 @@ def _check_stray(options: dict[str, Any], location: Location) -> None:
 def _lone_item(text: str, at: int) -> tuple[dict[str, Any], int]:
     """Parse one item, which may be in an array."""
     if text[at] != "[":
-        return _ITEM(text, at)
-    items, at = _ITEMS(text, at)
+        return _LONE_ITEM(text, at)
+    items, at = _array(text, at, _LONE_ITEM)
+    assert items is not None  # only `null` gives None
     if len(items) != 1:
         raise errors.malformed(f"the body has {len(items)} items, but this call takes one: send a request for each")
     return items[0], at
@@ -314,10 +329,12 @@ def _name(text: str, at: int) -> tuple[str, int]:
     return name, _skip(text, at + 1)
 
 
-_ITEM: Reader = partial(
-    _object,
-    location=field_names.ITEM,
-    fields={"key": _any, "value": _value, "etag": _any, "metadata": _any, "options": _any, "contenttype": _any},
+_ITEM_FIELDS: dict[str, Reader] = {
+    "key": _any, "value": _value, "etag": _any, "metadata": _any, "options": _any, "contenttype": _any,
+}  # fmt: skip
+_ITEM: Reader = partial(_object, location=field_names.ITEM, fields=_ITEM_FIELDS)
+_LONE_ITEM: Reader = partial(
+    _object, location=field_names.ITEM, fields={**_ITEM_FIELDS, "concurrency": _any, "consistency": _any}
 )
 _ITEMS: Reader = partial(_array, element=_ITEM)
 _STEP: Reader = partial(_object, location=field_names.STEP, fields={"operation": _any, "request": _ITEM})

@@ -394,9 +394,35 @@ async def test_a_body_without_an_option_for_its_call_is_ignored(http: httpx.Asyn
     assert response.is_success, response.text
 
 
-async def test_a_get_honours_the_consistency_in_its_body(http: httpx.AsyncClient, cluster: Any) -> None:
-    await http.request("GET", "/v1.0/state/s/k", json={"options": {"consistency": "strong"}})
+@pytest.mark.parametrize(
+    "body", [{"options": {"consistency": "strong"}}, {"consistency": "strong"}, [{"key": "k", "Consistency": "strong"}]]
+)
+async def test_a_get_or_delete_honours_the_level_in_its_body(http: httpx.AsyncClient, cluster: Any, body: Any) -> None:
+    await http.request("GET", "/v1.0/state/s/k", json=body)
     assert {request.strong for request in cluster.requests(m.Get)} == {1}
+    await http.delete("/v1.0/state/s/j")
+    assert cluster.requests(m.Mutate) == []
+    await http.request("DELETE", "/v1.0/state/s/k", json=body)
+    assert cluster.requests(m.Mutate) != []
+
+
+@pytest.mark.parametrize(("concurrency", "status"), [("first-write", 409), ("last-write", 204)])
+async def test_a_delete_honours_a_bare_concurrency(http: httpx.AsyncClient, concurrency: str, status: int) -> None:
+    await http.post("/v1.0/state/s?consistency=strong", json=[{"key": "k", "value": 1}])
+    assert (await http.request("DELETE", "/v1.0/state/s/k", json={"concurrency": concurrency})).status_code == status
+
+
+@pytest.mark.parametrize(
+    ("route", "body"),
+    [
+        ("GET /v1.0/state/s/k", {"consistency": "strnog"}),
+        ("GET /v1.0/state/s/k", {"consistency": 2}),
+        ("DELETE /v1.0/state/s/k", {"concurrency": "last-write", "options": {"concurrency": "first-write"}}),
+        ("POST /v1.0/state/s", [{"key": "k", "value": 1, "consistency": "strong"}]),
+    ],
+)
+async def test_a_bare_option_that_is_not_honoured_is_refused(http: httpx.AsyncClient, route: str, body: Any) -> None:
+    assert (await http.request(*route.split(), json=body)).status_code == 400
 
 
 async def test_no_route_drops_a_condition_or_a_pattern(http: httpx.AsyncClient, cluster: Any) -> None:
