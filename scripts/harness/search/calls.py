@@ -70,13 +70,6 @@ class Call:
         """Whether a listing has told its caller that it may miss writes (R215)."""
         self._open: dict[str, list[int]] = {key: [] for key in step.keys}
         """For each key, the operations without a result. A result belongs to the last of them."""
-        self._replicas = {key: cluster.acting_replicas(key) for key in step.keys}
-
-    def may_be_on_former_replica(self, write: Recorded) -> bool:
-        """Return whether a write with W = 1 may be only on a node that has lost its key since the call (R41)."""
-        if not (write.may_change and write.copies == 1 < self._start.n):
-            return False
-        return not self._replicas[write.key] <= {host.name for host in self._cluster.owners(write.key)}
 
     def is_secondary(self, key: str) -> bool:
         """Return whether the call is a transaction whose primary, its least key, may be another key than `key`."""

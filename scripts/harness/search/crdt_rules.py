@@ -10,7 +10,7 @@ An add and a put with `beside=True` are recorded as "incr", and `remove` as a "d
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from kvnode.testing.checker.keyed import KeyHistory, returned_ns, reveals_value
@@ -22,10 +22,19 @@ from scripts.harness.search.values import numbers
 
 
 class CrdtCheck:
-    """The check of one key."""
+    """The check of one key. `counts_again` is that of `RingChanges`."""
 
-    def __init__(self, history: KeyHistory, setup: Setup, store_type: StoreType) -> None:
-        self._history, self._setup, self._type = history, setup, store_type
+    def __init__(
+        self,
+        history: KeyHistory,
+        setup: Setup,
+        store_type: StoreType,
+        counts_again: Callable[[Operation, Operation], bool] = lambda write, read: False,
+    ) -> None:
+        self._history = history
+        self._setup = setup
+        self._type = store_type
+        self._counts_again = counts_again
 
     def findings(self) -> Iterator[Finding]:
         """Yield a finding for each read with a wrong value or expiry."""
@@ -98,6 +107,8 @@ class CrdtCheck:
         """Return whether `read` is sure to reflect `write`."""
         if _may_precede(read, write):
             return False
+        if self._counts_again(write, read):
+            write = replace(write, copies=1)
         a, b = self._access(write, is_write=True), self._access(read, is_write=False)
         is_in_session = write.session == read.session != ""
         overlaps = a.is_exposed and not b.is_strong and a.copies > b.spare

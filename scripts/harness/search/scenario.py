@@ -31,6 +31,7 @@ from scripts.harness.search.cluster import GRACE_S, PLAIN_CLIENT, Cluster
 from scripts.harness.search.crdt_rules import CrdtCheck
 from scripts.harness.search.holds import Chooser, Holds
 from scripts.harness.search.one_order import as_one_order
+from scripts.harness.search.ring_changes import RingChanges
 from scripts.harness.search.script import Start, Step
 from scripts.harness.search.values import recorded, value_of
 from scripts.harness.search.version_order import check_version_order
@@ -62,12 +63,6 @@ def _seen_at(operations: list[Operation], value: int) -> list[int]:
     return [each.return_ns or 0 for each in operations if each.saw == value and each.f != "exists"]
 
 
-async def _run_in_turn(calls: list[Call], pause_s: float) -> None:
-    for call in calls:
-        await call.run()
-        await asyncio.sleep(pause_s)
-
-
 class Scenario:
     """One scenario in progress. It uses up its cluster."""
 
@@ -76,7 +71,9 @@ class Scenario:
         self._played: list[tuple[Step, list[str]]] = []
         start, self._keys = cluster.start, dict.fromkeys(cluster.start.keys)
         condition = ExtraRule("condition", "A condition follows a write if W + R > N.", partial(_overlaps, start))
-        rules = _START, _FENCING, condition
+        self._changes = RingChanges(cluster, self.now_ns)
+        handover = ExtraRule("handover", "W + R > N holds outside a membership change.", self._overlaps_again)
+        rules = _START, _FENCING, condition, handover
         self.setup = Setup(start.n, start.q1, start.q2, clock_error_s=_CLOCK_ERROR_S, extra_rules=rules)
         self.on_step: Callable[[Step], None] | None = None
         self._recorder, self._locks = Recorder(self.now_ns), LockChecker()
@@ -121,13 +118,12 @@ class Scenario:
     def history(self) -> list[Operation]:
         """Return the operations. A transaction counts as committed on all keys once a call has seen its value."""
         operations = self._recorder.operations
+        self._changes.excuse(operations)
         for call in self._calls.values():
             for at in call.indexes:
                 # Without a fault, every call learns the outcome of an intent in time (R56).
                 if call.is_secondary(operations[at].key) and not self._is_healthy:
                     operations[at] = replace(operations[at], may_be_intent=True)
-                if call.may_be_on_former_replica(operations[at]):
-                    operations[at] = replace(operations[at], copies=0)
             if call.has_warned:
                 operations[call.indexes[0]] = replace(operations[call.indexes[0]], mode="eventual", copies=0)
             if len(call.attempts) > 1 and call is call.attempts[0]:
@@ -141,6 +137,13 @@ class Scenario:
                             operations[at], status="ok", return_ns=min(seen), client="", session=""
                         )
         return operations
+
+    def _overlaps_again(self, a: Operation, b: Operation) -> bool:
+        """Return whether `b` consults the one copy of `a`, a write that is excused only during a membership change."""
+        if not self._changes.counts_again(a, b):
+            return False
+        reads_all = b.is_read and not b.is_strong and self.setup.access(b, is_write=False).spare == 0
+        return reads_all or _overlaps(self.cluster.start, replace(a, copies=1), b)
 
     async def play(self, step: Step, chooser: Chooser | None = None) -> None:
         """Play one step. `chooser` may hold further points."""
@@ -184,7 +187,10 @@ class Scenario:
             calls[0].retry(earlier)
         elif step.id:
             calls[0].operation_id = self._operation_id(step)
-        runs = [call.run() for call in calls] if step.pause is None else [_run_in_turn(calls, step.pause / 1000)]
+        if step.pause is None:
+            runs = [self._changes.run(call) for call in calls]
+        else:
+            runs = [self._run_in_turn(calls, step.pause / 1000)]
         self._tasks += [self._world.loop.start_task(self._world.clients[step.by], run) for run in runs]
         if step.us is None:
             await asyncio.wait(self._tasks[-len(runs) :], timeout=step.ms / 1000)
@@ -192,6 +198,11 @@ class Scenario:
         elif step.us:  # without any pause, two calls of one client share a frame
             await asyncio.sleep(step.us / 1e6)
         return calls[-1]
+
+    async def _run_in_turn(self, calls: list[Call], pause_s: float) -> None:
+        for call in calls:
+            await self._changes.run(call)
+            await asyncio.sleep(pause_s)
 
     def _session(self, step: Step) -> tuple[str, kvclient.Session]:
         """Return the name of the step's session, if it has one, and the object through which it calls."""
@@ -296,7 +307,7 @@ class Scenario:
         """Return the first violation of the rules for the store's type."""
         if (store_type := self.cluster.start.type) == "value":
             return first_violation(history, self.setup)
-        checks = (CrdtCheck(each, self.setup, store_type) for each in by_key(history))
+        checks = (CrdtCheck(each, self.setup, store_type, self._changes.counts_again) for each in by_key(history))
         return next((finding for check in checks for finding in check.findings()), None)
 
     def contradicts(self, read: Operation) -> bool:
