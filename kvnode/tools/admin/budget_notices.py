@@ -58,22 +58,28 @@ async def _usage(kv: Kv) -> dict[str, Any]:
         return {}
 
 
-def warn_about_budgets(directory: Path) -> None:
+def warn_about_budgets(directory: Path, silent: Container[str] = ()) -> None:
     """Print a warning for each store of a local cluster that exceeds its size limit.
 
-    The call first waits for the nodes to measure the stores. `directory` is the cluster's data directory.
+    The call first waits for the nodes to measure the stores. `directory` is the cluster's data directory. The nodes
+    in `silent` have already failed to answer, and are not asked.
     """
     found = target.find(data_dir=directory)
     stores = found.config.stores if found.config else {}
     if budgets := {name: store.bytes_max for name, store in stores.items() if store.bytes_max}:
-        for problem in diagnosis.budget_problems(asyncio.run(_statuses(found, budgets))):
+        nodes = found.config.nodes if found.config else ()
+        skipped = {(node.host, node.port) for node in nodes if node.id in silent}
+        for problem in diagnosis.budget_problems(asyncio.run(_statuses(found, budgets, skipped))):
             output.notice(f"warning: {problem}")
 
 
-async def _statuses(found: target.Target, budgets: dict[str, int]) -> list[NodeStatus]:
+async def _statuses(
+    found: target.Target, budgets: dict[str, int], skipped: Container[tuple[str, int]]
+) -> list[NodeStatus]:
+    addresses = [address for address in found.addresses if address not in skipped]
     end_s = asyncio.get_running_loop().time() + _WAIT_S
     while True:
-        replies = await probe.statuses(found.addresses, found.cluster)
+        replies = await probe.statuses(addresses, found.cluster)
         nodes = [reply for reply in replies if not isinstance(reply, probe.ProbeError)]
         seen = [(node.get("budgets", {}).get(name, {}), size) for node in nodes for name, size in budgets.items()]
         is_done = all(budget.get("is_measured") and budget["bytes_max"] == size for budget, size in seen)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +36,8 @@ class InEffect:
     unknown: str = ""
     """Why the nodes have not reported their settings, or "". `config` then has only what they were given."""
     is_ring_changing: bool = False
+    silent: Mapping[str, str] = field(default_factory=dict)
+    """The error of each node that should serve, but has not answered."""
 
     def has_users_of(self, config: Config) -> bool:
         """Return whether the nodes use the users of `config` or, if none has replied, were given them."""
@@ -68,47 +70,72 @@ def _member(described: Mapping[str, Any], copy: Config) -> NodeConfig:
     return replace(node, zone=described["zone"], weight=described["weight"])
 
 
-async def ask(directory: Path, *, settle: bool = False, node: str = "") -> InEffect:
+async def ask(
+    directory: Path,
+    *,
+    settle: bool = False,
+    node: str = "",
+    earlier: InEffect | None = None,
+    timeout_s: float = probe.TIMEOUT_S,
+) -> InEffect:
     """Return the settings of the cluster in `directory`. Raises ConfigError or LocalError if its files are damaged.
 
     With `settle`, first give the nodes time to take the supervisor's copy, as after a start or a reload. If only
     one `node` reloads, wait only for that one.
+
+    A node that has not answered within `timeout_s`, here or for the command's `earlier` result, is not asked again.
     """
     copy, state = saved_config.load(directory / statefile.CONFIG_FILE), statefile.load(directory)
     names = {each.id for each in state.nodes if each.state == "serving"} if state else set()
     loop = asyncio.get_running_loop()
     until_s = loop.time() + _SETTLE_S
+    silent = dict(earlier.silent) if earlier else {}
     while True:
+        asked = [each for each in copy.nodes if each.id in names and each.id not in silent]
         try:
-            found = await _ask_once(copy, [each for each in copy.nodes if each.id in names])
+            nodes, errors = await _statuses(copy, asked, timeout_s)
+            silent |= errors
+            found = replace(await _with_ring(copy, nodes), silent=silent)
         except (probe.ProbeError, KvError) as error:
-            return InEffect(copy, unknown=str(error))
+            return InEffect(copy, unknown=str(error), silent=silent)
         awaited = replace(found, nodes=[each for each in found.nodes if node in ("", each["node"])])
         if not settle or _is_settled(awaited, copy) or loop.time() >= until_s:
             return found
         await asyncio.sleep(_POLL_S)
 
 
-async def _ask_once(copy: Config, serving: Sequence[NodeConfig]) -> InEffect:
+async def _send(copy: Config, node: NodeConfig, query: m.Message, timeout_s: float) -> probe.Reply:
     identity = target.admin_credentials(copy)
-    errors = []
+    return await probe.request(node.host, node.port, copy.cluster_name, query, timeout_s, identity)
 
-    async def send(node: NodeConfig, query: m.Message) -> probe.Reply:
-        return await probe.request(node.host, node.port, copy.cluster_name, query, probe.CHANGE_TIMEOUT_S, identity)
+
+async def _statuses(
+    copy: Config, asked: Sequence[NodeConfig], timeout_s: float
+) -> tuple[list[NodeStatus], dict[str, str]]:
+    """Return the statuses of the nodes that serve, and the error of each node that does not answer."""
+    errors = {}
 
     async def status(node: NodeConfig) -> Any:
         try:
-            return (await send(node, m.Status(1))).message.stats
+            return (await _send(copy, node, m.Status(1), timeout_s)).message.stats
         except probe.ProbeError as error:
-            errors.append(error)
+            errors[node.id] = str(error)
             return {}
 
-    nodes = list(filter(probe.serves_clients, await asyncio.gather(*map(status, serving))))
+    nodes = await asyncio.gather(*map(status, asked))
+    return list(filter(probe.serves_clients, nodes)), errors
+
+
+async def _with_ring(copy: Config, nodes: Sequence[NodeStatus]) -> InEffect:
+    """Ask one of `nodes` for the ring and the stores, and combine all replies. Raises ProbeError."""
     if not nodes:
-        raise errors[0] if errors else probe.ProbeError("no node serves")
+        raise probe.ProbeError("no serving node has answered")
     # Without a record, the nodes of one epoch may differ (R120). One that has not taken its file must not be hidden.
     latest = max(nodes, key=lambda node: (node["epoch"], bool(node.get("settings", {}).get("stores_differ"))))
-    ring = await send(copy.node(latest["node"]), m.ChangeMembership(1, "", "", "", 0, b""))
+    # This needs the longer timeout, because the node itself waits for a silent peer.
+    ring = await _send(
+        copy, copy.node(latest["node"]), m.ChangeMembership(1, "", "", "", 0, b""), probe.CHANGE_TIMEOUT_S
+    )
     return from_replies(copy, nodes, Table(ring.welcome), ring.message.stats)
 
 

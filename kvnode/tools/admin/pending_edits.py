@@ -167,7 +167,15 @@ def of_cluster(effect: InEffect, path: Path | None) -> list[Pending]:
 def messages(effect: InEffect, path: Path | None) -> list[str]:
     """Return the messages of `of_cluster`, after a warning if the nodes have not confirmed their settings."""
     unknown = [f"the settings in effect are unknown ({effect.unknown})"] if effect.unknown else []
-    return unknown + [pending.message for pending in of_cluster(effect, path)]
+    return unknown + silent_nodes(effect) + [pending.message for pending in of_cluster(effect, path)]
+
+
+def silent_nodes(effect: InEffect) -> list[str]:
+    """Return a warning for each node that has not answered."""
+    return [
+        f"{name} did not answer, so its settings are unknown ({error}); check it with `kvnode status`"
+        for name, error in sorted(effect.silent.items())
+    ]
 
 
 def note(directory: Path, path: Path | None) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 from kvclient import ConfigError
 from kvnode.config import Config
 from kvnode.local import discovery, edits, plan, statefile
-from kvnode.tools.admin import in_effect, output, pending_edits, store_summary
+from kvnode.tools.admin import in_effect, output, pending_edits, probe, store_summary
 from kvnode.util.sanitize import sanitize_line
 
 
@@ -40,7 +40,8 @@ class StartReport:
         running, effect = {child.id for child in children if child.pid}, None
         if running and with_settings:  # before the table, after which a script may use or stop the cluster
             with suppress(ConfigError, statefile.LocalError):  # the directory is gone, which the supervisor reports
-                effect = await in_effect.ask(self._planned.data_dir, settle=True)
+                # Nodes that have only just started may be busy.
+                effect = await in_effect.ask(self._planned.data_dir, settle=True, timeout_s=probe.CHANGE_TIMEOUT_S)
         rows = [(child.id, child.state, child.address, child.pid or "-") for child in children]
         output.try_echo(output.table(("node", "state", "address", "pid"), rows))
         if not running:

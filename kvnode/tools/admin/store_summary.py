@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from kvclient.internal import CALLS, Quorum, default_quorums, parse_settings
@@ -41,6 +41,23 @@ def quorum_warnings(stores: Mapping[str, Fields]) -> list[str]:
         for text in _warnings(stores[name]):
             alike.setdefault(text, []).append(name)
     return [f"{_name_stores(names)}: {text}" for text, names in alike.items()]
+
+
+def ring_change_warning(stores: Iterable[tuple[str, Fields]]) -> str:
+    """Return one line about the stores whose W + R > N does not hold during a membership change (R41), or ""."""
+    names = sorted({name for name, fields in stores if _overlaps_without_majorities(fields)})
+    if not names:
+        return ""
+    return (
+        f"{_name_stores(names)}: until every node has finished this change, a read can miss a write although"
+        ' W + R > N; to prevent that, make both W and R majorities, or use the level "quorum"'
+    )
+
+
+def _overlaps_without_majorities(fields: Fields) -> bool:
+    settings = parse_settings(dict(fields))
+    w, r = default_quorums(settings)
+    return w + r > settings.replicas and min(w, r) < settings.majority
 
 
 def _warnings(fields: Fields) -> Iterator[str]:

@@ -96,6 +96,8 @@ def _note_other_edits(cluster: ClusterOptions, directory: Path, runner: ApplyRun
     has_read_edits = file is None or cluster.config is not None or cluster.data_dir is None
     with suppress(ConfigError, LocalError):  # the command has done its work, and must not fail now
         effect = asyncio.run(in_effect.ask(directory, settle=runner.has_reloaded))
+        for message in pending_edits.silent_nodes(effect):
+            output.notice(message)
         for pending in pending_edits.of_cluster(effect, file):
             if not (pending.is_shown_by_plan and has_read_edits) and pending.message != runner.refusal:
                 output.notice(pending.message)
@@ -230,6 +232,10 @@ class ApplyRunner(ChangeRunner):
         sizes = self._sizes(consequences.with_new_budget(planned.changes, self._tables))
         refuses = self._config.undeclared_stores == "refuse"
         self._warn(consequences.of_settings(planned.changes, self._tables, sizes, refuses_undeclared=refuses))
+
+    def _store_settings(self) -> list[tuple[str, Stats]]:
+        in_file = [(name, asdict(store)) for name, store in self._config.stores.items()]
+        return [*super()._store_settings(), *in_file]
 
     def _show(self, before: Stats, planned: Stats) -> None:
         from kvnode.core.store_record import Change

@@ -287,6 +287,7 @@ class ChangeRunner:
         are_running = [self._start(name) for name in starts] if self._supervised else []
         if not all(are_running):
             self._show_without_nodes(starts)
+            self._warn_of_stale_reads()
             return
         before = self._ask(QUERY)
         planned = self._send(m.CHANGE_DRY_RUN)
@@ -296,6 +297,7 @@ class ChangeRunner:
         ):
             self._reject({"refused": "--also-dead needs release 0.8 or later; upgrade the running nodes first"})
         self._show(before, planned)
+        self._warn_of_stale_reads()
         if self._dry_run:
             return
         self._confirm()
@@ -338,6 +340,23 @@ class ChangeRunner:
         staying = [node for node in planned["nodes"] if node["stays"]]
         for warning in (*survival.similar_zones(node["zone"] for node in staying), *self._mismatches(staying)):
             output.notice(f"warning: {warning}")
+
+    def _warn_of_stale_reads(self) -> None:
+        from kvnode.tools.admin import probe, store_summary
+
+        try:
+            warning = store_summary.ring_change_warning(self._store_settings())
+        except probe.ProbeError as error:  # advice must not keep the change from starting
+            warning = f"the W and R of the stores were not checked: {error}"
+        if warning:
+            output.notice(f"warning: {warning}")
+
+    def _store_settings(self) -> list[tuple[str, Stats]]:
+        """Return the settings on which programs may rely during the change, with their stores. Raises ProbeError."""
+        from kvnode.tools.admin import probe
+
+        table = asyncio.run(probe.table(self._found.addresses, self._found.cluster))
+        return list(table.store_fields.items())
 
     def _mismatches(self, nodes: Sequence[Stats]) -> list[str]:
         """Ask the `nodes` of a planned ring where they run, and return a warning if that ring disagrees (R236)."""

@@ -130,7 +130,7 @@ def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
     output.line(
         f"{node or 'every node'} is reloading its certificates, and the users and stores in {file}; see its log"
     )
-    after = asyncio.run(in_effect.ask(directory, settle=True, node=node))
+    after = asyncio.run(in_effect.ask(directory, settle=True, node=node, earlier=before))
     label = "requested: " if after.unknown else ""
     changes = [label + change for change in edits.of_stores(before.config, after.config)]
     for edit in dict.fromkeys([*changes, *reply.get("edits", ())]):  # a supervisor of release 0.9 lists stores too
@@ -138,7 +138,7 @@ def reload(node: str, config: Path | None, data_dir: Path | None) -> None:
     for each in reply["nodes"]:
         if each["state"] in ("down", "paused") and node in ("", each["id"]):
             output.notice(f"{each['id']} is {each['state']} and will reload when it is running again")
-    warn_about_budgets(directory)
+    warn_about_budgets(directory, after.silent)
     for message in pending_edits.messages(after, pending_edits.user_file(directory, config, data_dir)):
         output.notice(message)
 

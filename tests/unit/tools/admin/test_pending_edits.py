@@ -145,7 +145,7 @@ def test_a_reload_that_no_node_confirms_still_names_a_lower_w(tmp_path, monkeypa
 
     monkeypatch.setattr(statefile, "send_request", reload)
     monkeypatch.setattr(statefile, "running", lambda _: None)
-    monkeypatch.setattr(budget_notices, "warn_about_budgets", lambda _: None)
+    monkeypatch.setattr(budget_notices, "warn_about_budgets", lambda *_: None)
     printed = CliRunner().invoke(cli, ["reload", "--config", str(file)], catch_exceptions=False).output
     assert "requested: [stores.default] w: 2 -> 1" in printed
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -183,3 +184,24 @@ def test_a_member_that_the_file_omits_is_named(world, capsys, weight, code):
     text = "".join(capsys.readouterr())
     assert "remove it with `kvnode leave n3`" in text
     assert text.count("matches") == text.count("except that it keeps n3") == 1
+
+
+def stale_read_warnings(capsys):
+    """Return the subject of each warning about W + R > N."""
+    return [line.split(": ")[2] for line in capsys.readouterr().err.splitlines() if "W + R > N" in line]
+
+
+def test_a_ring_change_names_only_the_stores_that_overlap_without_majorities(world, capsys):
+    safe = {"c": {"w": 2, "r": 2}, "d": {"w": 2}, "e": {"w": 3, "consistency": "quorum"}}
+    assert apply(file(2.0, **safe), dry_run=True) == 0
+    assert stale_read_warnings(capsys) == []
+    assert apply(file(2.0, a={"w": 3}, b={"r": 3}, **safe), dry_run=True) == 0
+    assert stale_read_warnings(capsys) == ["stores 'a', 'b'"]
+
+
+def test_the_settings_in_effect_get_a_warning_only_when_the_ring_changes(world, capsys):
+    assert apply(file(a={"w": 3})) == 0
+    assert stale_read_warnings(capsys) == []
+    time.sleep(1)
+    assert apply(file(2.0), dry_run=True, as_json=True) == 0
+    assert stale_read_warnings(capsys) == ["store 'a'"]
