@@ -23,7 +23,7 @@ def check(config: Config, source: Path | None) -> None:
         return
     # Only the nodes' directories move, because the one above them has the cluster's settings.
     nodes = sorted(file.parent for file in directory.glob(f"*/{data_dir.IDENTITY_FILE}"))
-    aside = Path(f"{directory}.rocksdb")
+    aside = Path(f"{directory}.rocksdb")  # It is outside, so that removing a failed restore keeps the data.
     backup, place = aside / "backup.jsonl.gz", ["--data-dir", directory]
     own_file = ["--config", source] if source and not saved_config.is_saved_copy(source) else []
     up = _command("kvnode", "up", "--detach", *own_file, *place)
@@ -34,6 +34,7 @@ def check(config: Config, source: Path | None) -> None:
         up,
         "2. Stop all programs that write to it. Then, still with the old Python, back it up and move it aside:",
         _command("mkdir", aside),
+        f"{_command('echo', '*')} > {shlex.quote(str(aside / '.gitignore'))}",
         _command("kvnode", "backup", backup, *place),
         _command("kvnode", "down", *place),
         _command("mv", *nodes, aside),

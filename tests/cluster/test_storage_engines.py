@@ -94,11 +94,14 @@ def test_the_printed_steps_move_a_local_cluster_to_a_python_without_rocksdb(tmp_
     try:
         refused = run("kvnode up --detach --data-dir 'my data'", new_python)
         assert "uses RocksDB" in refused.stderr
+        untracked = run("git init -q && git status --porcelain").stdout
+        assert "sitecustomize.py" in untracked
         for step in [line.strip() for line in refused.stderr.splitlines() if line.startswith("     ")]:
             done = run(step, new_python if "--restore" in step else None)
             assert done.returncode == 0, done.stderr
         assert engines(cluster) == ["sqlite"]
         assert listed(cluster) == VALUES
+        assert run("git status --porcelain").stdout == untracked
     finally:
         cluster.kvnode("down")
 
