@@ -300,11 +300,11 @@ class SqliteDatabase:
     def _needs_bytes(self, log_bytes: int) -> int:
         # A split block needs a second page even if it gained only one small row.
         split_bytes = min(self._size_bytes, self._sizes.compaction_bytes)
-        growth_bytes = split_bytes + self._owed_bytes() + sum(copy.remaining_bytes for copy in self._copies)
+        growth_bytes = split_bytes + self._owed_bytes()
         return self._sizes.flush_needs(log_bytes) + self._journal_bytes_max + growth_bytes
 
     def _spare_bytes(self) -> int:
-        """Return the free space beyond the reserve, which includes what the copies of snapshots have yet to write."""
+        """Return the free space beyond the reserve."""
         reserve_bytes = self._sizes.reserve_bytes(self._reserve_bytes_min, self._needs_bytes(0))
         return free_bytes(self._path) - reserve_bytes
 
@@ -390,10 +390,21 @@ class SqliteDatabase:
             states = [state for state in self._frozen if state.spare is not None and state is not self._state]
         for state in states:
             is_due = journal_bytes > self._copy_threshold_bytes(state.size_bytes)
-            if is_due and self._spare_bytes() > state.size_bytes + journal_bytes:  # The journal may double meanwhile.
+            wanted_bytes = state.size_bytes + journal_bytes  # The journal may double meanwhile.
+            if is_due and self._spare_bytes() > self._uncopied_bytes() + wanted_bytes:
                 file = self._path / files.COPY.format(next(self._copy_numbers))
                 running = [copy for copy in self._copies if copy.thread.is_alive()]
-                self._copies = *running, Copy(state, file, lambda: self._spare_bytes() < 0)
+                self._copies = *running, Copy(state, file, self._must_abandon_copy)
+
+    def _uncopied_bytes(self) -> int:
+        return sum(copy.remaining_bytes for copy in self._copies)
+
+    def _must_abandon_copy(self) -> bool:
+        """Return whether the copies no longer fit, because writes or other nodes on the disk have taken their room.
+
+        A copy stops short of the reserve, where every node on the disk would reject writes and close its snapshots.
+        """
+        return self._spare_bytes() < max(self._uncopied_bytes(), self._sizes.buffer_bytes)
 
     @staticmethod
     def _copy_threshold_bytes(size_bytes: int) -> float:

@@ -1,12 +1,13 @@
 """A committed state of the database, and the private copy to which a long backup moves (R68, R115).
 
 SQLite cannot empty its journal while a connection reads an earlier state, and each write then adds a page to it. A
-thread therefore copies such a state to a file of its own, and removes that file when the backup ends. The node needs
-nothing in the copy, so a failure to write or read it fails only the backup.
+thread therefore copies such a state to a file of its own, and removes that file when the backup ends. If the copy
+cannot be written, the state stays in the journal. If it cannot be read later, only the backup fails.
 """
 
 from __future__ import annotations
 
+import logging
 import sqlite3
 import threading
 import weakref
@@ -22,6 +23,8 @@ from kvnode.server.storage.sqlite.reader import Reader
 
 _STEP_PAGES: Final = 256
 
+_log = logging.getLogger("kvnode.storage")
+
 
 class State:
     """The rows after one commit. They stay readable while this object is referenced."""
@@ -34,7 +37,7 @@ class State:
         self.source: Reader | Copy = reader
 
     def rows(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows with start <= key < end. Raises SnapshotLost if the state's copy has failed."""
+        """Yield the rows with start <= key < end. Raises SnapshotLost if the state's copy cannot be read."""
         yield from self.source.rows(start, end, False)
 
 
@@ -44,14 +47,13 @@ class Copy:
     def __init__(self, state: State, file: Path, lacks_room: Callable[[], bool]) -> None:
         self.remaining_bytes = state.size_bytes
         """The space that the file has yet to take."""
-        self.has_moved = threading.Event()
-        """Set once the state no longer pins the journal, even if the copy has failed."""
+        self.has_ended = threading.Event()
+        """Set once the state has moved to the copy, or the copy was abandoned."""
         self._was_awaited = False
         self._file = file
         self._lacks_room = lacks_room
         self._original, state.spare = state.spare, None
         self._reader: Reader | None = None
-        self._problem = ""
         is_dropped = self._is_dropped = threading.Event()
         self._state = weakref.ref(state, lambda _: is_dropped.set())
         self.thread = threading.Thread(target=self._run, name="kvnode-snapshot", daemon=True)
@@ -59,8 +61,7 @@ class Copy:
 
     def rows(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows with start <= key < end. Raises SnapshotLost."""
-        if self._reader is None:
-            raise SnapshotLost(f"its copy {self._file} cannot be written ({self._problem})")
+        assert self._reader is not None
         try:
             yield from self._reader.rows(start, end, reverse)
         except StorageError as error:
@@ -68,10 +69,10 @@ class Copy:
             raise SnapshotLost(f"its copy {self._file} {problem} ({error.__cause__})") from error
 
     def wait_once(self, timeout_s: float) -> None:
-        """Wait for `has_moved`. Later calls return at once, so that a slow copy delays only one flush."""
+        """Wait for `has_ended`. Later calls return at once, so that a slow copy delays only one flush."""
         if not self._was_awaited:
             self._was_awaited = True
-            self.has_moved.wait(timeout_s)
+            self.has_ended.wait(timeout_s)
 
     def close(self) -> None:
         """Stop copying, and remove the file."""
@@ -87,10 +88,17 @@ class Copy:
                 connection.executescript(files.READ_SETTINGS)
                 self._reader = Reader(connection, self._file.parent)
             except (OSError, sqlite3.Error) as error:
-                self._problem = str(error)
+                if not self._is_dropped.is_set():
+                    _log.warning(
+                        "the snapshot of a backup stays in SQLite's journal, which grows until the backup ends,"
+                        " because its copy %s cannot be written (%s)",
+                        self._file,
+                        str(error),  # A log record that kept the traceback would pin the journal.
+                    )
+                stack.close()  # A flush that waits for the copy needs its space.
                 return
             finally:
-                self._move()
+                self._end()
             self._is_dropped.wait()
 
     def _write(self) -> None:
@@ -105,10 +113,11 @@ class Copy:
         if self._is_dropped.is_set():
             raise OSError("the snapshot is closed")
         if self._lacks_room():
-            raise OSError("the disk is full")
+            raise OSError("the disk has no room for it")
 
-    def _move(self) -> None:
-        if (state := self._state()) is not None:
+    def _end(self) -> None:
+        if self._reader is not None and (state := self._state()) is not None:
             state.source = self
-        self._original, self.remaining_bytes = None, 0
-        self.has_moved.set()
+        self._original = None
+        self.remaining_bytes = 0
+        self.has_ended.set()

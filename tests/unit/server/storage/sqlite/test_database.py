@@ -419,14 +419,14 @@ def test_flushes_continue_while_a_copy_is_stalled(database, snapshots, monkeypat
         monkeypatch.setattr(sqlite_database, "COPY_WAIT_S", wait_s)
         store(database, version(number))
     (copy,) = database._copies
-    assert not copy.has_moved.is_set()
+    assert not copy.has_ended.is_set()
     may_continue.set()
-    assert copy.has_moved.wait(60)
+    assert copy.has_ended.wait(60)
     assert list(snapshots[0](b"")) == version(0)
 
 
 @pytest.mark.slow
-def test_an_unwritten_copy_counts_against_the_reserve(database, snapshots, monkeypatch):
+def test_an_unwritten_copy_takes_no_space_from_writes(database, snapshots, monkeypatch):
     before, during, write = database.measure(True), [], states.Copy._write
 
     def observed(copy):
@@ -436,8 +436,7 @@ def test_an_unwritten_copy_counts_against_the_reserve(database, snapshots, monke
 
     monkeypatch.setattr(states.Copy, "_write", observed)
     store(database, version(1))
-    assert during == [before.needs_bytes + before.footprint.rows_bytes]
-    assert database.measure(True).needs_bytes == before.needs_bytes
+    assert during == [before.needs_bytes]
 
 
 @pytest.mark.slow
@@ -452,15 +451,43 @@ def test_a_snapshot_stays_in_the_journal_if_its_copy_would_take_the_reserve(tmp_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("problem", ["the disk is full", "is damaged"])
-def test_a_failed_copy_fails_only_its_snapshot(database, snapshots, tmp_path, monkeypatch, problem):
+@pytest.mark.parametrize(("room_share", "is_copied"), [(0.7, False), (1.1, True)])
+def test_a_copy_whose_room_another_node_takes_keeps_the_reserve_and_the_snapshot(
+    tmp_path, monkeypatch, caplog, room_share, is_copied
+):
+    """R68. Once the copy has begun, the disk has only `room_share` of its size and a write buffer to spare."""
+    copy = tmp_path / "snapshot-1.tmp"
+    reserve_bytes = 10**9
+    spare = []
+
+    def free_bytes(path):
+        if not copy.exists():
+            return 2 * reserve_bytes
+        spare.append(room_bytes - copy.stat().st_size)
+        return reserve_bytes + spare[-1]
+
+    monkeypatch.setattr(sqlite_database, "COPY_WAIT_S", 60)
+    monkeypatch.setattr(sqlite_database, "free_bytes", free_bytes)
+    with closing(SqliteDatabase(tmp_path, replace(LIMITS, disk_reserve_bytes=reserve_bytes))) as database:
+        store(database, version(0))
+        room_bytes = room_share * database.measure(True).footprint.rows_bytes + LIMITS.write_buffer_bytes
+        snapshot = database.freeze(END)
+        store(database, version(1))
+        assert list(snapshot(b"")) == version(0)
+        assert min(spare) > 0
+        assert copy.exists() == is_copied
+        assert ("the disk has no room for it" in caplog.text) != is_copied
+        del snapshot
+        store(database, version(2))
+        assert journal_bytes(tmp_path) == 0
+
+
+@pytest.mark.slow
+def test_a_damaged_copy_fails_only_its_snapshot(database, snapshots, tmp_path):
     copy = tmp_path / "rows" / "snapshot-1.tmp"
-    if problem == "the disk is full":
-        monkeypatch.setattr(sqlite_database, "free_bytes", lambda path: 0 if copy.exists() else 1 << 40)
     store(database, version(1))
-    if problem == "is damaged":
-        overwrite(copy, copy.stat().st_size // 2, 10_000)
-    with pytest.raises(SnapshotLost, match=problem):
+    overwrite(copy, copy.stat().st_size // 2, 10_000)
+    with pytest.raises(SnapshotLost, match="is damaged"):
         list(snapshots[0](b""))
     store(database, version(2))
     assert list(database.scan(b"", END)) == version(2)
