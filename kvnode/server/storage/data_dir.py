@@ -4,7 +4,8 @@
     identity.json   format, cluster, node, node_id, incarnation, since, boot_id, clean, volatile, has_rows,
                     is_bound, crc32c; with SQLite also engine and base_format
     ring.json       the last ring that the node served (`process.bootstrap`), crc32c; absent until it serves
-    progress.json   node_id, and the cycle, salt and sequence of a checkpoint that is durable in rows/, crc32c
+    progress.json   node_id, and the cycle, salt and sequence of a checkpoint that is durable in rows/, crc32c;
+                    also resumed, from a start that resumes the log until the next checkpoint
     restored.json   the digest of the backup and settings that `--restore` built the directory from, crc32c
     clone.json      why a peer rejected the directory as a clone, crc32c; it prevents further starts
     rows/           the storage engine's files
@@ -35,7 +36,7 @@ from kvclient.net.files import read_json
 from kvnode.server.storage import backends, sectors
 from kvnode.server.storage.database import Backend, LastRun
 from kvnode.server.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
-from kvnode.server.storage.log.records import NO_CHECKPOINT, Checkpoint
+from kvnode.server.storage.log.records import NOT_RESUMED, Checkpoint, Resumption
 from kvnode.util import files, system
 
 IDENTITY_FILE = "identity.json"
@@ -259,12 +260,14 @@ class DataDirectory:
         if read_ring(self.path) != fields:
             _write(self.path, RING_FILE, fields)
 
-    def save_progress(self, checkpoint: Checkpoint) -> None:
+    def save_progress(self, checkpoint: Checkpoint, resumed: Resumption) -> None:
         """Durably record in `progress.json` that the database holds all rows up to the log position `checkpoint`.
 
         It may be called off the event loop, by one thread at a time.
         """
-        fields = dict(zip(_PROGRESS_FIELDS, checkpoint, strict=True))
+        fields: dict[str, Any] = dict(zip(_PROGRESS_FIELDS, checkpoint, strict=True))
+        if resumed != NOT_RESUMED:
+            fields["resumed"] = list(resumed)
         _write(self.path, PROGRESS_FILE, {"node_id": self.identity.node_id, **fields})
 
     def mark_clean(self) -> None:
@@ -329,9 +332,11 @@ def _last_run(path: Path, identity: DirectoryIdentity) -> LastRun:
     against.
     """
     progress = _read_if_intact(path / PROGRESS_FILE) or {}
-    is_own = progress.get("node_id") == identity.node_id
-    reached = Checkpoint(*(progress[name] for name in _PROGRESS_FIELDS)) if is_own else NO_CHECKPOINT
-    return LastRun(identity.has_rows, identity.clean, reached=reached)
+    if progress.get("node_id") != identity.node_id:
+        return LastRun(identity.has_rows, identity.clean)
+    reached = Checkpoint(*(progress[name] for name in _PROGRESS_FIELDS))
+    resumed = Resumption(*progress.get("resumed", NOT_RESUMED))
+    return LastRun(identity.has_rows, identity.clean, reached=reached, resumed=resumed)
 
 
 def cluster_served(path: Path) -> str | None:

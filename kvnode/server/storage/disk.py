@@ -97,7 +97,7 @@ class DiskEngine:
         *,
         backend: Backend | None = None,
         recovery: Recovery | None = None,
-        save_progress: SaveProgress = lambda checkpoint: None,
+        save_progress: SaveProgress = lambda checkpoint, resumed: None,
     ) -> Self:
         """Open or create the database in the directory `path`, blocking while its write-ahead log is replayed.
 

@@ -30,7 +30,7 @@ from kvnode.server.storage.database import Database, Recovery
 from kvnode.server.storage.group_commit import Callback, Group, GroupCommitter
 from kvnode.server.storage.log.files import WITNESS
 from kvnode.server.storage.log.pending_rows import Item, PendingRows, overlay
-from kvnode.server.storage.log.records import CHECKPOINT_KEY, Checkpoint, Rows, record_at
+from kvnode.server.storage.log.records import CHECKPOINT_KEY, NOT_RESUMED, Checkpoint, Resumption, Rows, record_at
 from kvnode.server.storage.log.writer import LogWriter
 from kvnode.server.storage.name_index import NameIndex
 from kvnode.server.storage.row_codec import decode, decode_content, with_checksum
@@ -62,10 +62,10 @@ _BARRIER: Final = "checkpoint"
 """The name of a metadata value that never exists. Removing it forces a group commit without changing anything."""
 
 T = TypeVar("T")
-SaveProgress = Callable[[Checkpoint], None]
+SaveProgress = Callable[[Checkpoint, Resumption], None]
 """A function that durably saves, in a file outside the database, the log position that the database has reached.
 
-It blocks, and may be called on any thread.
+It also saves the start that has resumed the log since then, if any. It blocks, and may be called on any thread.
 """
 
 
@@ -95,7 +95,8 @@ def open_log(recovery: Recovery, database: Database, salt: int, segment_bytes: i
             _write_blocking(database, [index.opened(start.cycle)])
             database.flush()  # A killed process may have left its last checkpoint only in the page cache.
         log.append({}, True)  # A log without this record has lost its content.
-        save(start)
+        # A resumed log keeps its checkpoint, which therefore cannot tell these files from an older copy (R118).
+        save(start, NOT_RESUMED if tail is None else Resumption(tail.position.sequence, database.sequence))
     except BaseException:
         log.close()
         raise
@@ -305,7 +306,7 @@ class LoggedRows:
         pending.update(self._previous.rows | self._current.rows)
         closed = self.log.position._replace(sequence=0)
         _store(self._database, pending, closed, self.index)
-        self._save_progress(closed)
+        self._save_progress(closed, NOT_RESUMED)
         self.log.remove()
 
     # -- Group commits
@@ -396,7 +397,7 @@ class LoggedRows:
         target = self._target
         assert target is not None
         self._database.flush()
-        self._save_progress(target)
+        self._save_progress(target, NOT_RESUMED)
 
     def _end_checkpoint(self) -> None:
         if not self._is_running:

@@ -87,7 +87,9 @@ def read_stopped(directory: Path) -> Iterator[OfflineRows]:
     with data_dir.kept_stopped(directory):
         backend, last = backends.load(data_dir.engine_of(directory), directory), data_dir.last_run(directory)
         with backend.read_stopped(rows, last, damage) as database:
-            latest, lost, lost_files = log_recovery.salvage(LogFolder(rows), database.checkpoint, last.reached)
+            latest, lost, lost_files = log_recovery.salvage(
+                LogFolder(rows), database.checkpoint, last.reached, last.resumed
+            )
             damage.add(*lost_files, rows=lost)
             logged = PendingRows()
             logged.update(latest)

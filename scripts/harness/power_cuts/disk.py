@@ -16,7 +16,7 @@ from pathlib import Path
 
 from kvnode.server.storage import name_codec
 from kvnode.server.storage.log.pending_rows import Item
-from kvnode.server.storage.log.records import NO_CHECKPOINT, Checkpoint
+from kvnode.server.storage.log.records import NO_CHECKPOINT, NOT_RESUMED, Checkpoint, Resumption
 
 SECTOR_BYTES = 512
 PHYSICAL_BYTES = 4096
@@ -177,6 +177,7 @@ class SimDisk:
         self.database = SimDatabase(self, {})
         self.progress = NO_CHECKPOINT
         """The checkpoint that is recorded outside the database."""
+        self.resumed = NOT_RESUMED
         self.on_write: Callable[[], None] = lambda: None
         """Called after every step that changes the disk."""
         self._files: dict[str, SimFile] = {}
@@ -210,9 +211,10 @@ class SimDisk:
         self._listed = dict(self._files)
         self.on_write()
 
-    def save_progress(self, checkpoint: Checkpoint) -> None:
+    def save_progress(self, checkpoint: Checkpoint, resumed: Resumption) -> None:
         """Record a checkpoint, atomically and durably."""
         self.progress = checkpoint
+        self.resumed = resumed
         self.on_write()
 
     def with_database(self, rows: dict[bytes, bytes]) -> SimDisk:
@@ -227,6 +229,18 @@ class SimDisk:
         disk._files = {name: SimFile(disk) for name in disk._files}
         return disk
 
+    def log_files(self) -> dict[str, bytes]:
+        """Return a copy of the log's files."""
+        return {name: file.cached for name, file in self._files.items()}
+
+    def with_log(self, files: dict[str, bytes]) -> SimDisk:
+        """Return the disk with its flushed rows, but with `files` as the log. This draws no random number."""
+        disk = SimDisk(self.rng)
+        disk.database = SimDatabase(disk, dict(self.database._flushed))
+        disk.save_progress(self.progress, self.resumed)
+        disk._files = {name: SimFile(disk, content) for name, content in files.items()}
+        return disk
+
     def after_failed_sync(self) -> SimDisk:
         """Return the disk as a process would leave it that stops now, because it cannot sync the log."""
         disk = self.crashed(is_power_cut=False)
@@ -237,7 +251,9 @@ class SimDisk:
     def crashed(self, *, is_power_cut: bool) -> SimDisk:
         """Return the disk as a power cut or a killed process would leave it now. This disk is unchanged."""
         disk = SimDisk(self.rng)
-        disk.database, disk.progress = self.database.after_crash(disk), self.progress
+        disk.database = self.database.after_crash(disk)
+        disk.progress = self.progress
+        disk.resumed = self.resumed
         if is_power_cut:
             for name in sorted({*self._files, *self._listed}):
                 if file := self.rng.choice((self._files, self._listed)).get(name):

@@ -15,6 +15,7 @@ from kvnode.server.storage.log.pending_rows import PendingRows
 from kvnode.server.storage.log.records import (
     BLOCK_BYTES,
     NO_CHECKPOINT,
+    NOT_RESUMED,
     Checkpoint,
     Rows,
     decode_payload,
@@ -62,8 +63,8 @@ def no_sequence_check() -> Patch:
     """Recovery replays every intact record of the cycle in file order, even one from a segment's earlier use."""
     recover = log_recovery.recover
 
-    def mutant(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, manifest: str) -> Any:
-        _, tail = recover(folder, checkpoint, reached, manifest)
+    def mutant(folder: LogFolder, checkpoint: Checkpoint, *others: Any) -> Any:
+        _, tail = recover(folder, checkpoint, *others)
         files = (folder.read(name) or b"" for name in SEGMENTS if checkpoint.sequence)
         segments = [list(find_records(data, checkpoint.cycle, checkpoint.salt)) for data in files]
         rows: Rows = {}
@@ -105,7 +106,7 @@ def progress_before_flush() -> Patch:
     flush = LoggedRows._flush
 
     def mutant(rows: LoggedRows) -> None:
-        rows._save_progress(rows._target or NO_CHECKPOINT)
+        rows._save_progress(rows._target or NO_CHECKPOINT, NOT_RESUMED)
         flush(rows)
 
     return patch.object(LoggedRows, "_flush", mutant)
@@ -114,7 +115,9 @@ def progress_before_flush() -> Patch:
 def blank_log_is_empty() -> Patch:
     """Recovery does not require the record at a recorded checkpoint."""
     search = log_recovery._search
-    return patch.object(log_recovery, "_search", lambda folder, files, at, _: search(folder, files, at, NO_CHECKPOINT))
+    return patch.object(
+        log_recovery, "_search", lambda folder, files, at, *_: search(folder, files, at, NO_CHECKPOINT, NOT_RESUMED)
+    )
 
 
 def no_opening_record() -> Patch:
@@ -181,6 +184,21 @@ def resumes_by_overwriting() -> Patch:
     return patch.object(SimDisk, "replace", mutant)
 
 
+def resumes_unrecorded() -> Patch:
+    """Recovery does not require the record of a start that resumed the log."""
+    return patch.object(log_recovery, "_require_start", lambda contents, sequence: None)
+
+
+def resumes_behind_the_database() -> Patch:
+    """Recovery accepts an outdated log while the database's checkpoint is not yet recorded."""
+    search = log_recovery._search
+
+    def mutant(folder: LogFolder, files: dict[str, bytes], at: Checkpoint, reached: Checkpoint, resumed: Any) -> Any:
+        return search(folder, files, at, reached if at == reached else NO_CHECKPOINT, resumed)
+
+    return patch.object(log_recovery, "_search", mutant)
+
+
 MUTANTS: dict[str, Callable[[], Patch]] = {
     mutant.__name__: mutant
     for mutant in (
@@ -202,5 +220,7 @@ MUTANTS: dict[str, Callable[[], Patch]] = {
         resumes_without_checkpoint,
         resumes_after_failed_sync,
         resumes_by_overwriting,
+        resumes_unrecorded,
+        resumes_behind_the_database,
     )
 }

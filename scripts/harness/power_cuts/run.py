@@ -9,8 +9,9 @@ Every recovery must succeed, and find the state after some whole number of updat
 update that was acknowledged as synced and, if only the process was killed, every acknowledged update. A name index
 that counts as complete must match the rows.
 
-Other copies are damaged: the database goes back to an earlier flush, or the log loses its content. Their recovery must
-either be refused or find every acknowledged update. Some processes record no progress, like those of release 0.3.
+Other copies are damaged: the database goes back to an earlier flush, or the log loses its content, or goes back to
+before the last start. Their recovery must either be refused or find every acknowledged update. Some processes record
+no progress, like those of release 0.3.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from kvnode.server.storage.database import Recovery
 from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.log import recovery as log_recovery
 from kvnode.server.storage.log import writer as log_writer
-from kvnode.server.storage.log.records import BLOCK_BYTES, CHECKPOINT_KEY, Checkpoint, Rows
+from kvnode.server.storage.log.records import BLOCK_BYTES, CHECKPOINT_KEY, Checkpoint, Resumption, Rows
 from kvnode.server.storage.log.writer import LogWriter
 from kvnode.server.storage.logged_rows import LoggedRows, SaveProgress
 from kvnode.server.storage.row_codec import META_PREFIX, with_checksum
@@ -50,7 +51,7 @@ def start_log(
 ) -> tuple[LogWriter, Recovery]:
     """Recover a simulated disk and open its log, as `DiskEngine.open` does. Raises DamagedRow."""
     checkpoint = Checkpoint.decode(disk.database.get(CHECKPOINT_KEY))
-    rows, tail = log_recovery.recover(disk, checkpoint, disk.progress, "MANIFEST")
+    rows, tail = log_recovery.recover(disk, checkpoint, disk.progress, "MANIFEST", disk.resumed)
     recovery = Recovery(disk, checkpoint, rows, tail=tail if may_resume else None)
     return logged_rows.open_log(recovery, disk.database, salt, segment_bytes, save), recovery
 
@@ -80,6 +81,7 @@ class Run:
         self._acknowledged = self._synced = 0
         self._is_recorded = True
         """False from a process that records no progress until the next one has started."""
+        self._log_before_start: dict[str, bytes] = {}
 
     def run(self) -> None:
         """Run the workload. Raises Violation."""
@@ -95,6 +97,7 @@ class Run:
     def _process(self, disk: Any) -> SimDisk:
         rng, loop = self._rng, Scheduler(self._rng)
         disk.on_write = partial(self._crash_copies, disk)
+        self._log_before_start = disk.log_files()
         records_progress = rng.random() < 0.85
         save = disk.save_progress if records_progress else _ignore
         self._is_recorded &= records_progress
@@ -189,7 +192,11 @@ class Run:
     def _check_damage(self, disk: SimDisk, databases: list[dict[bytes, bytes]]) -> None:
         if not self._is_recorded:
             return
-        for damaged in (disk.with_blank_log(), *map(disk.with_database, databases)):
+        for damaged in (
+            disk.with_blank_log(),
+            disk.with_log(self._log_before_start),
+            *map(disk.with_database, databases),
+        ):
             self.counts["damaged copies"] += 1
             with suppress(DamagedRow):
                 start_log(damaged, SEGMENT_BYTES, 1, _ignore)
@@ -223,7 +230,7 @@ class Run:
         return number
 
 
-def _ignore(checkpoint: Checkpoint) -> None:
+def _ignore(checkpoint: Checkpoint, resumed: Resumption) -> None:
     pass
 
 

@@ -93,6 +93,18 @@ NO_CHECKPOINT: Final = Checkpoint(0, 0, 0)
 """Placeholder log position for a database that has never had a write-ahead log."""
 
 
+class Resumption(NamedTuple):
+    """What a start that resumed the log has written. An older copy of the files lacks it (R118)."""
+
+    log_sequence: int
+    """The sequence number of the start's empty record."""
+    database_sequence: int
+    """The value of `Database.sequence` after the start's flush."""
+
+
+NOT_RESUMED: Final = Resumption(0, 0)
+
+
 class Record(NamedTuple):
     """A record that was read from the write-ahead log. Its header is intact, but its payload may be damaged."""
 

@@ -6,8 +6,8 @@ header says how far the log was synced when the record was written. If any heade
 synced, the log is damaged. Otherwise that record was never durable, and is dropped.
 
 A completely wiped log has no header left to show the damage, so there is a second check. The node saves each checkpoint
-in a separate file, after it has synced the first record that follows the checkpoint. If the log lacks that record for
-the saved checkpoint, the log is damaged (R118).
+in a separate file, after it has synced the first record that follows the checkpoint. A start that resumes the log
+saves the number of its own first record there too. A log that lacks either record is damaged or outdated (R118).
 """
 
 from __future__ import annotations
@@ -18,8 +18,10 @@ from kvnode.server.storage.errors import DamagedRow, StorageError
 from kvnode.server.storage.log.files import NAMES, SEGMENTS, WITNESS, LogFolder
 from kvnode.server.storage.log.records import (
     BLOCK_BYTES,
+    NOT_RESUMED,
     Checkpoint,
     Record,
+    Resumption,
     Rows,
     decode_payload,
     find_records,
@@ -61,13 +63,16 @@ class _Contents:
     """The highest sequence number up to which the log is known to have been synced."""
 
 
-def recover(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, suspect: str) -> tuple[Rows, Tail | None]:
+def recover(
+    folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, suspect: str, resumed: Resumption = NOT_RESUMED
+) -> tuple[Rows, Tail | None]:
     """Replay the log from the position `checkpoint`, and return each key's latest row and the log's tail.
 
     The tail is None if the log cannot be resumed.
 
     `checkpoint` is the position that the database records now. `reached` is a position that the database is known to
-    have recorded earlier. `suspect` is the database's file that error messages blame if that position is lost.
+    have recorded earlier, and `resumed` is a later start. `suspect` is the database's file that error messages blame if
+    that position is lost.
 
     Raises DamagedRow if `checkpoint` is behind `reached`, or if a synced record is missing.
     """
@@ -91,7 +96,7 @@ def recover(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, susp
             raise DamagedRow(f"the write-ahead log {folder.path / name} is missing")
         if name in folder.unreadable and record_at(files.get(WITNESS, b""), 0) is None:
             raise DamagedRow(f"the write-ahead log {folder.path / name} has unreadable sectors, which may hold rows")
-    contents = _search(folder, files, checkpoint, reached)
+    contents = _search(folder, files, checkpoint, reached, resumed)
     rows: Rows = {}
     sequence = checkpoint.sequence
     while sequence in contents.payloads:
@@ -119,7 +124,9 @@ def _tail(files: dict[str, bytes], contents: _Contents, position: Checkpoint) ->
     return Tail(position, segment, used_bytes, unproven_content, needs_both_segments=len(ends) < len(contents.ends))
 
 
-def salvage(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint) -> tuple[Rows, int, list[str]]:
+def salvage(
+    folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, resumed: Resumption = NOT_RESUMED
+) -> tuple[Rows, int, list[str]]:
     """Replay all intact records of a damaged write-ahead log from `checkpoint` on, skipping the others.
 
     Return a tuple of each key's latest row, the number of lost records, and the names of the damaged files. A missing
@@ -134,7 +141,7 @@ def salvage(folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint) -> t
         checkpoint = Checkpoint(newest.cycle, newest.salt, min(starts, default=1))
     if not checkpoint.sequence:
         return {}, 0, []
-    contents = _search(folder, files, checkpoint, reached)
+    contents = _search(folder, files, checkpoint, reached, resumed)
     rows: Rows = {}
     for sequence in sorted(contents.payloads):
         rows.update(decode_payload(contents.payloads[sequence]))
@@ -159,7 +166,9 @@ def _first_records(files: dict[str, bytes]) -> list[Record]:
     return [record for data in files.values() if (record := record_at(data, 0)) is not None]
 
 
-def _search(folder: LogFolder, files: dict[str, bytes], checkpoint: Checkpoint, reached: Checkpoint) -> _Contents:
+def _search(
+    folder: LogFolder, files: dict[str, bytes], checkpoint: Checkpoint, reached: Checkpoint, resumed: Resumption
+) -> _Contents:
     contents = _Contents()
     for name, data in files.items():
         for record in find_records(data, checkpoint.cycle, checkpoint.salt):
@@ -176,9 +185,21 @@ def _search(folder: LogFolder, files: dict[str, bytes], checkpoint: Checkpoint, 
     is_lost = not contents.is_recognized and (
         checkpoint.sequence > 1 or (bool(files.get(WITNESS)) and not _has_any_header(files))
     )
-    if checkpoint == reached or is_lost:
+    # A release that has recorded one checkpoint of this cycle syncs the record at each, before the database names it.
+    is_recorded = checkpoint.cycle == reached.cycle
+    if is_recorded or is_lost:
         contents.synced = max(contents.synced, checkpoint.sequence)
+    if is_recorded:
+        _require_start(contents, resumed.log_sequence)
     return contents
+
+
+def _require_start(contents: _Contents, sequence: int) -> None:
+    """Make the record `sequence` count as lost, unless it is the empty record of a start."""
+    contents.synced = max(contents.synced, sequence)
+    # An older copy may have an unsynced record that a power failure then removed, and whose number the start reused.
+    if sequence in contents.payloads and decode_payload(contents.payloads[sequence]):
+        del contents.payloads[sequence]
 
 
 def _has_any_header(files: dict[str, bytes]) -> bool:

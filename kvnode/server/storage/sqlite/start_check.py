@@ -4,8 +4,8 @@ SQLite treats a damaged frame of its journal as the end of the journal, and forg
 after a power failure, and loses rows otherwise. The check therefore accepts the state that SQLite shows only if:
 
 - The checksums of all blocks add up to the sum in the head. Otherwise the file is a mixture of several states.
-- Its checkpoint is not behind the one saved in `progress.json`.
-- The write-ahead log holds every synced record from that checkpoint on.
+- It is behind neither the checkpoint nor the start that is saved in `progress.json`.
+- The write-ahead log holds every synced record from that checkpoint on, including the record of that start.
 
 The first test reads the table `ranges`, which is about a hundredth of the file.
 """
@@ -20,7 +20,7 @@ from typing import Final
 from kvnode.config import Limits
 from kvnode.server.storage import sectors
 from kvnode.server.storage.database import LastRun, Recovery
-from kvnode.server.storage.errors import REPLACE_NODE_ADVICE, StorageError
+from kvnode.server.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
 from kvnode.server.storage.log import recovery
 from kvnode.server.storage.log.files import LogFolder
 from kvnode.server.storage.log.records import CHECKPOINT_KEY, Checkpoint
@@ -49,8 +49,13 @@ def check_rows(path: Path, limits: Limits, last: LastRun) -> Recovery:
         files.require_unused(path)
         with checked_reader(path) as reader:
             checkpoint = Checkpoint.decode(reader.get(CHECKPOINT_KEY))
+            sequence = reader.head().sequence
         names = f"{path / files.DATABASE} or its journal {path / files.JOURNAL}"  # A lost journal has the same effect.
-        rows, tail = recovery.recover(log, checkpoint, last.reached, names)
+        if sequence < last.resumed.database_sequence:
+            raise DamagedRow(
+                f"the database lacks what the node wrote at its last start: the file {names} is truncated or outdated"
+            )
+        rows, tail = recovery.recover(log, checkpoint, last.reached, names, last.resumed)
         return Recovery(log, checkpoint, rows, tail=tail)
     except (OSError, *files.FAILURES) as error:
         raise files.storage_error(error, f"the database in {path} cannot be opened", path) from error

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from kvnode.server.replica.disk_space import DiskSpace
+from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.log import pending_rows
 from kvnode.server.storage.log.files import SEGMENTS
 from kvnode.server.storage.log.pending_rows import PendingRows, overlay
@@ -115,6 +116,16 @@ def test_a_resumed_log_serves_its_rows_before_a_checkpoint_and_keeps_them_throug
     bench.rows.checkpoint(lambda: None)
     bench.run()
     assert list(filter(bench.database.get, keys)) == keys
+
+
+def test_an_outdated_log_is_refused_although_it_has_a_record_with_the_number_of_the_start() -> None:
+    """R118. A power cut removes that record after the copy is taken."""
+    bench = Bench()
+    crashed = bench.disk.crashed(is_power_cut=True)
+    bench.rows.log.append({b"unsynced": b"row"}, False)
+    Bench(crashed).put(b"acknowledged")
+    with pytest.raises(DamagedRow, match="record 2 is unreadable"):
+        Bench(crashed.with_log(bench.disk.log_files()))
 
 
 def test_a_record_that_follows_a_torn_one_never_comes_back() -> None:

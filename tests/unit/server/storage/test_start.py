@@ -33,6 +33,40 @@ async def test_an_older_copy_of_the_database_is_refused(stopped: Path) -> None:
     assert salvaged(stopped) == (ROWS, Damage(regions=1))
 
 
+async def killed_again(directory: Path) -> Path:
+    """Start a copy of `directory`, write one more row, and return what a kill before any checkpoint leaves."""
+    live = shutil.copytree(directory, directory.parent / "live" / NODE)
+    opened, engine = start(live.parent)
+    engine.put(key(ROWS), key_state(1), sync=True, callback=None)
+    await written(engine)
+    crashed = copy_live(live, directory.parent / "again" / NODE)
+    await stop(opened, engine)
+    return crashed
+
+
+def put_back(older: Path, directory: Path, pattern: str) -> None:
+    for file in list(directory.glob(pattern)):
+        file.unlink()
+    for file in older.glob(pattern):
+        shutil.copy(file, directory / file.relative_to(older))
+
+
+@pytest.mark.parametrize("pattern", ["rows/*", "rows/*.wal", "rows/[!s]*"], ids=["all", "log", "database"])
+async def test_files_from_before_a_start_that_followed_a_crash_are_refused(killed: Path, pattern: str) -> None:
+    directory = await killed_again(killed)
+    put_back(killed, directory, pattern)
+    assert_refused(directory, "is truncated or outdated|log is damaged")
+    count, damage = salvaged(directory)
+    assert damage or count == ROWS + 1
+
+
+@pytest.mark.parametrize("pattern", [PROGRESS_FILE, f"rows/{WITNESS}"])
+async def test_a_lower_bound_from_before_the_last_start_is_harmless(killed: Path, pattern: str) -> None:
+    directory = await killed_again(killed)
+    put_back(killed, directory, pattern)
+    assert await rows_after_start(directory) == ROWS + 1
+
+
 async def test_a_release_that_records_no_checkpoint_may_run_in_between(stopped: Path) -> None:
     engine = DiskEngine.open(stopped / "rows", LIMITS, pytest.fail, asyncio.get_running_loop())
     engine.put(key(ROWS), key_state(1), sync=True, callback=None)
