@@ -158,7 +158,8 @@ def connect(
     store = DEFAULT_STORE
     if url.is_url(where):
         parsed = url.parse_url(where)
-        seeds, store = Seeds(parsed.addresses, ""), parsed.store or store
+        seeds = Seeds(parsed.addresses, "")
+        store = parsed.store or store
         given |= {name: value for name, value in parsed.options.items() if given[name] in _UNSET.get(name, (None, ""))}
     else:
         seeds = parse_seeds(where)
@@ -203,7 +204,8 @@ class Connecting(AsyncOnly):
     ) -> None:
         self._store = store
         self._fail_fast_after_s = fail_fast_after_s
-        self._seeds, self._credentials = seeds, identity
+        self._seeds = seeds
+        self._credentials = identity
         self._options = options
         self._connect_timeout_s = connect_timeout_s
         self._cache_bytes_max = cache_bytes_max
@@ -615,11 +617,12 @@ class Partitions:
         Raises the same errors as a scan, and InvalidRequest if there are `outdated_nodes`.
         """
         self._check_versions()
-        pool, timeout_s = self._kv._pool, self._kv._defaults.timeout_s
+        pool = self._kv._pool
+        timeout_s = self._kv._defaults.timeout_s
         if complete:
             names = await scans.stores(pool, complete=True, timeout_s=timeout_s)
         else:
-            names = [name async for name in scans.undecided(pool, "", "", timeout_s)]
+            names = [name async for name in scans.undecided(pool, store="", prefix="", timeout_s=timeout_s)]
         self._check_versions()
         # The listing may miss a store that has its own quorum settings, so include every configured one.
         return sorted({*pool.table.stores, *names}, key=str.encode)
@@ -651,7 +654,9 @@ class Partitions:
         Each request fetches up to `keys_max` keys. Raises the same errors as a scan, AccessDenied unless the user may
         read all keys, and InvalidRequest if there are `outdated_nodes`.
         """
-        pool, timeout_s, only = self._kv._pool, self._kv._defaults.timeout_s, [partition]
+        pool = self._kv._pool
+        timeout_s = self._kv._defaults.timeout_s
+        only = [partition]
         names = set(await scans.stores(pool, complete=True, timeout_s=timeout_s, partitions=only))
         self._check_versions()
         usual = pool.table.settings(DEFAULT_STORE)

@@ -88,7 +88,8 @@ def quorum_sizes(settings: StoreSettings, options: Options) -> QuorumSizes:
     if is_strong:
         return QuorumSizes(w, r, w)
     if level == "quorum":
-        w, r = max(w, settings.majority), max(r, settings.majority)
+        w = max(w, settings.majority)
+        r = max(r, settings.majority)
     return QuorumSizes(w, r, max(w, r, settings.majority) if max(w, r) > 1 else 0)
 
 
@@ -100,7 +101,8 @@ def runs_strongly(settings: StoreSettings, level: str) -> bool:
 
 def plan_read(settings: StoreSettings, options: Options) -> ReadPlan:
     """Resolve `options` against the store's settings into the parameters of a read. Raises InvalidRequest."""
-    level, r = consistency_level(settings, options), quorum_sizes(settings, options).r
+    level = consistency_level(settings, options)
+    r = quorum_sizes(settings, options).r
     return SESSION_READ if level == "session" and not r else ReadPlan(int(runs_strongly(settings, level)), r)
 
 

@@ -324,9 +324,11 @@ class MergingStore(Store):
                 item_from_body(key, body),
             )
         if action == PUT and len(body) == VERSION_BYTES:  # a node of 0.8 has answered the retry of a converted put
-            return Item(key, Version(body), content, 0, 0)
+            return Item(key, Version(body), content, expires_ms=0, created_ms=0)
         if not body_content(body):  # a retried removal from a missing key leaves a tombstone without state (R23)
-            return Item(key, NO_VERSION, contents.encode(0 if self.type == "counter" else []), 0, 0)
+            return Item(
+                key, NO_VERSION, contents.encode(0 if self.type == "counter" else []), expires_ms=0, created_ms=0
+            )
         return merged_item(key, body)
 
     def _beside(self, options: Mapping[str, Any]) -> dict[str, Any]:

@@ -59,11 +59,13 @@ class FirstConnection(Generic[Client]):
             return self.client
         if self._is_closed:
             raise NotConnected(CLOSED)
-        outage, loop = self._outage, asyncio.get_running_loop()
+        outage = self._outage
+        loop = asyncio.get_running_loop()
         if self._attempt is None or self._attempt.done():
             outage.begin(loop.time())
         wait_s = min(timeout_s, wait_left_s := outage.wait_left_s(loop.time()))
-        until_s, attempt = loop.time() + wait_s, self._start(wait_s)
+        until_s = loop.time() + wait_s
+        attempt = self._start(wait_s)
         await asyncio.wait((attempt,), timeout=None if wait_s == inf else wait_s)  # never cancels the attempt
         if not attempt.done():
             if outage.stalls is not None:  # the stall may have come before the attempt began

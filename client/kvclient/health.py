@@ -69,7 +69,8 @@ class Health(_Fields):
 
 def default_quorums(settings: StoreSettings) -> tuple[int, int]:
     """Return how many replicas a write and a read without options need, at the store's consistency level."""
-    write, read = plan_write(settings, Options()), plan_read(settings, Options())
+    write = plan_write(settings, Options())
+    read = plan_read(settings, Options())
     w = write.put_w
     return max(settings.quorum, w) if write.strong else w, settings.quorum if read.strong else read.r
 
@@ -93,7 +94,8 @@ def evaluate(
     check, which makes healthy nodes appear unreachable.
     """
     nodes = _states(table, stats)
-    writes, reads = set(), set()
+    writes = set()
+    reads = set()
     for settings in map(table.settings, stores):
         w, r = (0, 0) if strong_only else default_quorums(settings)
         writes.add((settings.replicas, max(settings.quorum, w)))

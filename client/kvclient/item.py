@@ -204,7 +204,8 @@ class TypedItem(Item):
     __slots__ = ("_decode",)
 
     def __init__(self, item: Item, decode: Callable[[str, bytes], Any]) -> None:
-        self._fields, self._value = item._fields, UNDECODED
+        self._fields = item._fields
+        self._value = UNDECODED
         self._decode = decode
 
     def _decoded(self, content: bytes) -> Any:
@@ -248,7 +249,8 @@ def item_from_body(key: str, body: bytes, explain: Mapping[str, Any] | None = No
 def merged_item(key: str, body: bytes, explain: Mapping[str, Any] | None = None) -> Item:
     """Build an item from a CRDT's `body` (version, times and state). An empty CRDT gives 0 or no elements."""
     state = body[BODY_HEADER_BYTES:]
-    decoded, version = decode(state), Version(body[:VERSION_BYTES])
+    decoded = decode(state)
+    version = Version(body[:VERSION_BYTES])
     value = decoded.value
     is_one_of_many = state[0] & ~EMPTY_CRDT == TAG_SIBLINGS
     content = b"".join(value[-1:]) if is_one_of_many else contents.encode(value)

@@ -30,7 +30,8 @@ class _Clients:
     """The real clients behind one lazy client, by process id and event loop."""
 
     def __init__(self, open_client: Open[Any], fail_fast_after_s: float) -> None:
-        self._open_client, self._fail_fast_after_s = open_client, fail_fast_after_s
+        self._open_client = open_client
+        self._fail_fast_after_s = fail_fast_after_s
         self._places: dict[tuple[int, asyncio.AbstractEventLoop], FirstConnection[Any]] = {}
         """Maps each (process id, event loop) tuple to the `FirstConnection` that connects and holds its client.
 
@@ -152,7 +153,8 @@ class _LazyPrefixWatch:
     """A proxy for a `PrefixWatch`. It is not a generator, because iteration must be able to continue after an error."""
 
     def __init__(self, store: Callable[[], Awaitable[Any]], start: Callable[[Any], Any]) -> None:
-        self._store, self._start = store, start
+        self._store = store
+        self._start = start
         self._watch: Any = None
 
     def __aiter__(self) -> Self:
@@ -258,7 +260,8 @@ def _call(name: str) -> Callable[..., Any]:
         if (kv := self._clients.connected()) is not None:
             return await getattr(self._of(kv), name)(*arguments, **options)
         loop = asyncio.get_running_loop()
-        began_s, store = loop.time(), await self._real(options)
+        began_s = loop.time()
+        store = await self._real(options)
         if (timeout := options.get("timeout", self._timeout)) is not None:
             options["timeout"] = remaining(timeout, loop.time() - began_s)
         return await getattr(store, name)(*arguments, **options)

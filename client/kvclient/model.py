@@ -107,7 +107,8 @@ class Model:
         `change` is one difference between the value and what would be read back. It is refused if a secret is masked,
         an infinity becomes null, or an instance becomes another model of the same union.
         """
-        written, read = change.written, change.read
+        written = change.written
+        read = change.read
         if change.is_masked_secret:
             problem = f'is a secret, which would be stored as "{MASK}": give the field a serializer, or make it a str'
         elif change.is_lost_infinity:

@@ -66,9 +66,12 @@ class ModelStore(Store):
         Skipped keys use up part of the scan's `limit`, so further scans fetch as many items as were skipped.
         """
         while True:
-            count, locks, last = 0, 0, ""
+            count = 0
+            locks = 0
+            last = ""
             async for item in items:
-                count, last = count + 1, item.key
+                count = count + 1
+                last = item.key
                 if self._is_lock(item):
                     locks += 1
                 else:

@@ -183,7 +183,8 @@ def invalid_argument(argument: str, detail: str) -> InvalidRequest:
     The error also has both parts as attributes.
     """
     error = InvalidRequest(f"{argument} {detail}")
-    error.argument, error.detail = argument, detail
+    error.argument = argument
+    error.detail = detail
     return error
 
 

@@ -106,7 +106,8 @@ class Hook:
 
     def attach(self, observer: Observer) -> None:
         """Let `observer` record all further calls. A client gets at most one."""
-        stores, self.observer = self.stores(), observer
+        stores = self.stores()
+        self.observer = observer
         for store in stores:
             observer.instrument(store)
 

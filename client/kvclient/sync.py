@@ -201,7 +201,8 @@ class Store(StoreHandle[V]):
         self._shared = shared
         self._find = find
         self._found: tuple[Thread, AsyncStore] | None = None
-        self._name, self._is_lazy = name, is_lazy
+        self._name = name
+        self._is_lazy = is_lazy
         if not is_lazy:
             self._here()
 
@@ -226,7 +227,8 @@ class Store(StoreHandle[V]):
         """Like `_here`, but also return the `timeout` for the call, less the time that connecting took."""
         if (found := self._found) is not None and found[0].process == os.getpid():
             return *found, timeout
-        began_s, found = runtime.monotonic_s(), self._here(timeout, total_timeout)
+        began_s = runtime.monotonic_s()
+        found = self._here(timeout, total_timeout)
         return *found, remaining(self._timeout if timeout is None else timeout, runtime.monotonic_s() - began_s)
 
     def __repr__(self) -> str:

@@ -50,7 +50,8 @@ class _Job(Generic[T]):
     def __init__(
         self, work: Coroutine[Any, Any, T], context: contextvars.Context | None, ended: threads.Signal
     ) -> None:
-        self._work, self._context = work, context
+        self._work = work
+        self._context = context
         self.ended = ended
         self._task: asyncio.Task[None] | None = None
         self._result: T
@@ -194,7 +195,8 @@ class Thread:
 
     def _start(self) -> None:
         """Start an operating system thread, and wait until it has created its loop. Raises NotConnected."""
-        started, errors = threads.Signal(self._new_lock), list[Exception]()
+        started = threads.Signal(self._new_lock)
+        errors = list[Exception]()
         try:
             if threads.is_cooperative():
                 threads.native("_thread", "start_new_thread")(self._serve, (started, errors))

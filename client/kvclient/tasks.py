@@ -63,7 +63,9 @@ class _Unlisted(AsyncIterator[Any]):
     """An async generator that the event loop does not list. The loop still closes it if it is garbage collected."""
 
     def __init__(self, generator: Any) -> None:
-        self._generator, self.athrow, self.aclose = generator, generator.athrow, generator.aclose
+        self._generator = generator
+        self.athrow = generator.athrow
+        self.aclose = generator.aclose
 
     def __anext__(self) -> Any:
         hooks = sys.get_asyncgen_hooks()

@@ -91,7 +91,9 @@ class Tracer:
         """
         self._api = import_module("opentelemetry.trace")
         self._tracer = self._api.get_tracer("kvclient")
-        self._store, self._level, self._with_keys = store, level, with_keys
+        self._store = store
+        self._level = level
+        self._with_keys = with_keys
         self._common = {"db.system.name": "kvnode", "db.namespace": cluster, "db.collection.name": store}
 
     def instrument(self, store: object) -> None:

@@ -128,7 +128,8 @@ class Config:
     @property
     def gateway_pair(self) -> tuple[Path, Path]:
         """Paths of the gateway's server certificate and its private key."""
-        cert, key = self.gateway.cert, self.gateway.key
+        cert = self.gateway.cert
+        key = self.gateway.key
         return (resolve_path(self._certs, cert), resolve_path(self._certs, key)) if cert else self.pair(GATEWAY_SERVER)
 
     @property
@@ -320,7 +321,8 @@ def parent_hint() -> str:
     with suppress(OSError):  # the current folder was deleted, or a parent cannot be searched
         here = Path.cwd()
         for folder in (here, *here.parents):
-            file, data = folder / FILE_NAME, folder / ClusterTable.data_dir
+            file = folder / FILE_NAME
+            data = folder / ClusterTable.data_dir
             if file.is_file() or (data / FILE_NAME).is_file():
                 option = (
                     f"--config {shlex.quote(str(file))}" if file.is_file() else f"--data-dir {shlex.quote(str(data))}"
@@ -492,7 +494,8 @@ def check_store(store: StoreConfig, nodes: int) -> None:
     """Raise ConfigError unless the store's settings fit each other and a cluster of `nodes` nodes."""
     check_store_name_and_type(store)
     check_budget(store)
-    where, n = _store_heading(store.name), store.replicas
+    where = _store_heading(store.name)
+    n = store.replicas
     if n > nodes:
         raise ConfigError(f"{where} replicas = {n} is more than the {nodes} nodes; add nodes or lower replicas")
     for key in ("q1", "q2", "r", "w"):
@@ -528,7 +531,8 @@ def _check_limits(limits: Limits) -> None:
         ("frame_bytes_max", "outbox_bytes_max"),
         ("value_bytes_max", "clients_bytes_max"),
     ):
-        smaller, larger = getattr(limits, low), getattr(limits, high)
+        smaller = getattr(limits, low)
+        larger = getattr(limits, high)
         if smaller > larger:
             why = " (4 * value_bytes_max + 1 MiB)" if low == "frame_bytes_max" else ""
             raise ConfigError(f"[limits] {low} = {smaller}{why} is more than {high} = {larger}; raise {high}")
@@ -561,7 +565,8 @@ def _check_gateway(gateway: GatewayConfig, nodes: tuple[NodeConfig, ...]) -> Non
 
 
 def _check_metrics(config: Config) -> None:
-    metrics, gateway = config.metrics, config.gateway
+    metrics = config.metrics
+    gateway = config.gateway
     if config.security.clients == "local" and metrics.host and not is_loopback(metrics.host):
         check_bare_host("[metrics] host", metrics.host, "port")
         raise ConfigError(

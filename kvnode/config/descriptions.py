@@ -49,7 +49,8 @@ class Setting(NamedTuple):
 
 def describe(table: type) -> dict[str, Setting]:
     """Return the settings of a table's dataclass, by key. Raises ValueError if one has no docstring."""
-    docstrings, settings = _docstrings(table), {}
+    docstrings = _docstrings(table)
+    settings = {}
     for key, (item, spec) in table_fields(table).items():
         if item.name not in docstrings:
             raise ValueError(f"{table.__name__}.{item.name} has no description; put a docstring below the field")

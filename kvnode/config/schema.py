@@ -202,7 +202,7 @@ def check_keys(raw: Mapping[str, Any], known: Iterable[str], where: str) -> None
     known = list(known)
     for key in raw:
         if key not in known:
-            near = difflib.get_close_matches(key[:80], known, 1, 0.5)
+            near = difflib.get_close_matches(key[:80], known, n=1, cutoff=0.5)
             hint = f'did you mean "{near[0]}"?' if near else "valid keys: " + ", ".join(known)
             raise ConfigError(f'{where}: unknown key "{key:.80}"; {hint}')
 
@@ -220,7 +220,8 @@ def read_table(table: type, raw: object, where: str) -> dict[str, Any]:
     Raises ConfigError if `raw` is not a table, lacks a required key, or has an unknown key, a wrong type or an
     out-of-range value. `where` names the table in that message.
     """
-    known, raw = table_fields(table), check_mapping(raw, where)
+    known = table_fields(table)
+    raw = check_mapping(raw, where)
     check_keys(raw, known, where)
     values: dict[str, Any] = {}
     for key, (item, spec) in known.items():

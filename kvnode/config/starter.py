@@ -54,7 +54,8 @@ def cluster_file(config: Config, title: str, *, is_full: bool) -> str:
     else:
         parts = [f"# {title}\n# `kvnode init --full FILE` writes a file that describes every setting."]
     for heading, table in TABLES.items():
-        values, shown = stated.get(heading, {}), heading
+        values = stated.get(heading, {})
+        shown = heading
         if table is StoreConfig:
             shown = f"# The other stores inherit these settings, and can override them.\n[stores.{DEFAULT_STORE}]"
         if is_full:
@@ -84,7 +85,8 @@ def _short_table(heading: str, settings: Mapping[str, Setting], values: Mapping[
     """Format `values`. Those in `settings` get their alternatives, or the first sentence of their description."""
     lines = [heading]
     for key, value in values.items():
-        line, hints = f"{key} = {format_value(value)}", []
+        line = f"{key} = {format_value(value)}"
+        hints = []
         if key in settings:
             hints = [f'or "{choice}"' for choice in settings[key].spec.choices if choice != value]
             hints = hints or [settings[key].description.partition(".")[0]]

@@ -109,7 +109,8 @@ def check_size(tables: Mapping[str, Table], limits: Limits) -> None:
 
     One message must have room for two copies of the settings.
     """
-    size, size_max = len(msgpack.encode(tables)), min(limits.frame_bytes_max // 4, TABLES_BYTES_MAX)
+    size = len(msgpack.encode(tables))
+    size_max = min(limits.frame_bytes_max // 4, TABLES_BYTES_MAX)
     if size > size_max and len(tables) > _STORES_THAT_FIT:
         remedy = "declare fewer stores" if size > TABLES_BYTES_MAX else "raise [limits] value_bytes_max"
         raise ConfigError(

@@ -34,7 +34,10 @@ from kvnode.config.schema import (
 )
 from kvnode.config.security import SecurityConfig
 
-KIB, MIB, GIB, TIB = 1 << 10, 1 << 20, 1 << 30, 1 << 40
+KIB = 1 << 10
+MIB = 1 << 20
+GIB = 1 << 30
+TIB = 1 << 40
 DEFAULT_STORE = "default"
 BUDGET_KEYS = ("bytes_max", "when_full")
 """The settings for a store's size limit."""
@@ -112,7 +115,7 @@ class Limits:
     """Maximum bytes of decoded key state cached in memory."""
     cached_promises_max: int = integer(65536, 0, 1 << 24)
     """Maximum number of keys with a cached Paxos promise, which lets the next write skip the prepare phase."""
-    block_cache_bytes: int = integer(0, 0, TIB, "bytes")
+    block_cache_bytes: int = integer(default=0, low=0, high=TIB, unit="bytes")
     """Bytes of the database's cache, in addition to the operating system's page cache."""
     write_buffer_bytes: int = integer(32 * MIB, MIB, GIB, "bytes")
     """Bytes of recent writes that are kept in memory and in the write-ahead log."""
@@ -124,41 +127,41 @@ class Limits:
     """
     scan_page_max: int = integer(1000, 1, 100_000)
     """Maximum number of keys in one page of a scan."""
-    handshake_timeout_s: float = number(5.0, 0.1, 60, "seconds")
+    handshake_timeout_s: float = number(default=5.0, low=0.1, high=60, unit="seconds")
     """Seconds that a new connection may take to complete its handshake."""
-    frame_timeout_s: float = number(30.0, 0.1, 3600, "seconds")
+    frame_timeout_s: float = number(default=30.0, low=0.1, high=3600, unit="seconds")
     """Seconds that a peer may take to finish sending a frame, or to resume reading its replies."""
-    timeout_s: float = number(5.0, 0.01, 3600, "seconds")
+    timeout_s: float = number(default=5.0, low=0.01, high=3600, unit="seconds")
     """Default timeout of a request, in seconds."""
-    timeout_s_max: float = number(3600.0, 0.01, 3600, "seconds")
+    timeout_s_max: float = number(default=3600.0, low=0.01, high=3600, unit="seconds")
     """Longest timeout that a request may specify, in seconds."""
-    max_offset_ms: int = integer(500, 10, 60_000, "milliseconds")
+    max_offset_ms: int = integer(default=500, low=10, high=60_000, unit="milliseconds")
     """Maximum tolerated offset between the clocks of two nodes, in milliseconds."""
-    reconnect_min_s: float = number(0.05, 0.001, 60, "seconds")
+    reconnect_min_s: float = number(default=0.05, low=0.001, high=60, unit="seconds")
     """Initial backoff before reconnecting to a node, in seconds."""
-    reconnect_max_s: float = number(2.0, 0.001, 600, "seconds")
+    reconnect_max_s: float = number(default=2.0, low=0.001, high=600, unit="seconds")
     """Maximum backoff before reconnecting to a node, in seconds."""
-    heartbeat_s: float = number(1.0, 0.05, 60, "seconds")
+    heartbeat_s: float = number(default=1.0, low=0.05, high=60, unit="seconds")
     """Seconds between heartbeats to each other node."""
-    link_silence_s: float = number(5.0, 0.1, 600, "seconds")
+    link_silence_s: float = number(default=5.0, low=0.1, high=600, unit="seconds")
     """Seconds without data after which a link to a node is closed, at most half of every gc_grace."""
-    round_timeout_s: float = number(1.0, 0.01, 60, "seconds")
+    round_timeout_s: float = number(default=1.0, low=0.01, high=60, unit="seconds")
     """Seconds that a Paxos round waits for replies before it is retried, or up to four times as long while rounds are
     slow.
     """
-    backoff_min_s: float = number(0.002, 0.0001, 60, "seconds")
+    backoff_min_s: float = number(default=0.002, low=0.0001, high=60, unit="seconds")
     """Initial backoff before a preempted Paxos round is retried, in seconds."""
-    backoff_max_s: float = number(0.25, 0.0001, 60, "seconds")
+    backoff_max_s: float = number(default=0.25, low=0.0001, high=60, unit="seconds")
     """Maximum backoff before a preempted Paxos round is retried, in seconds, unless rounds are slower."""
-    hedge_min_s: float = number(0.002, 0.0001, 60, "seconds")
+    hedge_min_s: float = number(default=0.002, low=0.0001, high=60, unit="seconds")
     """Minimum delay before a slow read is also sent to another replica, in seconds."""
-    hedge_max_s: float = number(0.1, 0.0001, 60, "seconds")
+    hedge_max_s: float = number(default=0.1, low=0.0001, high=60, unit="seconds")
     """Maximum delay before a slow read is also sent to another replica, in seconds."""
-    commit_delay_s: float = number(0.02, 0, 10, "seconds")
+    commit_delay_s: float = number(default=0.02, low=0, high=10, unit="seconds")
     """Seconds that a commit notification may wait to be batched with other messages."""
-    drain_timeout_s: float = number(10.0, 0, 600, "seconds")
+    drain_timeout_s: float = number(default=10.0, low=0, high=600, unit="seconds")
     """Seconds that a stopping node waits for its requests in flight."""
-    resolve_after_s: float = number(1.0, 0.1, 3600, "seconds")
+    resolve_after_s: float = number(default=1.0, low=0.1, high=3600, unit="seconds")
     """Seconds after which a replica runs a Paxos round to decide an abandoned proposal."""
     undecided_max: int = integer(65536, 64, 1 << 24)
     """Maximum number of undecided proposals tracked in memory (the row walk finds the rest)."""
@@ -166,13 +169,13 @@ class Limits:
     """Maximum number of deleted or expiring keys tracked for purging (the rest are read from disk when they are due),
     and by which writers may outpace a purge that is behind.
     """
-    scan_pause_s: float = number(600.0, 1, 7 * 86_400, "seconds")
+    scan_pause_s: float = number(default=600.0, low=1, high=7 * 86_400, unit="seconds")
     """Seconds between walks over all rows, which find untracked tombstones, proposals and transactions."""
     repair_bytes_per_s: int = optional_integer(64 * KIB, TIB, "bytes", since=8)
     """Bytes per second that repair and membership changes may send and receive (0: transfers follow client latency
     alone, and other repair gets 16 MiB).
     """
-    repair_interval_s: float = number(600.0, 0.1, 30 * 86_400, "seconds")
+    repair_interval_s: float = number(default=600.0, low=0.1, high=30 * 86_400, unit="seconds")
     """Seconds between anti-entropy sessions of each pair of nodes."""
     tree_rebuild_s: float = number(7 * 86_400.0, 1.0, 365 * 86_400, "seconds")
     """Seconds over which all Merkle trees are rebuilt from the stored rows."""
@@ -190,7 +193,7 @@ class Limits:
 
     After a restart, the stored hints of `w="any"` writes are loaded even beyond it.
     """
-    hint_age_s: float = number(10_800.0, 1, 86_400, "seconds")
+    hint_age_s: float = number(default=10_800.0, low=1, high=86_400, unit="seconds")
     """Seconds after which an undelivered hint is dropped and left to anti-entropy, capped by gc_grace."""
     prefix_watches_max: int = integer(1024, 0, 65536, since=6)
     """Maximum number of prefix watches per node, beyond which clients scan once per second."""
@@ -300,13 +303,13 @@ class StoreConfig:
     """Plain values, or a CRDT that merges concurrent updates. It can change only while the store is empty, and the
     default store must have "value".
     """
-    ttl_s: int = integer(0, 0, TTL_MS_MAX // 1000, "seconds", key="ttl")
+    ttl_s: int = integer(default=0, low=0, high=TTL_MS_MAX // 1000, unit="seconds", key="ttl")
     """Default time to live of a value, in seconds. With 0, values never expire."""
     gc_grace_s: int = integer(86_400, GC_GRACE_MIN_S, 365 * 86_400, "seconds", key="gc_grace")
     """Minimum seconds that a tombstone is kept after all replicas have it. An eventual write that is delayed for
     longer can be rejected. It need not exceed the longest outage.
     """
-    bytes_max: int = integer(0, 0, 1024 * TIB, "bytes", since=7, is_inherited=False)
+    bytes_max: int = integer(default=0, low=0, high=1024 * TIB, unit="bytes", since=7, is_inherited=False)
     """Budget for one copy of this store's keys and values, or 0 for none."""
     when_full: str = choice("refuse", "evict", since=7, is_inherited=False)
     """What the store does at `bytes_max`. With "refuse", writes that grow it fail. With "evict", the least used keys
@@ -366,9 +369,9 @@ class GatewayConfig:
     """Maximum number of HTTP connections."""
     requests_in_flight_max: int = integer(4096, 1, 1 << 20)
     """Maximum number of requests in flight, beyond which requests get status 503."""
-    request_timeout_s: float = number(30.0, 0.1, 3600, "seconds")
+    request_timeout_s: float = number(default=30.0, low=0.1, high=3600, unit="seconds")
     """Seconds that a client may take to send one request."""
-    keep_alive_s: float = number(75.0, 0.1, 3600, "seconds")
+    keep_alive_s: float = number(default=75.0, low=0.1, high=3600, unit="seconds")
     """Seconds that an idle HTTP connection stays open."""
     live_pages_max: int = integer(16, 0, 1024)
     """Maximum number of live dashboard pages open at once (0 disables the dashboard)."""

@@ -85,10 +85,12 @@ def new_version(key_state: KeyState, token: Version, hlc: HybridClock, now_ms: i
     The caller must first check the ballot in `token`. Either that ballot was chosen, or this replica must have reached
     it (`is_past`).
     """
-    committed, overlay = key_state.committed.version, key_state.overlay
+    committed = key_state.committed.version
+    overlay = key_state.overlay
     base = version_base_ballot(_committed_base(key_state)) or NO_BASE_BALLOT
     is_absent = version_is_absent(committed) or key_state.settled
-    entry_base, token_base = version_base_ballot(entry_version(overlay)), version_base_ballot(token)
+    entry_base = version_base_ballot(entry_version(overlay))
+    token_base = version_base_ballot(token)
     if entry_base > base:
         mark("write-builds-on-entry")
         base, is_absent = entry_base, entry_is_absent_based(overlay)  # the overlay is based on a later chosen change

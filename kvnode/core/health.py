@@ -62,7 +62,8 @@ class Delays:
         """Add the delay of one sampling period, and update the median and the sustained delay."""
         self._samples.append(delay_s)
         ordered = sorted(self._samples)
-        self.sustained_s, self.median_s = ordered[1], ordered[_WINDOW // 2]
+        self.sustained_s = ordered[1]
+        self.median_s = ordered[_WINDOW // 2]
 
 
 class Baseline:
@@ -78,7 +79,9 @@ class Baseline:
     def add(self, rtt_s: float, now_s: float) -> None:
         """Record a completed round trip."""
         if now_s >= self._until_s:
-            self._earlier_s, self._current_s, self._until_s = self._current_s, rtt_s, now_s + _BASELINE_S
+            self._earlier_s = self._current_s
+            self._current_s = rtt_s
+            self._until_s = now_s + _BASELINE_S
         self._current_s = min(self._current_s, rtt_s)
 
     @property
@@ -123,7 +126,8 @@ class Slowness:
         delays.add(delay_s)
         self.is_outlier = delays.sustained_s >= self._limit_s and is_outlier(delays.sustained_s, others_s)
         if self.is_outlier and (self.is_slow or not self.is_exempt):
-            self.is_slow, self._good_slots = True, 0
+            self.is_slow = True
+            self._good_slots = 0
         elif self.is_slow:
             self._good_slots = self._good_slots + 1 if delays.median_s < self._limit_s / 2 else 0
             # Once most nodes are slow, avoiding this one no longer helps.

@@ -89,7 +89,8 @@ class HealthTable:
     def on_missed_reads(self, index: int, now_s: float) -> None:
         """Query node `index` last for a while, from now on, because it has not answered several reads in time."""
         row = self.rows[index]
-        is_new, row.misses_reads_until_s = row.misses_reads_until_s <= now_s, now_s + MISSED_READS_S
+        is_new = row.misses_reads_until_s <= now_s
+        row.misses_reads_until_s = now_s + MISSED_READS_S
         if is_new:
             self.rank(self.suspected, now_s)
 

@@ -167,7 +167,8 @@ class HintQueues:
         receives this node's current state of the key.
         """
         queue = self.by_node[target]
-        waiting, sent = queue.waiting.get(key), queue.sent.get(key)
+        waiting = queue.waiting.get(key)
+        sent = queue.sent.get(key)
         if waiting is not None and waiting.version >= version:
             return EnqueueResult.DUPLICATE
         if version and sent is not None and sent.version >= version:

@@ -57,5 +57,6 @@ class HotKeys:
         periods = int((now_s - self._rotated_s) / PERIOD_S)
         if periods > 0:
             self._before, self._total_before = (self._counts, self._total) if periods == 1 else ({}, 0)
-            self._counts, self._total = {}, 0
+            self._counts = {}
+            self._total = 0
             self._rotated_s += periods * PERIOD_S

@@ -332,7 +332,8 @@ def check_replaceable(epoch: Epoch, name: str, new: str) -> RingNode:
 
 def begin_replace(epoch: Epoch, name: str, candidate: Candidate, *, is_dead: bool, accepts_loss: bool = False) -> Epoch:
     """Return the joint epoch in which `candidate` replaces the node `name` and takes over exactly its partitions."""
-    old, new = check_replaceable(epoch, name, candidate.node.id), candidate.node
+    old = check_replaceable(epoch, name, candidate.node.id)
+    new = candidate.node
     dead = (old.node_id,) if is_dead or new.id == name else ()
     _check_no_data_loss(epoch, dead, accepts_loss=accepts_loss)
     new = new._replace(place=old.place or old.id, weight=old.weight, zone=new.zone or old.zone)
@@ -353,7 +354,8 @@ def begin_apply(epoch: Epoch, target: RingRecord, waiting: Mapping[str, Candidat
             f"cannot change the number of partitions from {epoch.ring.partitions} to {target.partitions}; move the"
             " data to a new cluster with `kvnode export --all` and `kvnode import`"
         )
-    listed, known = {node.id: node for node in target.nodes}, {node.id for node in epoch.ring.nodes}
+    listed = {node.id: node for node in target.nodes}
+    known = {node.id for node in epoch.ring.nodes}
     if unknown := [name for name in listed if name not in known and name not in waiting]:
         raise ChangeRejected(
             f"the cluster file lists nodes that are neither members nor waiting to join ({', '.join(unknown)}); start"
@@ -365,7 +367,8 @@ def begin_apply(epoch: Epoch, target: RingRecord, waiting: Mapping[str, Candidat
         for node in epoch.ring.nodes
     ]
     for candidate in joining:
-        zone, weight = listed[candidate.node.id].zone, listed[candidate.node.id].weight
+        zone = listed[candidate.node.id].zone
+        weight = listed[candidate.node.id].weight
         nodes.append(_with_unique_place(epoch, candidate.node)._replace(zone=zone, weight=weight))
     ring = RingRecord(epoch.ring.partitions, tuple(nodes), target.stores)
     addresses = {candidate.node.id: candidate.address for candidate in joining}

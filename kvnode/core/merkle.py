@@ -91,7 +91,8 @@ def live_size(key: bytes, state: KeyState) -> int:
 
 def value_bytes(state: KeyState) -> int:
     """Return the encoded size, with its header, of the value that a reader sees (R8), or 0 if the key has none."""
-    overlay, body = state.overlay, state.committed.body
+    overlay = state.overlay
+    body = state.committed.body
     if overlay and (not body or entry_visible(overlay, body_version(body), state.settled)):
         return 0 if body_is_absent(overlay, ENTRY_BODY_AT) else len(overlay) - ENTRY_BODY_AT
     return 0 if body_is_absent(body) else len(body)
@@ -122,7 +123,9 @@ class MerkleTree:
     def copy(self) -> MerkleTree:
         """Return an independent copy of the tree."""
         tree = MerkleTree(self.bits)
-        tree.leaves[:], tree._root, tree.count = self.leaves, self._root, self.count
+        tree.leaves[:] = self.leaves
+        tree._root = self._root
+        tree.count = self.count
         return tree
 
     def replace(self, position: int, old: i64, new: i64) -> None:

@@ -68,7 +68,8 @@ def _labelled(ring: RingRecord, hosts: Mapping[str, str]) -> RingRecord:
 
 def _has_same_replicas(one: RingRecord, other: RingRecord) -> bool:
     """Return whether two rings that differ only in their host labels give every key the same replicas."""
-    mine, others = get_ring(one.nodes, one.partitions), get_ring(other.nodes, other.partitions)
+    mine = get_ring(one.nodes, one.partitions)
+    others = get_ring(other.nodes, other.partitions)
     counts = {sizes.n for sizes in one.stores.values()}
     return mine is others or all(
         set(left[:n]) == set(right[:n])

@@ -48,7 +48,8 @@ class Quorums(NamedTuple):
         No quorum is larger than the number of remaining replicas.
         """
         left = self.n - dead
-        read, q2 = min(self.read, left), min(self.q2, left)
+        read = min(self.read, left)
+        q2 = min(self.q2, left)
         smaller = Quorums(read + q2 - 1, min(self.q1, left), q2) if dead else self
         assert smaller.intersect or not self.intersect, (self, dead)
         return smaller
@@ -104,7 +105,8 @@ class Tally:
 
     def is_won_by(self, voters: int) -> bool:
         """Return whether the nodes in the bitmask `voters` form a quorum."""
-        mine, joining = voters & self.members, voters & self.joining
+        mine = voters & self.members
+        joining = voters & self.joining
         return _count(mine) >= self.need and (not self.joining_need or _count(joining) >= self.joining_need)
 
     @property
@@ -180,7 +182,8 @@ class Voters:
         """Return whether the nodes in the bitmask `nodes` form both a prepare quorum and an accept quorum."""
         if not self.joining and not min_replies:
             return _count(nodes & self.members) >= self._round_need
-        mine, joining = self.quorums, self.joining_quorums
+        mine = self.quorums
+        joining = self.joining_quorums
         return self._tally(max(mine.q1, mine.q2, min_replies), max(joining.q1, joining.q2, min_replies)).is_won_by(
             nodes
         )

@@ -43,5 +43,6 @@ class RangeSet:
 
     def _set(self, start: bytes, end: bytes, parity: int) -> None:
         if start < end:
-            low, high = bisect_left(self._bounds, start), bisect_right(self._bounds, end)
+            low = bisect_left(self._bounds, start)
+            high = bisect_right(self._bounds, end)
             self._bounds[low:high] = ([start] if low & 1 == parity else []) + ([end] if high & 1 == parity else [])

@@ -105,7 +105,8 @@ class RateLimiter:
             min(self._operations, -DEFICIT_MAX_S * self._operations_per_s),
         )
         self._spend(size_bytes, operations)
-        self._bytes, self._operations = max(self._bytes, lowest[0]), max(self._operations, lowest[1])
+        self._bytes = max(self._bytes, lowest[0])
+        self._operations = max(self._operations, lowest[1])
 
     def wait_s(self, now_s: float) -> float:
         """Return the seconds until `take` can succeed, or 0 if it can succeed now."""
@@ -121,7 +122,8 @@ class RateLimiter:
     def _fill(self, now_s: float) -> None:
         elapsed_s = (now_s - self._filled_s) * self.share
         if elapsed_s > 0.0:
-            bytes_max, operations_max = self._bytes_per_s * _BUCKET_S, self._operations_per_s * _BUCKET_S
+            bytes_max = self._bytes_per_s * _BUCKET_S
+            operations_max = self._operations_per_s * _BUCKET_S
             self._bytes = min(bytes_max, self._bytes + elapsed_s * self._bytes_per_s)
             self._operations = min(operations_max, self._operations + elapsed_s * self._operations_per_s)
         self._filled_s = max(self._filled_s, now_s)

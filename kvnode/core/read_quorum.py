@@ -130,7 +130,8 @@ def covers(held: bytes, reply: bytes, is_ordered: bool) -> bool:
     """Return whether the state with the digest `held` has every value and proposal that matters in `reply`."""
     if held == reply:
         return True
-    mine, theirs = Digest(held), Digest(reply)
+    mine = Digest(held)
+    theirs = Digest(reply)
     has_value = is_ordered and _visible_version(mine) >= _visible_version(theirs)
     return has_value and mine.committed_ballot >= theirs.greatest
 
@@ -185,7 +186,8 @@ def may_miss_strong_write(states: list[KeyState], body: bytes) -> bool:
     """Return whether `states` hold an unresolved intent, or a proposal that would change the result, `body`."""
     decided = max([state.committed_ballot for state in states])
     for state in states:
-        proposal, is_undecided = state.accepted, state.accepted_ballot > decided
+        proposal = state.accepted
+        is_undecided = state.accepted_ballot > decided
         if (is_undecided or state.committed_ballot == decided) and has_write_intent(state):
             return True
         if not is_undecided or version_is_absent(proposal.version):

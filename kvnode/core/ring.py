@@ -130,7 +130,8 @@ class Ring:
 
         Each list must contain every node exactly once, and must begin with one node from each zone.
         """
-        indexes, zones = list(range(len(self.names))), set(self._zones)
+        indexes = list(range(len(self.names)))
+        zones = set(self._zones)
         for order in self.preference:
             assert sorted(order) == indexes
             assert {self._zones[index] for index in order[: len(zones)]} == zones

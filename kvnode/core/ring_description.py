@@ -54,7 +54,7 @@ def preview(current: Mapping[str, Any], target: RingRecord, joining: Addresses) 
         raise ChangeRejected(f"another change is in progress ({current['what']}); follow it with `kvnode ring`")
     epoch = _parse(current)
     waiting = {
-        name: Candidate(RingNode(name, "", 1.0, number), address)
+        name: Candidate(RingNode(name, zone="", weight=1.0, node_id=number), address)
         for number, (name, address) in enumerate(joining.items(), len(epoch.ring.nodes) + 1)
     }
     joint = membership.begin_apply(epoch, target, waiting)
@@ -64,7 +64,9 @@ def preview(current: Mapping[str, Any], target: RingRecord, joining: Addresses) 
 
 
 def _parse(current: Mapping[str, Any]) -> Epoch:
-    nodes, addresses, dead = [], {}, []
+    nodes = []
+    addresses = {}
+    dead = []
     for number, node in enumerate(current["nodes"], 1):
         place = node.get("place", "")
         nodes.append(RingNode(node["name"], node["zone"], float(node["weight"]), number, place, node["host"]))

@@ -91,7 +91,8 @@ class Change(NamedTuple):
         if self.key == DECLARED:
             has, lacks = (subject, other) if self.now else (other, subject)
             return f"[stores.{self.store}] is declared in {has}, but not in {lacks}"
-        now, was = json.dumps(self.now), json.dumps(self.was)
+        now = json.dumps(self.now)
+        was = json.dumps(self.was)
         return f"[stores.{self.store}] {self.key} is {now} in {subject}, but {was} in {other}"
 
 

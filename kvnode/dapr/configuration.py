@@ -118,7 +118,8 @@ class Subscriptions:
         names = {key: check_key(store.name, store.settings.key_prefix, key) for key in keys}
         self._check_room(len(names) or 1)
         feeds = [_follow_key(store, key, name) for key, name in names.items()] or [_follow_store(store)]
-        identifier, ended = str(uuid.uuid4()), asyncio.Event()
+        identifier = str(uuid.uuid4())
+        ended = asyncio.Event()
         stream = _Stream(identifier, send, len(feeds))
         self._ends[store.name, identifier] = ended
         self._watches += len(feeds)
@@ -173,8 +174,11 @@ class _Stream:
     """
 
     def __init__(self, identifier: str, send: Send, feeds: int) -> None:
-        self._identifier, self._send, self._starting = identifier, send, feeds
-        self._announced, self._sending = asyncio.Event(), asyncio.Lock()
+        self._identifier = identifier
+        self._send = send
+        self._starting = feeds
+        self._announced = asyncio.Event()
+        self._sending = asyncio.Lock()
 
     async def forward(self, feed: Feed) -> None:
         async with contextlib.aclosing(feed):
@@ -203,7 +207,8 @@ async def _follow_key(store: StateStore, key: str, name: str) -> Feed:
 
 
 async def _follow_store(store: StateStore) -> Feed:
-    prefix, has_started = store.settings.key_prefix, False
+    prefix = store.settings.key_prefix
+    has_started = False
     existing: set[str] = set()
     async with contextlib.aclosing(store.cluster_store.watch_prefix(prefix)) as watch:
         while True:

@@ -45,7 +45,8 @@ class Unlocked(IntEnum):
 
 async def try_lock(store: StateStore, resource: str, owner: str, expiry_s: int) -> int | None:
     """Try once to acquire a lock. Return its fencing token, or None if it is held, even by `owner`."""
-    key, cluster = _lock_key(store, resource, owner), store.cluster_store
+    key = _lock_key(store, resource, owner)
+    cluster = store.cluster_store
     if expiry_s <= 0:
         raise errors.malformed(f"ExpiryInSeconds is not positive in lock store {store.name}")
     spare_s = 2 * store.max_offset_s
@@ -85,7 +86,8 @@ async def try_lock(store: StateStore, resource: str, owner: str, expiry_s: int) 
 
 async def unlock(store: StateStore, resource: str, owner: str) -> Unlocked:
     """Release a lock if `owner` holds it."""
-    key, cluster = _lock_key(store, resource, owner), store.cluster_store
+    key = _lock_key(store, resource, owner)
+    cluster = store.cluster_store
     try:
         item = await cluster.get(key, consistency="strong", max_age=0, timeout=store.left_s())
         if item is not None and _is_held_by(item, owner):

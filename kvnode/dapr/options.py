@@ -147,7 +147,8 @@ def with_operation(save: Save, metadata: Mapping[str, str]) -> Save:
     `save` is returned unchanged if `operation` has another value, or if the value to save is a JSON object. The reason
     is that programs also use the metadata name `operation` for their own purposes.
     """
-    value, least = metadata.get("operation", ""), metadata.get("least", "")
+    value = metadata.get("operation", "")
+    least = metadata.get("least", "")
     if value and value != "add" and _INTEGER.fullmatch(least):
         raise errors.malformed(f"metadata.operation must be 'add' if metadata.least is set, not {value!r:.80}")
     if value not in ("add", "remove"):

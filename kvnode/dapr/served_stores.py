@@ -28,7 +28,7 @@ class ServedStores(Mapping[str, DaprStore]):
 
     def __init__(self, own: Mapping[str, DaprStore], app_id: str) -> None:
         self._own = self._all = own
-        self._key_prefix = component_files.key_prefix("appid", "", app_id, "")
+        self._key_prefix = component_files.key_prefix("appid", name="", app_id=app_id, namespace="")
         self._kv: kvclient.Kv | None = None
         self._table: Table | None = None
 

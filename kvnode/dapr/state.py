@@ -314,7 +314,8 @@ class StateStore:
         keys: list[str] = []
         examined = 0
         async for entry in entries:
-            key, examined = entry.key[len(self._prefix) :], examined + 1
+            key = entry.key[len(self._prefix) :]
+            examined = examined + 1
             if self._is_hidden(key):  # not even a token may reveal it
                 continue
             if glob is None or glob.matches(key):
@@ -413,7 +414,8 @@ class StateStore:
     def _check_value(self, save: Save) -> None:
         """Raise StateError if the value cannot be encoded or exceeds the cluster's size limit."""
         try:
-            size, limit = len(encode(save.value)) - 1, self._store.value_bytes_max
+            size = len(encode(save.value)) - 1
+            limit = self._store.value_bytes_max
         except kvclient.InvalidRequest as error:
             raise errors.malformed(f"the value of {save.key!r:.80} cannot be stored: {error}") from error
         if size > limit:
@@ -434,7 +436,8 @@ class StateStore:
         return item.etag
 
     async def _change(self, name: str, save: Save, what: int | list[str]) -> kvclient.Item:
-        left_s, consistency = self.left_s(), save.consistency
+        left_s = self.left_s()
+        consistency = save.consistency
         if save.removes and isinstance(what, list):
             return await self._store.remove(name, what, consistency=consistency, timeout=left_s)
         if save.most is not None and isinstance(what, int):
@@ -527,7 +530,8 @@ class _ResponseSize:
         """
         if len(found) < len(keys):
             sizes = {key: len(entry.data) for key, entry in found.items() if isinstance(entry, Entry)}
-            every, once = sum(sizes.get(key, 0) for key in keys), sum(sizes.values())
+            every = sum(sizes.get(key, 0) for key in keys)
+            once = sum(sizes.values())
             self._try_reserve(min(every, BULK_BYTES_MAX) - once)
 
     def fit(self, found: Entry | KvError | None) -> Entry | KvError | None:

@@ -51,7 +51,8 @@ class ServerCertificate:
 
     def __init__(self, cert: Path, key: Path) -> None:
         """Load the certificate and its key. Raises ConfigError if the files cannot be used."""
-        self._cert, self._key = cert, key
+        self._cert = cert
+        self._key = key
         self._loaded = self._load(None)
         self._last_error = ""
         self._warned_s = 0.0
@@ -75,7 +76,8 @@ class ServerCertificate:
         Reading two small files costs far less than a handshake, so no reload timer or signal is needed.
         """
         try:
-            self._loaded, self._last_error = self._load(self._loaded), ""
+            self._loaded = self._load(self._loaded)
+            self._last_error = ""
         except ConfigError as error:
             if str(error) != self._last_error:
                 self._last_error = str(error)
@@ -84,7 +86,8 @@ class ServerCertificate:
         return self._loaded
 
     def _warn_of_expiry(self) -> None:
-        loaded, now_s = self._loaded, datetime.now(UTC).timestamp()
+        loaded = self._loaded
+        now_s = datetime.now(UTC).timestamp()
         is_expiring = expiry.is_old(loaded.begins.timestamp(), loaded.ends.timestamp(), now_s)
         if is_expiring and now_s - self._warned_s > expiry.DAY_S:
             self._warned_s = now_s
@@ -99,7 +102,8 @@ class ServerCertificate:
             context.minimum_version = ssl.TLSVersion.TLSv1_3
             context.load_cert_chain(self._cert, self._key, password=refuse_password)
             certificate = x509.load_pem_x509_certificate(pems[1])
-            begins, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+            begins = certificate.not_valid_before_utc
+            ends = certificate.not_valid_after_utc
         except ConfigError:  # ConfigError is a ValueError, which the last clause would catch.
             raise
         except FileNotFoundError as error:

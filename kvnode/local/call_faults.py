@@ -165,12 +165,14 @@ def opened(directory: Path) -> CallFaults:
 @contextmanager
 def injecting(log: FaultLog, seed: int, loop: object = None) -> Iterator[CallFaults]:
     """Disturb the calls to the cluster of `log`, in this process and in those that the block starts."""
-    directory, process = Path(tempfile.mkdtemp(prefix="kvnode-faults-")).absolute(), os.getpid()
+    directory = Path(tempfile.mkdtemp(prefix="kvnode-faults-")).absolute()
+    process = os.getpid()
     (directory / _SETTINGS).write_bytes(msgspec.json.encode((str(seed), log.addresses)))
     (directory / "lines").write_bytes(b"\1".ljust(_COUNT.stop + LINES_MAX * _ROW.size, b"\0"))
     (directory / "injections").touch()
     faults = opened(directory)
-    faults.clock_s, faults.loop = log.clock_s, loop
+    faults.clock_s = log.clock_s
+    faults.loop = loop
     log.injections.append(faults.injections)
     try:
         recording.begin(directory, _INJECTOR)

@@ -79,7 +79,8 @@ class Chaos:
         )
         rng = random.Random(seed)
         injectors = {"kill": faults.kill, "pause": faults.pause, "partition": partitioning(faults, rng)}
-        self._faults, self._seed = faults, seed
+        self._faults = faults
+        self._seed = seed
         self._running = ExitStack()
         calm_s = CALM_WITH_CALLS_S if CALLS in chosen else CALM_S
         self._pauses = schedule(faults, rng, [injectors[kind] for kind in KINDS if kind in chosen], calm_s, FAULT_S)

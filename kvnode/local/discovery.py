@@ -29,7 +29,9 @@ def clusters() -> dict[Path, list[NodeState]]:
     found: dict[Path, list[NodeState]] = {}
     for pid, line in _lines_in_proc() if (_PROC / "self/cmdline").exists() else _lines_of_ps():
         if (match := _CHILD.search(line)) and (started := statefile.process_started(pid)):
-            found.setdefault(Path(match[2]).resolve(), []).append(NodeState(match[1], "", pid, started, "", ""))
+            found.setdefault(Path(match[2]).resolve(), []).append(
+                NodeState(match[1], address="", pid=pid, started=started, state="", log="")
+            )
     return found
 
 
@@ -38,7 +40,8 @@ def listening_on(addresses: Set[tuple[str, int]]) -> Path | None:
     wanted = {_canonical(*address) for address in addresses}
     for directory, processes in clusters().items():
         with suppress(ConfigError, OSError):
-            config, names = saved_config.load(directory / CONFIG_FILE), {each.id for each in processes}
+            config = saved_config.load(directory / CONFIG_FILE)
+            names = {each.id for each in processes}
             used = [(node.host, node.port) for node in config.nodes if node.id in names]
             if "gateway" in names:
                 used += [(config.gateway.host, port) for port in (config.gateway.http_port, config.gateway.grpc_port)]

@@ -12,7 +12,8 @@ def of_stores(before: Config, after: Config, confirmed: Config | None = None) ->
 
     With `confirmed`, list only the changes whose new value that configuration has too.
     """
-    was, now = store_tables.to_tables(before.stores), store_tables.to_tables(after.stores)
+    was = store_tables.to_tables(before.stores)
+    now = store_tables.to_tables(after.stores)
     changes = differences(was, now)
     if confirmed is not None:
         made = set(differences(was, store_tables.to_tables(confirmed.stores)))
@@ -51,7 +52,8 @@ def of_ring(before: Config, after: Config) -> list[str]:
 
 def of_users(before: Config, after: Config) -> list[str]:
     """Return a line for each user that is added, removed or changed."""
-    was, now = before.users, after.users
+    was = before.users
+    now = after.users
     return [
         f"[users.{name}] is {'added' if name not in was else 'removed' if name not in now else 'changed'}"
         for name in sorted({*was, *now})

@@ -129,7 +129,8 @@ class LocalCluster:
             self._fault_log,
             why_no_proxies="" if is_proxied else f"network faults need a cluster of at most {PROXIED_NODES_MAX} nodes",
         )
-        self.directory, self.url = directory, "kvnode://" + ",".join(node.address for node in config.nodes)
+        self.directory = directory
+        self.url = "kvnode://" + ",".join(node.address for node in config.nodes)
         return self.url
 
     def _requested(self, directory: Path) -> Config:
@@ -180,7 +181,9 @@ class LocalCluster:
 
     def stop(self) -> None:
         """Stop the nodes. Calling it again has no effect."""
-        running, self._running, self._faults = self._running, None, None
+        running = self._running
+        self._running = None
+        self._faults = None
         if running is not None:
             running.close()
 

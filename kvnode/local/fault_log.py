@@ -38,7 +38,8 @@ class FaultLog:
 
     def __init__(self, addresses: Iterable[str] = (), clock_s: Callable[[], float] = runtime.monotonic_s) -> None:
         self.addresses = list(addresses)
-        self.clock_s, self._last_ns = clock_s, 0
+        self.clock_s = clock_s
+        self._last_ns = 0
         self._lock = RLock()
         self._active: dict[tuple[Kind, str], Fault] = {}
         self.faults: deque[Fault] = deque(maxlen=FAULTS_MAX)

@@ -24,7 +24,8 @@ def check(config: Config, source: Path | None) -> None:
     # Only the nodes' directories move, because the one above them has the cluster's settings.
     nodes = sorted(file.parent for file in directory.glob(f"*/{data_dir.IDENTITY_FILE}"))
     aside = Path(f"{directory}.rocksdb")  # It is outside, so that removing a failed restore keeps the data.
-    backup, place = aside / "backup.jsonl.gz", ["--data-dir", directory]
+    backup = aside / "backup.jsonl.gz"
+    place = ["--data-dir", directory]
     own_file = ["--config", source] if source and not saved_config.is_saved_copy(source) else []
     up = _command("kvnode", "up", "--detach", *own_file, *place)
     edit = f'remove storage_engine = "{backends.ROCKSDB}" from {source}, and '

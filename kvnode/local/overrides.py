@@ -33,7 +33,8 @@ class Overrides:
 
     def applied_to(self, file: Config, running: Config) -> Config:
         """Return what the user has asked for in all. `running` has the cluster's present nodes."""
-        members, listed = {node.id for node in running.nodes}, {node.id for node in file.nodes}
+        members = {node.id for node in running.nodes}
+        listed = {node.id for node in file.nodes}
         kept = [node for node in file.nodes if node.id in members or node.id not in self.nodes]
         added = [node for node in running.nodes if node.id in self.nodes and node.id not in listed]
         stores = {name: file.stores[DEFAULT_STORE].inherited_by(name) for name in self.stores}

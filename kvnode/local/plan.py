@@ -183,7 +183,8 @@ def _with_last_w_and_r(stored: Config, before: Config | None, source: Path | Non
 
 def _check_options(stored: Config, nodes: int | None, replication: Replication) -> None:
     """Raise LocalError if the options ask for other numbers of nodes or replicas than the stored cluster has."""
-    has, anew = f"the cluster in {stored.data_dir} has", "for a new, empty cluster, choose another --data-dir"
+    has = f"the cluster in {stored.data_dir} has"
+    anew = "for a new, empty cluster, choose another --data-dir"
     if nodes not in (None, AUTO, len(stored.nodes)):
         raise LocalError(
             f"{has} {len(stored.nodes)} nodes, not {nodes}: start it without --nodes, then resize it with"
@@ -513,7 +514,8 @@ def _other_cluster(host: str, port: int) -> str:
 def listen_once(host: str, port: int) -> None:
     """Check that an address is available by listening on it briefly. Raises OSError if it is not."""
     address: Any
-    family, address = socket.AF_INET, (host, port)
+    family = socket.AF_INET
+    address = (host, port)
     if host != "127.0.0.1":  # a test that asks for free ports may have replaced the resolver
         family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     with socket.socket(family) as listener:

@@ -83,7 +83,9 @@ class Stream:
     """One direction of a proxied connection, from the source socket to the sink socket."""
 
     def __init__(self, link: NetworkPath, source: End, sink: End) -> None:
-        self._link, self._source, self._sink = link, source, sink
+        self._link = link
+        self._source = source
+        self._sink = sink
         self._loop = asyncio.get_running_loop()
         self._buffer: deque[tuple[float, bytes]] = deque()
         self.buffered_bytes = 0
@@ -245,7 +247,8 @@ class Connection:
 
     def __init__(self, proxy: Proxy) -> None:
         self._proxy = proxy
-        self.near, self.far = End(self), End(self)
+        self.near = End(self)
+        self.far = End(self)
         self.near.out = self.far.into = Stream(proxy.outbound, self.near, self.far)
         self.far.out = self.near.into = Stream(proxy.inbound, self.far, self.near)
         self._task: asyncio.Task[None] | None = None
@@ -270,7 +273,8 @@ class Connection:
         try:
             await proxy.outbound.uncut.wait()
             await proxy.inbound.uncut.wait()
-            loop, (host, port) = asyncio.get_running_loop(), proxy.target
+            loop = asyncio.get_running_loop()
+            host, port = proxy.target
             addresses = await resolve(host, CONNECT_TIMEOUT_S)
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await connect_to_any(addresses, port, partial(loop.create_connection, lambda: self.far))
@@ -308,9 +312,13 @@ class Proxy:
     def __init__(
         self, outbound: NetworkPath, inbound: NetworkPath, target: tuple[str, int], tasks: asyncio.TaskGroup
     ) -> None:
-        self.outbound, self.inbound, self.target, self.tasks = outbound, inbound, target, tasks
+        self.outbound = outbound
+        self.inbound = inbound
+        self.target = target
+        self.tasks = tasks
         self.connections: set[Connection] = set()
-        self.host, self.port = "127.0.0.1", 0
+        self.host = "127.0.0.1"
+        self.port = 0
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:

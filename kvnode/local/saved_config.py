@@ -54,7 +54,8 @@ def load_to_start(path: Path) -> Config:
 
 def _moved(config: Config, directory: Path) -> Config:
     """Return `config` for the data in `directory`. Other paths follow if they were moved or copied along with it."""
-    old, new = config.data_dir.absolute(), directory.absolute()
+    old = config.data_dir.absolute()
+    new = directory.absolute()
     if new in old.parents and old.exists():  # a user's own file, in a folder that once was a data directory
         return config
 

@@ -188,7 +188,7 @@ def lock_holder(directory: Path) -> NodeState | None:
     path = directory / LOCK_FILE
     with suppress(OSError, ValueError):
         pid, _, started = path.read_text().partition(" ")
-        holder = NodeState("the supervisor", "", int(pid), started, "", "")
+        holder = NodeState("the supervisor", address="", pid=int(pid), started=started, state="", log="")
         is_shared = path.is_symlink() or path.stat().st_nlink > 1  # as after `cp -al`, with another directory
         if is_supervised(directory) and not is_shared and not files.foreign_owner(path) and holder.is_alive:
             return holder

@@ -136,12 +136,16 @@ class Statistics:
         """
         self.refusals: dict[str, int] = dict.fromkeys(_REASONS, 0)
         self.durations: dict[str, Histogram] = {}
-        self.queued, self.lateness = Histogram(), Histogram()
+        self.queued = Histogram()
+        self.lateness = Histogram()
         self.hot = HotKeys(clock.monotonic_s())
         self.hot_tags = HotKeys(clock.monotonic_s())
         self.until_sample = 1
         """Requests until the next sample. The caller decrements it for each request and calls `sample` at 0."""
-        self._gap, self._phase, self._spread, self._sampled_s = 1, 0.0, 0.0, 0.0
+        self._gap = 1
+        self._phase = 0.0
+        self._spread = 0.0
+        self._sampled_s = 0.0
         self.read_repairs = 0
         self.on_idle: Callable[[], object] | None = None
         """Called whenever the number of requests in flight drops to zero."""
@@ -157,10 +161,12 @@ class Statistics:
         """Record the key and queueing time of a starting request, and return how many requests this
         sample represents.
         """
-        now_s, weight = self._monotonic_s(), self._gap
+        now_s = self._monotonic_s()
+        weight = self._gap
         due = (now_s - self._sampled_s) * _SAMPLES_PER_S  # above 1, samples are too rare and the interval shrinks
         self._spread = min(float(_GAP_MAX), (self._spread + _STEP * (self._spread + 1)) / (1 + _STEP * due))
-        self._sampled_s, self._phase = now_s, (self._phase + _GOLDEN) % 1.0
+        self._sampled_s = now_s
+        self._phase = (self._phase + _GOLDEN) % 1.0
         self.until_sample = self._gap = 1 + int(self._phase * self._spread)
         if kind == STATUS:
             return 0
@@ -188,7 +194,9 @@ class Statistics:
         """Record the event-loop lag, and go back to sampling every request if the node has been idle."""
         self.lateness.add(late_s, 1)
         if now_s - self._sampled_s > _QUIET_S:
-            self.until_sample, self._gap, self._spread = 1, 1, 0.0
+            self.until_sample = 1
+            self._gap = 1
+            self._spread = 0.0
 
     def on_refusal(self, code: str) -> None:
         """Count a request that was not applied, by error code."""

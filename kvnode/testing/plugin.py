@@ -71,7 +71,8 @@ def kv_faults(kv_cluster: Cluster, _kv_processes: Processes) -> Faults:
 @pytest.fixture
 def simulated(kv_config: Config, request: pytest.FixtureRequest, _kv_anonymous: None) -> Simulator:
     """Runs an async function against a simulated cluster in virtual time: `simulated(scenario, seeds=50)`."""
-    seed, count = request.config.getoption("kv_seed"), request.config.getoption("kv_seeds")
+    seed = request.config.getoption("kv_seed")
+    count = request.config.getoption("kv_seeds")
     file = os.path.relpath(request.path, request.config.invocation_params.dir)
     command = shlex.join(["pytest", f"{file}::{request.node.nodeid.partition('::')[2]}"])
     return Simulator(_local_copy(kv_config), command, range(count or 0) if seed is None else [seed])

@@ -54,7 +54,8 @@ class SimulatedFaults(Faults):
         log = FaultLog((node.address for node in world.config.nodes), lambda: world.loop.now_s)
         log.writers.append(world.last_writes_s.items)
         super().__init__([host.name for host in world.hosts], log)
-        self._world, self._note = world, note
+        self._world = world
+        self._note = note
 
     def disconnect(self, *nodes: str) -> None:
         """Silently block all traffic between the program and the given nodes.
@@ -161,7 +162,8 @@ class SimulatedFaults(Faults):
         network = self._world.network
         for link in permutations([*self._nodes, MAIN], 2):
             wire = network.wire(*link)
-            wire.latency_s, wire.is_blocked = network.latency_s, False
+            wire.latency_s = network.latency_s
+            wire.is_blocked = False
         for host in self._world.hosts:
             host.disk.repair()
             host.clock.correct()
@@ -294,7 +296,8 @@ class Simulation:
         await asyncio.sleep(RECOVERY_S)
 
     def _node_faults(self) -> dict[str, Inject]:
-        faults, rng = self.faults, self._rng
+        faults = self.faults
+        rng = self._rng
         kinds: dict[str, Inject] = {
             "kill": faults.kill,
             "pause": faults.pause,

@@ -40,7 +40,8 @@ def follow_links(path: Path) -> Path:
         path = Path(os.path.realpath(path.parent), path.name)
         if _DESCRIPTOR.fullmatch(str(path)) or not os.path.lexists(path):
             return path
-        found, directory = path.lstat(), path.parent.stat()
+        found = path.lstat()
+        directory = path.parent.stat()
         is_shared = directory.st_mode & stat.S_ISVTX and directory.st_mode & stat.S_IWOTH
         if is_shared and not stat.S_ISREG(found.st_mode) and found.st_uid not in files.trusted_users():
             raise PermissionError(errno.EPERM, f"{path} is in a shared directory and belongs to another user")

@@ -38,7 +38,9 @@ class LogWriter(logging.Handler):
 
     def __init__(self, stream: TextIO) -> None:
         super().__init__()
-        self._descriptor, self._encoding, self._errors = stream.fileno(), stream.encoding, stream.errors or "strict"
+        self._descriptor = stream.fileno()
+        self._encoding = stream.encoding
+        self._errors = stream.errors or "strict"
         self._changed = threading.Condition()
         self._queue: list[_Line] = []
         self._queued_bytes = 0
@@ -106,7 +108,10 @@ class LogWriter(logging.Handler):
                 self._changed.notify_all()
                 self._changed.wait_for(lambda: self._queue)
                 self._queue_reports()
-                lines, self._queue, self._queued_bytes, self._is_writing = self._queue, [], 0, True
+                lines = self._queue
+                self._queue = []
+                self._queued_bytes = 0
+                self._is_writing = True
             for descriptor, group in groupby(lines, lambda line: line.descriptor):
                 self._write(descriptor, list(group))
 
@@ -126,7 +131,7 @@ class LogWriter(logging.Handler):
 
 
 def _warning(message: str) -> logging.LogRecord:
-    return logging.LogRecord("kvnode", logging.WARNING, "", 0, message, None, None)
+    return logging.LogRecord("kvnode", logging.WARNING, pathname="", lineno=0, msg=message, args=None, exc_info=None)
 
 
 def _write_all(descriptor: int, data: bytes) -> int:

@@ -38,7 +38,9 @@ class _Text(logging.Formatter):
 
     def __init__(self, name: str, *, is_kept: bool, wrap: Callable[[str], str] = str) -> None:
         super().__init__()
-        self.name, self.is_kept, self._wrap = name, is_kept, wrap
+        self.name = name
+        self.is_kept = is_kept
+        self._wrap = wrap
 
     def format(self, record: logging.LogRecord) -> str:
         if hasattr(record, "audit"):

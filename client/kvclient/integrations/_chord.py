@@ -93,11 +93,14 @@ class Chord:
         `backend` provides Celery's key names and serializer. `kv` must be strongly consistent. An unfinished chord is
         kept for at least `expires_s` after its latest task, or forever if that is 0.
         """
-        self._backend, self._retry, self._kv = backend, retry, kv
+        self._backend = backend
+        self._retry = retry
+        self._kv = kv
         self._name: str = bytes_to_str(backend.get_key_for_chord(group_id))
         self._group = fit_key(bytes_to_str(backend.get_key_for_group(group_id)))
         self._ended = fit_key(f"{self._name}.ended")
-        self._counter, self._record = fit_key(self._name), fit_key(f"{self._name}.record")
+        self._counter = fit_key(self._name)
+        self._record = fit_key(f"{self._name}.record")
         self._expires_s = expires_s
         self._ttl = to_ttl(2 * self._expires_s or None)  # see `_renew`
         self._token = runtime.random_bytes(16).hex()
@@ -111,10 +114,12 @@ class Chord:
     def begin(self, header: Tree) -> None:
         """Start a run of the chord, unless one is in progress."""
         tasks = header[1]
-        group, item = self._get(self._group), self._get(self._record)
+        group = self._get(self._group)
+        item = self._get(self._record)
         is_running = self._get(self._counter) is not None and (group is not None or item is not None)
         if not is_running:
-            record, surplus = _Record(self._token, len(tasks)), sum(1 for _ in _task_ids(tasks)) - len(tasks)
+            record = _Record(self._token, len(tasks))
+            surplus = sum(1 for _ in _task_ids(tasks)) - len(tasks)
             self._retry(self._kv.put, self._key(record, "header"), self._encode({"result": header}), ttl=self._ttl)
             self._retry(self._kv.put, self._record, asdict(record), ttl=self._ttl)
             self._retry(self._kv.put, self._counter, -surplus, ttl=self._ttl)
@@ -354,7 +359,8 @@ class Chord:
             tasks = header + [self._backend.decode(item.raw) for item in added.values()]
             keys = {self._key(record, "part", task_id): task_id for task_id in _task_ids(tasks)}
             parts = self._read(keys)
-            outcomes, receipts = {}, []
+            outcomes = {}
+            receipts = []
             for key, part in parts.items():
                 index, outcomes[keys[key]] = self._decode_part(keys[key], part)
                 receipts.append(self._key(record, "receipt", keys[key], index))

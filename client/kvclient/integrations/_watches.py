@@ -38,7 +38,8 @@ class Watches:
 
         A watch fails after `retries_max` retries in one outage. None means no limit.
         """
-        self._kv, self._retries_max = _client(url), retries_max
+        self._kv = _client(url)
+        self._retries_max = retries_max
         self._queued = deque(keys)
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._latest: dict[str, Item | Exception] = {}
@@ -86,7 +87,8 @@ class Watches:
             self._stop(key)
 
     async def _watch(self, key: str) -> None:
-        retries, last = 0, None
+        retries = 0
+        last = None
         while True:
             try:
                 async for item in self._kv.watch(key):
@@ -117,7 +119,8 @@ def _new_signal() -> threads.Signal:
 
 def _start_loop() -> asyncio.AbstractEventLoop:
     """Start this process's event loop on an operating system thread. Concurrent callers all get the same loop."""
-    started, errors = _new_signal(), list[OSError]()
+    started = _new_signal()
+    errors = list[OSError]()
 
     def serve() -> None:
         try:

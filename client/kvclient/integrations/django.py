@@ -78,7 +78,8 @@ def _flag(options: Mapping[str, Any], name: str, *, default: bool) -> bool:
 
 def _codec(options: Mapping[str, Any]) -> Codec:
     """Create the serializer from a dotted path, a class or an instance, as Django's Redis backend does."""
-    serializer, allow_pickle = options.get("serializer") or pickle, _flag(options, "ALLOW_PICKLE", default=True)
+    serializer = options.get("serializer") or pickle
+    allow_pickle = _flag(options, "ALLOW_PICKLE", default=True)
     try:
         serializer = import_string(serializer) if isinstance(serializer, str) else serializer
         serializer = serializer() if callable(serializer) else serializer
@@ -168,7 +169,8 @@ class KvnodeCache(BaseCache):
     @_in_outage()
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Set the expiry of `key`, and return whether it exists."""
-        name, timeout_s = self._key(key, version), self.get_backend_timeout(timeout)
+        name = self._key(key, version)
+        timeout_s = self.get_backend_timeout(timeout)
         return self._objects.delete(name) if has_passed(timeout_s) else self._kv.touch(name, to_ttl(timeout_s))
 
     @_in_outage()

@@ -100,7 +100,8 @@ class KvnodeStorage(
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         """Return the time of the oldest hit in a moving window, and the cost of all its hits."""
-        item, now_s = self._kv.get(self._key("moving", key)), runtime.unix_s()
+        item = self._kv.get(self._key("moving", key))
+        now_s = runtime.unix_s()
         hits = _hits_after(b"" if item is None else item.raw, now_s - expiry)
         return min((at_s for at_s, _ in hits), default=now_s), sum(cost for _, cost in hits)
 
@@ -118,7 +119,8 @@ class KvnodeStorage(
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         """Return the count and the remaining seconds of the previous window, followed by those of the current one."""
         window, _ = _current_window(expiry)
-        previous, current = self._count(window - 1, key), self._count(window, key)
+        previous = self._count(window - 1, key)
+        current = self._count(window, key)
         left_s = max(0.0, (window + 1) * expiry - runtime.unix_s())  # after the reads: the caller adds it to its clock
         return previous, left_s if previous else 0.0, current, left_s + expiry
 

@@ -26,7 +26,9 @@ class Activity:
     """Tracks when one client last had a request. `on_active` is called when the client stops being idle."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, stalls: Stalls, on_active: Callable[[], None]) -> None:
-        self._loop, self._stalls, self._on_active = loop, stalls, on_active
+        self._loop = loop
+        self._stalls = stalls
+        self._on_active = on_active
         self._active_s = loop.time()
         self._ping_due_s = self._active_s + IDLE_AFTER_S
         self._rest: asyncio.Future[None] | None = None
@@ -38,7 +40,8 @@ class Activity:
 
     def note_request(self) -> None:
         """Record that the client has just made a request, so that it no longer counts as idle."""
-        was_idle, self._active_s = self.is_idle, self._loop.time()
+        was_idle = self.is_idle
+        self._active_s = self._loop.time()
         self._ping_due_s = min(self._ping_due_s, self._active_s + IDLE_AFTER_S)
         self.end_rest()
         if was_idle:
@@ -68,7 +71,8 @@ class Activity:
             self.end_rest()
 
         self._stalls.expect_tick(max(0.0, self._ping_due_s - loop.time()))
-        self._rest, timer = loop.create_future(), loop.call_at(self._ping_due_s, ping)
+        self._rest = loop.create_future()
+        timer = loop.call_at(self._ping_due_s, ping)
         try:
             await self._rest
         finally:

@@ -94,7 +94,8 @@ def _read_cluster_file(path: Path) -> Seeds:
 
 def _ca_path(path: Path, table: dict[str, Any]) -> str:
     """Return the path of the CA file if the cluster file requires clients to authenticate, otherwise ""."""
-    security, cluster = table.get("security"), table.get("cluster", {})
+    security = table.get("security")
+    cluster = table.get("cluster", {})
     if not isinstance(security, dict) or security.get("clients") != "users":
         return ""
     if security.get("certs"):

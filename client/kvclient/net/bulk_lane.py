@@ -25,8 +25,11 @@ class BulkLane(NodeConnection):
 
     def __init__(self, main: NodeConnection, cluster: str, hello_fields: Mapping[str, str]) -> None:
         super().__init__(main.address, cluster, lambda: None, {**hello_fields, "purpose": PURPOSE_EXTRA})
-        self.name, self.in_flight_max, self.hedges.policy = main.name, main.in_flight_max, main.hedges.policy
-        self._main, self.stalls = main, main.stalls
+        self.name = main.name
+        self.in_flight_max = main.in_flight_max
+        self.hedges.policy = main.hedges.policy
+        self._main = main
+        self.stalls = main.stalls
         self.on_contended = main.on_contended
         self._silent_ticks = 0
         self._has_expired = False

@@ -93,7 +93,8 @@ class NodeConnection(FramedProtocol):
         self.hedges = HedgeTimer(
             self.loop, self.requests, self.health.outlier, self._is_node_avoided, self._is_transferring
         )
-        self._small, self._large = SendQueue(self.loop), SendQueue(self.loop)
+        self._small = SendQueue(self.loop)
+        self._large = SendQueue(self.loop)
         self.watchers = 0
         """Number of pending requests that are watches."""
         self.borrowed = 0
@@ -114,7 +115,9 @@ class NodeConnection(FramedProtocol):
         """
         self.goodbye_code = ""
         """The code of the GOODBYE with which the node closed the connection, if it did."""
-        self._cluster, self._hello_fields, self._on_change = cluster, hello_fields, on_change
+        self._cluster = cluster
+        self._hello_fields = hello_fields
+        self._on_change = on_change
         self._hello_at = 0.0
         self._create_future: Callable[[], asyncio.Future[Reply]] = self.loop.create_future
         self._is_alone = False
@@ -170,7 +173,8 @@ class NodeConnection(FramedProtocol):
 
     def _start(self, entry: Pending, message: ClientRequest, size: int) -> None:
         """Assign a number to a request, and send it."""
-        requests, hedge = self.requests, entry.hedge
+        requests = self.requests
+        hedge = entry.hedge
         others = len(requests.pending)
         # Reads are the cheapest requests, and are spared the slow access to the field.
         message.number = number = requests.add(entry, is_convertible=hedge != READ and is_convertible(message.number))
@@ -182,7 +186,8 @@ class NodeConnection(FramedProtocol):
         if size > FLUSH_BYTES:
             entry.waited_s = -size / BYTES_PER_S_MIN
         elif hedges.needs_sample and hedge in (READ, WRITE, LOCAL_WRITE):
-            hedges.needs_sample, entry.sent_s = False, self.loop.time()
+            hedges.needs_sample = False
+            entry.sent_s = self.loop.time()
         was_alone, self._is_alone = self._is_alone, others <= self.watchers
         self._send(message, (was_alone and self._is_alone) or size > FLUSH_BYTES)
 
@@ -216,7 +221,8 @@ class NodeConnection(FramedProtocol):
             while queue.count and self._has_room(queue.first().sent_bytes):
                 waiting = queue.first()
                 queue.remove(waiting)
-                entry, message = waiting.entry, waiting.message
+                entry = waiting.entry
+                message = waiting.message
                 if entry.future.done():
                     continue
                 if isinstance(message, m.Get | m.GetMany | m.SessionGet | m.GetTimestamp | m.Write | m.Merge):
@@ -399,7 +405,8 @@ class NodeConnection(FramedProtocol):
 
     def _on_pong(self, message: m.Pong) -> None:
         self.confirmed_s = self.loop.time()
-        sent_s, now_s = message.sent_ns / 1e9, self.clock.real_s(self.confirmed_s)
+        sent_s = message.sent_ns / 1e9
+        now_s = self.clock.real_s(self.confirmed_s)
         has_stepped = message.time_ms > self.clock.time_ms(self.confirmed_s) + TIME_STEP_MS
         if has_stepped:  # even a slow reply proves that the estimate is behind
             self.clock.accept_next()
@@ -417,11 +424,13 @@ class NodeConnection(FramedProtocol):
         entry = self.requests.pending.get(number)
         if entry is None:
             return
-        write, left_s = entry.write, entry.deadline_s - self.loop.time()
+        write = entry.write
+        left_s = entry.deadline_s - self.loop.time()
         if write is None or entry.future.done() or not prepare_follow_up(write, reply, left_s):
             self.requests.resolve(number, reply)
             return
-        entry.write, entry.is_adopted = None, False
+        entry.write = None
+        entry.is_adopted = False
         write.number = number
         if self._is_full:
             self._postpone(number, entry, write)

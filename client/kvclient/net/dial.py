@@ -48,7 +48,8 @@ async def handshake(
 
     `timeout_s` is the time limit for all addresses together. It is used only in error messages.
     """
-    address, succeeded = link.address, False
+    address = link.address
+    succeeded = False
     try:
         async with asyncio.timeout(left_s):
             protocol = credentials.wrap_tls(link)

@@ -91,7 +91,9 @@ class DirectPool:
     """The direct connections of one sync client. Create it on the event loop, which calls `tick` and `close`."""
 
     def __init__(self, cluster: str, credentials: Credentials, dial_s: float) -> None:
-        self._cluster, self._credentials, self._dial_s = cluster, credentials, dial_s
+        self._cluster = cluster
+        self._credentials = credentials
+        self._dial_s = dial_s
         self._loop = asyncio.get_running_loop()
         self._thread_id: Callable[[], int] = threads.native("_thread", "get_ident")
         self._loop_thread: int = self._thread_id()

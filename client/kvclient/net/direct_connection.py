@@ -160,7 +160,8 @@ class DirectConnection(asyncio.Protocol):
         while (batch := decoder.next()) is not None:
             for message in batch:
                 if type(message) in _REPLIES:
-                    self._reply, self.deferred_ms = message, 0
+                    self._reply = message
+                    self.deferred_ms = 0
                 elif isinstance(message, m.Deferred):
                     self.deferred_ms = message.wait_ms
                 elif isinstance(message, m.Goodbye):

@@ -121,7 +121,9 @@ def _check_limits(text: str) -> None:
 
 def _without_overridden(text: str) -> str:
     """Blank each `OVERRIDABLE` line whose setting or table is also stated by an unmarked line."""
-    lines, table, heading_at = text.split("\n"), "", -1
+    lines = text.split("\n")
+    table = ""
+    heading_at = -1
     marked: dict[tuple[str, str], int] = {}
     stated = set()
     # A line inside a multi-line string may look like a setting.
@@ -135,7 +137,9 @@ def _without_overridden(text: str) -> str:
         if not parsed:
             continue
         if line.lstrip().startswith("["):
-            table, key, heading_at = repr(parsed), "", number
+            table = repr(parsed)
+            key = ""
+            heading_at = number
         else:
             key = next(iter(parsed))
             if marked.get((table, "")) == heading_at:  # a marked table that has settings must keep its heading

@@ -36,7 +36,8 @@ async def race(
         except Exception as error:
             errors.append(error)
 
-    waiting, trying = deque(addresses), set[asyncio.Task[None]]()
+    waiting = deque(addresses)
+    trying = set[asyncio.Task[None]]()
     try:
         async with asyncio.TaskGroup() as group:
             while (waiting or trying) and not connections:

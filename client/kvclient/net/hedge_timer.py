@@ -40,8 +40,11 @@ class HedgeTimer:
         """
         self.needs_sample = True
         """True if the latency of the next request should be measured. At most one is measured between two checks."""
-        self._loop, self._requests, self._outlier = loop, requests, outlier
-        self._is_avoided, self._is_transferring = is_avoided, is_transferring
+        self._loop = loop
+        self._requests = requests
+        self._outlier = outlier
+        self._is_avoided = is_avoided
+        self._is_transferring = is_transferring
         self._is_running = False
         self._answered_at_late_batch = -1
         """How many of the connection's requests had been answered when a `GetMany` was last overdue."""
@@ -80,12 +83,15 @@ class HedgeTimer:
         Each hedge uses up part of the client's hedging budget. The budget is not charged if this connection's node is
         unhealthy. Such hedges stop by themselves, because routing sends new requests to other nodes.
         """
-        self._is_running, self.needs_sample = False, True
-        policy, requests = self.policy, self._requests
+        self._is_running = False
+        self.needs_sample = True
+        policy = self.policy
+        requests = self._requests
         is_leaving = policy.has_healthy_node and self._is_avoided()
         if self._answered() != self._answered_at_late_batch:
             policy.silent.discard(self)
-        is_transferring, is_only_silent = self._is_transferring(), len(policy.silent) == 1 and self in policy.silent
+        is_transferring = self._is_transferring()
+        is_only_silent = len(policy.silent) == 1 and self in policy.silent
         for number, entry in requests.pending.items():
             if not entry.hedge or entry.future.done():
                 continue
@@ -103,7 +109,9 @@ class HedgeTimer:
                 or is_free
                 or (entry.hedge != TRANSACTION and requests.large.get(number, 0) <= FLUSH_BYTES and policy.spend())
             ):
-                future, entry.future, entry.is_reported = entry.future, self._loop.create_future(), True
+                future = entry.future
+                entry.future = self._loop.create_future()
+                entry.is_reported = True
                 future.set_result(Late(entry))
         if self._is_running:
             self._loop.call_later(CHECK_S, self.check)

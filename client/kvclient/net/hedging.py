@@ -118,7 +118,8 @@ class Hedging:
 
     def note_overload(self) -> None:
         """Empty the budget after a rejection for overload. Hedges would add to the load that delays the replies."""
-        self._budget, self.requests = 0.0, 0
+        self._budget = 0.0
+        self.requests = 0
         self.silent.clear()
 
     def spend(self) -> bool:
@@ -171,7 +172,8 @@ class Outlier:
         """
         if self.is_ejected or now_s < self._struck_s + STRIKE_INTERVAL_S:
             return
-        self._struck_s, self.requests = now_s, 0
+        self._struck_s = now_s
+        self.requests = 0
         self._strikes = min(STRIKES_MAX, self._strikes + 1)
         if self._strikes == STRIKES_MAX and may_eject:
             self.is_ejected = True
@@ -193,10 +195,12 @@ class Outlier:
             self._probes = self._probes + 1 if self._has_timely_probe else 0
             self._has_timely_probe = False
             if self._ticks >= self._ejection_ticks and self._probes >= PROBES_MIN:
-                self.is_ejected, self._ticks = False, 0
+                self.is_ejected = False
+                self._ticks = 0
                 self._ejection_ticks = min(EJECTION_TICKS_MAX, 2 * self._ejection_ticks)
             return
         if self._strikes and self.requests >= FORGIVE_REQUESTS:
-            self._strikes, self.requests = self._strikes - 1, 0
+            self._strikes = self._strikes - 1
+            self.requests = 0
         if self._ticks >= EJECTION_TICKS_MAX:
             self._ejection_ticks = EJECTION_TICKS_MIN

@@ -85,5 +85,6 @@ class NodeHealth:
         """
         self._ticks += 1
         if self._ticks % OVERLOAD_PERIOD_TICKS == 0:
-            self.overloads, self._requests_before_period = 0, requests
+            self.overloads = 0
+            self._requests_before_period = requests
         self.outlier.tick()

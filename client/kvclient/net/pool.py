@@ -88,7 +88,9 @@ class ConnectionPool:
     """One client's connections and routing table. Create it with `await ConnectionPool.open(...)`."""
 
     def __init__(self, seeds: Seeds, connect_timeout_s: float, credentials: Credentials, outage: Outage) -> None:
-        self.seeds, self._credentials, self.outage = seeds, credentials, outage
+        self.seeds = seeds
+        self._credentials = credentials
+        self.outage = outage
         self.loop = asyncio.get_running_loop()
         self.stalls = outage.stalls = Stalls(self.loop.time)
         self.stalls.expect_tick(0.0)  # the start of `_monitor`
@@ -226,7 +228,8 @@ class ConnectionPool:
 
     def new_owner(self) -> object:
         """Return an object whose garbage collection closes the pool."""
-        owner, process = _Owner(), os.getpid()
+        owner = _Owner()
+        process = os.getpid()
 
         def on_collected(_: object) -> None:
             if self._tasks and process == os.getpid():  # a forked child leaves its parent's sockets alone
@@ -406,7 +409,8 @@ class ConnectionPool:
     async def _reconnect_loop(self, address: Address) -> None:
         backoff_s = RECONNECT_MIN_S
         while self._router is None or address in self.seeds.addresses or address in self.table.addresses:
-            connected_at, ended = self.loop.time(), None
+            connected_at = self.loop.time()
+            ended = None
             with self._reporting_errors():
                 ended = await self._stay_connected(address)
             if self.is_closed:  # a reported exception may have replaced the cancellation
@@ -489,7 +493,8 @@ class ConnectionPool:
     def _adopt(self, link: NodeConnection) -> None:
         """Start using a new connection and its node's routing table. Raises NotConnected if the table is invalid."""
         if self._router is None:
-            table, zone = Table(link.welcomed.result()), self._credentials.hello_fields.get("zone")
+            table = Table(link.welcomed.result())
+            zone = self._credentials.hello_fields.get("zone")
             self.router = self._router = ZoneRouter(table, zone) if zone else Router(table)
         if isinstance(self._router, ZoneRouter):
             link.on_contended = self._router.note_contended
@@ -497,8 +502,10 @@ class ConnectionPool:
         self.links.setdefault(link.name, link)
         self._activity.end_rest()  # the next rest includes this connection
         link.on_welcome = partial(self._on_welcome, link)
-        link.open_lane, link.hedges.policy = self._open_lane, self.router.hedging
-        link.stalls, link.on_time_step = self.stalls, self._note_time_step
+        link.open_lane = self._open_lane
+        link.hedges.policy = self.router.hedging
+        link.stalls = self.stalls
+        link.on_time_step = self._note_time_step
         if link.clock.offset_ms > self._clock_offset_ms + TIME_STEP_MS:  # the client missed the announcement
             self._note_time_step()
         self._clock_offset_ms = link.clock.offset_ms

@@ -61,7 +61,8 @@ class Late:
 
         If it becomes overdue again, `reply` resolves to another `Late`.
         """
-        self._pending.is_reported, self._pending.waited_s = False, 0.0
+        self._pending.is_reported = False
+        self._pending.waited_s = 0.0
 
 
 UNSENT: Final = NoReply.UNSENT

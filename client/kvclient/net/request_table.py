@@ -36,7 +36,9 @@ class RequestTable:
         """How many requests have reached their deadline without a reply."""
         self.timer_due_s = inf
         """When the latest deadline timer was due. A deadline that had already passed counts from the timer's start."""
-        self._loop, self._health, self._on_expired = loop, health, on_expired
+        self._loop = loop
+        self._health = health
+        self._on_expired = on_expired
         self._expiry_at = inf
         self._expiry_timer: asyncio.TimerHandle | None = None
         self._checked_count = 0
@@ -86,7 +88,9 @@ class RequestTable:
         """Call `callback` once, when the next request is added. Use this method only while no request is pending."""
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
-        self._expiry_at, self._expiry_timer, self._on_next_request = inf, None, callback
+        self._expiry_at = inf
+        self._expiry_timer = None
+        self._on_next_request = callback
 
     def weigh(self, number: int, size: int) -> None:
         """Record that a pending request sends or expects a large value."""
@@ -115,7 +119,9 @@ class RequestTable:
         """
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
-        pending, self.pending, self.large = self.pending, {}, {}
+        pending = self.pending
+        self.pending = {}
+        self.large = {}
         self.large_write_bytes = 0
         for number, entry in pending.items():
             if not entry.future.done():
@@ -125,14 +131,17 @@ class RequestTable:
     def _schedule_expiry(self, at_s: float) -> None:
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
-        self._expiry_at, self.timer_due_s = at_s, max(at_s, self._loop.time())
+        self._expiry_at = at_s
+        self.timer_due_s = max(at_s, self._loop.time())
         self._expiry_timer = self._loop.call_at(at_s, self._expire)
         if (callback := self._on_next_request) is not None:
             self._on_next_request = None
             callback()
 
     def _expire(self) -> None:
-        now_s, next_at, count = self._loop.time(), inf, len(self.pending)
+        now_s = self._loop.time()
+        next_at = inf
+        count = len(self.pending)
         for number, entry in list(self.pending.items()):
             if entry.deadline_s <= now_s:
                 self.expired += 1
@@ -141,6 +150,7 @@ class RequestTable:
                 next_at = entry.deadline_s
         if len(self.pending) < count:
             self._on_expired()
-        self._expiry_at, self._expiry_timer = inf, None
+        self._expiry_at = inf
+        self._expiry_timer = None
         if next_at < inf:
             self._schedule_expiry(max(next_at, now_s + _EXPIRY_INTERVAL_MIN_S))

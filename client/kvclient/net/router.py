@@ -158,7 +158,8 @@ class Router:
         If this client adds to the counter often, it picks a random healthy replica and keeps using it for that key. The
         adds of many clients thus spread over the replicas, and each client's reads still show its own adds.
         """
-        adds, pin = self._adds, self._pins.get(name)
+        adds = self._adds
+        pin = self._pins.get(name)
         count = adds.get(name, 0) + 1
         if count > 1 or len(adds) < PINS_MAX:
             adds[name] = count

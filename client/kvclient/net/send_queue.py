@@ -33,7 +33,10 @@ class Waiting:
     """A request in a `SendQueue`. `sent_bytes` is the size of the value that it carries."""
 
     def __init__(self, entry: Pending, message: ClientRequest, size: int, sent_bytes: int) -> None:
-        self.entry, self.message, self.size, self.sent_bytes = entry, message, size, sent_bytes
+        self.entry = entry
+        self.message = message
+        self.size = size
+        self.sent_bytes = sent_bytes
 
 
 class SendQueue:
@@ -78,7 +81,10 @@ class SendQueue:
         self.remove(waiting)
 
     def _expire(self, waiting: Waiting, node: str) -> None:
-        self._end(waiting, Failed(0, codes.OVERLOADED, "not applied", 0, self._describe(node)))
+        self._end(
+            waiting,
+            Failed(number=0, code=codes.OVERLOADED, outcome="not applied", is_final=0, text=self._describe(node)),
+        )
 
     def _end(self, waiting: Waiting, reply: Reply) -> None:
         self.remove(waiting)

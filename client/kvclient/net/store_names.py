@@ -44,7 +44,8 @@ def _is_slip(typed: str, meant: str) -> bool:
             if typed[:at] == meant[:at] and typed[at + 1 :] in (meant[at:], meant[at + 1 :]):
                 return True
     for at, letter in enumerate(meant):
-        before, after = meant[:at], meant[at + 1 :]
+        before = meant[:at]
+        after = meant[at + 1 :]
         if typed in (before + after, before + 2 * letter + after, before + after[:1] + letter + after[1:]):
             return True
     return False

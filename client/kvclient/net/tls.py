@@ -84,7 +84,8 @@ class Channel(asyncio.Protocol):
         """
         self._protocol = protocol
         self._check_peer = check_peer
-        self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._in = ssl.MemoryBIO()
+        self._out = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._in, self._out, server_side=is_server)
         self._is_established = self._has_ended = self._is_shut = False
         self._early: list[bytes] = []
@@ -102,8 +103,10 @@ class Channel(asyncio.Protocol):
         self._transport = transport = cast(asyncio.Transport, transport)
         self.get_write_buffer_size = transport.get_write_buffer_size
         self.set_write_buffer_limits = transport.set_write_buffer_limits
-        self.pause_reading, self.resume_reading = transport.pause_reading, transport.resume_reading
-        self.close, self.abort = transport.close, transport.abort
+        self.pause_reading = transport.pause_reading
+        self.resume_reading = transport.resume_reading
+        self.close = transport.close
+        self.abort = transport.abort
         self.pause_writing, self.resume_writing = self._protocol.pause_writing, self._protocol.resume_writing  # type: ignore[method-assign]
         self.eof_received = self._protocol.eof_received  # type: ignore[method-assign]
 
@@ -189,7 +192,8 @@ class Channel(asyncio.Protocol):
 
     def _fail(self, text: str) -> None:
         """Send any pending TLS alert, and close the connection without sending further data."""
-        self._error, self._is_established = TlsError(text), False
+        self._error = TlsError(text)
+        self._is_established = False
         self._flush_records()
         self._transport.close()
 

@@ -107,7 +107,8 @@ class ZoneRouter(Router):
 
         Healthy replicas in the client's zone come first.
         """
-        links, table = super().owners(partition, copies), self.table
+        links = super().owners(partition, copies)
+        table = self.table
         default = table.settings("default").replicas
         replicas = [table.names[at] for at in table.preference[partition][: copies or default]]
         return sorted(links, key=lambda link: link not in self._local or link.name not in replicas)

@@ -14,7 +14,8 @@ VERSION: Final = 2
 
 def make_operand(amount: object, least: int | None, most: int | None = None, *, least_name: str = "least") -> bytes:
     """Validate `amount` and the bounds of the sum, and encode them as the operand of an add. Raises InvalidRequest."""
-    least, most = INTEGER_MIN if least is None else least, INTEGER_MAX if most is None else most
+    least = INTEGER_MIN if least is None else least
+    most = INTEGER_MAX if most is None else most
     for name, number in (("amount", amount), (least_name, least), ("max", most)):
         if type(number) is not int:
             raise InvalidRequest(f"{name} must be int, not {number!r:.80}: use update() for other kinds of change")

@@ -51,7 +51,8 @@ class AllReplicas:
         Each replica coordinates a strong read, which folds its own eventual write into the register (R111). A later
         conditional write therefore sees that write too.
         """
-        table, name = self._pool.table, f"{self._store}\0{key}".encode()
+        table = self._pool.table
+        name = f"{self._store}\0{key}".encode()
         links = self._pool.router.replicas(name)
         replies = await self._ask(links, name, strong=True)
         bodies = {link.name: reply.body for link, reply in replies if isinstance(reply, ItemReply)}
@@ -66,7 +67,8 @@ class AllReplicas:
         self, links: list[NodeConnection], name: bytes, *, strong: bool
     ) -> list[tuple[NodeConnection, Reply]]:
         wait_s = min(self._timeout_s, REPLY_WAIT_S)
-        deadline_s, wait_ms = self._pool.loop.time() + wait_s, max(1, round(wait_s * 1000))
+        deadline_s = self._pool.loop.time() + wait_s
+        wait_ms = max(1, round(wait_s * 1000))
         sent = [
             link.send_request(
                 Get(number=0, name=name, strong=int(strong), r=1, timeout_ms=wait_ms, explain=0), deadline_s
@@ -95,7 +97,9 @@ class AllReplicas:
 
     async def _list(self, prefix: str, node: str, partitions: list[int]) -> AsyncGenerator[list[Row], None]:
         reader = ScanReader(self._pool, self._store, prefix, SCAN_VALUES, None, self._timeout_s)
-        reader.node, reader.wait_s, reader.partitions = node, 0.0, partitions
+        reader.node = node
+        reader.wait_s = 0.0
+        reader.partitions = partitions
         try:
             while not reader.is_finished:
                 yield await reader.next_rows()

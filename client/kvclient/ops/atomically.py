@@ -93,7 +93,7 @@ class _Touched:
         written = self.part.last_write
         if written is None:
             return item_from_body(self.part.key, self.body or b"")
-        return Item(self.part.key, NO_VERSION, written.content, 0, 0) if written.content else None
+        return Item(self.part.key, NO_VERSION, written.content, expires_ms=0, created_ms=0) if written.content else None
 
     @property
     def is_sent(self) -> bool:
@@ -367,7 +367,9 @@ class TxnRetryLoop:
             else:
                 written = await self._lease.run(parts, left_s, None, self._began_s)
         except EtagMismatch as lost:
-            self._last_conflict, self._conflicts, self._took_s = lost, self._conflicts + 1, left_s - self._left_s()
+            self._last_conflict = lost
+            self._conflicts = self._conflicts + 1
+            self._took_s = left_s - self._left_s()
             name = next(part.name for part in parts if part.label == lost.key)
             if not await self._acquire_key_lock(self._context.locks.keys.setdefault(name, asyncio.Lock())):
                 await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S / self._conflicts)
@@ -450,7 +452,8 @@ class TxnRetryLoop:
         """Release the local key lock, if this call holds one."""
         if self._key_lock is not None and self._holds_key_lock:
             self._key_lock.release()
-        self._key_lock, self._holds_key_lock = None, False
+        self._key_lock = None
+        self._holds_key_lock = False
 
     def _fetch(self, name: bytes) -> Awaitable[bytes]:
         return self._get(name) if self._observer is None else self._observer.read(name, partial(self._get, name))

@@ -173,9 +173,13 @@ class Read(Call[Item | None]):
         flags: int,
     ) -> None:
         Call.__init__(self, context, name, timeout_s, context.large_values.size(name))
-        self._seen, self._key, self._flags = seen, key, flags
+        self._seen = seen
+        self._key = key
+        self._flags = flags
         strong, r, is_session = plan
-        self.plan, self.max_age_s, self._is_strong = plan, max_age_s, strong != 0
+        self.plan = plan
+        self.max_age_s = max_age_s
+        self._is_strong = strong != 0
         self.is_cached_or_session = max_age_s > 0 or is_session
         self.seen_version = context.seen.version_by_hash(self.hashed)
         """The highest version of the key that the client had seen before this call.
@@ -248,8 +252,10 @@ class StrongWrite(Call[T]):
 
     def send_first(self, link: NodeConnection, now_s: float) -> Awaitable[Reply]:
         """Assign an operation id and send the first attempt to `link`. The id's times come from that node's clock."""
-        change, name = self.change, self.name
-        content, is_atomic = change.content, change.action == ATOMIC
+        change = self.change
+        name = self.name
+        content = change.content
+        is_atomic = change.action == ATOMIC
         series = self.context.series
         self._sequence = sequence = series.begin(*change.names) if is_atomic else series.begin(name)
         self.series = series
@@ -276,7 +282,8 @@ class StrongWrite(Call[T]):
         There is one exception. If the key's current value satisfies the failed condition, the refusal is out of date.
         It is then not final, provided that the write can be restarted under a new operation id.
         """
-        kind, is_atomic = type(reply), self.change.action == ATOMIC
+        kind = type(reply)
+        is_atomic = self.change.action == ATOMIC
         if kind is (Committed if is_atomic else _APPLIED):
             return True
         if kind is not (ConflictAt if is_atomic else Conflict):
@@ -333,7 +340,9 @@ class StrongWrite(Call[T]):
                 self.series.end(self._sequence, self.name)
 
     def _update_cache(self, reply: Reply | None) -> None:
-        context, change, body = self.context, self.change, b""
+        context = self.context
+        change = self.change
+        body = b""
         is_plain = change.action in (PUT, DELETE) and self.operation_id is None
         if is_plain and self.name in context.cache and context.router.table.store_type(self.name) == "value":
             body = _written_body(reply, change.content, self.issued_at_ms, change.ttl_ms)
@@ -361,15 +370,17 @@ class StrongKeyWrite(StrongWrite[Item]):
         operation_id: object,
     ) -> None:
         StrongWrite.__init__(self, context, change, timeout_s, operation_id)
-        self._seen, self._key = seen, key
+        self._seen = seen
+        self._key = key
 
     def _result(self, reply: Reply) -> Item:
-        change, issued_at_ms = self.change, self.issued_at_ms
+        change = self.change
+        issued_at_ms = self.issued_at_ms
         if type(reply) is not Applied or change.action != PUT:
             return results.item_applied(self._seen, self._key, change, cast("Applied | Conflict", reply), issued_at_ms)
         version = Version(reply.payload)
         if version:
-            self._seen.record(self.hashed, version, True, "")
+            self._seen.record(self.hashed, version, is_strong=True, holder="")
         expires_ms = issued_at_ms + change.ttl_ms if change.ttl_ms else 0
         return new_item(self._key, version, change.content, (expires_ms, issued_at_ms), None)
 
@@ -394,7 +405,11 @@ class EventualWrite(Call[Item]):
         exactly_once: bool,
     ) -> None:
         Call.__init__(self, context, name, timeout_s, len(content))
-        self._seen, self._key, self._content, self._ttl_ms, self._w = seen, key, content, ttl_ms, w
+        self._seen = seen
+        self._key = key
+        self._content = content
+        self._ttl_ms = ttl_ms
+        self._w = w
         self.may_repeat = exactly_once and can_get_timestamp(context, name, w)
         self._token = token = context.seen.version_by_hash(self.hashed)
         number = CONVERTIBLE if w else NOT_CONVERTIBLE  # w="any" must never depend on a quorum
@@ -418,11 +433,13 @@ class EventualWrite(Call[Item]):
         applied = cast(Applied, reply)
         if (strong := self.converted) is not None:
             return results.item_applied(self._seen, self._key, strong.change, applied, strong.issued_at_ms)
-        version, ttl_ms = Version(applied.payload), self._ttl_ms
+        version = Version(applied.payload)
+        ttl_ms = self._ttl_ms
         stamp_ms = version_stamp_ms(version)
         if self.context.cache.is_used:
             self._update_cache(_written_body(reply, self._content, stamp_ms, ttl_ms))
-        token, link = self._token, self.link
+        token = self._token
+        link = self.link
         if not self.may_repeat and link is not None and link.confirmed_s < self.began_s:
             link.confirmed_s = self.began_s
         if version < token:  # a strong read has shown the node that the token is not from this cluster (R7)

@@ -69,7 +69,9 @@ class State(Enum):
 
 async def resume(call: EventualWrite, reply: Reply) -> Reply:
     """Continue a put or delete whose first attempt was not sent or not acknowledged, and return its final reply."""
-    context, link, deadline_s = call.context, call.link, call.deadline_s
+    context = call.context
+    link = call.link
+    deadline_s = call.deadline_s
     # A firewall may have dropped an idle connection, and this write cannot be repeated (R196).
     if reply is UNSENT and link is not None and not call.may_repeat:
         link = await connection_checks.confirmed(context.pool, call.name, deadline_s)
@@ -91,7 +93,8 @@ async def merge(context: ClientContext, message: Merge, timeout_s: float) -> Ite
     """
     began_s = context.loop.time()
     deadline_s = began_s + timeout_s
-    router, name = context.router, message.name
+    router = context.router
+    name = message.name
     link = router.pick_for_add(name) if router.table.store_type(name) == "counter" else router.pick(name)
     # A firewall may have dropped an idle connection, and this write cannot be repeated (R196).
     if link is not None and connection_checks.is_due(link, began_s):
@@ -117,7 +120,8 @@ class _EventualAttempts(WriteAttempts[Request, State]):
 
     async def run(self, link: NodeConnection | None, reply: Reply) -> Won:
         won = await super().run(link, reply)
-        router, name = self.context.router, self.message.name
+        router = self.context.router
+        name = self.message.name
         if router.pick(name) is not won.link:
             router.pin(name, won.link)  # the client's next read must see the write, which others may still lack
         return won
@@ -142,7 +146,8 @@ class _EventualAttempts(WriteAttempts[Request, State]):
             strong = self._as_strong(link)
             if won := await self._convert(strong):
                 return won
-            state, link = State.FALL_BACK, strong.link or link
+            state = State.FALL_BACK
+            link = strong.link or link
 
         # The strong write is certainly not applied. If it were in doubt, `_convert` would have raised.
         assert state is State.FALL_BACK
@@ -155,7 +160,8 @@ class _EventualAttempts(WriteAttempts[Request, State]):
         return await self._failover.next()
 
     def _as_strong(self, link: NodeConnection) -> RawWrite:
-        context, message = self.context, self.message
+        context = self.context
+        message = self.message
         change = Mutation(message.name, self._action(), CHECK_NONE, "", message.content, message.ttl_ms, message.w)
         strong = RawWrite(context, change, self.deadline_s - context.loop.time(), operation_id=None)
         strong.is_converted = True
@@ -187,12 +193,14 @@ class _EventualAttempts(WriteAttempts[Request, State]):
 
     def _send(self, link: NodeConnection) -> Attempt:
         """Send the next attempt. If that raises Overloaded, `message` still holds the previous one."""
-        context, may_repeat = self.context, self.may_repeat
+        context = self.context
+        may_repeat = self.may_repeat
         message = with_time_left(self.message, context, self.deadline_s)
         if not self._has_sent_value():  # with w="any", the last replica may have gone meanwhile
             may_repeat = can_get_timestamp(context, message.name, message.w)
         sending = send_write(context, link, message, self.deadline_s, may_repeat)
-        self.message, self.may_repeat = message, may_repeat
+        self.message = message
+        self.may_repeat = may_repeat
         return Attempt(link, sending)
 
     @abstractmethod
@@ -235,7 +243,8 @@ class PutAttempts(_EventualAttempts[Write]):
 
         if state is State.KEEP_VERSION:
             # A strong write may have seen another attempt, and any other version would apply the write again (R25).
-            message.stamp, message.number = stamp_final(message.stamp), NOT_CONVERTIBLE
+            message.stamp = stamp_final(message.stamp)
+            message.number = NOT_CONVERTIBLE
             return self._send(link)
 
         if state is State.TAKE_VERSION:

@@ -62,7 +62,8 @@ async def explain_key(
 ) -> Stats:
     """Send EXPLAIN to every replica of a key and return the combined report. `plan` is that of a default read."""
     await pool.reconnect_idle(deadline_s)
-    table, links = pool.table, pool.links
+    table = pool.table
+    links = pool.links
     partition = table.partition(name)
     owners = [table.names[index] for index in table.preference[partition]][: table.settings(store).replicas]
     until_s = min(deadline_s, pool.loop.time() + REPLY_TIMEOUT_S)
@@ -84,9 +85,11 @@ async def explain_key(
 
 async def peek(context: ClientContext, name: bytes, timeout_s: float) -> bytes:
     """Return the body of the newest copy that a reachable replica has of the key `name`, without a read repair."""
-    deadline_s, timeout_ms = context.loop.time() + timeout_s, max(1, int(timeout_s * 1000))
+    deadline_s = context.loop.time() + timeout_s
+    timeout_ms = max(1, int(timeout_s * 1000))
     await context.pool.reconnect_idle(deadline_s)
-    links, until_s = context.router.replicas(name), context.loop.time() + min(timeout_s / 2, REPLY_TIMEOUT_S)
+    links = context.router.replicas(name)
+    until_s = context.loop.time() + min(timeout_s / 2, REPLY_TIMEOUT_S)
     sent = [
         link.send_request(Get(number=0, name=name, strong=0, r=1, timeout_ms=timeout_ms, explain=GET_HEADER), until_s)
         for link in links

@@ -36,7 +36,10 @@ class FillLease:
     """The right to store a value in a key that a read has found missing."""
 
     def __init__(self, context: ClientContext, seen: SessionVersions, name: bytes, timeout_s: float) -> None:
-        self._context, self._seen, self._name, self._timeout_s = context, seen, name, timeout_s
+        self._context = context
+        self._seen = seen
+        self._name = name
+        self._timeout_s = timeout_s
         self._version = NO_VERSION
         self._until_s = 0.0
         self._has_ended = False

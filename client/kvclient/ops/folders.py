@@ -71,11 +71,15 @@ async def entries(
     """
     left_out = folder_of(after)
     after = _behind(left_out, after)
-    folder, count = "", 0
+    folder = ""
+    count = 0
     while count != limit:
-        scanned, count_before, key = 0, count, ""
+        scanned = 0
+        count_before = count
+        key = ""
         async for item in listing.items(after, before, reverse=reverse, limit=page_keys):
-            scanned, key = scanned + 1, item.key
+            scanned = scanned + 1
+            key = item.key
             if folder and key.startswith(folder):
                 continue
             folder = folder_of(key)

@@ -31,7 +31,8 @@ class Glob:
     def __init__(self, pattern: str) -> None:
         """Compile `pattern`. Raises InvalidRequest if it is not text, or is longer than a key may be."""
         check_prefix("match", pattern)
-        start, is_literal = b"", True
+        start = b""
+        is_literal = True
         parts = [b""]  # regular expressions for the text between the stars
         for token in _TOKEN.finditer(pattern.encode()):
             is_literal = is_literal and token["literal"] is not None

@@ -26,7 +26,8 @@ class HeldKey:
     """A key that a background task renews and finally deletes: a lock, a place in its queue, or a heartbeat."""
 
     def __init__(self, store: str, key: str, before_delete: Callable[[], None] | None = None) -> None:
-        self.store, self.key = store, key
+        self.store = store
+        self.key = key
         self._before_delete = None if before_delete is None else WeakMethod(before_delete)
         self._etag: str | None = None
         self._unconfirmed: deque[bytes] = deque(maxlen=UNCONFIRMED_MAX)

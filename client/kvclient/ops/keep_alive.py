@@ -52,7 +52,10 @@ class _Heartbeat:
     def __init__(
         self, context: ClientContext, seen: SessionVersions, key: str, put: Mutation, timeout_s: float
     ) -> None:
-        self._context, self._seen, self._key, self._put = context, seen, key, put
+        self._context = context
+        self._seen = seen
+        self._key = key
+        self._put = put
         self._timeout_s = timeout_s
         self._etag = ""
         self._expires_s = inf
@@ -85,8 +88,10 @@ class _Heartbeat:
                 self.started.set_result(error)
 
     async def _repeat(self) -> None:
-        ttl_s, loop = self._put.ttl_ms / 1000, self._context.loop
-        due_s, was_failing = loop.time() + ttl_s / BEATS_PER_TTL, False
+        ttl_s = self._put.ttl_ms / 1000
+        loop = self._context.loop
+        due_s = loop.time() + ttl_s / BEATS_PER_TTL
+        was_failing = False
         while not await self.timer.is_stopped_within(due_s - loop.time()):
             try:
                 due_s = loop.time() + ttl_s / BEATS_PER_TTL
@@ -96,16 +101,19 @@ class _Heartbeat:
                 self._report_gap()
                 if not was_failing:
                     _log.warning("cannot refresh %r, which may expire; retrying: %s", self._key, error)
-                due_s, was_failing = loop.time() + ttl_s / RETRIES_PER_TTL, True
+                due_s = loop.time() + ttl_s / RETRIES_PER_TTL
+                was_failing = True
 
     async def _write(self) -> None:
         self._report_gap()
-        self._is_in_doubt, began_s = True, self._context.loop.time()
+        self._is_in_doubt = True
+        began_s = self._context.loop.time()
         self.held.note_sent(self._put.content, self._put.ttl_ms / 1000)
         reply, _ = await strong_write.mutate(self._context, self._put, self._timeout_s)
         self._etag = format_etag(results.version_applied(self._seen, self._key, self._put, reply))
         self.held.note_applied(self._etag)
-        self._is_in_doubt, self._expires_s = False, began_s + self._put.ttl_ms / 1000
+        self._is_in_doubt = False
+        self._expires_s = began_s + self._put.ttl_ms / 1000
 
     def _report_gap(self) -> None:
         if self._context.loop.time() >= self._expires_s:
@@ -114,12 +122,12 @@ class _Heartbeat:
 
     async def _delete(self) -> None:
         """Delete the key, unless another client has written it since the last heartbeat."""
-        change = Mutation(self._put.name, DELETE, CHECK_ETAG, self._etag, b"", 0, self._put.w)
+        change = Mutation(self._put.name, DELETE, CHECK_ETAG, self._etag, content=b"", ttl_ms=0, w=self._put.w)
         reply, _ = await strong_write.mutate(self._context, change, self._timeout_s)
         if isinstance(reply, Conflict):
             current = results.current_item(self._seen, self._key, change, reply)
             if current is None or not self._is_in_doubt or item_content(current) != self._put.content:
                 return
-            change = Mutation(change.name, DELETE, CHECK_ETAG, current.etag, b"", 0, change.w)
+            change = Mutation(change.name, DELETE, CHECK_ETAG, current.etag, content=b"", ttl_ms=0, w=change.w)
             reply, _ = await strong_write.mutate(self._context, change, self._timeout_s)
         results.version_applied(self._seen, self._key, change, reply)

@@ -95,7 +95,8 @@ async def _count_on_nodes(
     Return the total, or None if any count fails.
     """
     table = context.router.table
-    replicas, tagged = table.settings(store).replicas, table.prefix_partitions(store, prefix)
+    replicas = table.settings(store).replicas
+    tagged = table.prefix_partitions(store, prefix)
     shares: dict[NodeConnection, list[int]] = {}
     for first, group in table.grouped(tagged).items():
         owners = context.router.owners(first, replicas)
@@ -104,9 +105,18 @@ async def _count_on_nodes(
         shares.setdefault(owners[0], []).extend(group)
 
     async def count_share(link: NodeConnection, partitions: list[int]) -> int | None:
-        total, after = 0, ""
+        total = 0
+        after = ""
         while partitions:
-            request = Scan(0, store, prefix, partitions, after, 1, SCAN_COUNT | SCAN_MARKS).for_version(link.version)
+            request = Scan(
+                number=0,
+                store=store,
+                prefix=prefix,
+                partitions=partitions,
+                after=after,
+                limit=1,
+                options=SCAN_COUNT | SCAN_MARKS,
+            ).for_version(link.version)
             try:
                 reply = await link.send_request(request, context.loop.time() + timeout_s)
             except KvError:
@@ -115,7 +125,9 @@ async def _count_on_nodes(
                 return None
             if isinstance(reply, CountedInPart):
                 total += len(await own.corrected(reply.undecided, values=False))
-            total, partitions, after = total + reply.keys, partitions[reply.finished :], reply.after
+            total = total + reply.keys
+            partitions = partitions[reply.finished :]
+            after = reply.after
         return total
 
     counts = await asyncio.gather(*(tasks.start(count_share(*share)) for share in shares.items()))
@@ -139,7 +151,8 @@ def use_timestamp(call: Call[Item], stamp: bytes) -> None:
     than the last version of the key that the client has seen (R50).
     """
     if len(stamp) == STAMP_BYTES and isinstance(call, EventualWrite) and (link := call.link) is not None:
-        message, version = call.message, stamp_unpack(stamp)[0]
+        message = call.message
+        version = stamp_unpack(stamp)[0]
         if (
             version > message.token
             and link.clock.time_ms(call.began_s) - version_stamp_ms(version) < TIMESTAMP_AGE_MS_MAX

@@ -99,8 +99,12 @@ class Lease:
     ) -> None:
         self.token = 0
         self.lost = Loss()
-        self._store, self._key, self._value = store, key, value
-        self._ttl_s, self._timeout_s, self._spare_s = ttl_s, timeout_s, spare_s
+        self._store = store
+        self._key = key
+        self._value = value
+        self._ttl_s = ttl_s
+        self._timeout_s = timeout_s
+        self._spare_s = spare_s
         self._slept_s = runtime.slept_s()
         self._etag: str | None = None
         self._sent: deque[Any] = deque(maxlen=held_keys.UNCONFIRMED_MAX)
@@ -165,7 +169,9 @@ class Lease:
 
         The TTL is counted from before the request is sent, so the lease never outlasts the key.
         """
-        began_s, is_first, ttl_s = runtime.now_s(), self._etag is None, self._ttl_s + self._spare_s
+        began_s = runtime.now_s()
+        is_first = self._etag is None
+        ttl_s = self._ttl_s + self._spare_s
         value = {"token": self.token, "holder": self._value}
         if self.token and (not self._sent or value != self._sent[-1]):
             self._sent.append(contents.decode(contents.encode(value)))
@@ -173,7 +179,8 @@ class Lease:
         item = await self._store.put(
             self._key, value, create=is_first, etag=self._etag, consistency="strong", ttl=ttl_s, timeout=timeout_s
         )
-        self._etag, self.lost.at_s = item.etag, began_s + self._ttl_s
+        self._etag = item.etag
+        self.lost.at_s = began_s + self._ttl_s
         self._held.note_applied(item.etag)
 
     async def _delete(self) -> None:
@@ -285,7 +292,9 @@ class _Attempts:
     """The attempts of one call to acquire a lock, and its place in the lock's queue."""
 
     def __init__(self, context: ClientContext, store: LockStore, request: LockRequest) -> None:
-        self._context, self._store, self._request = context, store, request
+        self._context = context
+        self._store = store
+        self._request = request
         self._until_s = None if request.wait_s is None else context.loop.time() + request.wait_s
         self._waiter = Waiter(request.ttl_s)
         self._queue = None if request.wait_s == 0 else LockQueue.enter(context, store, request.key, self._waiter)
@@ -297,7 +306,8 @@ class _Attempts:
         """Acquire the lock, and return its lease. During an outage, keep trying until the deadline."""
         if self._queue is None:
             return await self._last_attempt()
-        is_first, may_be_held = True, False
+        is_first = True
+        may_be_held = False
         while True:
             try:
                 if not (is_first and await self._queue.is_empty(self._waiter)):
@@ -328,7 +338,8 @@ class _Attempts:
         Raises LockNotAcquired if the lock cannot be taken, or the error of a read if the cluster is unavailable.
         """
         self._leave()
-        holder, is_free = None, False
+        holder = None
+        is_free = False
         with suppress(DeadlineExceeded, TimeoutError):
             timeout_s = min(HOLDER_READ_S, self._request.timeout_s)
             holder = await self._store.get(self._request.key, consistency="strong", max_age=0, timeout=timeout_s)
@@ -356,7 +367,8 @@ class _Attempts:
 
     async def _attempt(self) -> Lease:
         """Try once to acquire the lock. Raises EtagMismatch if it is held."""
-        context, (key, value, ttl_s, timeout_s, *_) = self._context, self._request
+        context = self._context
+        key, value, ttl_s, timeout_s, *_ = self._request
         spare_s = 2 * context.router.table.max_offset_s
         lease = self.lease = Lease(self._store, key, value, ttl_s, timeout_s, spare_s, context.pool.stalls)
         if not self._request.is_fenced:

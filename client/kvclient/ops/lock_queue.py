@@ -140,7 +140,9 @@ class LockQueue:
     """
 
     def __init__(self, context: ClientContext, store: LockStore, lock: str) -> None:
-        self._context, self._store, self._lock = context, store, lock
+        self._context = context
+        self._store = store
+        self._lock = lock
         self._client = runtime.random_bytes(8).hex()
         self._held = held_keys.HeldKey(store.name, presence_key(lock, self._client))
         self._waiters: deque[Waiter] = deque()
@@ -326,18 +328,21 @@ class LockQueue:
         return bool(self._waiters) and not self._waiters[-1].ticket
 
     async def _write_presence(self) -> None:
-        presence, now_s = _Presence(self._first_ticket(), self._served), self._context.loop.time()
+        presence = _Presence(self._first_ticket(), self._served)
+        now_s = self._context.loop.time()
         if now_s < self._presence_due_s and not self._published_first <= self._latest_left < presence.first:
             return  # no successor can proceed because of this write
         if now_s >= self._presence_expires_s:
             self._presence_expires_s = inf
             self._context.pool.stalls.report(f"later waiters for the lock {self._lock!r:.80} may overtake this client")
         ttl_s = max(PRESENCE_S_MIN, min(PRESENCE_S_MAX, *(waiter.ttl_s for waiter in self._waiters)))
-        key, value = presence_key(self._lock, self._client), presence._asdict()
+        key = presence_key(self._lock, self._client)
+        value = presence._asdict()
         self._held.note_sent(contents.encode(value), ttl_s)
         item = await self._store.put(key, value, consistency="strong", concurrency="last-write", ttl=ttl_s)
         self._held.note_applied(item.etag)
-        self._published_first, self._presence_due_s = presence.first, now_s + ttl_s / 2
+        self._published_first = presence.first
+        self._presence_due_s = now_s + ttl_s / 2
         self._presence_expires_s = now_s + ttl_s
 
     async def _write_queue(self) -> None:
@@ -354,7 +359,8 @@ class LockQueue:
                 entries.append(_Entry(ticket, self._client))
             else:
                 self._assign(ticket)
-        key, etag = queue_key(self._lock), None if self._item is None else self._item.etag
+        key = queue_key(self._lock)
+        etag = None if self._item is None else self._item.etag
         try:
             if entries:
                 value = [list(entry) for entry in entries]

@@ -33,12 +33,13 @@ async def take(
         if left_s <= 0:
             late = DeadlineExceeded(f"{item.key!r:.80} could not be popped in time, after {races} conflicts: try again")
             raise context.pool.stalls.explain(late)
-        change = Mutation(name, DELETE, CHECK_ETAG, item.etag, b"", 0, w)
+        change = Mutation(name, DELETE, CHECK_ETAG, item.etag, content=b"", ttl_ms=0, w=w)
         reply, _ = await strong_write.mutate(context, change, left_s)
         if isinstance(reply, Applied):
             results.version_applied(seen, item.key, change, reply)
             return item
-        item, races = results.current_item(seen, item.key, change, reply), races + 1
+        item = results.current_item(seen, item.key, change, reply)
+        races = races + 1
         if item is not None and races > 1:
             await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S / races)
     return None

@@ -52,7 +52,8 @@ async def cached_or_session(
 
     `own` holds the key versions that the caller has already observed.
     """
-    name, seen = message.name, NO_VERSION
+    name = message.name
+    seen = NO_VERSION
     fetch = partial(get, context, message, deadline_s)
     if plan.is_session or own is not context.seen:
         if own.is_forgotten(name) or context.router.table.store_type(name) != "value":  # CRDT versions are not ordered
@@ -86,7 +87,8 @@ async def _for_session(context: ClientContext, message: Get, seen: Version, dead
 
 async def get(context: ClientContext, message: Get, deadline_s: float) -> ItemReply:
     """Read a key from its preferred node, and fail over to others if necessary."""
-    link, seen = context.router.pick(message.name), context.seen.version(message.name)
+    link = context.router.pick(message.name)
+    seen = context.seen.version(message.name)
     reply = UNSENT if link is None else await send(context, link, message, deadline_s)
     return await resume(context, message, deadline_s, link, reply, seen)
 

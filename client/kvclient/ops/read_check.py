@@ -58,7 +58,8 @@ async def checked(context: ClientContext, message: Get, deadline_s: float, first
 
     A reply is recent enough if it is not older than `seen`, the highest version that the client has observed.
     """
-    name, result = message.name, first
+    name = message.name
+    result = first
     if first.version < seen and context.router.table.store_type(name) == "value":  # CRDT versions are not ordered
         await context.pool.enter_loop()
         if not message.strong:
@@ -112,7 +113,8 @@ def _forget_if_gone(context: ClientContext, name: bytes, seen: Version, answers:
     old and all replicas have replied in `answers`. A version can disappear when a tombstone is removed, a backup is
     restored, or a disk is lost.
     """
-    router, link = context.router, answers[0].link
+    router = context.router
+    link = answers[0].link
     replicas = {answer.link for answer in answers}.intersection(router.replicas(name))  # other nodes only forward
     age_ms = link.clock.time_ms(link.loop.time()) - version_stamp_ms(seen)
     if len(replicas) >= router.table.copies(name) and age_ms >= RECENT_MS:
@@ -144,13 +146,16 @@ async def _ask(
     answers: list[Answer] = []
     try:
         for link in links if timeout_ms > 0 else ():
-            request = Get(0, message.name, strong, 1, timeout_ms, message.explain)
+            request = Get(
+                number=0, name=message.name, strong=strong, r=1, timeout_ms=timeout_ms, explain=message.explain
+            )
             with suppress(KvError):  # the client is at a limit or is closing, so nothing was sent
                 pending[cast("asyncio.Future[Reply]", send(context, link, request, deadline_s, size, NEVER))] = link
         while pending and not any(answer.version >= seen for answer in answers):
             await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             for future in [each for each in pending if each.done()]:
-                link, reply = pending.pop(future), future.result()
+                link = pending.pop(future)
+                reply = future.result()
                 if isinstance(reply, ItemReply):
                     answers.append(Answer(link, reply))
     finally:

@@ -43,7 +43,8 @@ def is_outdated(table: Table, change: Mutation, refusal: Conflict | ConflictAt) 
     if isinstance(refusal, ConflictAt):
         name, packed = change.parts[refusal.position]
     elif change.action == TRANSACT:
-        name, packed = change.name, change.content
+        name = change.name
+        packed = change.content
     else:
         return allows(table, change, refusal.body)
     steps = msgpack.decode(packed)
@@ -63,5 +64,6 @@ def allows(table: Table, step: Mutation, body: bytes) -> bool:
         return False
     if step.action != ADD:
         return True
-    number, (amount, least) = parse_integer(body_content(body) if exists else b""), operand_unpack(step.content)
+    number = parse_integer(body_content(body) if exists else b"")
+    amount, least = operand_unpack(step.content)
     return number is not None and least <= number + amount <= operand_most(step.content)

@@ -27,7 +27,8 @@ def new_item(key: str, version: Version, content: bytes, times: Times, explain: 
     This bypasses `Item.__init__`, which is slow to call from this compiled module (decision 0006).
     """
     item = _blank_item()
-    item._fields, item._value = (key, version, content, times, explain, b""), _UNDECODED
+    item._fields = (key, version, content, times, explain, b"")
+    item._value = _UNDECODED
     return item
 
 
@@ -38,13 +39,15 @@ def item_applied(
 
     The item's creation and expiry times equal those that the replicas compute (R63).
     """
-    action, content = change.action, change.content
+    action = change.action
+    content = change.content
     expires_ms = issued_at_ms + change.ttl_ms if change.ttl_ms else 0
     if action in (ADD, PUT_KEEP_TTL) and isinstance(reply, Applied):
         expires_ms = reply.kept_expiry_ms()
         if action == ADD:
             version, total = reply.version_and_sum()
-            reply, content = Applied(0, version, 0), integer_content(total)
+            reply = Applied(0, version, 0)
+            content = integer_content(total)
     return new_item(key, version_applied(seen, key, change, reply), content, (expires_ms, issued_at_ms), None)
 
 
@@ -54,14 +57,14 @@ def version_applied(seen: SessionVersions, key: str, change: Mutation, reply: Ap
         raise mismatch(seen, key, change, reply)
     version = reply.version
     if version:
-        seen.record(name_hash(change.name), version, True, "")
+        seen.record(name_hash(change.name), version, is_strong=True, holder="")
     return version
 
 
 def current_item(seen: SessionVersions, key: str, change: Mutation, conflict: Conflict) -> Item | None:
     """Return the current item from a `Conflict`, and record its version."""
     if conflict.body:
-        seen.record(name_hash(change.name), body_version(conflict.body), True, "")
+        seen.record(name_hash(change.name), body_version(conflict.body), is_strong=True, holder="")
     return item_from_body(key, conflict.body)
 
 

@@ -132,7 +132,8 @@ class Failover:
             self._last = error
         if _log.isEnabledFor(logging.DEBUG):
             _log.debug("a request for %r did not succeed: %r", self._name.replace(b"\0", b"/").decode(), str(error))
-        self._again, self._was_lost = None, reply is LOST
+        self._again = None
+        self._was_lost = reply is LOST
         if link is not None:
             if isinstance(error, Overloaded):
                 self._overloads += 1

@@ -75,10 +75,17 @@ class Listing:
         """
         check_prefix("a prefix", prefix)
         narrowed = glob.narrowed(prefix) if glob else prefix
-        self._pool, self._store, self._prefix, self._glob = pool, store, narrowed or prefix, glob
+        self._pool = pool
+        self._store = store
+        self._prefix = narrowed or prefix
+        self._glob = glob
         self._is_empty = narrowed is None
-        self._values, self._with_tokens, self._timeout_s = values, with_tokens, timeout_s
-        self._own, self._make_read, self._may_fall_back = own, make_read, may_fall_back
+        self._values = values
+        self._with_tokens = with_tokens
+        self._timeout_s = timeout_s
+        self._own = own
+        self._make_read = make_read
+        self._may_fall_back = may_fall_back
         self._wanted = plan
         self._plan = plan
         """The plan after any fallback. Later ranges keep it, so that the listing waits and warns only once."""
@@ -96,7 +103,8 @@ class Listing:
         return read(start, stop, reverse, 0 if self._is_empty else limit)
 
     def _items(self, start: str, stop: str, reverse: bool, limit: int | None) -> AsyncIterator[Item]:
-        plan, own = self._plan, self._own
+        plan = self._plan
+        own = self._own
         options = SCAN_VALUES | (SCAN_REVERSE if reverse else 0) | (0 if self._values else SCAN_HEADERS)
         options |= SCAN_MARKS if plan == ONE_REPLICA else 0
         # With a pattern, the limit counts matches, and says nothing about how many keys must be read.
@@ -105,7 +113,8 @@ class Listing:
             self._pool, self._store, self._prefix, options, rows_max, self._timeout_s, self._with_tokens, start, stop
         )
         reader.glob = self._glob
-        reader.fetches_ahead, reader.shares_limit = limit is None, rows_max is not None
+        reader.fetches_ahead = limit is None
+        reader.shares_limit = rows_max is not None
         if plan == ONE_REPLICA:
             return _up_to_limit(reader, partial(reader.next_eventual_items, own), limit)
         reader.consult(plan)
@@ -241,7 +250,8 @@ async def marked_headers(
     options = SCAN_VALUES | SCAN_HEADERS | SCAN_MARKS
     listing = ScanReader(pool, store, prefix, options, None, timeout_s, pool.table.settings(store).type != "value")
     if node:
-        listing.node, listing.wait_s = node, 0.0
+        listing.node = node
+        listing.wait_s = 0.0
     async with aclosing(_rows(listing, partitions)) as batches:
         async for rows in batches:
             yield listing.listed(rows)
@@ -251,7 +261,9 @@ async def sizes(
     pool: ConnectionPool, store: str, timeout_s: float, partitions: Sequence[int] = ()
 ) -> AsyncIterator[list[tuple[str, int]]]:
     """Yield pages of a store's keys, including the internal keys of locks, each with its size in bytes (R134)."""
-    listing = ScanReader(pool, store, "", SCAN_VALUES | SCAN_HEADERS | SCAN_SIZES, None, timeout_s)
+    listing = ScanReader(
+        pool, store, prefix="", options=SCAN_VALUES | SCAN_HEADERS | SCAN_SIZES, limit=None, timeout_s=timeout_s
+    )
     async for rows in _rows(listing, partitions):
         if any(len(size) != 4 for _, size in rows):  # an older node ignores SCAN_SIZES
             raise InvalidRequest("a node runs a release before 0.4, which cannot list the sizes of keys; upgrade it")
@@ -265,7 +277,9 @@ async def stores(
 
     The names are read from the nodes that replicate the store "default".
     """
-    listing = ScanReader(pool, "", "", SCAN_COMPLETE if complete else 0, None, timeout_s)
+    listing = ScanReader(
+        pool, store="", prefix="", options=SCAN_COMPLETE if complete else 0, limit=None, timeout_s=timeout_s
+    )
     return [name async for rows in _rows(listing, partitions) for name, _ in rows]
 
 

@@ -88,14 +88,16 @@ class _Stream:
 
     def take(self, page: Page) -> None:
         """Buffer a page's rows and advance the cursor. Raises KvError if the page makes no progress."""
-        rows, more = page.rows, page.more
+        rows = page.rows
+        more = page.more
         if more and (not rows or rows[-1][0] == self.after):
             raise KvError(f"{self.link.name} sent a scan page that is not the last but makes no progress")
         if rows:
             self.after = rows[-1][0]
         if more == MORE_AFTER_CURSOR:
             rows.pop()
-        self.rows, self.is_last = rows, not more
+        self.rows = rows
+        self.is_last = not more
 
     def give(self, last: str, *, reverse: bool) -> list[Row]:
         """Remove and return the buffered rows up to and including the key `last`."""
@@ -240,13 +242,15 @@ class ScanReader:
         Return the groups of partitions that still need a node, once for each copy, and the streams of the others.
         """
         table = self.pool.table
-        self._epoch, self._ring = table.epoch, table.ring
+        self._epoch = table.epoch
+        self._ring = table.ring
         partitions = self.partitions or table.prefix_partitions(self.store, self.prefix)
         self._groups = table.grouped(partitions)
         self._replicas = table.settings(self.store).replicas
         quorum = read_quorum(self.pool, self.store) if self.options & SCAN_COMPLETE else 1
         self._copies = max(quorum, min(self.r, self._replicas))
-        self._read_at, self._refusals = {}, {}
+        self._read_at = {}
+        self._refusals = {}
         if not partitions and not self.node and (streams := self._planned_streams()):
             return [], streams
         return list(self._groups) * self._copies, []
@@ -255,7 +259,8 @@ class ScanReader:
         """Return the streams that read all partitions, or none if too few replicas are usable (R200)."""
         router = self.pool.router
         table = router.table
-        plans, leader = table.scan_plans, -1
+        plans = table.scan_plans
+        leader = -1
         if self.fits_any_quorum and len(table.preference[0]) <= self._replicas:  # every node has every partition
             leader = list(self._groups)[plans.next_turn() % len(self._groups)]
             self._groups = {leader: range(table.partitions)}
@@ -268,7 +273,9 @@ class ScanReader:
         streams: list[_Stream] = []
         for node, groups, bitmap in shares:
             stream = _Stream(router.links[node], self.after)
-            stream.groups, stream.bitmap, self._read_at[node] = groups, bitmap, set(groups)
+            stream.groups = groups
+            stream.bitmap = bitmap
+            self._read_at[node] = set(groups)
             streams.append(stream)
         return streams
 
@@ -351,7 +358,9 @@ class ScanReader:
             if self.stop or self.options & SCAN_REVERSE:
                 self._check_ranges(streams)
             pending = [(stream, stream.ahead or self._request_page(stream, deadline_s)) for stream in streams]
-            todo, ready, last = [], [], None
+            todo = []
+            ready = []
+            last = None
             broken: set[int] = set()
             for stream, future in pending:
                 stream.ahead = None
@@ -461,7 +470,7 @@ class ScanReader:
 
 def key_only(key: str) -> Item:
     """Return the item of a scan without values."""
-    return Item(key, NO_VERSION, b"", 0, 0)
+    return Item(key, NO_VERSION, content=b"", expires_ms=0, created_ms=0)
 
 
 def _items(rows: list[Row], found: Mapping[str, Item | KvError | None]) -> list[Item]:
@@ -472,7 +481,8 @@ def _items(rows: list[Row], found: Mapping[str, Item | KvError | None]) -> list[
     items: list[Item] = []
     for key, body in rows:
         if len(body) > BODY_HEADER_BYTES and body[BODY_HEADER_BYTES] <= TAG_JSON:
-            version, header = Version(body[:VERSION_BYTES]), body[:BODY_HEADER_BYTES]
+            version = Version(body[:VERSION_BYTES])
+            header = body[:BODY_HEADER_BYTES]
             items.append(new_item(key, version, body[BODY_HEADER_BYTES:], header, None))
         elif isinstance(item := item_from_body(key, body) if body else found[key], Item):
             items.append(item)

@@ -113,7 +113,8 @@ class StrongAttempts(WriteAttempts[Mutate, State]):
         return isinstance(reply, Failed) and reply.code == Overloaded.code
 
     async def _next_link(self, reply: Reply) -> NodeConnection:
-        context, message = self.context, self.message
+        context = self.context
+        message = self.message
         await self._pause_if_in_doubt(reply)
         while True:
             try:  # the next node may lack the client's own eventual write (R111)
@@ -260,13 +261,17 @@ def _is_excess(call: StrongWrite[Any], reply: Reply) -> bool:
 
 async def _write_hot_key(call: StrongWrite[Any], reply: Reply) -> Reply:
     """Run an unsent or excess write within its key's window, for which it waits at most half of its timeout."""
-    context, name, until_s = call.context, call.name, (call.began_s + call.deadline_s) / 2
+    context = call.context
+    name = call.name
+    until_s = (call.began_s + call.deadline_s) / 2
     while True:
-        limit, rejection = IN_FLIGHT_MAX, ""
+        limit = IN_FLIGHT_MAX
+        rejection = ""
         if call.message is not None:  # its only attempt was shed, so the old id can never be applied
             rejection = cast(Failed, reply).text
             call.abandon(retry.make_error(call.link, reply))
-            call.message, limit = None, max(IN_FLIGHT_MIN, context.series.count_incomplete(name))
+            call.message = None
+            limit = max(IN_FLIGHT_MIN, context.series.count_incomplete(name))
         try:
             await context.hot_keys.enter(name, until_s, limit, rejection)
         except Overloaded as late:
@@ -304,12 +309,16 @@ async def _mutate_named(call: StrongWrite[Any], operation: OperationId) -> Reply
 
     The request's `first_incomplete` is always 0, so the nodes discard no earlier outcomes.
     """
-    context, change, deadline_s = call.context, call.change, call.deadline_s
+    context = call.context
+    change = call.change
+    deadline_s = call.deadline_s
     if operation.part:
         raise InvalidRequest(f"the operation id {operation} belongs to an update: only update() accepts it")
     await _wait_for_first_call(context, operation, deadline_s)
     attempt = context.issued.begin(operation, is_text=isinstance(call.operation_id, str))
-    name, action, check = change.name, change.action, change.check
+    name = change.name
+    action = change.action
+    check = change.check
     content = parts_packed(change.parts, lambda name: 0, 0) if change.parts else change.content
     issued_at_ms, deadline_ms = operation.times
     message = Mutate(
@@ -329,7 +338,8 @@ async def _mutate_named(call: StrongWrite[Any], operation: OperationId) -> Reply
         w=change.w,
     )
     attempts = StrongAttempts(context, message, deadline_s)
-    attempts.operation_id, attempts.is_shared = str(operation), not attempt
+    attempts.operation_id = str(operation)
+    attempts.is_shared = not attempt
     next_attempt = 0
     try:
         try:

@@ -73,7 +73,8 @@ class Subscriptions:
         With fewer, the watch could miss a change.
         """
         self._pool = pool
-        self._store, self._prefix = store, prefix
+        self._store = store
+        self._prefix = prefix
         self._name = f"{store}\0{prefix}".encode()
         self._by_node: dict[str, _Subscription] = {}
         self._epoch = -1
@@ -148,7 +149,8 @@ class Subscriptions:
         self._drop_all()
         table = self._pool.table
         settings = table.settings(self._store)
-        self._epoch, self._ring = table.epoch, table.ring
+        self._epoch = table.epoch
+        self._ring = table.ring
         groups = table.grouped(tagged := table.prefix_partitions(self._store, self._prefix))
         orders = {table.preference[first][: settings.replicas] for first in groups}
         self._replica_sets = {frozenset(table.names[index] for index in order) for order in orders}
@@ -158,7 +160,8 @@ class Subscriptions:
         self.quorum = max(read_quorum(self._pool, self._store), settings.majority)
 
     def _poll(self, subscription: _Subscription) -> None:
-        link, wait_s = subscription.link, min(WAIT_S, self._pool.table.timeout_s_max)
+        link = subscription.link
+        wait_s = min(WAIT_S, self._pool.table.timeout_s_max)
         request = WatchPrefix(0, self._name, self._epoch, subscription.number, int(wait_s * 1000))
         try:
             reply = link.send_watch(request, self._pool.loop.time() + wait_s + GRACE_S)
@@ -212,7 +215,10 @@ class Subscriptions:
         If the request is lost, the subscription expires anyway, because it is no longer polled.
         """
         with suppress(Overloaded):
-            link.send_request(WatchPrefix(0, self._name, self._epoch, number, 0), self._pool.loop.time() + GRACE_S)
+            link.send_request(
+                WatchPrefix(number=0, name=self._name, epoch=self._epoch, subscription=number, timeout_ms=0),
+                self._pool.loop.time() + GRACE_S,
+            )
 
 
 def _can_subscribe(link: NodeConnection) -> bool:

@@ -78,7 +78,8 @@ class KeySteps:
         """
         writes = checks = False
         for action, check, _, _, _ in self.steps:
-            writes, checks = writes or action != KEEP, checks or check != CHECK_NONE
+            writes = writes or action != KEEP
+            checks = checks or check != CHECK_NONE
         return 2 - checks if writes else 0
 
 
@@ -125,7 +126,7 @@ async def run(
         )
         outcome, issued_at_ms = await strong_write.commit(context, change, timeout_s, operation_id)
     else:
-        change = Mutation(name, TRANSACT, CHECK_NONE, "", steps, 0, w, version)
+        change = Mutation(name, TRANSACT, CHECK_NONE, etag="", content=steps, ttl_ms=0, w=w, feature_version=version)
         reply, issued_at_ms = await strong_write.mutate(context, change, timeout_s, operation_id)
         outcome = ConflictAt(0, 0, reply.body) if isinstance(reply, Conflict) else Committed(0, [reply.version])
         kept_expiry_ms = 0 if isinstance(reply, Conflict) else reply.kept_expiry_ms()
@@ -142,7 +143,7 @@ async def run(
             item = results.item_applied(seen, part.key, last_write, applied, issued_at_ms)
             made[part.label] = part.present(item) if last_write.content else None
         elif checked := versions[part.name]:  # a later put must outrank the version that was checked (R50)
-            seen.record(name_hash(part.name), checked, True, "")
+            seen.record(name_hash(part.name), checked, is_strong=True, holder="")
     return made
 
 
@@ -163,7 +164,9 @@ def mismatch(seen: SessionVersions, part: KeySteps, body: bytes) -> EtagMismatch
     """Build the error for a key whose encoded value `body` fails a condition of `part`."""
     # With several steps, the reply does not identify the one that failed.
     check, etag = part.steps[0][1:3] if len(part.steps) == 1 else (CHECK_NONE, "")
-    error = results.mismatch(seen, part.key, Mutation(part.name, TRANSACT, check, etag, b"", 0), Conflict(0, body))
+    error = results.mismatch(
+        seen, part.key, Mutation(part.name, TRANSACT, check, etag, content=b"", ttl_ms=0), Conflict(0, body)
+    )
     error.key, error.current = part.label, error.current and part.present(error.current)
     return error
 

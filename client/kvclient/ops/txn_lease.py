@@ -84,13 +84,15 @@ class LeaseCondition:
         chain: IdChain | None = None,
     ) -> Items:
         """Send the transaction until no renewal intervenes. `name` is the caller's id, which starts `chain`."""
-        etag, took_s = self._lease._etag or "", 0.0
+        etag = self._lease._etag or ""
+        took_s = 0.0
         # A try that has less time than the previous one took would probably end with an unknown outcome.
         while not self._lease.lost and (began_s := self._context.loop.time()) + took_s < deadline_s:
             outcome = await self._try(parts, etag, deadline_s, name, since_s)
             if not isinstance(outcome, str):
                 return outcome
-            etag, took_s = outcome, self._context.loop.time() - began_s
+            etag = outcome
+            took_s = self._context.loop.time() - began_s
             if chain is not None:
                 # The refusal of an id object may be unrecorded (R23), so the same id is first tried as a string.
                 if isinstance(name, str):
@@ -122,7 +124,14 @@ class LeaseCondition:
         self, parts: list[KeySteps], etag: str, deadline_s: float, name: str | OperationId | None, since_s: float = 0.0
     ) -> Items:
         # The first key that is only checked becomes the primary.
-        lock = KeySteps(None, self._lease._key, self._name, [(KEEP, CHECK_ETAG, etag, b"", 0)], lambda item: item, 0)
+        lock = KeySteps(
+            label=None,
+            key=self._lease._key,
+            name=self._name,
+            steps=[(KEEP, CHECK_ETAG, etag, b"", 0)],
+            present=lambda item: item,
+            w=0,
+        )
         left_s = self._left_s(deadline_s)
         return await transact.run(self._context, self._seen, [lock, *parts], left_s, name, since_s=since_s)
 

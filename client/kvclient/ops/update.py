@@ -168,7 +168,9 @@ class Update:
 
     def lose(self, lost: EtagMismatch) -> None:
         """Record that the call's write conflicted with another client's."""
-        self.operation_id, self.lost, self.races = None, lost, self.races + 1
+        self.operation_id = None
+        self.lost = lost
+        self.races = self.races + 1
 
     def late(self) -> DeadlineExceeded:
         """Build the error for a call that timed out without being applied."""
@@ -263,7 +265,7 @@ async def _rerun_item(call: Update, operation: OperationId, base: Item | None, v
     if current is not None and parse_etag(current.etag) == version:
         return current
     # It is already replaced, so its times are unknown. A program may rely on its own result, such as a ticket number.
-    return Item(call.key, version, call.made, 0, 0)
+    return Item(call.key, version, call.made, expires_ms=0, created_ms=0)
 
 
 async def _run_named(context: ClientContext, call: Update, operation: OperationId, *, is_new: bool) -> Version:
@@ -285,7 +287,8 @@ async def _run_named(context: ClientContext, call: Update, operation: OperationI
         outcome = await _write(context, call, base, str(name))
         if not isinstance(outcome, EtagMismatch):
             return outcome
-        base, name = outcome.current, name.next()
+        base = outcome.current
+        name = name.next()
     raise call.late() if is_new else _unknown(operation, call.late())
 
 
@@ -310,7 +313,7 @@ async def _read(call: Update, operation: OperationId) -> Item | None:
 
 async def _current_item(call: Update, operation: OperationId, version: Version) -> Item:
     """Return the key's current item, which may be newer than the `version` that the update produced."""
-    return await _read(call, operation) or Item(call.key, version, b"", 0, 0)
+    return await _read(call, operation) or Item(call.key, version, content=b"", expires_ms=0, created_ms=0)
 
 
 def _unknown(operation: OperationId, error: Exception) -> OutcomeUnknown:

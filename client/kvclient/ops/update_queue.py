@@ -160,7 +160,8 @@ class _Key:
         return bool(waiting)
 
     def _know(self, item: Item | None, *, for_s: float = KNOWN_S) -> None:
-        self._base, self._known_until_s = item, self._loop.time() + for_s
+        self._base = item
+        self._known_until_s = self._loop.time() + for_s
 
     async def _read(self, calls: list[Update]) -> None:
         """Read the key's current item for the waiting updates `calls`. If the read fails, they all get its error."""
@@ -255,14 +256,16 @@ class _Key:
             call.lose(lost)
         self._again(calls)
         self._know(lost.current)
-        self._wins, self._wins_max = 0, 1
+        self._wins = 0
+        self._wins_max = 1
 
     def _yield_to_others(self, took_s: float) -> None:
         """Count a successful write. After enough writes, schedule a pause so that other clients get a turn."""
         self._wins += 1
         if self._wins >= self._wins_max:
             self._not_before_s = self._loop.time() + took_s * (0.5 + runtime.fraction())
-            self._wins, self._wins_max = 0, min(2 * self._wins_max, WINS_MAX)
+            self._wins = 0
+            self._wins_max = min(2 * self._wins_max, WINS_MAX)
 
 
 def _has_expired_unsent(call: Update) -> bool:

@@ -58,7 +58,8 @@ async def fetch_usage(pool: ConnectionPool, store: str, timeout_s: float) -> dic
     missing = Counter(copies for copies, _ in left)
 
     def describe(name: str) -> dict[str, Any]:
-        counts, is_declared = sums[name], name in declared
+        counts = sums[name]
+        is_declared = name in declared
         fields = table.store_fields.get(name, {})
         partitions = missing[table.settings(name).replicas]
         return {
@@ -87,7 +88,9 @@ async def _ask(
     `shares` maps each node's name to the ranges (parts of partitions) that it should report. If a node returns no
     counts, its name and the reason are added to `failures`.
     """
-    deadline_s, pending, replies = pool.loop.time() + timeout_s, {}, []
+    deadline_s = pool.loop.time() + timeout_s
+    pending = {}
+    replies = []
     for name, ranges in shares.items():
         link = pool.links.get(name)
         if link is None or not link.is_open:

@@ -74,7 +74,8 @@ async def watch(
             note(name, body_version(body))
         item = item_from_body(key, body)
         if is_first or item != last:
-            is_first, last = False, item
+            is_first = False
+            last = item
             yield item
         body = await _wait_for_change(context, name, body)
 
@@ -132,7 +133,7 @@ async def _poll(context: ClientContext, link: NodeConnection, request: Watch) ->
     try:
         return await link.send_watch(request, context.loop.time() + request.timeout_ms / 1000 + PAUSE_S)
     except Overloaded as error:  # one of the client's own limits
-        return Failed(0, error.code, "not applied", 0, str(error))
+        return Failed(number=0, code=error.code, outcome="not applied", is_final=0, text=str(error))
     finally:
         link.watchers -= 1
         del context.pool.on_routes[move_if_avoided]

@@ -98,9 +98,12 @@ class PrefixWatch(Generic[V]):
         The callback `scan(after)` starts a quorum scan of the prefix after the given key. `read` is the store's
         `get_many`.
         """
-        self._pool, self._loop = pool, pool.loop
+        self._pool = pool
+        self._loop = pool.loop
         self._subscriptions = Subscriptions(pool, store, prefix)
-        self._store, self._start_scan, self._timeout_s = store, scan, timeout_s
+        self._store = store
+        self._start_scan = scan
+        self._timeout_s = timeout_s
         self._read = partial(read, timeout=timeout_s, max_age=0)
         self._hidden = TOKENS if pool.table.settings(store).type == "value" else ""
         self._waits_for_cluster = wait_for_cluster
@@ -165,7 +168,9 @@ class PrefixWatch(Generic[V]):
                 return
             self._step = self._pool.start(self._run(step))
         await asyncio.wait((self._step,))
-        failure, self._failure, self._step = self._failure, None, None
+        failure = self._failure
+        self._failure = None
+        self._step = None
         if failure is not None:
             raise failure
 
@@ -197,7 +202,8 @@ class PrefixWatch(Generic[V]):
                 if not self._ready:
                     await asyncio.sleep(PAUSE_S if is_overdue else RETRY_S)
             elif is_overdue or not error.retryable:
-                self._failing_since_s, self._failure = inf, error
+                self._failing_since_s = inf
+                self._failure = error
             elif not self._ready:
                 await asyncio.sleep(RETRY_S)
         except Exception as error:  # for example from the store's merge function
@@ -234,7 +240,8 @@ class PrefixWatch(Generic[V]):
         return self._scanned_s + (0.0 if self._subscriptions.are_enough else POLL_S)
 
     async def _begin_scan(self) -> None:
-        subscriptions, until_s = self._subscriptions, self._loop.time() + min(SUBSCRIBE_S, self._timeout_s)
+        subscriptions = self._subscriptions
+        until_s = self._loop.time() + min(SUBSCRIBE_S, self._timeout_s)
         subscriptions.maintain()
         while subscriptions.are_pending and self._loop.time() < until_s:
             if subscriptions.are_enough:
@@ -263,7 +270,8 @@ class PrefixWatch(Generic[V]):
         # A scan omits a key that has expired by the replicas' clocks, but only a strong read makes that final (R63).
         self._unread.update(dict.fromkeys(sorted(scan.unseen), False))
         now_s = self._loop.time()
-        self._scan, self._scanned_s = None, now_s + min(max(now_s - scan.started_s, RETRY_S), SCAN_PAUSE_S_MAX)
+        self._scan = None
+        self._scanned_s = now_s + min(max(now_s - scan.started_s, RETRY_S), SCAN_PAUSE_S_MAX)
         if not self._is_synced:
             self._is_synced = True
             self._ready.append(KeyChange("", None))
@@ -272,7 +280,8 @@ class PrefixWatch(Generic[V]):
 
     def _keys_to_read(self) -> list[str]:
         """Return the next batch of keys that may have changed or expired since the watch last read them."""
-        unread, hints = self._unread, self._subscriptions.hints
+        unread = self._unread
+        hints = self._subscriptions.hints
         if self._postponed and self._retry_s <= self._loop.time():
             unread.update(self._postponed)
             self._postponed.clear()
@@ -303,7 +312,8 @@ class PrefixWatch(Generic[V]):
                 self._update(key, item)
 
     async def _read_strongly(self, keys: list[str]) -> None:
-        failure, copies = None, read_quorum(self._pool, self._store)
+        failure = None
+        copies = read_quorum(self._pool, self._store)
         for key, found in (await self._read(keys, consistency="strong", r=copies)).items():
             del self._unread[key]
             if isinstance(found, KvError):

@@ -69,7 +69,8 @@ class WriteAttempts(ABC, Generic[Request, State]):
                 return await self._give_up(error)
             if isinstance(result, Won):
                 return result
-            link, reply = step.link, result
+            link = step.link
+            reply = result
         self._failover.note_answer()
         return Won(link, reply)
 

@@ -77,7 +77,8 @@ class Locks:
 
     def track(self, task: asyncio.Task[None], timer: RenewalTimer) -> None:
         """Track a task that renews a lease until `timer` is stopped, and then releases it."""
-        self.leases[task], self._timers[task] = timer.stop, timer
+        self.leases[task] = timer.stop
+        self._timers[task] = timer
         task.add_done_callback(self.leases.pop)
         task.add_done_callback(self._timers.pop)
 

@@ -64,7 +64,8 @@ class ReadCache:
         self.bytes_max = BYTES_MAX
         self.is_used = False
         """False until the first read with a `max_age`. Until then, writes need not update the cache."""
-        self._loop, self._stalls = loop, stalls
+        self._loop = loop
+        self._stalls = stalls
         self._lock = RLock()
         self._known: OrderedDict[bytes, _Entry] = OrderedDict()
         self._bytes = 0

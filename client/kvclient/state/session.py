@@ -38,7 +38,8 @@ _UNKNOWN_HOLDER: Final = "?"
 _NO_WRITES: Final = 1 << 16
 """A number above every W."""
 _HASH_BYTES: Final = 8
-_COMPLETE, _PARTIAL = b"\0", b"\1"
+_COMPLETE = b"\0"
+_PARTIAL = b"\1"
 
 
 class _Key:
@@ -51,7 +52,8 @@ class _Key:
     __slots__ = ("holder", "version")
 
     def __init__(self, version: Version, holder: str) -> None:
-        self.version, self.holder = version, holder
+        self.version = version
+        self.holder = holder
 
 
 class SessionVersions:
@@ -93,7 +95,7 @@ class SessionVersions:
 
     def note(self, name: bytes, version: Version) -> None:
         """Record an observed version."""
-        self.record(name_hash(name), version, False, "")
+        self.record(name_hash(name), version, is_strong=False, holder="")
 
     def record(self, key: int, version: Version, is_strong: bool, holder: str) -> None:
         """Record that `version` was observed for the key whose hash is `key`. A full table evicts its oldest key.
@@ -202,7 +204,8 @@ def _parse(token: object) -> tuple[dict[int, Version], bool]:
         raw = urlsafe_b64decode(token.encode("ascii") + b"==")
     except ValueError:
         raw = b""
-    payload, size = raw[_HASH_BYTES:], _HASH_BYTES + VERSION_BYTES
+    payload = raw[_HASH_BYTES:]
+    size = _HASH_BYTES + VERSION_BYTES
     if xxh3_64_digest(payload) != raw[:_HASH_BYTES] or len(payload) > 1 + size * TOKEN_KEYS_MAX:
         return {}, True
     entries = [payload[at : at + size] for at in range(1, len(payload), size)]

@@ -182,4 +182,5 @@ def name_methods_after(public: type, *internal: type) -> None:
     for cls in internal:
         for name, method in vars(cls).items():
             if isinstance(method, FunctionType) and not name.startswith("_"):
-                method.__module__, method.__qualname__ = public.__module__, f"{public.__name__}.{name}"
+                method.__module__ = public.__module__
+                method.__qualname__ = f"{public.__name__}.{name}"

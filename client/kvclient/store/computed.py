@@ -128,7 +128,8 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
         """
         request = self._lock_request(computation_key(call.key), call.lock_ttl, call.wait, None)
         until_s = None if request.wait_s is None else self._loop.time() + request.wait_s
-        name, turns = self._defaults.row_name(call.key), self._context.locks.computations
+        name = self._defaults.row_name(call.key)
+        turns = self._context.locks.computations
         failures = 0
         while True:
             turn = turns.get(name) or Turn()
@@ -166,7 +167,8 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
         return item
 
     async def _begin_computing(self, held: AsyncExitStack, call: Computation) -> Item[V] | FillLease:
-        name, timeout_s = self._defaults.row_name(call.key), self._defaults.timeout(call.timeout)
+        name = self._defaults.row_name(call.key)
+        timeout_s = self._defaults.timeout(call.timeout)
         fill_lease = await held.enter_async_context(FillLease(self._context, self._seen, name, timeout_s).observed())
         item = await self._read_again(call)  # another caller may have just finished
         if (observer := self._context.hook.observer) is not None:
@@ -206,7 +208,8 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
         return item
 
     async def _end_when_written(self, call: Computation, turn: Turn) -> None:
-        name, timeout_s = self._defaults.row_name(call.key), self._defaults.timeout(call.timeout)
+        name = self._defaults.row_name(call.key)
+        timeout_s = self._defaults.timeout(call.timeout)
         with suppress(KvError):  # each waiter gets a lasting error from its own read
             async for item in watch(self._context, self._seen.note, call.key, name, timeout_s, wait_for_cluster=True):
                 if item is not None:
@@ -228,7 +231,20 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
     async def _put_computed(self, call: Computation, fill_lease: FillLease, value: V) -> Item[V]:
         """Store the computed `value` unless the key has changed. Return the key's item, or else one for `value`."""
         key = call.key
-        put = self._defaults.put(key, value, None, True, "strong", None, None, None, call.ttl, call.timeout, None, None)
+        put = self._defaults.put(
+            key,
+            value,
+            etag=None,
+            create=True,
+            consistency="strong",
+            concurrency=None,
+            r=None,
+            w=None,
+            ttl=call.ttl,
+            timeout=call.timeout,
+            exactly_once=None,
+            operation_id=None,
+        )
         create = cast(StrongKeyWrite, put).change
         with self._span("put", key, create=True):
             fill = partial(fill_lease.fill, key, create, put.deadline_s - put.began_s)

@@ -109,7 +109,8 @@ class Plans:
         elif consistency is None and concurrency is None and w is None and r is None:
             return self.write
         else:
-            check, cache_key = None, consistency
+            check = None
+            cache_key = consistency
         is_cached = (
             concurrency is None and w is None and r is None and (consistency is None or type(consistency) is str)
         )
@@ -132,7 +133,9 @@ class StoreDefaults:
         self.prefix: bytes = store_prefix(name)
         self.to_json: Callable[[Any], Any] | None = None
         """A function that converts a model instance to a JSON-compatible value. It is None without a model."""
-        self._context, self._seen, self._options = context, seen, options
+        self._context = context
+        self._seen = seen
+        self._options = options
         self._name: str = name
         table = context.router.table
         context.store_names.check(name, table.stores)
@@ -142,7 +145,8 @@ class StoreDefaults:
         self._adopt(table)
 
     def _adopt(self, table: Table) -> None:
-        options, settings = self._options, table.settings(self._name)
+        options = self._options
+        settings = table.settings(self._name)
         if settings.type != self._type:  # each type has its own class
             raise InvalidRequest(
                 f"the type of store {self._name!r} has changed from {self._type!r} to {settings.type!r}: get it again"
@@ -218,7 +222,8 @@ class StoreDefaults:
         if self.to_json is not None:
             value = self.to_json(value)
         content = _BYTES_PREFIX + value if type(value) is bytes else contents.encode(value)
-        size, most = len(content) - 1, self._value_bytes_max
+        size = len(content) - 1
+        most = self._value_bytes_max
         if size > most:
             raise InvalidRequest(f"the value has {size} bytes, more than the cluster's limit of {most}")
         return content
@@ -279,10 +284,20 @@ class StoreDefaults:
         """Validate the arguments of `Store.delete`, apply the defaults, and return an object that sends the delete."""
         name = self.row_name(key)
         timeout_s = self.timeout(timeout)
-        plan = self.plans.for_write(consistency, concurrency, w, etag, False, False, operation_id, r)
+        plan = self.plans.for_write(consistency, concurrency, w, etag, operation_id=operation_id, r=r)
         if not (plan.strong or self._is_counter):
             once = plan.exactly_once if exactly_once is None else bool(exactly_once)
-            return EventualWrite(self._context, self._seen, key, name, b"", 0, plan.w, timeout_s, once)
+            return EventualWrite(
+                self._context,
+                self._seen,
+                key,
+                name,
+                content=b"",
+                ttl_ms=0,
+                w=plan.w,
+                timeout_s=timeout_s,
+                exactly_once=once,
+            )
         check, copies = plan_strong_delete(plan, etag, concurrency)
-        change = Mutation(name, DELETE, check, etag_on_wire(etag), b"", 0, copies)
+        change = Mutation(name, DELETE, check, etag_on_wire(etag), content=b"", ttl_ms=0, w=copies)
         return StrongKeyWrite(self._context, self._seen, key, change, timeout_s, operation_id)

@@ -159,16 +159,20 @@ class PrefixCalls(BatchCalls[V]):
         """
         self._pool.check_loop()
         if match is not None:
-            total, listing = 0, open_listing(self, prefix, complete, timeout, match=match)
+            total = 0
+            listing = open_listing(self, prefix, complete, timeout, match=match)
             async for _ in listing.items("", "", reverse=False, limit=None):
                 total += 1
             return total
         check_prefix("a prefix", prefix)
         timeout_s = self._defaults.timeout(timeout)
-        context, plan, own = self._context, self._listing(complete), self._own_writes(timeout_s, complete)
+        context = self._context
+        plan = self._listing(complete)
+        own = self._own_writes(timeout_s, complete)
         wanted = plan
         while plan != ONE_REPLICA:
-            check, is_required = self._check(plan, timeout_s), complete is not None
+            check = self._check(plan, timeout_s)
+            is_required = complete is not None
             try:
                 return await key_ops.count_complete(
                     context, own, self._name, prefix, timeout_s, plan, check, waits_for_replicas=is_required
@@ -251,7 +255,8 @@ class PrefixCalls(BatchCalls[V]):
         return plan.r
 
     def _own_writes(self, timeout_s: float, complete: bool | None) -> OwnWrites:
-        plan, settings = self._defaults.plans.read, self._defaults.settings
+        plan = self._defaults.plans.read
+        settings = self._defaults.settings
         own = OwnWrites(self._context, self._seen, self._name, plan, timeout_s)
         level = self._defaults.plans.level()
         # With W = N, one replica must show every write, but it may not have learned that its proposal is chosen (R215).

@@ -256,7 +256,8 @@ class TransactionCalls(KeyCalls[V]):
         return await self.atomically(lambda transaction: transaction.get_many(listed), timeout=timeout)
 
     def _txn_retry_loop(self, timeout: Seconds | None, lease: Lease | None) -> TxnRetryLoop:
-        timeout_s, condition = self._defaults.timeout(timeout), self._condition(lease)
+        timeout_s = self._defaults.timeout(timeout)
+        condition = self._condition(lease)
         observer = self._context.hook.observer
         recorded = None if observer is None else observer.transaction(lease, timeout_s)
         return TxnRetryLoop(self._context, self._seen, self._part, timeout_s, condition, recorded)

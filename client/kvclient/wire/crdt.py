@@ -37,7 +37,9 @@ Actor = NewType("Actor", bytes)
 DotValue = tuple[str, Any]
 Dots = dict[tuple[Actor, int], DotValue]
 
-TAG_COUNTER, TAG_SET, TAG_SIBLINGS = 2, 3, 4
+TAG_COUNTER = 2
+TAG_SET = 3
+TAG_SIBLINGS = 4
 TYPES: Final = {"counter": TAG_COUNTER, "set": TAG_SET, "siblings": TAG_SIBLINGS}
 """Maps each CRDT store type to its content tag."""
 ACTOR_BYTES = 16

@@ -91,7 +91,8 @@ def join(packed: list[bytes], packed_bytes: int) -> bytes:
     for at, one in enumerate(packed):
         if at > start and (group_bytes + len(one) >= BATCH_BYTES or at - start == BATCH_MESSAGES_MAX):
             parts += (_header(group_bytes, at - start), *packed[start:at])
-            start, group_bytes = at, 0
+            start = at
+            group_bytes = 0
         group_bytes += len(one)
     return b"".join((*parts, _header(group_bytes, count - start), *packed[start:]))
 
@@ -151,7 +152,8 @@ class Decoder:
             if len(self._buffer) < self._need:
                 return
             data, self._buffer = bytes(self._buffer), bytearray()
-        self._data, self._at = data, 0
+        self._data = data
+        self._at = 0
 
     def next(self) -> list[Any] | None:
         """Return the next complete batch of messages, or None if there is none.
@@ -159,7 +161,8 @@ class Decoder:
         Raises FrameError for an oversized frame, invalid msgpack, or a message of an unexpected type or shape. The
         decoder must not be used after that.
         """
-        data, at = self._data, self._at
+        data = self._data
+        at = self._at
         left = len(data) - at
         if left:
             need = HEADER_BYTES if left < HEADER_BYTES else HEADER_BYTES + self._frame_bytes(data, at)
@@ -168,12 +171,15 @@ class Decoder:
                 return self._batch(data[at + HEADER_BYTES : self._at])
             self._buffer += data[at:]
             self._need = need
-        self._data, self._at = b"", 0
+        self._data = b""
+        self._at = 0
         return None
 
     def take_back(self) -> bytes:
         """Remove and return the data behind the batch that `next` has just returned."""
-        rest, self._data, self._at = self._data[self._at :], b"", 0
+        rest = self._data[self._at :]
+        self._data = b""
+        self._at = 0
         return rest
 
     def _frame_bytes(self, data: bytes, at: int) -> int:

@@ -245,7 +245,8 @@ def restored_body(tag: int, operands: list[Any], timestamp: int, times: tuple[in
     """
     if len(operands) != 1 and tag != TAG_SIBLINGS:
         raise ValueError("a counter or set cannot have siblings")
-    empty, actor = State(tag, {}, {}), Actor(_PAIR.pack(timestamp, 0))
+    empty = State(tag, {}, {})
+    actor = Actor(_PAIR.pack(timestamp, 0))
     values: list[DotValue] = []
     for at, operand in enumerate(operands):
         written_at = timestamp - len(operands) + at  # siblings are ordered by their timestamps
@@ -367,11 +368,13 @@ def join(one: bytes, other: bytes) -> bytes:
         return one or other
     if not body_content(one):
         return other
-    one_tag, other_tag = body_tag(one) & ~EMPTY_CRDT, body_tag(other) & ~EMPTY_CRDT
+    one_tag = body_tag(one) & ~EMPTY_CRDT
+    other_tag = body_tag(other) & ~EMPTY_CRDT
     # No store mixes types. Pick the same body on every replica, because raising would stop them.
     if one_tag != other_tag:
         return one if one_tag > other_tag else other
-    one_seen, other_seen = decode_seen(body_content(one)), decode_seen(body_content(other))
+    one_seen = decode_seen(body_content(one))
+    other_seen = decode_seen(body_content(other))
     if one_seen == other_seen:
         return max(one, other)  # if two operations share a dot (R1), every replica drops the same one
     seen = _union(one_seen, other_seen)
@@ -391,7 +394,8 @@ def _join_contents(tag: int, seen: dict[Actor, int], one: bytes, other: bytes) -
     one_seen, one_rows = _decode_for(seen, one)
     other_seen, other_rows = _decode_for(seen, other)
     # Equal rows are equal dots. Those survive, so only the few others need a decision.
-    one_set, other_set = set(one_rows), set(other_rows)
+    one_set = set(one_rows)
+    other_set = set(other_rows)
     common = [row for row in one_rows if row in other_set]
     left = State(tag, one_seen, to_dots(seen, one_set - other_set))
     right = State(tag, other_seen, to_dots(seen, other_set - one_set))

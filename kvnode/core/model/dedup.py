@@ -160,9 +160,11 @@ def completed(result: int, issued_ms: int, deadline_ms: int, version: Version = 
     `version` is the version that the operation wrote. For an integer add (ADDED), `version` also contains the resulting
     sum.
     """
-    ballot, last = version[:_ISSUED_AT], version[_ISSUED_END:]
+    ballot = version[:_ISSUED_AT]
+    last = version[_ISSUED_END:]
     if result == ADDED:
-        ballot, last = ballot[:_SPARE_AT] + last[6:] + ballot[_SPARE_END:], version[_ISSUED_AT:_ISSUED_END]
+        ballot = ballot[:_SPARE_AT] + last[6:] + ballot[_SPARE_END:]
+        last = version[_ISSUED_AT:_ISSUED_END]
     writer = BytesWriter()
     writer.write(ballot)
     write_u64(writer, issued_ms)
@@ -226,12 +228,15 @@ class DedupTable:
         if len(encoded) % ENTRY_BYTES:
             raise ValueError(f"a deduplication table of {len(encoded)} bytes has an incomplete entry")
         for at in range(0, len(encoded), ENTRY_BYTES):
-            sequence, result = read_u64(encoded, at + 16), encoded[at + _RESULT_AT]
+            sequence = read_u64(encoded, at + 16)
+            result = encoded[at + _RESULT_AT]
             deadline_ms = read_u64(encoded, at + _DEADLINE_AT)
             if result == FORGOTTEN:
-                table.forgot_until_ms, table.forgot_issued_ms = deadline_ms, sequence
+                table.forgot_until_ms = deadline_ms
+                table.forgot_issued_ms = sequence
                 continue
-            name, outcome = encoded[at : at + 8], Completed(result, deadline_ms, encoded[at + 33 : at + 77], sequence)
+            name = encoded[at : at + 8]
+            outcome = Completed(result, deadline_ms, encoded[at + 33 : at + 77], sequence)
             table._add(table._series.get(name), name, read_u64(encoded, at + 8), outcome)
         return table
 
@@ -349,7 +354,8 @@ class DedupTable:
         The new outcome inherits the latest deadline and issue time of the dropped ones. The table therefore keeps the
         series and its `first_incomplete` long enough to reject a delayed attempt of a dropped operation.
         """
-        own, at = self._series.get(series), -1
+        own = self._series.get(series)
+        at = -1
         if own is not None:
             first_incomplete = own.first_incomplete = max(first_incomplete, own.first_incomplete)
             kept = []
@@ -359,7 +365,8 @@ class DedupTable:
                     self.size -= 1
                 else:
                     kept.append(known)
-            own.outcomes, at = kept, _position(kept, sequence)
+            own.outcomes = kept
+            at = _position(kept, sequence)
         outcome = Completed(outcome.result, outcome.deadline_ms, outcome.stamped, sequence)
         if own is not None and at >= 0:
             own.outcomes[at] = outcome

@@ -97,12 +97,14 @@ class HybridClock:
         """
         horizon = timestamp_from_ms(physical_ms + self.max_offset_ms)
         if self._is_far:
-            self._is_far, self.writer = False, self.writer & ~_FAR
+            self._is_far = False
+            self.writer = self.writer & ~_FAR
         if self.last > horizon:  # Time moved backwards: only this node's clock was ahead.
             self._far = self.last = 0
             self.writer = self.writer & ~_ROLLBACK_MASK | (self.writer + 1) & _ROLLBACK_MASK
         if above > horizon:
-            self._is_far, self.writer = True, self.writer | _FAR
+            self._is_far = True
+            self.writer = self.writer | _FAR
             self._far = max(self._far, above) + 1
             return self._far
         reached = self._far if self._far <= horizon else 0

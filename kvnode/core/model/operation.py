@@ -227,7 +227,16 @@ def identity_read(
 
 def read_operation(now_ms: int, timeout_ms: int, callback: Callable[[Result], None], min_replies: int = 0) -> Operation:
     """Return a strong read operation that passes its result to `callback`."""
-    operation = Operation((), b"", 0, 1, 0, now_ms, now_ms + timeout_ms, callback)
+    operation = Operation(
+        (),
+        series=b"",
+        sequence=0,
+        attempt=1,
+        first_incomplete=0,
+        created_at_ms=now_ms,
+        deadline_ms=now_ms + timeout_ms,
+        on_result=callback,
+    )
     operation.min_replies = min_replies
     return operation
 

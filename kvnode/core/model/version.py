@@ -111,7 +111,7 @@ class BallotIssuer:
     __slots__ = ("_issuer", "_number")
 
     def __init__(self, node_id: int, incarnation: int) -> None:
-        self._issuer = ballot_make(0, node_id, incarnation, 0)[8:20]
+        self._issuer = ballot_make(timestamp=0, node_id=node_id, incarnation=incarnation, number=0)[8:20]
         """The node id and the node's start count (incarnation), encoded as the 12 bytes that each ballot contains."""
         self._number = 0
 
@@ -210,7 +210,7 @@ A key that does not exist gets a placeholder when it needs a record to hold its 
 supersedes nothing, so an eventual write to the absent key still applies.
 """
 
-PURGE_PLACEHOLDER: Final = body_pack(ABSENT_VERSION, 0, 0, TOMBSTONE)
+PURGE_PLACEHOLDER: Final = body_pack(ABSENT_VERSION, expires_at_ms=0, created_at_ms=0, content=TOMBSTONE)
 """The body of a placeholder that has replaced a settled tombstone (R38). Any other placeholder has a creation time.
 
 A lagging replica may still hold that tombstone unsettled, so the key's next version must be above the tombstone's.

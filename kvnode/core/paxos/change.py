@@ -219,7 +219,8 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
 
 def _answer_retry(key: WorkingState, operation: Operation, known: dedup.Completed) -> Result:
     """Return the result of an operation whose outcome is already `known`, in the form that its call expects."""
-    result, op = _repeat(key, known), operation.steps[0].crdt_op
+    result = _repeat(key, known)
+    op = operation.steps[0].crdt_op
     if op is not None and known.result == dedup.ADDED:
         return Result(APPLIED, _counter_at(key, split_sum(known.version)[1], operation.created_at_ms))
     if op is not None and result.kind == APPLIED and operation.is_converted:
@@ -352,10 +353,12 @@ def _remember(key: WorkingState, operation: Operation, result: int, version: Ver
     key.must_accept = True
     if operation.steps[0].keeps_content and result == dedup.APPLIED:
         # The table has no space for the timestamp of a successor version, so a retry gets the current version (R109).
-        result, version = dedup.UNCHANGED, dedup.NO_VERSION_PADDED
+        result = dedup.UNCHANGED
+        version = dedup.NO_VERSION_PADDED
     op = operation.steps[0].crdt_op
     adds_to_counter = op is not None and op.tag == TAG_COUNTER and op.action == ADD and operation.part is None
     if adds_to_counter and result == dedup.APPLIED and abs(total := crdt.counter_sum(key.body)) <= INTEGER_MAX:
-        result, version = dedup.ADDED, with_sum(dedup.NO_VERSION_PADDED, total)
+        result = dedup.ADDED
+        version = with_sum(dedup.NO_VERSION_PADDED, total)
     outcome = dedup.completed(result, operation.created_at_ms, operation.deadline_ms, version)
     key.dedup_table.record(operation.series, operation.first_incomplete, operation.sequence, outcome)

@@ -101,7 +101,9 @@ class WorkingState:
             # Only the version dates these operations (R86), and a cached ballot may be old.
             timestamp = max(timestamp, timestamp_from_ms(min(created_at_ms, self.now_ms)))
         self.work_bytes += crdt.work_bytes(self.body, op)
-        body = crdt.apply_op(self.body, op, crdt.Origin(0, 0, timestamp, created_at_ms))
+        body = crdt.apply_op(
+            self.body, op, crdt.Origin(writer=0, since=0, timestamp=timestamp, issued_ms=created_at_ms)
+        )
         if body == self.body:
             return False
         self.take(body)
@@ -156,7 +158,9 @@ class WorkingState:
         if (op := steps[0].crdt_op) is not None:
             return self._merge(steps[0], op, created_at_ms)
         self.work_bytes += _EDIT_WORK_BYTES * len(steps)
-        content, changed, total = self.content, False, None
+        content = self.content
+        changed = False
+        total = None
         expires_at_ms = expiry_ms(self.body) if content else 0
         for step in steps:
             total = None if step.amount is None else _sum(content, step.amount, step.least, step.most)
@@ -241,13 +245,19 @@ def _lowers(content: bytes, new_content: bytes) -> bool:
 
     Deleting the integer, or replacing it with a value that is not an integer, also counts as lowering it.
     """
-    before, after = parse_integer(content), parse_integer(new_content)
+    before = parse_integer(content)
+    after = parse_integer(new_content)
     return bool(content) and before is not None and (not new_content or after is None or after < before)
 
 
 def precondition_fails(steps: tuple[Edit, ...], body: bytes) -> bool:
     """Return whether a precondition in `steps` would fail on a key that holds the encoded value `body`."""
-    return WorkingState(ballot_make(0, 0, 0, 0), Record(body, b""), 0).edit(steps, 0)[0] == dedup.REFUSED
+    return (
+        WorkingState(ballot_make(timestamp=0, node_id=0, incarnation=0, number=0), Record(body, b""), 0).edit(steps, 0)[
+            0
+        ]
+        == dedup.REFUSED
+    )
 
 
 def filled_version(step: Edit, created_at_ms: int, recorded: Version) -> Version:
@@ -255,7 +265,8 @@ def filled_version(step: Edit, created_at_ms: int, recorded: Version) -> Version
 
     `recorded` is that version as the deduplication table stores it, without its timestamp (R23).
     """
-    ballot, origin = version_base_ballot(recorded), version_origin(recorded)
+    ballot = version_base_ballot(recorded)
+    origin = version_origin(recorded)
     for version in (version_initial(created_at_ms), version_successor(step.version)):
         if version.startswith(ballot) and version.endswith(origin):
             return version

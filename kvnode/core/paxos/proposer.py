@@ -189,7 +189,9 @@ class Round:
         if not self.tally.won:
             return Next.WAIT
         ballot, base, is_settled = select_base(self.promises)
-        self.base_ballot, self.base, self.is_settled = ballot, base, is_settled
+        self.base_ballot = ballot
+        self.base = base
+        self.is_settled = is_settled
         is_absent = is_settled or version_is_absent(base.version)
         reports = self.promises
         if self.local:  # it is reported under an index that no replica has, because it is not a promise
@@ -224,7 +226,8 @@ class Round:
         """
         if not ballot:
             return True
-        holders, is_committed = 0, False
+        holders = 0
+        is_committed = False
         for replica, promise in self.promises.items():
             if ballot in (promise.accepted_ballot, promise.committed_ballot):
                 holders |= 1 << replica
@@ -240,7 +243,8 @@ class Round:
         be used. After RETRY, nothing has been proposed.
         """
         assert cached.ballot == self.ballot > cached.record_ballot
-        self.base_ballot, self.base = cached.record_ballot, cached.record
+        self.base_ballot = cached.record_ballot
+        self.base = cached.record
         base = cached.record
         entry = NO_ENTRY
         for candidate in [local, cached.overlay]:
@@ -269,7 +273,8 @@ class Round:
     def _propose(self, outcome: change.Change) -> Next:
         assert not self.sent, "a second record at one ballot"
         assert len(outcome.results) == len(self.operations)
-        self.record, self.results = outcome.record, outcome.results
+        self.record = outcome.record
+        self.results = outcome.results
         self.sent = True
         min_replies = 0
         for operation in self.operations:
@@ -383,12 +388,15 @@ def select_base(promises: dict[int, ReplicaState]) -> tuple[Ballot, Record, bool
     Return a tuple of the ballot, the record and a flag. The flag is true if the record is a tombstone that is ready to
     be purged.
     """
-    ballot, base, has_settled = NO_BALLOT, NO_RECORD, False
+    ballot = NO_BALLOT
+    base = NO_RECORD
+    has_settled = False
     for promise in promises.values():
         greatest, record = promise.greatest
         has_settled = has_settled or promise.settled
         if greatest > ballot:
-            ballot, base = greatest, record
+            ballot = greatest
+            base = record
     return ballot, base, has_settled and any(p.settled and p.committed_ballot == ballot for p in promises.values())
 
 
@@ -407,7 +415,9 @@ def entry_to_fold(
     - The strong write's ballot is lower. The eventual write applies, because either the strong write has been purged
       (P1) or this round cannot win anyway.
     """
-    entry, stale, version = NO_ENTRY, NO_BALLOT, base.version
+    entry = NO_ENTRY
+    stale = NO_BALLOT
+    version = base.version
     for promise in promises.values():
         overlay = promise.overlay
         if not overlay:

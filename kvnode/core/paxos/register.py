@@ -250,7 +250,8 @@ class Register:
         The key's eventual write is kept, even if its version is lower than the tombstone's. A lower version does not
         prove that the write is older, because the write may come from a replica that had already purged the tombstone.
         """
-        state, durable = self.latest, self.durable
+        state = self.latest
+        durable = self.durable
         verdict = self.commit(ballot, record)
         if self.latest.committed_ballot != ballot or self.latest.settled:
             return verdict
@@ -279,7 +280,8 @@ class Register:
         state = self.latest
         if entry_is_crdt(entry):
             entry = crdt.merge_overlay(state.committed.body, state.overlay, entry)
-        version, stored = entry_version(entry), entry_version(state.overlay)
+        version = entry_version(entry)
+        stored = entry_version(state.overlay)
         if stored >= version:
             mark("entry-not-above-entry")
             return Verdict.REPEAT if stored == version else Verdict.SUPERSEDED
@@ -396,7 +398,8 @@ class Register:
         ):
             mark("purge-step-finds-other-record")
             return Verdict.MISMATCH
-        overlay, version = state.overlay, committed.version
+        overlay = state.overlay
+        version = committed.version
         if overlay and (entry_counts(overlay, version, state.settled) or entry_is_above(overlay, version)):
             mark("purge-step-finds-entry")
             return Verdict.MISMATCH
@@ -538,7 +541,8 @@ class Digest:
         """Decode the result of `make_digest`. Raises ValueError if it is malformed."""
         if not encoded:
             raise ValueError("the digest is empty")
-        flags, self._at = encoded[0], 1
+        flags = encoded[0]
+        self._at = 1
         self.accepted_ballot = Ballot(self._take(encoded, _ACCEPTED, BALLOT_BYTES))
         self.accepted_version = Version(self._take(encoded, _ACCEPTED, VERSION_BYTES))
         self.committed_ballot = Ballot(self._take(encoded, _COMMITTED, BALLOT_BYTES))
@@ -569,7 +573,8 @@ def make_digest(state: KeyState, floor: Ballot) -> bytes:
 
     The first byte says which fields follow. Unused fields are omitted, so an idle key takes 73 bytes.
     """
-    flags, digest = 0, BytesWriter()
+    flags = 0
+    digest = BytesWriter()
     digest.append(0)
     if state.accepted_ballot:
         flags |= _ACCEPTED

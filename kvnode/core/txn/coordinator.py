@@ -114,18 +114,21 @@ class TxnStateMachine:
             return self._on_applied(result)
         if result.kind is CONFLICT:  # The conflict is recorded, so no run can ever commit.
             mark("primary-conflicts")
-            self.failure, self.refused_up_to = (0, result), RUN_MAX
+            self.failure = (0, result)
+            self.refused_up_to = RUN_MAX
             return Next.REFUSED
         if result.kind is not UNKNOWN:
             mark("primary-refuses-commit")
             return self._on_refusal(0, result)
-        self._is_sure, self._is_in_doubt = False, True
+        self._is_sure = False
+        self._is_in_doubt = True
         self.failure = (0, result)
         if result.code != codes.IN_DOUBT:
             mark("commit-outcome-unknown")
             return Next.UNKNOWN
         mark("commit-in-doubt")
-        self.failure, self.run_to_fence = None, self.run
+        self.failure = None
+        self.run_to_fence = self.run
         return Next.CHECK_STATUS
 
     def on_status_result(self, result: Result) -> Next:
@@ -181,6 +184,7 @@ class TxnStateMachine:
             self.failure = (0, Result(UNKNOWN, code=codes.IN_DOUBT))
             return Next.UNKNOWN
         mark("transaction-restarts")
-        self.run, self._is_prewriting = run, True
+        self.run = run
+        self._is_prewriting = True
         self._ready.clear()
         return Next.PREWRITE

@@ -100,7 +100,8 @@ class Prewrite(ValueObject):
         Return APPLIED on success or for a duplicate request, CONFLICT if a precondition fails, LOCKED if another
         transaction holds the key, FENCED if the run was aborted here, and NOT_APPLIED for any other rejection.
         """
-        table, intent = key.dedup_table, key.dedup_table.intent
+        table = key.dedup_table
+        intent = key.dedup_table.intent
         known = table.find(operation.series, operation.sequence)
         if known is not None and (result := self._recorded_result(key, known)) is not None:
             key.must_accept = True
@@ -113,7 +114,8 @@ class Prewrite(ValueObject):
         if code := _rejection_code(key, operation):
             mark("prewrite-rejected")
             return Result(NOT_APPLIED, code=code)
-        before, changes = key.body, key.changes
+        before = key.body
+        changes = key.changes
         outcome, _ = key.edit(operation.steps, operation.created_at_ms)
         new_body = key.body if outcome != dedup.UNCHANGED else b""
         key.take(before)
@@ -177,7 +179,12 @@ def _locked_read(key: WorkingState) -> Result:
     An absent key is reported as a tombstone rather than as empty bytes. The client would take empty bytes to mean that
     the value is no longer known.
     """
-    return Result(APPLIED, key.body if key.reported_version else body_pack(ABSENT_VERSION, 0, 0, TOMBSTONE))
+    return Result(
+        APPLIED,
+        key.body
+        if key.reported_version
+        else body_pack(ABSENT_VERSION, expires_at_ms=0, created_at_ms=0, content=TOMBSTONE),
+    )
 
 
 def _recorded_version(key: WorkingState, known: dedup.Completed | None) -> Version:
@@ -192,7 +199,9 @@ def _recorded_version(key: WorkingState, known: dedup.Completed | None) -> Versi
 
 def _rejection_code(key: WorkingState, operation: Operation) -> str:
     """Return the error code that prevents a transaction from locking the key, or "" if there is none (R24)."""
-    table, deadline_ms, created_ms = key.dedup_table, operation.deadline_ms, operation.created_at_ms
+    table = key.dedup_table
+    deadline_ms = operation.deadline_ms
+    created_ms = operation.created_at_ms
     if table.is_acknowledged(operation.series, operation.sequence):
         return codes.ALREADY_COMPLETED
     if max(key.ballot_ms, key.now_ms) > deadline_ms:
@@ -223,7 +232,8 @@ class CommitPrimary(ValueObject):
 
         Return FENCED instead if a status check (`CheckTxnStatus`) has already aborted this try of the transaction.
         """
-        table, name = key.dedup_table, operation.name
+        table = key.dedup_table
+        name = operation.name
         known = table.find(operation.series, operation.sequence)
         if known is None and name in table.commit_records:
             mark("commit-record-outlives-result")
@@ -290,7 +300,8 @@ class CheckTxnStatus(ValueObject):
         After any FENCED result, the caller may discard the locks that name this key as their primary. That is safe even
         for an expired outcome, because a committed transaction keeps a commit record until all its locks are released.
         """
-        table, name = key.dedup_table, operation.name
+        table = key.dedup_table
+        name = operation.name
         known = table.find(operation.series, operation.sequence)
         # Even if nothing is recorded: a commit accepted by one replica could otherwise be chosen later.
         key.must_accept = True
@@ -329,7 +340,8 @@ class CheckTxnStatus(ValueObject):
         A dropped outcome needs no new abort record, because the table already rejects every further try of such a
         transaction (R24).
         """
-        table, ballot_ms = key.dedup_table, key.ballot_ms
+        table = key.dedup_table
+        ballot_ms = key.ballot_ms
         return (
             table.is_acknowledged(operation.series, operation.sequence)
             or table.may_have_forgotten(operation.created_at_ms, self.deadline_ms, ballot_ms)
@@ -362,7 +374,8 @@ class ResolveIntent(ValueObject):
 
         Return APPLIED, with the version that the transaction wrote or checked, if that is known.
         """
-        table, intent = key.dedup_table, key.dedup_table.intent
+        table = key.dedup_table
+        intent = key.dedup_table.intent
         key.must_accept = True
         if intent is None or intent.name != operation.name:
             mark("intent-already-resolved")

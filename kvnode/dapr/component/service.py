@@ -209,7 +209,8 @@ class Component:
             if isinstance(entry, StateError):
                 item.error = entry.message
             elif entry is not None:
-                item.data, item.etag.value = entry.data, entry.etag
+                item.data = entry.data
+                item.etag.value = entry.etag
                 item.metadata.update(convert.make_metadata(entry))
                 item.content_type = JSON_TYPE if entry.is_json else ""
             items.append(item)

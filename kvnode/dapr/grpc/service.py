@@ -107,7 +107,8 @@ class Runtime:
             if isinstance(entry, StateError):
                 item.error = entry.message
             elif entry is not None:
-                item.data, item.etag = entry.data, entry.etag
+                item.data = entry.data
+                item.etag = entry.etag
                 item.metadata.update(convert.make_metadata(entry))
             items.append(item)
         return runtime_pb2.GetBulkStateResponse(items=items)

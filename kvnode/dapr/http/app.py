@@ -113,7 +113,8 @@ class Api:
 
     def begin(self, states: States, quorums: QuorumHealth) -> None:
         """Start serving state requests from `states`, and start answering health checks through `quorums`."""
-        self._states, self._quorums = states, quorums
+        self._states = states
+        self._quorums = quorums
 
     def end(self) -> None:
         """Start failing health checks, so that load balancers stop sending traffic. Requests are still served."""
@@ -163,7 +164,8 @@ class Api:
         except ClientGone:
             return None
         except Exception:
-            method, path = request.scope["method"], request.scope["raw_path"]
+            method = request.scope["method"]
+            path = request.scope["raw_path"]
             _log.exception("internal error while handling a request: %s %.200r", method, path)
             return _internal_error()
 
@@ -237,7 +239,8 @@ class Api:
         )
 
     async def _bulk_get(self, request: Request, store: StateStore, key: str) -> HttpResponse:
-        options, bulk = request.options(), bodies.parse_bulk_get(await request.body())
+        options = request.options()
+        bulk = bodies.parse_bulk_get(await request.body())
         consistency = options.get_consistency(options.merge_metadata(bulk.metadata))
         entries = await store.with_siblings(bulk.metadata).get_many(
             bulk.keys, bulk.parallelism, consistency, request.read_reservation.add
@@ -247,7 +250,8 @@ class Api:
         return response
 
     async def _list(self, request: Request, store: StateStore, key: str) -> HttpResponse:
-        query, options = request.query, request.options()
+        query = request.query
+        options = request.options()
         if options.get_consistency(options.metadata) not in (None, "eventual"):
             raise errors.malformed("key listings have the consistency of their store: omit the consistency option")
         limit = query.get("page_limit", "")
@@ -269,7 +273,8 @@ class Api:
         )  # fmt: skip
         page = {"keys": keys, "next_page_token": token}
         if folder_of:
-            page["keys"], page["folders"] = [key for key in keys if not folder_of(key)], list(filter(folder_of, keys))
+            page["keys"] = [key for key in keys if not folder_of(key)]
+            page["folders"] = list(filter(folder_of, keys))
         return responses.json_response(200, page)
 
     async def _save(self, request: Request, store: StateStore, key: str) -> HttpResponse:
@@ -293,7 +298,8 @@ class Api:
             raise errors.malformed(f"the body names the key {request.item.key!r:.80}, but the path names {key!r:.80}")
         if request.query.get("match") or request.query.get("prefix"):
             raise errors.malformed("a delete takes one key, not a prefix or a pattern: list the keys, and delete each")
-        etag, concurrency = request.etag(), options.get_concurrency(metadata)
+        etag = request.etag()
+        concurrency = options.get_concurrency(metadata)
         await store.delete(Delete(key, etag, concurrency, options.get_consistency(metadata)))
         return NO_CONTENT
 

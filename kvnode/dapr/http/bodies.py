@@ -144,7 +144,8 @@ def _item(fields: dict[str, Any]) -> StateItem:
             field_names.OPTIONS, (name for name in options if name.casefold() not in field_names.OPTIONS.names)
         )
         options = {name.casefold(): option for name, option in options.items()}
-        concurrency, consistency = _text(options, "concurrency"), _text(options, "consistency")
+        concurrency = _text(options, "concurrency")
+        consistency = _text(options, "consistency")
     _text(fields, "contenttype")
     return StateItem(
         _text(fields, "key"),
@@ -282,7 +283,8 @@ def _object(text: str, at: int, location: Location, fields: Mapping[str, Reader]
     while True:
         plain = _plain_name(text, at)
         given, at = _name(text, at) if plain is None else (plain[1], plain.end())
-        name, read = given, fields.get(given)
+        name = given
+        read = fields.get(given)
         if read is None:
             name = given.casefold()
             read = fields.get(name)

@@ -195,7 +195,9 @@ class LimitedProtocol(HttpToolsProtocol):
         super().on_message_begin()
         self._since_s = self.loop.time()
         self.idle_since_s = inf
-        self._is_in_head, self._head_bytes, self._header_bytes = True, 0, 0
+        self._is_in_head = True
+        self._head_bytes = 0
+        self._header_bytes = 0
 
     def on_header(self, name: bytes, value: bytes) -> None:
         """Count one header toward the size limit and pass it to uvicorn."""
@@ -231,7 +233,8 @@ class LimitedProtocol(HttpToolsProtocol):
             return
         super().on_message_complete()
         self._since_s = None
-        self._is_in_head, self._head_bytes = True, 0
+        self._is_in_head = True
+        self._head_bytes = 0
 
     def send_400_response(self, msg: str) -> None:
         """Reject a request that is malformed or exceeds a limit, and close the connection."""

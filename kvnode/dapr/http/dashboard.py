@@ -101,7 +101,8 @@ class Dashboard:
     """The request handlers of the gateway's web dashboard. The object is also the ASGI app of its event stream."""
 
     def __init__(self, settings: GatewaySettings, console: Console, admission: Admission) -> None:
-        self._settings, self._console = settings, console
+        self._settings = settings
+        self._console = console
         self._visibility = Visibility(settings, is_open=console.is_open)
         self.browser = KeyBrowser(self._visibility, admission, self._connected)
         self._kv: kvclient.Kv | None = None
@@ -303,7 +304,8 @@ def visible_usage(usage: Stats, visibility: Visibility) -> Stats:
     """
     if "error" in usage:
         return {"stores": [], "note": usage["error"]}
-    stores, names = usage["stores"], visibility.store_names(usage["stores"])
+    stores = usage["stores"]
+    names = visibility.store_names(usage["stores"])
     rows = [{"store": name, **stores[store]} for name, store in names.items() if store in stores]
     rows.sort(key=lambda row: (-row["bytes"], row["store"]))
     notes = []

@@ -31,7 +31,8 @@ async def increment(request: Request, store: StateStore, key: str) -> HttpRespon
             raise errors.malformed(f"an increment takes only {', '.join(_INCREMENT_QUERY)}, not {name!r:.80}")
         if not text and name in ("min", "max"):
             raise errors.malformed(f"{name} is empty: give an integer, or omit it")
-    body, metadata = (await request.body()).strip() or b"1", options.metadata
+    body = (await request.body()).strip() or b"1"
+    metadata = options.metadata
     ttl = parse_ttl(metadata, Call.SAVE, store.name, key)
     save = Save(key, body, "", options.get_concurrency(metadata), options.get_consistency(metadata), ttl)
     save = with_operation(save, {**request.query, "operation": "add"})

@@ -111,7 +111,9 @@ class KeyBrowser:
     """The request handlers of the key browser. They raise StateError or kvclient.KvError."""
 
     def __init__(self, visibility: Visibility, admission: Admission, connected: Callable[[], kvclient.Kv]) -> None:
-        self._visibility, self._admission, self._connected = visibility, admission, connected
+        self._visibility = visibility
+        self._admission = admission
+        self._connected = connected
         self._writable: list[tuple[str, str]] | None = None
         """The (store, key prefix) pairs that the gateway's user may write, or None if no restriction is known."""
 
@@ -138,10 +140,12 @@ class KeyBrowser:
         The response's `token` requests the next page. With `folders=true`, keys are grouped as in a directory listing:
         those with the same text up to the next separator after `prefix` appear as one folder.
         """
-        query, kv = request.query_params, self._connected()
+        query = request.query_params
+        kv = self._connected()
         visibility = self._visibility.for_request(request.scope)
         served = visibility.store(query.get("store", ""))
-        store, prefix = kv.store(served.store), query.get("prefix", "")
+        store = kv.store(served.store)
+        prefix = query.get("prefix", "")
         folder_of = folders.split_at(prefix, *_SEPARATORS) if query.get("folders") == "true" else None
 
         async def row(key: str) -> dict[str, Any] | None:
@@ -180,7 +184,8 @@ class KeyBrowser:
         - `ttl` is a number of seconds, "never" or "keep". With "keep", a new key gets the store's default TTL.
         """
         store, key, name = self.locate(request)
-        create, ttl = request.query_params.get("create") == "true", _parse_ttl(request.query_params.get("ttl", "keep"))
+        create = request.query_params.get("create") == "true"
+        ttl = _parse_ttl(request.query_params.get("ttl", "keep"))
         etag = None if create else _etag(request)
         _check_changeable(store, name)
         if store.type != "value":
@@ -215,7 +220,8 @@ class KeyBrowser:
     def locate(self, request: Request) -> tuple[kvclient.Store, str, str]:
         """Resolve the query parameters `store` and `key` to (store handle, key as given, key with its prefix)."""
         visibility = self._visibility.for_request(request.scope)
-        served, key = visibility.store(request.query_params.get("store", "")), request.query_params.get("key", "")
+        served = visibility.store(request.query_params.get("store", ""))
+        key = request.query_params.get("key", "")
         return self._connected().store(served.store), key, visibility.cluster_key(served, key)
 
     def _may_write(self, store: kvclient.Store, name: str, *, is_prefix: bool = False) -> bool:
@@ -235,12 +241,16 @@ class KeyBrowser:
         as text, and `kind` is "json", "text" or "bytes". `read_only` is the reason why the value cannot be edited, or
         "".
         """
-        raw, read_only, may_delete = item.raw, "", True
+        raw = item.raw
+        read_only = ""
+        may_delete = True
         kind = "json" if item.is_json else "text" if _is_text(raw) else "bytes"
         if not self._may_write(store, name):
-            read_only, may_delete = "The gateway's user may not change this key.", False
+            read_only = "The gateway's user may not change this key."
+            may_delete = False
         elif name == TOKENS:
-            read_only, may_delete = "This key issues the fencing tokens of locks and cannot be changed here.", False
+            read_only = "This key issues the fencing tokens of locks and cannot be changed here."
+            may_delete = False
         elif len(raw) > SHOWN_BYTES_MAX:
             read_only = f"Only the first {SHOWN_BYTES_MAX // 1024} KiB are shown, so the value cannot be edited here."
         elif store.type != "value":
@@ -316,7 +326,8 @@ def _parse_value(body: bytes, kind: str) -> bytes | kvclient.RawJson:
 
 def _describe(key: str, item: kvclient.Item) -> dict[str, Any]:
     """Return a key's row for the browser's list: its name, a preview of its value, its size, ETag and TTL."""
-    raw, expires_at = item.raw, item.expires_at
+    raw = item.raw
+    expires_at = item.expires_at
     return {
         "key": key,
         "preview": raw[:PREVIEW_BYTES].decode(errors="backslashreplace"),

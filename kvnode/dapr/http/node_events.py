@@ -25,9 +25,11 @@ def node_events(before: Statuses, now: Statuses, at_s: float) -> Iterator[NodeEv
     """
     if not before:
         return
-    was_degraded, degraded = degraded_nodes(before), degraded_nodes(now)
+    was_degraded = degraded_nodes(before)
+    degraded = degraded_nodes(now)
     for name, node in now.items():
-        old, state = before.get(name, {}), node["state"]
+        old = before.get(name, {})
+        state = node["state"]
         if state != old.get("state"):
             tone: Any = "good" if state == "serving" else "bad" if state == "unreachable" else "warn"
             yield NodeEvent(at_s, tone, f"{name} is {state}")

@@ -74,7 +74,8 @@ class OriginCheck:
 
     def _is_own(self, origin: bytes, host: bytes) -> bool:
         """Return whether `origin` matches the request's `Host` header or one of the configured host names."""
-        page, target = _split(origin.decode("latin-1")), _split("//" + host.decode("latin-1"))
+        page = _split(origin.decode("latin-1"))
+        target = _split("//" + host.decode("latin-1"))
         if page is None or target is None or page.scheme not in _PORTS or not page.hostname:
             return False
         default_port = _PORTS[page.scheme]

@@ -107,7 +107,9 @@ class Request:
 
     def options(self) -> RequestOptions:
         """Return the request-wide options. Raises StateError if a name looks like a misspelled or misplaced option."""
-        query, headers, item = self.query, self.headers, self.item
+        query = self.query
+        headers = self.headers
+        item = self.item
         if not query and item is None and b"consistency" not in headers and b"concurrency" not in headers:
             return NO_OPTIONS
         metadata = {name[len(METADATA) :]: text for name, text in query.items() if name.startswith(METADATA)}
@@ -143,7 +145,8 @@ class Request:
         if int(self.headers.get(b"content-length", b"0")) > self._body_bytes_max:
             raise TooLarge
         chunks: list[bytes] = []
-        size, is_complete = 0, False
+        size = 0
+        is_complete = False
         while not is_complete:
             message = await self._receive()
             if message["type"] != "http.request":

@@ -150,7 +150,8 @@ class Batcher:
         self._on_rpc_reply = on_rpc_reply
         self._peers = peers
         self._errors = errors
-        self._wall_ms, self._monotonic_s = runtime.clock.wall_ms, runtime.clock.monotonic_s
+        self._wall_ms = runtime.clock.wall_ms
+        self._monotonic_s = runtime.clock.monotonic_s
         self._timers = runtime.timers
         self._unsent: list[Batch] = []
         self._filling: list[Batch | None] = []
@@ -193,7 +194,8 @@ class Batcher:
     def hold(self) -> None:
         """Collect requests until the matching `release`. Calls may be nested."""
         self._holds += 1
-        self._now_ms, self._now_s = 0, -1.0
+        self._now_ms = 0
+        self._now_s = -1.0
 
     def release(self) -> None:
         """Undo one `hold`. The outermost call sends the collected requests."""
@@ -203,7 +205,8 @@ class Batcher:
                 self._flush()
         finally:
             self._holds -= 1
-            self._now_ms, self._now_s = 0, -1.0
+            self._now_ms = 0
+            self._now_s = -1.0
 
     def __enter__(self) -> None:
         self.hold()
@@ -264,12 +267,15 @@ class Batcher:
 
     def _transmit(self, batch: Batch, unsent: list[tuple[Batch, int]]) -> None:
         """Send a batch, and append its items to `unsent` if they could not be sent."""
-        kind, items = batch.kind, batch.items
+        kind = batch.kind
+        items = batch.items
         link = batch.link = self._peers.nodes[batch.index].link
         batch.items = []
         self._last += 1
         self._open[self._last] = batch
-        number, one, many = -(self._last << _SLOT_BITS), kind.one, kind.many
+        number = -(self._last << _SLOT_BITS)
+        one = kind.one
+        many = kind.many
         if link is not None and many is not None and (one is None or len(items) > 1):
             if link.send(many(number, batch.epoch, items)):
                 return
@@ -286,7 +292,8 @@ class Batcher:
         for batch in self._open.values():
             for position, each in enumerate(batch.rpcs):
                 if each is rpc and batch.tickets[position] == rpc.ticket:
-                    batch.rpcs[position], batch.tickets[position] = other, other.ticket
+                    batch.rpcs[position] = other
+                    batch.tickets[position] = other.ticket
                     other.pending |= 1 << batch.index
 
     # -- receiving
@@ -294,7 +301,8 @@ class Batcher:
     def on_batch_reply(self, link: Link, reply: m.BatchReply) -> None:
         """Deliver the acknowledgements of a batch. Raises MessageError if the reply is malformed."""
         slot = -reply.number >> _SLOT_BITS
-        batch, acks = self._open.get(slot), reply.acks
+        batch = self._open.get(slot)
+        acks = reply.acks
         if batch is None or batch.index != link.index or self.is_stopped:
             if reply.number > 0:
                 self._on_rpc_reply(link, reply)
@@ -318,7 +326,8 @@ class Batcher:
 
         `number` identifies the request or the batch. Raises MessageError if the reply is malformed.
         """
-        slot, position = -number >> _SLOT_BITS, (-number & _SLOT_MASK) - 1
+        slot = -number >> _SLOT_BITS
+        position = (-number & _SLOT_MASK) - 1
         batch = self._open.get(slot)
         if batch is None or batch.index != index or position >= len(batch.rpcs):
             return

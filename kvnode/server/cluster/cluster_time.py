@@ -73,7 +73,8 @@ class ClusterClock:
 
         If not, time is extrapolated from `_anchor_ms`, a last good value, with the monotonic clock.
         """
-        self._majority_s, self._majority_ms = self._anchor_s, float(majority_time_ms)
+        self._majority_s = self._anchor_s
+        self._majority_ms = float(majority_time_ms)
         self._from_ms = self._until_ms = 0
         """Wall clock readings from `_from_ms` up to `_until_ms` are used without a check for a clock jump."""
         self._slept_s = slept_s
@@ -109,7 +110,8 @@ class ClusterClock:
 
     def take_step(self) -> bool:
         """Return whether cluster time has stepped forward since the previous call."""
-        now_s, before_ms = self.monotonic_s(), self._lead_ms
+        now_s = self.monotonic_s()
+        before_ms = self._lead_ms
         self._lead_ms = self.wall_ms() - now_s * 1000
         return self._lead_ms - before_ms > TIME_STEP_MS
 
@@ -120,7 +122,8 @@ class ClusterClock:
         """
         now_s = self.monotonic_s()
         if majority_time_ms > self._majority_at(now_s):
-            self._majority_s, self._majority_ms = now_s, float(majority_time_ms)
+            self._majority_s = now_s
+            self._majority_ms = float(majority_time_ms)
             self._from_ms = self._until_ms = 0
 
     def on_offsets(self, offsets_ms: Sequence[tuple[int, int]], nodes: int) -> None:
@@ -137,7 +140,8 @@ class ClusterClock:
         now_s = self.monotonic_s()
         now_ms = self.wall_ms()
         own_ms = self._wall_ms() - now_ms
-        near, far = 1, 0
+        near = 1
+        far = 0
         # A sample with a slow round trip is an interval, and counts only if all of it is near or far (R4).
         for offset_ms, error_ms in offsets_ms:
             distance_ms = abs(offset_ms - own_ms)
@@ -146,7 +150,8 @@ class ClusterClock:
             elif distance_ms - error_ms > self._near_ms:
                 far += 1
         middle_ms = median([own_ms, *(offset for offset, _ in offsets_ms)]) if far else own_ms
-        has_majority, is_outvoted = near * 2 > nodes, far * 2 > nodes
+        has_majority = near * 2 > nodes
+        is_outvoted = far * 2 > nodes
         # If all clocks disagree, the nodes must still choose the same one, so they take the median.
         is_median = is_outvoted and middle_ms == own_ms
         is_confirmed = has_majority or is_median
@@ -161,7 +166,9 @@ class ClusterClock:
             self._counted_sleep_s = slept_s
             if not self._follows:
                 _log.warning("a majority of nodes confirms the local wall clock; using it again")
-            self._follows, self._anchor_s, self._anchor_ms = True, now_s, float(now_ms + own_ms)
+            self._follows = True
+            self._anchor_s = now_s
+            self._anchor_ms = float(now_ms + own_ms)
         else:
             if self._follows:
                 _log.warning(
@@ -170,7 +177,8 @@ class ClusterClock:
                 )
             # Moving to every new sample would pass the noise of the measurements on to cluster time.
             if self._follows or abs(now_ms + middle_ms - self._expected_ms(now_s)) > self._near_ms / 2:
-                self._anchor_s, self._anchor_ms = now_s, now_ms + middle_ms
+                self._anchor_s = now_s
+                self._anchor_ms = now_ms + middle_ms
             self._follows = False
         self.learn(int(self._expected_ms(now_s)) - self._near_ms)
         self._evaluate()
@@ -200,14 +208,17 @@ class ClusterClock:
         The lower bound is the latest time that a majority of clocks is known to have reached. Nothing changes while
         that bound is unknown, because a machine without a clock battery could set the time back to 1970.
         """
-        now_s, now_ms = self.monotonic_s(), self.wall_ms()
+        now_s = self.monotonic_s()
+        now_ms = self.wall_ms()
         if earliest_ms < -self._near_ms and self._majority_ms and self._majority_at(now_s) < now_ms - 2 * self._near_ms:
             _log.warning(
                 "clock skew: the clocks of the reachable nodes differ by %d ms and there is no majority; using the"
                 " earliest clock. Check NTP on all nodes",
                 -earliest_ms,
             )
-            self._follows, self._anchor_s, self._anchor_ms = False, now_s, float(now_ms + earliest_ms)
+            self._follows = False
+            self._anchor_s = now_s
+            self._anchor_ms = float(now_ms + earliest_ms)
             self._evaluate()
 
     def _evaluate(self) -> int:
@@ -233,13 +244,15 @@ class ClusterClock:
             _log.warning("the wall clock has returned to the expected time; using it again")
             self._follows = True
         if self._follows:
-            self._anchor_s, self._anchor_ms = now_s, float(now_ms)
+            self._anchor_s = now_s
+            self._anchor_ms = float(now_ms)
             expected_ms = float(now_ms)
         majority_time_ms = self._majority_at(now_s)
         self._note_ahead(max(0, round(majority_time_ms - expected_ms)))
         # Only while cluster time is the machine's own may `wall_ms` return a reading unchecked.
         if self._follows and not self.ahead_ms:
-            self._from_ms, self._until_ms = now_ms, now_ms + self._jump_ms_max
+            self._from_ms = now_ms
+            self._until_ms = now_ms + self._jump_ms_max
         else:
             self._from_ms = self._until_ms = 0
         return int(max(expected_ms, majority_time_ms))

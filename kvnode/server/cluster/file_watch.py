@@ -34,7 +34,8 @@ class FileWatch:
         self.config = started
         self._read = read
         self._on_change = on_change
-        self._started, self._node_id = started, node_id
+        self._started = started
+        self._node_id = node_id
         self._users = users_digest(started.users)
         self._error = ""
         self._next_s = 0.0
@@ -72,7 +73,8 @@ class FileWatch:
         if self._read is None:
             return
         try:
-            config, self._error = self._read(), ""
+            config = self._read()
+            self._error = ""
         except ConfigError as error:
             self._error = str(error)  # the last valid content stays in use, and `kvnode status` shows the error
             return
@@ -86,7 +88,8 @@ class FileWatch:
         They hold a digest of the users, the limits that differ from the defaults, and whether edits of the file need a
         reload or a restart.
         """
-        limits, defaults = self._started.limits, Limits()
+        limits = self._started.limits
+        defaults = Limits()
         restart_keys = self._started.restart_keys(self.config, self._node_id)
         names = [field.name for field in fields(Limits)]
         return {

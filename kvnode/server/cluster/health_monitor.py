@@ -106,17 +106,21 @@ class HealthMonitor:
         link.send_short(m.HealthReply(self._health.degraded, round(self._health.delay_s * 1e6)))
 
     def _on_reply(self, link: Link, reply: m.HealthReply) -> None:
-        probing, now_s = self._probings.get(link.index), self._clock.monotonic_s()
+        probing = self._probings.get(link.index)
+        now_s = self._clock.monotonic_s()
         # A reply on a replaced link does not answer the probe whose round trip is being measured.
         if probing is None or probing.link is not link or probing.sent_s is None:
             return
-        probing.rtt_s, probing.sent_s = now_s - probing.sent_s, None
+        probing.rtt_s = now_s - probing.sent_s
+        probing.sent_s = None
         probing.baseline.add(probing.rtt_s, now_s)
         probing.reported_s = max(0, reply.delay_us) / 1e6
         row = self._peers.health_table.rows[link.index]
-        row.degraded, row.distance = reply.degraded[:_CAUSE_CHARACTERS_MAX], probing.baseline.distance
+        row.degraded = reply.degraded[:_CAUSE_CHARACTERS_MAX]
+        row.distance = probing.baseline.distance
         row.latency.add(max(0.0, probing.rtt_s - 2 * self._loop_s))
-        before, probing.chunks_received = probing.chunks_received, self._peers.nodes[link.index].chunks_received
+        before = probing.chunks_received
+        probing.chunks_received = self._peers.nodes[link.index].chunks_received
         may_fall_behind = probing.chunks_received > before and self._health.causes[SLOW_NETWORK].is_outlier
         probing.exempt_until_s = min(probing.exempt_until_s, now_s + LAG_S) if may_fall_behind else inf
 
@@ -164,7 +168,8 @@ class HealthMonitor:
         return all(now_s < each.exempt_until_s for each in self._probings.values())
 
     def _update_own_health(self, now_s: float, is_serving: bool) -> None:
-        health, probings = self._health, self._probings.values()
+        health = self._health
+        probings = self._probings.values()
         network_s = self._majority_s([each.delay_s for each in probings])
         self._without_transfers.add(self._majority_s([each.sample_s for each in probings]))
         health.causes[SLOW_NETWORK].is_exempt = self._is_exempt(now_s)
@@ -214,7 +219,8 @@ class HealthMonitor:
 
     def answering_within(self, limit_s: float) -> int:
         """Return the bitmask of the responsive nodes, without the peers that need more than `limit_s` for a write."""
-        nodes, now_s = self._peers.responsive, self._clock.monotonic_s()
+        nodes = self._peers.responsive
+        now_s = self._clock.monotonic_s()
         for index, probing in self._probings.items():
             waited_s = 0.0 if probing.sent_s is None else now_s - probing.sent_s
             round_trip_s = max(probing.rtt_s, waited_s) - 2 * self._loop_s

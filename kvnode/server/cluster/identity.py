@@ -117,12 +117,13 @@ class Identities:
                 self._generations[name] = int.from_bytes(self._engine.load_meta(_generation_meta(name)) or b"", "big")
                 if (binding := self._load(name)) is not None:
                     self._bindings[name] = self._durable[name] = binding
-            node, known = self._view.membership.member(name), self._bindings.get(name)
+            node = self._view.membership.member(name)
+            known = self._bindings.get(name)
             if node is not None and node.node_id and (known is None or known.node_id != node.node_id):
                 # Reset first: after a crash with only the new id stored, the replacement would pass for an old backup.
                 self._generations[name] = 0
                 self._engine.put_meta(_generation_meta(name), bytes(8), sync=True, callback=None)
-                self._put(ProcessIdentity(name, node.node_id, 0, 0), callback=None)
+                self._put(ProcessIdentity(name, node.node_id, incarnation=0, process=0), callback=None)
 
     @property
     def bound(self) -> dict[str, int]:
@@ -166,7 +167,8 @@ class Identities:
 
     def reset(self) -> None:
         """Treat this node's data directory as new, so that it serves only after most other nodes accept it again."""
-        self.is_new, self.has_served = True, False
+        self.is_new = True
+        self.has_served = False
         self._bound_by.clear()
 
     def on_bound_by(self, name: str) -> None:
@@ -186,7 +188,8 @@ class Identities:
 
     def handshake_fields(self) -> dict[str, Any]:
         """Return the fields that this node presents in every handshake."""
-        own, node = self.own, self._config.node(self.own.name)
+        own = self.own
+        node = self._config.node(self.own.name)
         return {
             "host": node.host,
             "port": node.port,
@@ -278,7 +281,8 @@ class Identities:
         The peer must also know this node's name, or have a later epoch. Otherwise it may be one of several new nodes
         that have bound each other while they wait to join.
         """
-        ids, bound = fields.get("node_ids"), fields.get("bound")
+        ids = fields.get("node_ids")
+        bound = fields.get("bound")
         if not (isinstance(ids, list) and isinstance(bound, list)):
             return False
         if any(each == fields["node_id"] or each in ids for each in (self.own.node_id, *self.node_ids)):
@@ -317,7 +321,9 @@ class Identities:
 
         Return None if it may. Otherwise return a tuple of an error code and a message.
         """
-        name, node_id, epoch = fields["name"], fields["node_id"], self._view.membership
+        name = fields["name"]
+        node_id = fields["node_id"]
+        epoch = self._view.membership
         # Quorums have been reduced on the promise that this node never votes again (R41).
         if node_id in epoch.dead:
             return codes.IDENTITY_REJECTED, (
@@ -349,8 +355,11 @@ class Identities:
 
     def _note_candidate(self, fields: dict[str, Any]) -> None:
         """Remember a node that wants to join. Its handshake fields are untrusted input."""
-        name, host, port = fields["name"], fields.get("host"), fields.get("port")
-        zone, weight = fields.get("zone"), fields.get("weight")
+        name = fields["name"]
+        host = fields.get("host")
+        port = fields.get("port")
+        zone = fields.get("zone")
+        weight = fields.get("weight")
         if not (type(host) is str and type(port) is int and type(zone) is str and isinstance(weight, int | float)):
             return
         self._candidates.pop(name, None)
@@ -383,7 +392,8 @@ class Identities:
     def _check_generation(
         self, other: ProcessIdentity, fields: dict[str, Any], *, is_welcome: bool
     ) -> tuple[str, str] | None:
-        known, reported = self._bindings.get(other.name), self._generations.get(other.name, 0)
+        known = self._bindings.get(other.name)
+        reported = self._generations.get(other.name, 0)
         is_same_process = known is not None and known.process == other.process
         # A later report may have overtaken the WELCOME on the peer's own connection, and would make it look restored.
         if is_same_process and is_welcome:

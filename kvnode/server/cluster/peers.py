@@ -158,7 +158,8 @@ class Peers:
         """How late the latest tick was."""
         self.detector = FailureDetector(limits.heartbeat_s)
         self._pause_s = limits.heartbeat_s / 2
-        self._progress_s, self._overdue_s_max = limits.round_timeout_s, limits.frame_timeout_s
+        self._progress_s = limits.round_timeout_s
+        self._overdue_s_max = limits.frame_timeout_s
         self._statistics = statistics
         self._generation = generation
         self._measures = measures
@@ -182,7 +183,9 @@ class Peers:
 
         Return the bitmask of those sent to.
         """
-        nodes, reached, loopback = self.nodes, 0, None
+        nodes = self.nodes
+        reached = 0
+        loopback = None
         for index in owners:
             link = nodes[index].link
             if link is None:
@@ -230,7 +233,9 @@ class Peers:
         node.losses += 1
         self.up &= ~(1 << index)
         row = self.health_table.rows[index]
-        row.degraded, row.is_slow, row.is_busy = "", False, False
+        row.degraded = ""
+        row.is_slow = False
+        row.is_busy = False
         self.detector.lost(index)
 
     def on_refusal(self, index: int, now_s: float) -> None:
@@ -294,7 +299,8 @@ class Peers:
         Two conditions must both hold. The node cannot reach a majority of all nodes, and it cannot reach a quorum for
         at least one of the partitions that it replicates.
         """
-        view, healthy = self.view, self.responsive
+        view = self.view
+        healthy = self.responsive
         if 2 * healthy.bit_count() > 1 + len(view.others):
             return False
         return any(each.members & view.local_bit and not each.can_complete_round(healthy) for each in view.voters)
@@ -304,7 +310,8 @@ class Peers:
 
         The nodes in the bitmask `unusable` do not count, even if they respond.
         """
-        view, healthy = self.view, self.responsive & ~unusable
+        view = self.view
+        healthy = self.responsive & ~unusable
         short = {
             voters
             for voters in view.voters
@@ -321,8 +328,10 @@ class Peers:
         return {"peers": states, "links": links, "load": _load_stats(self.load())}
 
     def _link_stats(self, index: int, now_s: float) -> LinkStatus:
-        node, row = self.nodes[index], self.health_table.rows[index]
-        rtt_ms, offset = self._measures.rtt_ms(index), self._measures.offset_ms(index)
+        node = self.nodes[index]
+        row = self.health_table.rows[index]
+        rtt_ms = self._measures.rtt_ms(index)
+        offset = self._measures.offset_ms(index)
         is_silent = self.health_table.suspected >> index & 1
         return {
             "state": "down" if node.link is None else "silent" if is_silent else "up",

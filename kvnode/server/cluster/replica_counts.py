@@ -26,12 +26,14 @@ class ReplicaCounts:
         """Note the changes that `epoch` begins or completes."""
         for before, after in ((self._ring, epoch.ring), (epoch.ring, epoch.next or epoch.ring)):
             for store in (*before.stores, *after.stores):
-                old, new = before.quorums(store).n, after.quorums(store).n
+                old = before.quorums(store).n
+                new = after.quorums(store).n
                 if old != new:
                     self.most = max(self.most, old, new)
                 if old < new:
                     self.grown[store] = min(self.grown.get(store, old), old // 2 + 1)
-        self._ring, self._epoch = epoch.ring, epoch.number
+        self._ring = epoch.ring
+        self._epoch = epoch.number
 
     def on_clients_follow(self, epoch: int) -> None:
         """Stop raising counts, because clients now use the ring `epoch`, unless a later ring has arrived."""

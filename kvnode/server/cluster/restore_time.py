@@ -42,7 +42,8 @@ class RestoreTime:
         """
         time_ms = min(time_ms, max(self._clock.wall_ms(), peer_now_ms))
         if time_ms > self.time_ms:
-            self.time_ms, self.is_recent = time_ms, True
+            self.time_ms = time_ms
+            self.is_recent = True
             self._engine.put_meta(_META, time_ms.to_bytes(8, "big"), sync=True, callback=None)
 
     def on_founded(self, offsets_ms: Sequence[tuple[int, int]]) -> None:

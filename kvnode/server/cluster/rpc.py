@@ -150,7 +150,8 @@ class Rpc:
         Returns the bitmask of the nodes that it was sent to.
         """
         peers = self._rpcs.peers
-        message, reached = kind(self.number, self.epoch, *fields), 0
+        message = kind(self.number, self.epoch, *fields)
+        reached = 0
         for index in nodes:
             if not count:
                 break
@@ -270,7 +271,8 @@ class Rpc:
 
         If the RPC's generator is waiting in an `Inbox` instead, it receives a single EXPIRED.
         """
-        pending, number = self.pending, self.number
+        pending = self.pending
+        number = self.number
         self.until_s = math.inf
         if not pending and self._is_waiting:
             self.notify((-1, EXPIRED))

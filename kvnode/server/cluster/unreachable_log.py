@@ -44,7 +44,8 @@ class UnreachableLog:
 
         `get_unreachable` takes a node index and returns the details, or None if the node is connected.
         """
-        self._view, self._get_unreachable = view, get_unreachable
+        self._view = view
+        self._get_unreachable = get_unreachable
         self._pause_s = FIRST_S
         self._logged_s = 0.0
 
@@ -64,7 +65,8 @@ class UnreachableLog:
             return
         if now_s - max(self._logged_s, min(since_s for _, since_s, _ in unreachable.values())) < self._pause_s:
             return
-        self._logged_s, self._pause_s = now_s, min(2 * self._pause_s, PAUSE_S_MAX)
+        self._logged_s = now_s
+        self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
         details = "; ".join(
             f"{name} at {address} for {now_s - since_s:.0f} s ({error or 'no reply yet'})"
             for name, (address, since_s, error) in islice(unreachable.items(), _NAMED_MAX)

@@ -54,7 +54,8 @@ def check_entry(entry: bytes) -> None:
     """
     if not is_body(entry, ENTRY_BODY_AT):
         raise m.MessageError(f"overlay entry of {len(entry)} bytes is too short or has an invalid timestamp")
-    has_crdt, flags = is_crdt(entry, ENTRY_BODY_AT), entry_flags(Entry(entry))
+    has_crdt = is_crdt(entry, ENTRY_BODY_AT)
+    flags = entry_flags(Entry(entry))
     if flags > ENTRY_ABSENT | ENTRY_CRDT or has_crdt != bool(flags & ENTRY_CRDT):
         raise m.MessageError(f"overlay entry flags {flags} do not match its content")
     if has_crdt:
@@ -106,7 +107,8 @@ def promise_message(number: int, key_state: KeyState, floor: Ballot, before: Bal
     promises of the keys that the replica has purged from this partition. The message includes `floor` only if the
     replica has no record of the key (R37).
     """
-    accepted, committed = key_state.accepted, key_state.committed
+    accepted = key_state.accepted
+    committed = key_state.committed
     return m.Promise(
         number,
         key_state.accepted_ballot,
@@ -137,7 +139,8 @@ def committed_only(key_state: KeyState) -> ReplicaState:
 
     The field `floor`, which describes purged keys, stays empty, because a Paxos round does not use it (R36).
     """
-    ballot, record = key_state.committed_ballot, key_state.committed
+    ballot = key_state.committed_ballot
+    record = key_state.committed
     return ReplicaState(NO_BALLOT, NO_RECORD, ballot, record, NO_ENTRY, False, NO_BALLOT)
 
 

@@ -165,7 +165,8 @@ class View:
         self.traffic = {name: self.traffic.get(name) or StoreTraffic() for name in self.stores}
         models: dict[tuple[Quorums, Quorums], list[Placement]] = {}
         for name, store in self.stores.items():
-            numbers, traffic = (old.ring.quorums(name), new.ring.quorums(name)), self.traffic[name]
+            numbers = (old.ring.quorums(name), new.ring.quorums(name))
+            traffic = self.traffic[name]
             if numbers not in models:
                 models[numbers] = [self._place(store, at, old, new, alike) for at in range(self.partitions)]
             # Stores with equal quorums share the computation. With many partitions, repeating it would double the pause
@@ -195,7 +196,8 @@ class View:
         if epoch.stores.tables:
             self.store_tables = store_tables.with_defaults(epoch.stores.tables)
         self.fence.set_decided(epoch.stores.fenced)
-        before, declared = self.stores, store_tables.from_tables(self.store_tables)
+        before = self.stores
+        declared = store_tables.from_tables(self.store_tables)
         self.stores = {}
         for name in (*declared, *epoch.ring.stores):
             store = declared.get(name) or declared[DEFAULT_STORE].inherited_by(name)
@@ -203,7 +205,8 @@ class View:
             # Clients do not know of the change yet, so their eventual writes are accepted a little longer (R120).
             if before and store.mix == "strong-only" and before.get(name, before[DEFAULT_STORE]).mix != store.mix:
                 self.newly_strong_only.add(name)
-        had_tags, self.tagged = self.tagged, set(tagged(self.store_tables))
+        had_tags = self.tagged
+        self.tagged = set(tagged(self.store_tables))
         if before:
             self._retagged |= {name.encode() for name in had_tags ^ self.tagged}
         self.checks_names = self._refuses_undeclared or bool(epoch.stores.fenced)
@@ -256,14 +259,17 @@ class View:
         alike: dict[tuple[int, Quorums, int, Quorums], Voters],
     ) -> Placement:
         owners, quorums = old.owners(store.name, partition)
-        members, joining, joining_quorums = _bits(owners), 0, NO_QUORUMS
+        members = _bits(owners)
+        joining = 0
+        joining_quorums = NO_QUORUMS
         also: tuple[int, ...] = ()
         if new is not old:
             also, joining_quorums = new.owners(store.name, partition)
             joining = _bits(also)
             # A partition that the change does not move needs only one quorum, and keeps its fast reads (R41).
             if joining == members and joining_quorums == quorums:
-                joining, joining_quorums = 0, NO_QUORUMS
+                joining = 0
+                joining_quorums = NO_QUORUMS
         sets = (members, quorums, joining, joining_quorums)
         all_owners = tuple(dict.fromkeys([*owners, *also]))
         return Placement(
@@ -285,10 +291,12 @@ class View:
         Only the members of `epoch` vote (R39).
         """
         owners = tuple(self.names.index(node.id) for node in epoch.ring.nodes if node.node_id not in epoch.dead)
-        half, members = len(owners) // 2 + 1, _bits(owners)
+        half = len(owners) // 2 + 1
+        members = _bits(owners)
         quorums = Quorums(len(owners), half, half)
         others = tuple(index for index in owners if index != self.local)
-        store, voters = self.stores[DEFAULT_STORE], Voters(members, quorums)
+        store = self.stores[DEFAULT_STORE]
+        voters = Voters(members, quorums)
         return Placement(
             RING_PREFIX, owners, owners, members, quorums, store, others, self.local in owners, voters, self.epoch
         )
@@ -432,7 +440,8 @@ class _Layout:
 def changing_voters(joint: Epoch, names: list[str]) -> list[Voters]:
     """Return the distinct voters of the keys whose replicas or quorums change in `joint`, as indexes of `names`."""
     assert joint.next is not None
-    old, new = _Layout(joint, joint.ring, names), _Layout(joint, joint.next, names)
+    old = _Layout(joint, joint.ring, names)
+    new = _Layout(joint, joint.next, names)
     stores = {(old.ring.quorums(name), new.ring.quorums(name)): name for name in [*old.ring.stores, *new.ring.stores]}
     found: set[tuple[int, Quorums, int, Quorums]] = set()
     for store in stores.values():

@@ -121,7 +121,8 @@ class Admission:
         self._windows = windows
         self._purge_gate = purge_gate
         self._statistics = statistics
-        self._clock, self._rng = runtime.clock, runtime.rng
+        self._clock = runtime.clock
+        self._rng = runtime.rng
         self._monotonic_s = runtime.clock.monotonic_s
         self._limits = limits
         self._batcher = rpcs.batcher
@@ -173,7 +174,8 @@ class Admission:
         self._admit(ForwardLink(link, forward.number), forward.request)
 
     def _admit(self, link: SocketLink | Link, message: Any) -> None:
-        statistics, kind = self._statistics, type(message)
+        statistics = self._statistics
+        kind = type(message)
         # Reject before any bookkeeping, or the rejections themselves would keep the node overloaded.
         if self._backlog.is_shedding and kind in _QUICK and self._backlog.sheds(link):
             link.send(m.Failed(message.number, codes.OVERLOADED, "not applied", 0, TEXT))
@@ -448,7 +450,8 @@ class Admission:
         request.open_writes = self._fence.admit(name)
         write = self._eventual_write(request, placement, name, timeout_ms, w, token)
         self._edits.check_content(content, ttl_ms)
-        write.content, write.ttl_ms = content, ttl_ms
+        write.content = content
+        write.ttl_ms = ttl_ms
         if is_token_counter(name):
             self._write_token_counter(request, placement, message)
         elif not placement.is_local:  # `_forward` found no replica for a write with w="any"
@@ -474,8 +477,18 @@ class Admission:
             request.fail_no_quorum(self._peers, placement, placement.quorums.q2, is_write=True)
             return
         step = Edit(CHECK_NONE, NO_VERSION, message.content, 0, never_lowers=True)
-        series, now_ms = self._rng.getrandbits(64).to_bytes(8, "big"), self._clock.wall_ms()
-        operation = Operation((step,), series, 1, 1, 1, now_ms, now_ms + message.timeout_ms, request.reply_result)
+        series = self._rng.getrandbits(64).to_bytes(8, "big")
+        now_ms = self._clock.wall_ms()
+        operation = Operation(
+            (step,),
+            series,
+            sequence=1,
+            attempt=1,
+            first_incomplete=1,
+            created_at_ms=now_ms,
+            deadline_ms=now_ms + message.timeout_ms,
+            on_result=request.reply_result,
+        )
         operation.min_replies = placement.voters.min_replies(message.w)
         self._strong.submit(placement.prefix + message.name, placement, operation)
 
@@ -539,7 +552,8 @@ class Admission:
 
     def _copies(self, name: str, count: int, placement: Placement) -> int:
         """Validate a request's R or W, and adapt it to a change of the store's N (R179). Raises BadField."""
-        store, voters = placement.store, placement.voters
+        store = placement.store
+        voters = placement.voters
         replicas: int = store.replicas
         if not 0 <= count <= max(replicas, self._counts.most):
             raise BadField(f"invalid {name}={count}: this store has {replicas} replicas")
@@ -665,7 +679,7 @@ def _is_operator_status(link: SocketLink | Link, message: Any) -> bool:
 
 
 def _as_strong_read(get: m.SessionGet) -> m.Get:
-    return m.Get(0, get.name, 1, 0, get.timeout_ms, get.explain)
+    return m.Get(number=0, name=get.name, strong=1, r=0, timeout_ms=get.timeout_ms, explain=get.explain)
 
 
 def _reply_after_fallback(request: Request, why: str, result: Result) -> None:

@@ -32,7 +32,8 @@ class Contention:
     """Tracks the keys for which several coordinators compete, and advises clients to use one coordinator for each."""
 
     def __init__(self, peers: Peers, clock: Clock) -> None:
-        self._peers, self._clock = peers, clock
+        self._peers = peers
+        self._clock = clock
         self.clients: dict[Link, str] = {}
         """Maps each client connection to its zone. Clients without a zone are left out.
 
@@ -92,7 +93,8 @@ class Contention:
         """
         if not self._is_contended(key):
             return
-        peers, index = self._peers, link.index
+        peers = self._peers
+        index = link.index
         zone = self.clients.get(link, "") if index < 0 else self._zone_of(index)
         if zone != self._keys[key][1]:
             self.mark(key, zone)

@@ -46,8 +46,11 @@ def count_keys(
 
     A key is appended to `unrecovered` if its local state may be stale, as after a restart (R65).
     """
-    prefix, after = scan.prefix.encode(), scan.after.encode()
-    keys, steps, with_marks = 0, 0, scan.options & m.SCAN_MARKS
+    prefix = scan.prefix.encode()
+    after = scan.after.encode()
+    keys = 0
+    steps = 0
+    with_marks = scan.options & m.SCAN_MARKS
     undecided: list[tuple[str, bytes]] = []
     occupied = _occupied(registers, reading, scan)
     for finished, partition in enumerate(scan.partitions):

@@ -79,7 +79,9 @@ class Explanations:
         rpc.run(self._explain(rpc, request, placement, name))
 
     def _explain(self, rpc: Rpc, request: Request, placement: Placement, name: bytes) -> Steps:
-        owners, states, fields = placement.owners, dict[int, ReplicaState](), dict[int, dict[str, Any]]()
+        owners = placement.owners
+        states = dict[int, ReplicaState]()
+        fields = dict[int, dict[str, Any]]()
         self._open += 1
         try:
             until_s = self._clock.monotonic_s() + _EXPLAIN_S
@@ -119,7 +121,8 @@ def _transactions(request: Request, states: dict[int, ReplicaState], now_ms: int
     committed at this key, but still have to apply their commit to other keys. It lists those keys.
     """
     _, record = max((state.greatest for state in states.values()), key=itemgetter(0), default=(NO_BALLOT, NO_RECORD))
-    dedup_table, report = DedupTable.decode(record.dedup_table), dict[str, Any]()
+    dedup_table = DedupTable.decode(record.dedup_table)
+    report = dict[str, Any]()
     if (intent := dedup_table.intent) is not None:
         report["held_by"] = {
             "transaction": f"{intent.series.hex()}/{intent.sequence}",
@@ -161,7 +164,8 @@ def _replica_report(state: ReplicaState, promised: Ballot) -> dict[str, Any]:
 def _part(ballot: bytes, body: bytes) -> dict[str, Any] | None:
     if not body:
         return None
-    version, merged = body_version(body), {}
+    version = body_version(body)
+    merged = {}
     if is_crdt(body):
         merged = {"operations": _operations(body)}
         body = body_header(dated(body)) + _crdt_content(body)

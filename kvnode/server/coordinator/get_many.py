@@ -31,7 +31,9 @@ class _Reply:
     """Collects the values of a request, and sends them when nothing is awaited any more."""
 
     def __init__(self, request: Request, get: m.GetMany, budgets: Budgets | None) -> None:
-        self._request, self._names, self._budgets = request, get.names, budgets
+        self._request = request
+        self._names = get.names
+        self._budgets = budgets
         self._kind = "strong get" if get.strong else "eventual get"
         self._bodies: list[bytes | None] = [None] * len(get.names)
         self.awaited = 1
@@ -39,7 +41,9 @@ class _Reply:
 
     def answer(self, at: int, key: bytes, placement: Placement, body: bytes) -> None:
         """Add a value, and count it as one get, for the statistics and for eviction."""
-        request, statistics, kind = self._request, self._request.statistics, self._kind
+        request = self._request
+        statistics = self._request.statistics
+        kind = self._kind
         self._bodies[at] = dated(body)
         statistics.until_sample -= 1
         if not statistics.until_sample:
@@ -91,9 +95,15 @@ class BatchReads:
         hedge: Hedge,
         limits: Limits,
     ) -> None:
-        self._peers, self._view, self._batcher = rpcs.peers, rpcs.peers.view, rpcs.batcher
-        self._registers, self._unsynced, self._budgets, self._reads = registers, unsynced, budgets, reads
-        self._hedge, self._limits = hedge, limits
+        self._peers = rpcs.peers
+        self._view = rpcs.peers.view
+        self._batcher = rpcs.batcher
+        self._registers = registers
+        self._unsynced = unsynced
+        self._budgets = budgets
+        self._reads = reads
+        self._hedge = hedge
+        self._limits = limits
 
     def requests(self) -> RequestHandlers:
         """Return the handler of `GetMany`."""
@@ -110,7 +120,10 @@ class BatchReads:
 
     def _read(self, request: Request, get: m.GetMany, reply: _Reply) -> None:
         """Read the keys in order, up to the limits on the reply and on loading rows (R192)."""
-        registers, left_bytes, is_strong, r = self._registers, _BYTES_MAX, bool(get.strong), get.r
+        registers = self._registers
+        left_bytes = _BYTES_MAX
+        is_strong = bool(get.strong)
+        r = get.r
         needs_digests = is_strong or r > 1
         until_s = self._until_s(get) if needs_digests else 0.0
         for at, name in enumerate(get.names):
@@ -127,7 +140,9 @@ class BatchReads:
                 return
             if needs_digests:
                 read = _KeyRead(self._reads, request, key, placement, body)
-                read.reply, read.at, read.is_optional = reply, at, True
+                read.reply = reply
+                read.at = at
+                read.is_optional = True
                 reply.awaited += 1
                 if not self._reads.try_begin(read, register, is_strong, r, until_s):
                     read.abandon()

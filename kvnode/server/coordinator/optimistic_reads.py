@@ -48,7 +48,11 @@ class OptimisticRead(KeyRpc):
 
     def __init__(self, reads: OptimisticReads, request: Request, key: bytes, placement: Placement, body: bytes) -> None:
         KeyRpc.__init__(self, placement.epoch)
-        self.reads, self.request, self.key, self.placement, self.body = reads, request, key, placement, body
+        self.reads = reads
+        self.request = request
+        self.key = key
+        self.placement = placement
+        self.body = body
         self.digest = b""
         self.needed = 0
         self.asked = self.asked_first = self.replied = 0
@@ -91,8 +95,13 @@ class OptimisticReads:
     def __init__(
         self, rpcs: RpcTable, registers: Registers, strong: Strong, strong_reads: StrongReads, fanout: ReadFanout
     ) -> None:
-        self._peers, self._view, self._batcher = rpcs.peers, rpcs.peers.view, rpcs.batcher
-        self._registers, self._strong, self._strong_reads, self._fanout = registers, strong, strong_reads, fanout
+        self._peers = rpcs.peers
+        self._view = rpcs.peers.view
+        self._batcher = rpcs.batcher
+        self._registers = registers
+        self._strong = strong
+        self._strong_reads = strong_reads
+        self._fanout = fanout
         self._open: dict[OptimisticRead, None] = {}
 
     # -- requests
@@ -130,19 +139,24 @@ class OptimisticReads:
         self, read: OptimisticRead, register: CachedRegister, is_strong: bool, r: int, until_s: float
     ) -> bool:
         """Ask for digests, or return False if equal digests could not answer the read."""
-        state, placement = register.durable, read.placement
+        state = register.durable
+        placement = read.placement
         voters = placement.voters
         needed = max(r, voters.read_quorum) if is_strong else r
         # A proposal may be an acknowledged write, and a strong read may return an eventual write only after a round.
         is_undecided = bool(state.accepted_ballot) or (is_strong and bool(state.overlay))
         if is_undecided or voters.joining or not voters.includes_at_least(self._peers.up, needed):
             return False
-        read.is_strong, read.needed, read.until_s = is_strong, needed, until_s
-        read.digest, read.replied = self._registers.digest(register), self._view.local_bit
+        read.is_strong = is_strong
+        read.needed = needed
+        read.until_s = until_s
+        read.digest = self._registers.digest(register)
+        read.replied = self._view.local_bit
         self._open[read] = None
         if is_strong and needed > 1:
             self._ask(read, self._strong_reads.fastest_first(placement), needed - 1)
-            read.asked_first, read.asked_s = read.asked, self._batcher.now_s()
+            read.asked_first = read.asked
+            read.asked_s = self._batcher.now_s()
             self._strong_reads.watch(read, read.asked_s)
         elif not is_strong:  # only a quorum read asks more replicas than it needs, in order to repair them
             self._ask(read, placement.others, len(placement.others))
@@ -228,7 +242,9 @@ class OptimisticReads:
     def _answer_if_quorum(self, read: OptimisticRead, replicas: int) -> None:
         if not read.is_answered and read.placement.voters.includes_at_least(replicas, read.needed):
             read.answer()
-            read.is_answered, read.body, read.until_s = True, b"", self._batcher.now_s() + LATE_REPLY_S
+            read.is_answered = True
+            read.body = b""
+            read.until_s = self._batcher.now_s() + LATE_REPLY_S
 
     # -- endings
 

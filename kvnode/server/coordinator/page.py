@@ -95,7 +95,11 @@ class PageReader:
             if (indexed := self._read_by_name(start, end)) is not None:
                 return indexed
             mark("scan-without-index")
-            self.rows, self.unrecovered, self._size_bytes, self._steps, self._reached = [], [], 0, 0, b""
+            self.rows = []
+            self.unrecovered = []
+            self._size_bytes = 0
+            self._steps = 0
+            self._reached = b""
         return self._read_by_partition(start, end)
 
     def _read_by_name(self, start: bytes, end: bytes) -> int | None:
@@ -124,7 +128,8 @@ class PageReader:
                     return more
             allowance -= len(keys) + _ROW_COST * len(wanted)
             count = min(2 * count, _NAMES_MAX)
-            covered, examined = covered + len(keys), examined + len(wanted)
+            covered = covered + len(keys)
+            examined = examined + len(wanted)
             # If some of these keys are deleted, those of other partitions probably are too, and must not count.
             if self._shared_limit and examined == len(self.rows) and start < end:
                 if covered > self._shared_limit:
@@ -176,7 +181,8 @@ class PageReader:
         if not self._expects_removals and self._is_empty(start[:2] + first, start[:2] + last):
             return
         while start < end:
-            rows, large = reading.rows_reversed(start, end) if reverse else reading.rows(start, end), b""
+            rows = reading.rows_reversed(start, end) if reverse else reading.rows(start, end)
+            large = b""
             passed = b""
             try:
                 for row in rows:

@@ -45,7 +45,8 @@ class PartitionSets:
     def are_local(self, scan: m.Scan) -> bool:
         """Return whether this node replicates all partitions of a resolved scan."""
         if self._membership is not self._view.membership or len(self._local) >= _CHECKED_MAX:
-            self._membership, self._local = self._view.membership, set()
+            self._membership = self._view.membership
+            self._local = set()
         placements = self._view.of_store(scan.store)
         checked = placements[0].store.name, scan.bitmap
         if checked in self._local:

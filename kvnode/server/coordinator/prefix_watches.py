@@ -78,7 +78,8 @@ class PrefixWatches:
         self._peers = rpcs.peers
         self._errors = rpcs.errors
         self._registers = registers
-        self._clock, self._timers = runtime.clock, runtime.timers
+        self._clock = runtime.clock
+        self._timers = runtime.timers
         self._limits = limits
         self._send_ring = send_ring
         self._listener: OnChange = self._on_change
@@ -134,7 +135,8 @@ class PrefixWatches:
 
         Every key must start with the prefix in `message`. Raises BadField or BadName.
         """
-        view, start = self._peers.view, len(_parse_store(message.name)) + 1
+        view = self._peers.view
+        start = len(_parse_store(message.name)) + 1
         names = [message.name[:start] + key.encode() for key in message.keys]
         if not all(name.startswith(message.name) for name in names):  # the permission covers only the prefix (S6)
             raise BadField("every key must start with the prefix")
@@ -146,16 +148,18 @@ class PrefixWatches:
             reply()
 
     def _reply_versions(self, request: Request, message: m.ReadVersions, keys: list[bytes]) -> None:
-        view, registers = self._peers.view, self._registers
+        view = self._peers.view
+        registers = self._registers
         found: list[tuple[str, bytes]] = []
         if view.is_active and message.epoch == view.membership.number and not view.membership.is_joint:
             for key, row_key in zip(message.keys, keys, strict=True):
                 if view.of_key(row_key).is_local and not registers.scans.may_hide(row_key, registers.durable(row_key)):
                     found.append((key, self._version(row_key)))
-        request.reply(m.ChangedKeys(request.number, 0, 0, found))
+        request.reply(m.ChangedKeys(request.number, subscription=0, overflowed=0, changes=found))
 
     def _subscribe(self, request: Request, message: m.WatchPrefix) -> None:
-        view, limit = self._peers.view, self._limits.prefix_watches_max
+        view = self._peers.view
+        limit = self._limits.prefix_watches_max
         store = _parse_store(message.name)
         is_same_ring = self._send_ring(request.link) and message.epoch == view.membership.number and view.is_active
         if not is_same_ring or view.is_fenced(store.decode()):  # a fenced store's keys may have moved (R163)
@@ -183,7 +187,8 @@ class PrefixWatches:
 
         A waiting poll does not count as a request in flight, so it does not delay a shutdown.
         """
-        subscription.poll, subscription.until_s = request, request.started_s + wait_s
+        subscription.poll = request
+        subscription.until_s = request.started_s + wait_s
         request.statistics.on_long_poll()
 
     def _release(self, subscription: _Subscription) -> Request | None:
@@ -200,7 +205,8 @@ class PrefixWatches:
             self._errors.run(request, partial(self._reply, subscription, request))
 
     def _reply(self, subscription: _Subscription, request: Request) -> None:
-        keys, start = list(islice(subscription.keys, _REPLY_KEYS_MAX)), 3 + len(subscription.store)
+        keys = list(islice(subscription.keys, _REPLY_KEYS_MAX))
+        start = 3 + len(subscription.store)
         for key in keys:
             del subscription.keys[key]
         self._held_keys -= len(keys)
@@ -287,7 +293,8 @@ class PrefixWatches:
             self._end(subscription, codes.QUORUM_UNREACHABLE, _OTHER_RING)
 
     def _has_quorum(self, store: bytes) -> bool:
-        view, healthy = self._peers.view, self._peers.responsive
+        view = self._peers.view
+        healthy = self._peers.responsive
         if store not in self._voters:
             placements = view.of_store(store.decode())
             self._voters[store] = {placement.voters for placement in placements if placement.is_local}

@@ -299,7 +299,8 @@ def no_quorum_result(peers: Peers, placement: Placement, needed: int) -> Result:
     """
     replicas = [index for index in placement.owners if placement.voters.members >> index & 1]
     down = sorted(peers.view.names[index] for index in replicas if not peers.up >> index & 1)
-    reachable, needed = len(replicas) - len(down), min(needed, len(replicas))
+    reachable = len(replicas) - len(down)
+    needed = min(needed, len(replicas))
     if reachable >= needed:
         return Result(op.NOT_APPLIED, code=codes.QUORUM_UNREACHABLE)
     missing = down[0] if len(down) == 1 else f"{', '.join(down[:-1])} or {down[-1]}"
@@ -320,7 +321,8 @@ def make_reply(
     number: int, result: Result, *, is_write: bool = True
 ) -> m.Applied | m.ItemReply | m.Conflict | m.Fenced | m.Failed:
     """Convert an operation's result to the reply message for request `number`."""
-    kind, code = result.kind, result.code
+    kind = result.kind
+    code = result.code
     if kind is op.APPLIED:
         return _APPLIED(number, result.payload, result.expires_at_ms)
     if kind is op.VALUE:

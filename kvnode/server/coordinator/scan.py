@@ -141,13 +141,16 @@ class Scans:
 
         Their replies prove that no write has completed in a newer ring (J18 in docs/development/correctness.md).
         """
-        view, until_s = self._view, self._clock.monotonic_s() + _CAUGHT_UP_PART * self._timeout_s
+        view = self._view
+        until_s = self._clock.monotonic_s() + _CAUGHT_UP_PART * self._timeout_s
         while self._check_serves(request, scan):
             placements = view.of_store(scan.store)
             alike = {placements[number].voters: placements[number].others for number in scan.partitions}
             others = tuple(sorted({index for indexes in alike.values() for index in indexes}))
             lacking = set(alike)
-            agreeing, outstanding, is_changing = view.local_bit, len(others), False
+            agreeing = view.local_bit
+            outstanding = len(others)
+            is_changing = False
             rpc.epoch = view.membership.number
             rpc.send(others, until_s, m.ReadBatch, _NO_KEYS)  # only nodes in this epoch reply (R40)
             while (lacking := {voters for voters in lacking if not voters.can_scan(agreeing)}) and outstanding:
@@ -195,7 +198,8 @@ class Scans:
         retried (R65). `pauses` counts the attempts that found only where large rows are (R192).
         """
         reader = PageReader(self._registers, scan, self._clock.wall_ms(), pauses < len(scan.partitions))
-        more, page = reader.read(), reader.rows
+        more = reader.read()
+        page = reader.rows
         if more and not reader.reached:
             self._backlog.take_slow(request, partial(self._read, request, scan, attempted, pauses + 1))
             return
@@ -261,7 +265,8 @@ class _Names:
     """The progress of one request for store names: a k-way merge over partitions, up to `limit` names."""
 
     def __init__(self, request: Request, scan: m.Scan) -> None:
-        prefix, after = scan.prefix.encode(), scan.after.encode()
+        prefix = scan.prefix.encode()
+        after = scan.after.encode()
         self.request = request
         self.end = prefix + b"\xff"  # names are UTF-8, which never contains this byte
         self.limit = scan.limit

@@ -58,7 +58,8 @@ class Snapshots:
         self._view = view
         self._engine = engine
         self._backlog = backlog
-        self._clock, self._timers = runtime.clock, runtime.timers
+        self._clock = runtime.clock
+        self._timers = runtime.timers
         self._leases: dict[Link, _Lease] = {}
         self.last_backup_ms = int.from_bytes(engine.load_meta(_LAST_BACKUP) or b"", "big")
         """When a client last reported a complete backup, or 0 (R153)."""

@@ -31,7 +31,8 @@ class StatusReplies:
         return {m.Status: self._reply}
 
     def _reply(self, request: Request, message: m.Status) -> None:
-        user, stats = None if request.is_forwarded else cast(ClientLink, request.link).user, self._stats()
+        user = None if request.is_forwarded else cast(ClientLink, request.link).user
+        stats = self._stats()
         if user is not None and not user.is_admin:
             stats.pop("settings", None)  # it names stores that the user may not see
             if user.name in (expiring := stats.pop("user_certificate_days", {})):  # it names other users too

@@ -84,17 +84,17 @@ class Edits:
         if is_crdt and (check in (CHECK_PRESENT, m.CHECK_STILL_ABSENT) or action in (m.TOUCH, m.PUT_KEEP_TTL)):
             raise BadField(f"store {placement.store.name!r} holds CRDTs, which do not support this operation")
         if action == m.KEEP:
-            return Edit(check, version, b"", 0, only_checks=True)
+            return Edit(check, version, content=b"", expires_at_ms=0, only_checks=True)
         if is_crdt:
             crdt_op = self.parse_crdt_op(placement, action, content, ttl_ms, expires_at_ms)
-            return Edit(check, version, b"", 0, crdt_op=crdt_op)
+            return Edit(check, version, content=b"", expires_at_ms=0, crdt_op=crdt_op)
         if action not in (m.PUT, m.DELETE, m.ADD, m.TOUCH, m.PUT_KEEP_TTL):
             raise BadField(f"unknown action {action}")
         if not content and action in (m.PUT, m.PUT_KEEP_TTL):
             raise BadField("a put requires a value; use delete to remove a key")
         self.check_content(b"" if action == m.ADD else content, ttl_ms)
         if action == m.DELETE:
-            return Edit(check, version, b"", 0)
+            return Edit(check, version, content=b"", expires_at_ms=0)
         if action == m.ADD:
             if len(content) not in (OPERAND_BYTES, BOUNDED_OPERAND_BYTES):
                 sizes = f"{BOUNDED_OPERAND_BYTES} or {OPERAND_BYTES} bytes"
@@ -109,7 +109,8 @@ class Edits:
         self, placement: Placement, action: int, content: bytes, ttl_ms: int, expires_at_ms: int, read: bytes = b""
     ) -> CrdtOp:
         """Parse and validate an operation on a CRDT. Raises BadField."""
-        store, bytes_max = placement.store, self._limits.merge_bytes_max
+        store = placement.store
+        bytes_max = self._limits.merge_bytes_max
         self.check_content(content, ttl_ms)
         size_bytes = len(content) + max(0, len(read) - VECTOR_BYTES_MAX)
         if size_bytes > bytes_max:  # parsing an operand too large to store would block the event loop

@@ -144,7 +144,8 @@ class _NodeCollector(Collector):
         self._node = node
 
     def collect(self) -> Iterator[Metric]:
-        stats, statistics = self._node.stats(), self._node.statistics
+        stats = self._node.stats()
+        statistics = self._node.statistics
         identity = (self._node.config.cluster_name, stats["node"], stats["version"])
         yield _family(
             "kvnode_build_info cluster node version",
@@ -194,7 +195,9 @@ class _NodeCollector(Collector):
 
 def _store_metrics(node: Node, *, is_counted: bool) -> Iterator[Metric]:
     """Yield the metrics of the declared stores (R134). Sizes are absent until the node has counted all its rows."""
-    usage, stores, budgets = node.usage, node.view.stores, node.store_budgets.stats()
+    usage = node.usage
+    stores = node.view.stores
+    budgets = node.store_budgets.stats()
     counts = {(name,): usage.of(name) for name in stores if is_counted}
     traffic = {(name,): each for name, each in node.view.traffic.items()}
     yield _family(
@@ -259,7 +262,8 @@ def _family(names: str, text: str, values: Mapping[Any, float | None], per_unit:
 
 def _histograms(names: str, text: str, histograms: Mapping[Any, Histogram]) -> Metric:
     name, *labels = names.split()
-    family, bounds = HistogramMetricFamily(name, text, labels=labels), [*map(str, BOUNDS_S), "+Inf"]
+    family = HistogramMetricFamily(name, text, labels=labels)
+    bounds = [*map(str, BOUNDS_S), "+Inf"]
     for labelled, histogram in histograms.items():
         family.add_metric(labelled, list(zip(bounds, accumulate(histogram.counts), strict=True)), histogram.sum_s)
     return family

@@ -27,7 +27,8 @@ class Routes:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._host = node.config.nodes[node.view.local].host.lower()
-        self._text, self._made_s = "", -math.inf
+        self._text = ""
+        self._made_s = -math.inf
         self.has_left = False
         """Whether the node has left the cluster and stopped, so that its process only awaits its removal."""
 
@@ -67,5 +68,6 @@ class Routes:
         if self._node.lifecycle.state is NodeState.STOPPED:  # the storage engine is closing
             return Response(HTTPStatus.SERVICE_UNAVAILABLE, "this node is stopped\n")
         if time.monotonic() - self._made_s > FRESH_S:
-            self._text, self._made_s = exposition.render(self._node), time.monotonic()
+            self._text = exposition.render(self._node)
+            self._made_s = time.monotonic()
         return Response(HTTPStatus.OK, self._text, _TEXT_FORMAT)

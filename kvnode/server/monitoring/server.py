@@ -71,7 +71,9 @@ class Server:
 
         `context` returns the current TLS context. Every connection is closed at most `timeout_s` after it was accepted.
         """
-        self.handler, self.context, self._timeout_s = handler, context, timeout_s
+        self.handler = handler
+        self.context = context
+        self._timeout_s = timeout_s
         self._loop = asyncio.get_running_loop()
         self._open: dict[_Connection, asyncio.TimerHandle] = {}
         self._waiting: dict[_Connection, bytes] = {}
@@ -114,7 +116,8 @@ class Server:
         self._is_resting = bool(self._waiting)
         if not self._waiting:
             return
-        connection, began_s = next(iter(self._waiting)), time.thread_time()
+        connection = next(iter(self._waiting))
+        began_s = time.thread_time()
         try:
             if not connection.transport.is_closing():
                 connection.feed(self._waiting[connection])
@@ -166,7 +169,8 @@ class _Exchange(asyncio.Protocol):
     """Parses one HTTP request and writes its response."""
 
     def __init__(self, handler: Callable[[Request], Response], address: str) -> None:
-        self._handler, self._address = handler, address
+        self._handler = handler
+        self._address = address
         self._received = ""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

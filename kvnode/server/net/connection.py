@@ -243,7 +243,8 @@ class SocketLink(asyncio.Protocol):
         self.user: Any = None
         self.is_dialled = dialled_index >= 0
         self.is_open = self.is_admitted = self.closed_by_peer = False
-        self._owner, self._limits = owner, limits
+        self._owner = owner
+        self._limits = limits
         self._loop = asyncio.get_running_loop()
         self._decoder = Decoder(HANDSHAKE_BYTES_MAX, _read_handshake)
         self._call_soon = self._loop.call_soon
@@ -393,7 +394,8 @@ class SocketLink(asyncio.Protocol):
 
         uvloop frees a write only when its last byte is sent, so a large one counts in full until then.
         """
-        unsent_bytes, writes = self.unsent_bytes, self._large_writes
+        unsent_bytes = self.unsent_bytes
+        writes = self._large_writes
         while writes and sum(writes[1:]) >= unsent_bytes:
             del writes[0]
         return max(unsent_bytes, sum(writes)) + self._decoder.held_bytes
@@ -446,13 +448,15 @@ class SocketLink(asyncio.Protocol):
 
     def _take_outbox(self) -> bytes:
         data = join(self._outbox, self._outbox_bytes)
-        self._outbox, self._outbox_bytes = [], 0
+        self._outbox = []
+        self._outbox_bytes = 0
         return data
 
     def _end(self, code: str, reason: str) -> None:
         self.is_open = self.is_dormant = False
         self._is_blocked = True
-        self.code, self.reason = code, reason
+        self.code = code
+        self.reason = reason
         self._loop.call_soon(self._owner.on_ended, self)
 
     # -- after the handshake
@@ -471,14 +475,16 @@ class SocketLink(asyncio.Protocol):
         """
         self.kind = kind
         self.is_admitted = True
-        self._on_batch, self._silence_s_max = on_batch, silence_s_max
+        self._on_batch = on_batch
+        self._silence_s_max = silence_s_max
         self._decoder.frame_bytes_max = frame_bytes_max
         self._decoder.read = _read_node
         if kind == "client":
             self._outbox_bytes_max //= 4
             self._decoder.read = _read_client
         else:
-            self._chunks_out, self._chunks_in = ChunkSender(), ChunkReceiver(node_frame_bytes_max())
+            self._chunks_out = ChunkSender()
+            self._chunks_in = ChunkReceiver(node_frame_bytes_max())
 
     @property
     def certificate(self) -> Mapping[str, Any]:
@@ -494,7 +500,8 @@ class SocketLink(asyncio.Protocol):
 
     def set_transport(self, transport: asyncio.Transport) -> None:
         """Switch to another transport, such as a TLS channel. Must be called before any message is exchanged."""
-        self._transport, self._write = transport, transport.write
+        self._transport = transport
+        self._write = transport.write
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Open the link and notify its owner. Called by asyncio."""

@@ -85,7 +85,10 @@ class _Peer:
     )  # fmt: skip
 
     def __init__(self, index: int, host: str, port: int, since_s: float) -> None:
-        self.index, self.host, self.port, self.since_s = index, host, port, since_s
+        self.index = index
+        self.host = host
+        self.port = port
+        self.since_s = since_s
         self.is_gone = False
         """Whether the peer was removed and is no longer dialled."""
         self.failures = 0
@@ -136,7 +139,9 @@ class Dialer:
         self.links: list[SocketLink | None] = [None] * (1 + max(addresses, default=0))
         self.alternate_addresses: Mapping[int, tuple[str, int]] = {}
         """Alternative addresses by node index. Connection attempts alternate between these and the usual ones."""
-        self._handler, self._limits, self._runtime = handler, limits, runtime
+        self._handler = handler
+        self._limits = limits
+        self._runtime = runtime
         self._peers = {
             index: _Peer(index, host, port, runtime.clock.monotonic_s()) for index, (host, port) in addresses.items()
         }
@@ -176,7 +181,8 @@ class Dialer:
     def _move(self, peer: _Peer, host: str, port: int) -> None:
         """Update a peer's address, and dial it immediately if it is not connected."""
         if (peer.host, peer.port) != (host, port):
-            peer.host, peer.port = host, port
+            peer.host = host
+            peer.port = port
             peer.samples_ms.clear()
             peer.rough_ms.clear()
             if peer.connection is not None:
@@ -205,12 +211,15 @@ class Dialer:
         that had a short round trip. A later sample with a long round trip is used instead if it contradicts that
         median. The error of such a sample is at most half its round trip.
         """
-        peer, clock = self._peers[index], self._runtime.clock
-        ahead_ms, error_ms = peer.median_ms, 0
+        peer = self._peers[index]
+        clock = self._runtime.clock
+        ahead_ms = peer.median_ms
+        error_ms = 0
         if peer.rough_ms:
             rough_ms, rough_error_ms = min(peer.rough_ms, key=lambda sample: sample[1])
             if not peer.samples_ms or abs(rough_ms - ahead_ms) > rough_error_ms:
-                ahead_ms, error_ms = rough_ms, math.ceil(rough_error_ms)
+                ahead_ms = rough_ms
+                error_ms = math.ceil(rough_error_ms)
         elif not peer.samples_ms:
             return None
         return round(ahead_ms + clock.monotonic_s() * 1e3 - clock.wall_ms()), error_ms
@@ -277,14 +286,16 @@ class Dialer:
         elif self._is_closing or peer.is_gone or peer.connection is not None:
             link.close(codes.SHUTDOWN, "the node is shutting down" if self._is_closing else "duplicate connection")
         else:
-            peer.connection, peer.is_stale = link, False
+            peer.connection = link
+            peer.is_stale = False
             link.send(Hello(self._handler.hello()))
 
     def on_greeting(self, link: SocketLink, welcome: dict[str, Any]) -> None:
         """Validate a WELCOME and send the first PING. The peer is up once it replies with its time."""
         greeting_check("WELCOME", welcome, WELCOME_FIELDS)
         node_fields_check("WELCOME", welcome)
-        link.kind, link.greeting = "node", welcome
+        link.kind = "node"
+        link.greeting = welcome
         refusal = self._handler.accept_welcome(link.index, welcome)
         if refusal is not None:
             link.close(refusal.code, refusal.text)
@@ -325,11 +336,14 @@ class Dialer:
             return
         if link is peer.successor and peer.connection is not None and peer.connection.is_open:
             self._retired[peer.connection] = self._handler.on_peer_relinked(link.index)
-            peer.connection, peer.successor, peer.is_stale = link, None, False
+            peer.connection = link
+            peer.successor = None
+            peer.is_stale = False
             self.links[link.index] = None
         if link is not peer.connection:
             return
-        is_first, self.links[link.index] = self.links[link.index] is None, link
+        is_first = self.links[link.index] is None
+        self.links[link.index] = link
         self._handler.on_heartbeat(link.index, reply)
         if is_first:
             peer.last_error = ""
@@ -422,10 +436,12 @@ class Dialer:
         return link
 
     async def _connect(self, peer: _Peer, link: SocketLink) -> None:
-        host, port = peer.host, peer.port
+        host = peer.host
+        port = peer.port
         if peer.failures % 2:
             host, port = self.alternate_addresses.get(peer.index, (host, port))
-        create_connection, timeout_s = asyncio.get_running_loop().create_connection, self._limits.handshake_timeout_s
+        create_connection = asyncio.get_running_loop().create_connection
+        timeout_s = self._limits.handshake_timeout_s
         try:
             addresses = await resolve(host, timeout_s)
             async with asyncio.timeout(timeout_s):

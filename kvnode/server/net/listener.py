@@ -86,10 +86,13 @@ class Listener:
         `wrap` returns the protocol, such as TLS, to put between a link and its transport. `on_tls_failure` is called
         with a link that failed at the TLS level before the handler could authenticate it.
         """
-        self.host, self.port = host, port
+        self.host = host
+        self.port = port
         self._wrap = wrap
         self._on_tls_failure = on_tls_failure
-        self._handler, self._limits, self._runtime = handler, limits, runtime
+        self._handler = handler
+        self._limits = limits
+        self._runtime = runtime
         shortest_s = min(limits.handshake_timeout_s, limits.frame_timeout_s, limits.link_silence_s)
         self._ticker = LinkTicker(runtime, min(1.0, shortest_s / 4), self._on_tick)
         self._queue = queue
@@ -185,7 +188,8 @@ class Listener:
             raise MessageError(f'HELLO has role = {short_repr(role)}, expected "client" or "node"')
         if role == "node":
             node_fields_check("HELLO", hello)
-        link.kind, link.greeting = role, hello
+        link.kind = role
+        link.greeting = hello
         self._handler.admit(link, hello, partial(self._finish_handshake, link))
 
     def reply_to_ping(self, link: SocketLink, sent_ns: int) -> Message:
@@ -272,7 +276,8 @@ class Listener:
             return
         more = f" (and {self._unlogged} more since the last such line)" if self._unlogged else ""
         _log.warning("%s%s", text, more)
-        self._logged_s, self._unlogged = now_s, 0
+        self._logged_s = now_s
+        self._unlogged = 0
 
 
 def _describe_bind_error(error: Exception) -> str:
@@ -300,7 +305,8 @@ def node_fields_check(kind: str, fields: dict[str, Any]) -> None:
     for name, expected_type in NODE_FIELDS.items():
         if expected_type is int and not 0 <= fields[name] <= _UINT64_MAX:
             raise MessageError(f"{kind} has {name} = {short_repr(fields[name])}, expected a number from 0 to 2^64 - 1")
-    host, port = fields.get("host", ""), fields.get("port", 0)
+    host = fields.get("host", "")
+    port = fields.get("port", 0)
     if not (type(host) is str and host.isprintable() and type(port) is int and 0 <= port <= _PORT_MAX):
         raise MessageError(
             f"{kind} has host = {short_repr(host)} and port = {short_repr(port)}, which is not a valid address"

@@ -20,7 +20,9 @@ class LinkTicker:
 
     def __init__(self, runtime: Runtime, period_s: float, on_tick: Callable[[], None]) -> None:
         self.links: dict[SocketLink, None] = {}
-        self._runtime, self._period_s, self._on_tick = runtime, period_s, on_tick
+        self._runtime = runtime
+        self._period_s = period_s
+        self._on_tick = on_tick
         self._timer: TimerHandle | None = None
 
     def start(self) -> None:
@@ -49,7 +51,9 @@ class LinkTicker:
 
     async def until(self, is_done: Callable[[], bool], timeout_s: float) -> bool:
         """Poll `is_done` every 10 ms, and return whether it became true within `timeout_s`."""
-        clock, timers, loop = self._runtime.clock, self._runtime.timers, asyncio.get_running_loop()
+        clock = self._runtime.clock
+        timers = self._runtime.timers
+        loop = asyncio.get_running_loop()
         deadline_s = clock.monotonic_s() + timeout_s
         while not is_done():
             if clock.monotonic_s() >= deadline_s:

@@ -44,7 +44,9 @@ class TlsDetector(asyncio.Protocol):
     """A temporary protocol that inspects a connection's first byte, then hands over to a TLS channel or to the link."""
 
     def __init__(self, link: SocketLink, context: ssl.SSLContext, limiter: HandshakeLimiter) -> None:
-        self._link, self._context, self._limiter = link, context, limiter
+        self._link = link
+        self._context = context
+        self._limiter = limiter
         self._transport: asyncio.Transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -67,8 +67,11 @@ class BackgroundTasks:
         runtime: Runtime,
         audit: Audit,
     ) -> None:
-        limits, view, clock = config.limits, rpcs.peers.view, runtime.clock
-        self._view, self._usage = view, usage
+        limits = config.limits
+        view = rpcs.peers.view
+        clock = runtime.clock
+        self._view = view
+        self._usage = usage
         self._budget = budget
         self._engine = engine
         self._registers = registers

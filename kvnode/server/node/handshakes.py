@@ -132,7 +132,8 @@ class Handshakes:
 
         A permanent rejection of a member is also recorded in `rejected`.
         """
-        name, refusal = fields["name"], self._identities.check_handshake(fields, expected_name)
+        name = fields["name"]
+        refusal = self._identities.check_handshake(fields, expected_name)
         if refusal is None or refusal[0] == codes.CANDIDATE:
             self.rejected.pop(name, None)
         elif refusal[0] == codes.IDENTITY_REJECTED and name in self._view.names:
@@ -148,7 +149,8 @@ class Handshakes:
         data directory must learn it from a peer. A node never switches if it has served or was restored from a backup,
         because its rows are already placed.
         """
-        view, labelled = self._view, self._view.membership
+        view = self._view
+        labelled = self._view.membership
         is_undecided = self._identities.is_new and labelled.ring.has_hosts and not self._identities.restored_from
         if not is_undecided or not labelled.number == peer["epoch"] == EPOCH or peer.get("placing") == view.digest:
             return False

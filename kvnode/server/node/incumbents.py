@@ -51,7 +51,8 @@ class Incumbents:
 
     def probe(self, link: SocketLink, callback: Callable[[Refusal | None], None]) -> None:
         """Call `callback` with a Refusal if the peer on `link` would displace a running process, or else with None."""
-        hello, index = link.greeting, link.index
+        hello = link.greeting
+        index = link.index
         if index not in self._view.others:
             callback(None)
             return

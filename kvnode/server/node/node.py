@@ -150,7 +150,8 @@ class Node:
         self._hooks = hooks
         self._credentials = credentials
         self.audit = audit = Audit(config.security.audit, clock.monotonic_s)
-        self.authenticator, self._authorizer = Authenticator(config, audit, credentials.trusts), Authorizer(audit)
+        self.authenticator = Authenticator(config, audit, credentials.trusts)
+        self._authorizer = Authorizer(audit)
         self.identities = Identities(config, self.view, identity, engine, self.generation, is_new=is_new)
         self.restore_time = RestoreTime(engine, clock)
         self.statistics = Statistics(clock)
@@ -202,8 +203,12 @@ class Node:
 
     def _build_network(self, dialled: Callable[[], Mapping[str, tuple[str, int]]]) -> None:
         """Create the listener, the dialer, the loopback link and the RPC layer."""
-        nodes, view, limits, runtime = self.config.nodes, self.view, self.config.limits, self.runtime
-        local, credentials = nodes[view.local], self._credentials
+        nodes = self.config.nodes
+        view = self.view
+        limits = self.config.limits
+        runtime = self.runtime
+        local = nodes[view.local]
+        credentials = self._credentials
         queue = FairQueue(self.on_requests, runtime.timers.call_soon)
         host = self.config.bind_host(local.listens_on)
         self.listener = Listener(
@@ -236,7 +241,9 @@ class Node:
 
     def _addresses(self) -> dict[int, tuple[str, int]]:
         """Return the address to dial for each peer, by node index."""
-        view, dialled, found = self.view, self._dialled(), {}
+        view = self.view
+        dialled = self._dialled()
+        found = {}
         for index in view.others:
             name = view.names[index]
             found[index] = dialled.get(name) or view.membership.addresses[name]
@@ -244,8 +251,14 @@ class Node:
 
     def _build_components(self, identity: ProcessIdentity, since: int) -> None:
         """Create the replica, the coordinator and the background tasks."""
-        config, view, engine, runtime, clock = self.config, self.view, self.engine, self.runtime, self.clock
-        limits, peers, rpcs, statistics = config.limits, self.peers, self.rpcs, self.statistics
+        view = self.view
+        engine = self.engine
+        runtime = self.runtime
+        clock = self.clock
+        limits = self.config.limits
+        peers = self.peers
+        rpcs = self.rpcs
+        statistics = self.statistics
         issuer = BallotIssuer(identity.node_id, identity.incarnation)
         self.ceiling = ceiling = Ceiling(engine, clock, issuer, limits.max_offset_ms, self.generation)
         self.hlc = hlc = HybridClock(limits.max_offset_ms, writer_id(identity.node_id, identity.incarnation))
@@ -290,7 +303,7 @@ class Node:
         self.tombstones = Tombstones(acceptor, registers, view, self.generation, clock)
         self.purge_gate = PurgeGate(rpcs, registers, strong, limits)
         self.background = BackgroundTasks(
-            config=config,
+            config=self.config,
             rpcs=rpcs,
             epochs=self.epochs,
             identities=self.identities,
@@ -536,7 +549,8 @@ class Node:
 
     def on_requests(self, link: SocketLink, batch: list[Any]) -> int:
         """Dispatch a client's requests until their replies fill its link, and return how many were handled."""
-        table, handled = self._table, 0
+        table = self._table
+        handled = 0
         self.catch_up.check_for_freeze()
         self.rpcs.batcher.hold()
         try:

@@ -129,7 +129,8 @@ class Readiness:
             return f"this node is degraded: {DEGRADED_CAUSES[self._peers.health.reported_cause]}"
         if self._awaits_data():
             return f"this node is receiving data for ring {self._view.membership.number}; see `kvnode ring`"
-        now_s, reason = self._clock.monotonic_s(), self._why_unusable()
+        now_s = self._clock.monotonic_s()
+        reason = self._why_unusable()
         if not reason:
             self._usable_s = now_s
         # Links open and close one at a time whenever another node starts or stops, which says nothing about this one.
@@ -141,7 +142,8 @@ class Readiness:
 
     def _are_most_behind(self) -> bool:
         """Return whether most nodes, counting this one, are behind. Load balancers then need all of them."""
-        rows, others = self._peers.health_table.rows, self._view.others
+        rows = self._peers.health_table.rows
+        others = self._view.others
         return 2 * (1 + sum(rows[index].degraded in (CATCHING_UP, DISK_FULL) for index in others)) > 1 + len(others)
 
     def _awaits_data(self) -> bool:
@@ -151,7 +153,8 @@ class Readiness:
         of those members is not ready. One unready node is enough to make an orchestrator wait, and the others stay
         available to load balancers.
         """
-        view, epoch = self._view, self._view.membership
+        view = self._view
+        epoch = self._view.membership
         if not epoch.is_joint:
             return False
         name = view.names[view.local]
@@ -168,7 +171,9 @@ class Readiness:
 
     def _why_unusable(self) -> str:
         """Return why some running node cannot count on this node's vote, or ""."""
-        view, linked, absent = self._view, self._linked(), self._absent()
+        view = self._view
+        linked = self._linked()
+        absent = self._absent()
         if unlinked := self._unlinked():
             return self._describe_unlinked(unlinked)
         mutual = self._peers.responsive & (linked | view.local_bit)
@@ -207,7 +212,8 @@ class Readiness:
 
     def _running(self) -> int:
         """Return the bitmask of the peers that are responsive and do not report a lost quorum."""
-        responsive, rows = self._peers.responsive, self._peers.health_table.rows
+        responsive = self._peers.responsive
+        rows = self._peers.health_table.rows
         return sum(1 << at for at in self._view.others if responsive >> at & 1 and rows[at].degraded != NO_QUORUM)
 
     def _untried(self) -> int:
@@ -225,10 +231,12 @@ class Readiness:
         link.send(m.ProgressReply(progress.number, {**self._progress(), **own}))
 
     def _ask_peers(self, rpc: Rpc, absent: int) -> Steps:
-        view, responsive = self._view, self._peers.responsive
+        view = self._view
+        responsive = self._peers.responsive
         following = sorted(view.others, key=lambda index: index < view.local)
         asked = tuple(index for index in following if responsive >> index & 1)[:_ASKED_MAX]
-        running, fullness = 0, [True]
+        running = 0
+        fullness = [True]
         try:
             rpc.send(asked, self._clock.monotonic_s() + REPORT_S, lambda number, epoch: m.Progress(number))
             for _ in asked:

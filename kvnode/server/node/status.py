@@ -84,8 +84,11 @@ class StatusReport:
 
     def stats(self, state: str, why_not_ready: str) -> NodeStatus:
         """Return the STATUS fields of a node that is in `state`. `why_not_ready` is empty if the node is ready."""
-        clock, statistics, config = self._clock, self._statistics, self._config
-        node, own_ms = config.nodes[self._view.local], clock.machine_ms() - clock.wall_ms()
+        clock = self._clock
+        statistics = self._statistics
+        config = self._config
+        node = config.nodes[self._view.local]
+        own_ms = clock.machine_ms() - clock.wall_ms()
         rates = statistics.rates()
         unprotected = {link.address for link in self._listener.clients if is_unprotected(link)}
         received, total = self._background.streaming.progress()

@@ -75,7 +75,8 @@ def open_storage(
         check=lambda backend, rows_path, last: checked.append((backend, backend.check(rows_path, config.limits, last))),
     )
     try:
-        loop, (backend, recovery) = asyncio.get_running_loop(), checked.pop()
+        loop = asyncio.get_running_loop()
+        backend, recovery = checked.pop()
         if recovery.warning:
             _log.warning("%s", recovery.warning)
         if config.storage_engine not in (backends.AUTO, backend.name):

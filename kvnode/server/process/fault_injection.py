@@ -101,7 +101,8 @@ class FaultyEngine(DiskEngine):
     def __init__(self, log: LogWriter, database: Database, *arguments: Any) -> None:
         super().__init__(log, cast(Database, FaultyDatabase(database, self)), *arguments)
         faulty = FaultyLog(log, self)
-        self._rows.append_to_log, self._rows.sync_log = faulty.append, faulty.sync
+        self._rows.append_to_log = faulty.append
+        self._rows.sync_log = faulty.sync
 
     def apply(self, faults: Faults) -> None:
         """Replace the injected faults."""

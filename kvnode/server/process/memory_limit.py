@@ -59,9 +59,11 @@ def _cgroup_bytes_max(root: Path) -> int | None:
     for line in lines:
         controllers, _, name = line.partition(":")[2].partition(":")
         if not controllers:  # version 2
-            mount, file = "sys/fs/cgroup", "memory.max"
+            mount = "sys/fs/cgroup"
+            file = "memory.max"
         elif "memory" in controllers.split(","):
-            mount, file = "sys/fs/cgroup/memory", "memory.limit_in_bytes"
+            mount = "sys/fs/cgroup/memory"
+            file = "memory.limit_in_bytes"
         else:
             continue
         # A container may see the host's name for its group, while the group itself is mounted as the root.

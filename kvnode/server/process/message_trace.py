@@ -43,7 +43,8 @@ class TracingCredentials(Credentials):
 
     def __init__(self, config: Config, name: str, path: Path) -> None:
         super().__init__(config, name)
-        self._trace_path, self._frame_bytes_max = path, config.limits.frame_bytes_max
+        self._trace_path = path
+        self._frame_bytes_max = config.limits.frame_bytes_max
 
     def _trace(self, link: SocketLink) -> SocketLink:
         return cast(SocketLink, _Tracer(link, self._name, self._trace_path, self._frame_bytes_max))
@@ -64,7 +65,9 @@ class _Tracer:
     """
 
     def __init__(self, link: SocketLink, name: str, path: Path, frame_bytes_max: int) -> None:
-        self._link, self._name, self._trace_path = link, name, path
+        self._link = link
+        self._name = name
+        self._trace_path = path
         self._in, self._out = (Decoder(frame_bytes_max, lambda payload: [bytes(payload)]) for _ in range(2))
         self._transport: Any = None
 
@@ -88,7 +91,8 @@ class _Tracer:
         self._transport.write(data)
 
     def _record(self, frames: Decoder, data: bytes) -> None:
-        other, has_arrived = str(self._link.greeting.get("name", "client")), frames is self._in
+        other = str(self._link.greeting.get("name", "client"))
+        has_arrived = frames is self._in
         source, target = (other, self._name) if has_arrived else (self._name, other)
         with suppress(FrameError):  # the link detects the same error and closes
             for (payload,) in frames.feed(data):

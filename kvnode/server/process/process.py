@@ -121,14 +121,14 @@ async def run(
     metrics_address = _metrics_address(config, node_id)
     is_repair_held = _is_set(HOLD_REPAIR_VARIABLE, "hold background repair")
     stays = _is_set(STAY_VARIABLE, "keep the process after the node has left")
-    file, config = config, replace(config, limits=fit_limits(config.limits, len(config.nodes)))
+    file = config
+    config = replace(config, limits=fit_limits(config.limits, len(config.nodes)))
     warn_of_memory_limit(config.limits)
     credentials = _credentials(config, node_id)
-    open_engine = _engine_opener(node_id, runtime)
     directory, engine = bootstrap.open_storage(
         config,
         node_id,
-        open_engine,
+        _engine_opener(node_id, runtime),
         lambda error: die(f"a write to disk failed and cannot be retried safely: {error}"),
         runtime.rng.getrandbits,
         accept_data_loss=accept_data_loss,
@@ -146,8 +146,8 @@ async def run(
         kept = directory.identity
         identity = ProcessIdentity(node_id, kept.node_id, kept.incarnation, runtime.rng.getrandbits(63))
         peers = partial(_peers, os.environ.get(PEERS_VARIABLE, ""), node_id)
-        is_new = not kept.is_bound
-        stopped, signalled = asyncio.Event(), asyncio.Event()
+        stopped = asyncio.Event()
+        signalled = asyncio.Event()
         hooks = ProcessHooks(
             on_listening=lambda: _log_start(built),
             on_serving=lambda: _announce(built, directory),
@@ -160,9 +160,19 @@ async def run(
             on_write=_writer_table(node_id),
         )
         built: Node = Node(
-            config, identity, engine, runtime, credentials, hooks,
-            is_new=is_new, since=kept.since, dialled=peers, first=first, file=file, is_repair_held=is_repair_held,
-        )  # fmt: skip
+            config,
+            identity,
+            engine,
+            runtime,
+            credentials,
+            hooks,
+            is_new=not kept.is_bound,
+            since=kept.since,
+            dialled=peers,
+            first=first,
+            file=file,
+            is_repair_held=is_repair_held,
+        )
         node = built
         directory.set_volatile(bool(node.view.unsynced))  # the cluster may have another durability than the file
         if difference := bootstrap.difference(config, node.view.membership.ring):
@@ -386,7 +396,8 @@ def _warn_of_exposure(node: Node) -> None:
 
     The latter is common because many systems resolve their own host name to 127.0.1.1.
     """
-    own, listens_on = node.config.nodes[node.view.local], node.listener.addresses
+    own = node.config.nodes[node.view.local]
+    listens_on = node.listener.addresses
     exposed = [address for address in listens_on if not is_loopback(address)]
     if exposed and node.config.security.clients != "users":
         _log.warning(

@@ -138,7 +138,9 @@ class Batches:
 
     def read(self, start: bytes, selection: Selection) -> Batch:
         """Read the batch that begins at the row key `start`. Raises DamagedRow."""
-        batch, rows, size_bytes = Batch(), 0, 0
+        batch = Batch()
+        rows = 0
+        size_bytes = 0
         registers = self._registers
         with closing(registers.scans.stored(start, start[:2] + b"\xff")) as scan:
             for key, stored in scan:

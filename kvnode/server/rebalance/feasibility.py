@@ -25,10 +25,13 @@ def check_can_start(joint: Epoch, up: Container[str], repair: str) -> None:
     if _can_finish(joint, names):
         return
     if repair:
-        action, command, also_dead = "run", repair, names
+        action = "run"
+        command = repair
+        also_dead = names
     else:
         action = f"first start {names[0]} on an empty data directory and run"
-        command, also_dead = f"kvnode replace {names[0]}", names[1:]
+        command = f"kvnode replace {names[0]}"
+        also_dead = names[1:]
     command += "".join(f" --also-dead {name}" for name in also_dead)
     loss = membership.describe_loss(joint, tuple(node.node_id for node in absent))
     remedy = f"`{command} --accept-data-loss` ({loss})" if loss else f"`{command}`"

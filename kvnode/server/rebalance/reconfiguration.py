@@ -69,7 +69,8 @@ class Reconfiguration:
         self._identities = identities
         self._streaming = streaming
         self._strong = strong
-        self._clock, self._rng = runtime.clock, runtime.rng
+        self._clock = runtime.clock
+        self._rng = runtime.rng
         self._next_s = 0.0
         self._is_driving = False
         self._served_s = 0.0
@@ -103,7 +104,8 @@ class Reconfiguration:
         """Collect the progress reports of this node and of all peers that reply, by node name."""
         names = self._view.names
         reports = {names[self._view.local]: self.report()}
-        others, now_s = tuple(self._view.others), self._clock.monotonic_s()
+        others = tuple(self._view.others)
+        now_s = self._clock.monotonic_s()
         rpc.send(others, now_s + wait_s, _progress)
         for _ in others:
             index, reply = yield from self.next_report(rpc, now_s)
@@ -185,9 +187,11 @@ class Reconfiguration:
 
     def check_majority(self, what: str) -> None:
         """Raise ChangeRejected if too few nodes are up to choose the next epoch. The error mentions `what`."""
-        voters, up = self._view.of_key(ring_key(self._view.membership.number)).voters, self._peers.up
+        voters = self._view.of_key(ring_key(self._view.membership.number)).voters
+        up = self._peers.up
         if not voters.can_complete_round(up):
-            count, nodes = (up & voters.members).bit_count(), voters.members.bit_count()
+            count = (up & voters.members).bit_count()
+            nodes = voters.members.bit_count()
             raise ChangeRejected(
                 f"{count} of {nodes} nodes are reachable, but {what} needs a majority; start more nodes, or if their"
                 " data is permanently lost, build a new cluster with `kvnode salvage` (docs/how-to/recover.md)"
@@ -269,7 +273,8 @@ class Reconfiguration:
         All reports are merged, because a candidate contacts only the nodes in its own cluster file, which may omit this
         one.
         """
-        epoch, found = self._view.membership, dict[str, tuple[Candidate, float]]()
+        epoch = self._view.membership
+        found = dict[str, tuple[Candidate, float]]()
         known = {*epoch.dead, *epoch.former, *(node.node_id for node in epoch.live_nodes)}
         for node, (host, port), silent_s in chain.from_iterable(report["waiting"] for report in reports.values()):
             candidate = RingNode(*node)
@@ -321,11 +326,21 @@ class Reconfiguration:
         """Propose `epoch` as the successor of the current ring. Returns "" if it was chosen, or else an
         error message.
         """
-        key, now_ms = ring_key(self._view.membership.number), self._clock.wall_ms()
+        key = ring_key(self._view.membership.number)
+        now_ms = self._clock.wall_ms()
         edit = Edit(CHECK_ABSENT, NO_VERSION, content_pack(TAG_BYTES, epoch.pack()), 0)
         series = self._rng.getrandbits(64).to_bytes(8, "big")
         results: Inbox[Result] = Inbox(rpc)
-        operation = Operation((edit,), series, 1, 1, 1, now_ms, now_ms + _PROPOSE_MS, results.put)
+        operation = Operation(
+            (edit,),
+            series,
+            sequence=1,
+            attempt=1,
+            first_incomplete=1,
+            created_at_ms=now_ms,
+            deadline_ms=now_ms + _PROPOSE_MS,
+            on_result=results.put,
+        )
         rpc.renew(inf)
         self._strong.execute(key, self._view.of_key(key), operation)
         result = yield from results.get()
@@ -352,7 +367,8 @@ class Reconfiguration:
             return
         if now_s < self._next_s or self._is_driving:
             return
-        self._next_s, self._is_driving = now_s + _STEP_S, True
+        self._next_s = now_s + _STEP_S
+        self._is_driving = True
         rpc = self._rpcs.begin()
         rpc.run(self._drive(rpc))
 
@@ -361,7 +377,9 @@ class Reconfiguration:
 
         Members that have not adopted it are skipped, because one with a failed disk may never do so.
         """
-        names, epoch, peers = self._view.names, self._view.membership, self._peers
+        names = self._view.names
+        epoch = self._view.membership
+        peers = self._peers
         for name in sorted(node.id for node in epoch.ring.nodes if node.node_id not in epoch.dead):
             index = names.index(name)
             if index == self._view.local:
@@ -386,7 +404,8 @@ class Reconfiguration:
 
     def _may_follow(self, reports: Reports) -> bool:
         """Return whether the new replicas of every key have received enough data for the change to complete."""
-        number, names = self._view.membership.number, self._view.names
+        number = self._view.membership.number
+        names = self._view.names
         whole = sum(
             1 << names.index(name)
             for name, report in reports.items()
@@ -400,8 +419,11 @@ class Reconfiguration:
         Keys that would lack a quorum in the old ring too are ignored. A connected node that cannot adopt the new ring,
         for example because its disk failed, does not count towards a quorum.
         """
-        view, now_s, up = self._view, self._clock.monotonic_s(), self._peers.up
-        number, names = view.membership.number, view.names
+        view = self._view
+        now_s = self._clock.monotonic_s()
+        up = self._peers.up
+        number = view.membership.number
+        names = view.names
         part = sum(1 << names.index(name) for name, report in reports.items() if report["epoch"] == number)
         if all(
             voters.can_complete_round(part) or not voters.old.can_complete_round(up) for voters in self._view.voters

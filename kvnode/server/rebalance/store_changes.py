@@ -142,7 +142,8 @@ class StoreChanges:
 
     def _report(self, stores: list[str], callback: Callable[[Report], object]) -> None:
         view = self._view
-        epoch, is_drained = view.epoch, view.fence.is_drained
+        epoch = view.epoch
+        is_drained = view.fence.is_drained
 
         def on_written() -> None:
             holds = [store for store in stores if has_data(self._engine, view.partitions, store)]
@@ -160,7 +161,8 @@ class StoreChanges:
 
         A node that does not reply in time is left out. If `stores` is empty, a suspected node gets less time.
         """
-        view, now_s = self._view, self._clock.monotonic_s()
+        view = self._view
+        now_s = self._clock.monotonic_s()
         others = tuple(view.others)
         reports: Reports = {}
         rpc.send(others, now_s + (REPORT_S if stores else HURRIED_REPORT_S), _query, stores)
@@ -186,7 +188,8 @@ class StoreChanges:
         rpc.run(self._change(rpc, request, change))
 
     def _change(self, rpc: Rpc, request: Request, change: m.ChangeMembership) -> Steps:
-        is_dry, is_declaring = bool(change.options & m.CHANGE_DRY_RUN), change.what == m.DECLARE_STORES
+        is_dry = bool(change.options & m.CHANGE_DRY_RUN)
+        is_declaring = change.what == m.DECLARE_STORES
         request.may_have_effect = not is_dry
         changes: list[Change] = []
         before = self._view.membership
@@ -228,7 +231,8 @@ class StoreChanges:
         """
         if DEFAULT_STORE not in wanted:
             raise ChangeRejected(f"the store settings lack [stores.{DEFAULT_STORE}]")
-        epoch, current = self._view.membership, self._view.store_tables
+        epoch = self._view.membership
+        current = self._view.store_tables
         retyped = store_record.retyped(current, wanted)
         if len(retyped) > m.QUERIED_STORES_MAX:
             raise ChangeRejected(

@@ -105,15 +105,18 @@ class StoreFile:
         self._obstacle = ""
         """Why the latest proposal of the file's edits failed, if it will be retried; otherwise ""."""
         self._is_proposing = False
-        self._next_s, self._retry_s = 0.0, _RETRY_S_MIN
+        self._next_s = 0.0
+        self._retry_s = _RETRY_S_MIN
         self._announce: Callable[[], None] | None = None
         self._announce_s = inf
 
     def load(self, file: Tables) -> None:
         """Load the cluster file's store settings at a start or reload, so that `tick` proposes their edits."""
         self._loaded = self._on_disk = file
-        self._refused, self._obstacle = {}, ""
-        self._next_s, self._retry_s = 0.0, _RETRY_S_MIN
+        self._refused = {}
+        self._obstacle = ""
+        self._next_s = 0.0
+        self._retry_s = _RETRY_S_MIN
         self._fence(self._wanted())
 
     def observe(self, file: Tables) -> None:
@@ -136,7 +139,8 @@ class StoreFile:
         If that takes longer than `_ANNOUNCE_S` seconds, `announce` is called anyway.
         """
         now_s = self._clock.monotonic_s()
-        self._announce, self._announce_s = announce, now_s + _ANNOUNCE_S
+        self._announce = announce
+        self._announce_s = now_s + _ANNOUNCE_S
         if self._wanted() == self._view.store_tables:
             self._announce_s = now_s
         self.tick(now_s)
@@ -158,7 +162,8 @@ class StoreFile:
             rpc = self._rpcs.begin()
             rpc.run(self._propose(rpc, wanted))
             return
-        self._obstacle, self._announce_s = "", now_s
+        self._obstacle = ""
+        self._announce_s = now_s
         if self._is_up_to_date():
             self._finish(self._loaded)
 
@@ -178,7 +183,8 @@ class StoreFile:
 
     def _is_up_to_date(self) -> bool:
         """Return whether this node is connected to a majority, and no connected node has a later epoch."""
-        view, peers = self._view, self._peers
+        view = self._view
+        peers = self._peers
         number = view.membership.number
         is_behind = any(peer.link is not None and (peer.epoch or 0) > number for peer in peers.nodes)
         return not is_behind and view.of_key(ring_key(number)).voters.can_complete_round(peers.up)
@@ -243,7 +249,8 @@ class StoreFile:
 
     def _finish(self, file: Tables) -> None:
         self._loaded = None
-        current, changed_in = self._view.store_tables, self._view.membership.stores.changed_in
+        current = self._view.store_tables
+        changed_in = self._view.membership.stores.changed_in
         earlier = {} if self._saved is None else self._saved.memory.changed_in
         self._save(store_record.after_merge(earlier, file, self._on_disk, current, changed_in))
         if differences := self._differences(file):
@@ -265,8 +272,10 @@ class StoreFile:
 
     def stats(self) -> SettingsStatus:
         """Return the STATUS fields for the store settings."""
-        view, current = self._view, self._view.store_tables
-        differences, merged = self._differences(self._on_disk), current
+        view = self._view
+        current = self._view.store_tables
+        differences = self._differences(self._on_disk)
+        merged = current
         if differences and self._saved is not None:
             merged = store_record.merge(self._saved.memory, self._on_disk, current, view.membership.stores.changed_in)
         return {

@@ -175,7 +175,9 @@ class Streaming:
         A new replica of some keys may still have rows for them from an earlier ring. It must first durably remove those
         rows, because the keys may have been deleted since (R42). It answers no request until then.
         """
-        view, number, ring_number = self._view, self._view.membership.number, self._ring_number
+        view = self._view
+        number = self._view.membership.number
+        ring_number = self._ring_number
         is_new = any(self._is_new_to_some(partition) for partition in range(view.partitions))
         if not is_new or self._engine.load_meta(_ENTERED) == ring_number:
             callback()
@@ -253,7 +255,8 @@ class Streaming:
         """Start sending this node's partitions to the nodes that become their replicas in the membership change."""
         if epoch != self._view.epoch:
             return
-        self._promised, self._batches.is_flushed = self._registers.promised(), True
+        self._promised = self._registers.promised()
+        self._batches.is_flushed = True
         order = StreamOrder(self._view)
         for index in list(order.ready):
             self._add_streams(order, index)
@@ -271,7 +274,9 @@ class Streaming:
         that keeps failing goes to the back of the receiver's queue, so that it does not hold up the streams to the
         partition's other replicas.
         """
-        index, partitions, retry_s = delivery.index, order.ready[delivery.index], _FIRST_RETRY_S
+        index = delivery.index
+        partitions = order.ready[delivery.index]
+        retry_s = _FIRST_RETRY_S
         yield from sleep(0.0)  # a stream that starts another must not run it
         while partitions and delivery.rpc.epoch == self._view.epoch:
             partition = partitions.popleft()
@@ -301,13 +306,16 @@ class Streaming:
 
     def _stream_partition(self, delivery: Delivery, partition: int) -> Waiting[_Outcome]:
         """Stream this node's state of one partition to a new replica."""
-        peer, promised = self._rpcs.peers.nodes[delivery.index], self._promised
+        peer = self._rpcs.peers.nodes[delivery.index]
+        promised = self._promised
         if peer.link is None:
             return _Outcome.FAILED
         losses = peer.losses
-        start, selection = partition.to_bytes(2, "big"), self._selection(partition, self._view.local, delivery.index)
+        start = partition.to_bytes(2, "big")
+        selection = self._selection(partition, self._view.local, delivery.index)
         while start:
-            batch, summary = None, self._batches.summary(start, selection)
+            batch = None
+            summary = self._batches.summary(start, selection)
             if summary is None:
                 if (batch := (yield from self._read(delivery.rpc, start, selection))) is None:
                     return _Outcome.FAILED
@@ -326,7 +334,8 @@ class Streaming:
                     summary = self._batches.remember(start, selection, batch)
                 if not (yield from self._send(delivery, batch, split_fingerprints(held))):
                     return _Outcome.FAILED
-            start, promised = summary.following, max(promised, summary.promised)
+            start = summary.following
+            promised = max(promised, summary.promised)
         if self._may_have_restarted(delivery.index, losses):
             mark("partition-streamed-again")
             return _Outcome.FAILED
@@ -375,7 +384,8 @@ class Streaming:
         """
         if len(held) * _MOSTLY_LACKING < len(batch.fingerprints):
             held = set()
-        records, settled = batch.records(held, False), batch.records(held, True)
+        records = batch.records(held, False)
+        settled = batch.records(held, True)
         if not (yield from self._responder.stream(delivery, settled, are_settled=True)):
             return False
         return (yield from self._responder.stream(delivery, records, are_settled=False))
@@ -387,7 +397,8 @@ class Streaming:
         key's replicas take turns to run a round, because simultaneous rounds would preempt each other and the key's
         writers.
         """
-        left, since_s = dict(undecided), self._clock.monotonic_s()
+        left = dict(undecided)
+        since_s = self._clock.monotonic_s()
         results: Inbox[Result] = Inbox(rpc)
         while rpc.epoch == self._view.epoch:
             for key, ballot in list(left.items()):
@@ -414,7 +425,9 @@ class Streaming:
 
         Reply with the same digest if they match, and otherwise with a hash of each local key in the batch.
         """
-        number, start, digest = message.number, message.start, message.digest
+        number = message.number
+        start = message.start
+        digest = message.digest
         partition = int.from_bytes(start[:2], "big")
         if len(start) < 2 or partition >= self._view.partitions or start >= start[:2] + b"\xff":
             raise m.MessageError(f"a batch starts at {m.short_repr(start)}, which is in no partition")
@@ -474,7 +487,8 @@ class Streaming:
 
     def on_handed(self, link: Link, message: m.PartitionStreamed) -> None:
         """Durably record that an old replica has finished streaming a partition to this node, then acknowledge it."""
-        number, partition = message.number, message.partition
+        number = message.number
+        partition = message.partition
         if not self._acceptor.takes(link, number, message.epoch, frees_space=True):
             return
         if not 0 <= partition < self._view.partitions:
@@ -515,12 +529,14 @@ class Streaming:
 
     def _expect(self) -> None:
         """Compute the partitions that this node must receive in the current ring."""
-        local, lacking = self._view.local_bit, {}
+        local = self._view.local_bit
+        lacking = {}
         for partition in range(self._view.partitions):
             voters = {each.voters for each in self._view.placements(partition) if each.voters.joining & local}
             if voters:
                 lacking[partition] = voters
-        self._lacking, self._expected = lacking, len(lacking)
+        self._lacking = lacking
+        self._expected = len(lacking)
         self._new = set(filter(self._is_new_to_some, lacking))
 
     def transferred(self) -> dict[str, int]:
@@ -616,11 +632,13 @@ class Streaming:
         """
         placement = rpc.place(next(iter(entries)))
         asked = placement.others
-        majority, digest = len(placement.owners) // 2 + 1, batch.summarize().digest
+        majority = len(placement.owners) // 2 + 1
+        digest = batch.summarize().digest
         if placement.voters.joining or len(asked) < majority:
             return []
         rpc.send(asked, self._clock.monotonic_s() + _CHECK_S, m.CheckRows, [], start, digest)
-        whole, holders = 0, Counter[bytes]()
+        whole = 0
+        holders = Counter[bytes]()
         for _ in asked:
             _, reply = yield NEXT_REPLY
             if isinstance(reply, m.Digest) and reply.digest == digest:
@@ -635,7 +653,8 @@ class Streaming:
     def _leftover_rows(self, partition: int) -> Generator[list[tuple[bytes, KeyState]], None, None]:
         """Yield, in batches, the rows from earlier rings that this node must drop before it replicates `partition`."""
         prefix = partition.to_bytes(2, "big")
-        after, is_last = prefix, False
+        after = prefix
+        is_last = False
         while not is_last:
             rows, is_last = self._registers.scans.some_rows(after, prefix + b"\xff", _ROWS, _BYTES)
             if rows:

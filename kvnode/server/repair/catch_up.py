@@ -166,7 +166,8 @@ class CatchUp:
         # Links open and close one at a time whenever a peer starts or stops.
         unheard = [index for index in partners if now_s > self._unlinked_s[index] + self._reconnection_s]
         health = self._peers.health
-        before, health.unheard = health.unheard, sum([1 << index for index in unheard])
+        before = health.unheard
+        health.unheard = sum([1 << index for index in unheard])
         if before & ~health.unheard:  # the node may await a session with that peer, and no earlier one counts
             self._anti_entropy.catch_up()
         if not unheard:
@@ -180,7 +181,8 @@ class CatchUp:
 
     def _await_again(self, index: int, now_s: float) -> _Progress:
         progress = self._after_outage.setdefault(index, _Progress(now_s))
-        progress.least, progress.progress_s = inf, now_s
+        progress.least = inf
+        progress.progress_s = now_s
         return progress
 
     def _stay_behind(self, now_s: float) -> None:
@@ -204,7 +206,8 @@ class CatchUp:
 
     def _replace_if_unreachable(self, index: int, since_s: float, now_s: float) -> None:
         """If peer `index`, awaited since `since_s`, is unreachable, get its writes from the other replicas instead."""
-        responsive, has_compared = self._peers.responsive, self._anti_entropy.has_compared
+        responsive = self._peers.responsive
+        has_compared = self._anti_entropy.has_compared
         if responsive >> index & 1 or has_compared(index, since_s) or self._is_cut_off:
             return
         for other in self._peers.view.others:
@@ -246,7 +249,8 @@ class CatchUp:
     def _check_failures(self, now_s: float) -> None:
         """Start anti-entropy if a peer has been silent for two checks, or had lost its link at the first (R185)."""
         peers = self._peers
-        failed, self._disconnected = self._silenced & ~peers.responsive | self._disconnected, self._find_disconnected()
+        failed = self._silenced & ~peers.responsive | self._disconnected
+        self._disconnected = self._find_disconnected()
         for index in peers.view.others:
             if failed >> index & 1 and self._anti_entropy.is_partner(index):
                 self._anti_entropy.on_peer_failed(index)
@@ -256,7 +260,8 @@ class CatchUp:
                 # Perhaps only the link failed at first, and the peer wrote more but died before it counted as unheard.
                 if not peers.responsive >> index & 1:
                     self._anti_entropy.on_peer_failed(index)
-        self._silenced, self._responsive = self._responsive & ~peers.responsive, peers.responsive
+        self._silenced = self._responsive & ~peers.responsive
+        self._responsive = peers.responsive
 
     def _find_disconnected(self) -> int:
         """Return a bitmask of the peers that lost a link since the last call, as they do in a quick restart."""
@@ -295,7 +300,8 @@ class CatchUp:
             return True
         can_compare = self._peers.responsive >> index & 1 == 1
         is_comparing = progress.needs_comparison and not self._anti_entropy.has_compared(index, progress.since_s)
-        rows, others = self._peers.health_table.rows, self._peers.view.others
+        rows = self._peers.health_table.rows
+        others = self._peers.view.others
         if is_comparing and rows[index].degraded == DISK_FULL:
             # A full peer rejects anti-entropy. It is needed only if most are full, and then the time limit must wait.
             can_compare = can_compare and 2 * len([at for at in others if rows[at].degraded == DISK_FULL]) > len(others)
@@ -356,7 +362,8 @@ class CatchUp:
             if report.has_dropped:
                 self._await_comparison(progress)  # a start needs no such call: new links begin anti-entropy
             if 0 <= report.hints < progress.least:
-                progress.least, progress.progress_s = float(report.hints), self._monotonic_s()
+                progress.least = float(report.hints)
+                progress.progress_s = self._monotonic_s()
             if not progress.least and not progress.needs_comparison:
                 del self._after_outage[index]
         self._publish()

@@ -67,7 +67,8 @@ class Compaction:
         If a compaction is already running, a second one follows it, so that the latest deletes are covered too.
         """
         self._is_requested = self._is_hurried = True
-        self._check_s, self._error = -inf, ""
+        self._check_s = -inf
+        self._error = ""
 
     def stats(self) -> CompactionStatus:
         """Return the compaction fields of STATUS."""
@@ -85,7 +86,9 @@ class Compaction:
             return
         self._check_s = now_s + _CHECK_S
         if self._is_requested or self._is_worthwhile(now_s):
-            self._is_running, self._is_hurried, self._is_requested = True, self._is_requested, False
+            self._is_running = True
+            self._is_hurried = self._is_requested
+            self._is_requested = False
             rpc = self._rpcs.begin()
             rpc.run(self._run(rpc))
 
@@ -117,7 +120,9 @@ class Compaction:
         finished: Inbox[None] = Inbox(rpc)
         was_known = self._observe()
         self._garbage.on_started()
-        self._done, self._worked_s, error = 0.0, 0.0, ""
+        self._done = 0.0
+        self._worked_s = 0.0
+        error = ""
         try:
             engine.checkpoint(lambda: finished.put(None))
             yield from finished.get()
@@ -142,7 +147,8 @@ class Compaction:
                     _log.warning("%s", error)
             self._error = error
         finally:
-            self._is_running, self._ended_s = False, self._clock.monotonic_s()
+            self._is_running = False
+            self._ended_s = self._clock.monotonic_s()
 
     def _lacks_room(self) -> str:
         """Return an error message if the disk has too little free space for a compaction, and otherwise "".
@@ -159,11 +165,13 @@ class Compaction:
         )
 
     def _pass(self, finished: Inbox[None], all_blobs: bool) -> Steps:
-        engine, partitions = self._engine, self._rpcs.peers.view.partitions
+        engine = self._engine
+        partitions = self._rpcs.peers.view.partitions
         steps = min(partitions, engine.footprint().steps)
         bounds = [(partitions * step // steps).to_bytes(2, "big") for step in range(steps)] + [_AFTER_ALL_KEYS]
         for step in range(steps):
-            began_s, before_bytes = self._clock.monotonic_s(), engine.footprint().rows_bytes
+            began_s = self._clock.monotonic_s()
+            before_bytes = engine.footprint().rows_bytes
             engine.compact(bounds[step], bounds[step + 1], lambda: finished.put(None), all_blobs=all_blobs)
             yield from finished.get()
             took_s = self._clock.monotonic_s() - began_s

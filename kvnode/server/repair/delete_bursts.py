@@ -40,10 +40,12 @@ class DeleteBursts:
         """
         refill = 0.0 if is_behind else REFILL
         gained_s = (now_s - self._checked_s) * (-1.0 if self._is_in_burst else refill)
-        self._allowance_s, self._checked_s = min(PAUSE_S_MAX, max(0.0, self._allowance_s + gained_s)), now_s
+        self._allowance_s = min(PAUSE_S_MAX, max(0.0, self._allowance_s + gained_s))
+        self._checked_s = now_s
         if self.deletes >= DELETES_MIN:
             self._is_in_burst = True
         if now_s >= self._window_ends_s:
             self._is_in_burst = self.deletes >= DELETES_MIN
-            self.deletes, self._window_ends_s = 0, now_s + WINDOW_S
+            self.deletes = 0
+            self._window_ends_s = now_s + WINDOW_S
         return self._is_in_burst and self._allowance_s > 0

@@ -37,7 +37,8 @@ The wait scales with the round duration because commit notifications are also la
 """
 _STAGGER_S = 2.0
 """Additional delay for each position in the key's preference list, so that its replicas do not act at once."""
-_RETRY_S, _RETRY_MAX_S = 2.0, 60.0
+_RETRY_S = 2.0
+_RETRY_MAX_S = 60.0
 _CHECKED_MAX = 128
 """Maximum number of keys checked per tick."""
 _ROUNDS_MAX = 32
@@ -76,7 +77,9 @@ class Resolver:
         self._strong = strong
         self._recovery = recovery
         self._budget = budget
-        self._clock, self._timers, self._rng = runtime.clock, runtime.timers, runtime.rng
+        self._clock = runtime.clock
+        self._timers = runtime.timers
+        self._rng = runtime.rng
         self._after_s = limits.resolve_after_s
         self._query_after_s = undecided_query_s(limits)
         self._keys_max = limits.undecided_max

@@ -134,7 +134,9 @@ class Purge:
         self._budget = budget
         self._gate = gate
         self._pace = gate.pace
-        self._clock, self._timers, self._rng = runtime.clock, runtime.timers, runtime.rng
+        self._clock = runtime.clock
+        self._timers = runtime.timers
+        self._rng = runtime.rng
         self._keys_max = limits.purge_keys_max
         self._scan_pause_ms = limits.scan_pause_s * 1000
         self._noticed: dict[bytes, bool] = {}
@@ -180,7 +182,8 @@ class Purge:
 
     def on_change(self, key: bytes, before: KeyState, after: KeyState) -> None:
         """Track a key that was deleted or has a TTL. Called for every change, so it must be cheap."""
-        committed, overlay = after.committed.body, after.overlay
+        committed = after.committed.body
+        overlay = after.overlay
         if after.settled and not overlay:
             return  # already being purged
         if not ((committed and is_expiring(committed)) or (overlay and is_expiring(overlay, ENTRY_BODY_AT))):
@@ -269,7 +272,8 @@ class Purge:
 
         This applies only to stores with a size limit.
         """
-        view, current = self._view, (self._view.epoch, self._peers.responsive, self._peers.health_table.avoided)
+        view = self._view
+        current = (self._view.epoch, self._peers.responsive, self._peers.health_table.avoided)
         if current == self._followed:
             return
         self._followed = current
@@ -342,8 +346,10 @@ class Purge:
         self._gate.follow_pace()
 
     def _begin_due(self, now_s: float, *, may_purge: bool) -> None:
-        pace, values = self._pace, self._due_values
-        is_paused, is_expiring_many = self._is_paused(now_s), self._expiries.should_pause(now_s)
+        pace = self._pace
+        values = self._due_values
+        is_paused = self._is_paused(now_s)
+        is_expiring_many = self._expiries.should_pause(now_s)
         # The purge runs at the speed of the slowest replica, and one faulty machine must not slow the writers.
         if is_paused or any(row.degraded in (SLOW_DISK, SLOW_NETWORK) for row in self._peers.health_table.rows):
             pace.excuse()
@@ -418,7 +424,8 @@ class Purge:
         If the wait is long or too many keys are tracked, the key is dropped from memory. A background scan of the rows
         then finds it again.
         """
-        due_s, wait_ms = self._clock.monotonic_s() + wait_s, wait_s * 1000
+        due_s = self._clock.monotonic_s() + wait_s
+        wait_ms = wait_s * 1000
         queued = len(self._due_values if holds_value else self._due)
         if wait_s > _QUIET_S:  # keys that only wait must leave room for those that are due
             is_kept = wait_ms <= max(_SOON_MS, self._scan_pause_ms) and queued < self._keys_max // 4

@@ -158,7 +158,9 @@ class PurgeSteps:
         if not record.body:
             return False
         attempt = self._attempts[key] = Attempt(self, key, placement, ballots[0])
-        attempt.base_ballot, attempt.next_ballot, attempt.record = key_state.committed_ballot, ballots[1], record
+        attempt.base_ballot = key_state.committed_ballot
+        attempt.next_ballot = ballots[1]
+        attempt.record = record
         self._send_round(attempt, _PREPARE, PREPARES, (key, attempt.ballot, attempt.base_ballot))
         return True
 
@@ -246,7 +248,8 @@ class PurgeSteps:
             self._advance(attempt)
 
     def _stop(self, attempt: Attempt, index: int, outcome: int, age_ms: int) -> None:
-        attempt.blocker, is_new = index, False
+        attempt.blocker = index
+        is_new = False
         if attempt.stage == _SETTLE:
             mark("purge-stops-at-settle")
             is_new = outcome == m.PURGE_SOON and not age_ms and self._has_settled(attempt)  # it has no anchor (R42)
@@ -265,7 +268,8 @@ class PurgeSteps:
 
     def _advance(self, attempt: Attempt) -> None:
         """Go on to the next step of a purge attempt, after all replicas have completed the current one."""
-        stage, placement = attempt.stage, attempt.placement
+        stage = attempt.stage
+        placement = attempt.placement
         if stage == _PREPARE:
             self._propose(attempt)
         elif stage == _ACCEPT:
@@ -293,10 +297,13 @@ class PurgeSteps:
 
     def _send_step(self, attempt: Attempt, stage: int, replicas: tuple[int, ...]) -> None:
         self._begin(attempt, stage)
-        step, item, size_bytes = min(stage, _REMOVE), (attempt.key, attempt.ballot), len(attempt.key) + _ITEM_BYTES
+        step = min(stage, _REMOVE)
+        item = (attempt.key, attempt.ballot)
+        size_bytes = len(attempt.key) + _ITEM_BYTES
         for index in replicas:
             self._batcher.add(attempt, index, _BATCHED[step], item, size_bytes)
 
     def _begin(self, attempt: Attempt, stage: int) -> None:
         attempt.end()
-        attempt.stage, attempt.until_s = stage, self._batcher.now_s() + _REPLY_TIMEOUT_S
+        attempt.stage = stage
+        attempt.until_s = self._batcher.now_s() + _REPLY_TIMEOUT_S

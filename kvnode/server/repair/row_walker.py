@@ -77,7 +77,10 @@ class _Range:
     """
 
     def __init__(self, start: bytes, end: bytes, due_s: float, rows: int) -> None:
-        self.start, self.end, self.due_s, self.rows = start, end, due_s, rows
+        self.start = start
+        self.end = end
+        self.due_s = due_s
+        self.rows = rows
 
 
 class _Walk:
@@ -98,15 +101,18 @@ class _Walk:
 
     def add(self, start: bytes, end: bytes, due_s: float, rows: int) -> None:
         prefix = start[:2]
-        due_s, known = max(due_s, self._earliest_s.get(prefix, due_s)), self._waiting.get(prefix)
+        due_s = max(due_s, self._earliest_s.get(prefix, due_s))
+        known = self._waiting.get(prefix)
         if known is None:
             known = self._waiting[prefix] = _Range(start, end, due_s, 0)
         is_listed = known.rows >= _ROWS_MIN
         if is_listed and due_s < known.due_s:
             del self._order[bisect_left(self._order, (known.due_s, prefix))]
             is_listed = False
-        known.start, known.end = min(known.start, start), max(known.end, end)
-        known.due_s, known.rows = min(known.due_s, due_s), min(known.rows + rows, _ALL)
+        known.start = min(known.start, start)
+        known.end = max(known.end, end)
+        known.due_s = min(known.due_s, due_s)
+        known.rows = min(known.rows + rows, _ALL)
         if not is_listed and known.rows >= _ROWS_MIN:
             insort(self._order, (known.due_s, prefix))
 
@@ -119,7 +125,8 @@ class _Walk:
         if self.current is None:
             if self._order and self._order[0][0] <= now_s:
                 prefix = self._order.pop(0)[1]
-                self.current, self._earliest_s[prefix] = self._waiting.pop(prefix), now_s + self._interval_s
+                self.current = self._waiting.pop(prefix)
+                self._earliest_s[prefix] = now_s + self._interval_s
             else:
                 self.rests_until_s = now_s + REST_S
         return self.current
@@ -133,8 +140,12 @@ class RowWalker:
 
     def __init__(self, registers: Registers, rng: Rng, pause_s: float, now_s: float) -> None:
         """Create a walker that waits about `pause_s` seconds between two walks over all rows."""
-        self._registers, self._rng, self._pause_s, self._now_s = registers, rng, pause_s, now_s
-        self._whole, self._deleted = _Walk([], 0.0), _Walk([], 0.0)
+        self._registers = registers
+        self._rng = rng
+        self._pause_s = pause_s
+        self._now_s = now_s
+        self._whole = _Walk([], 0.0)
+        self._deleted = _Walk([], 0.0)
         self._requested: dict[RowListener, _Walk] = {}
         self._turns = [self._whole, self._deleted]
         self._turn = 0
@@ -169,13 +180,16 @@ class RowWalker:
 
         With `is_idle`, there is no pause between batches. Raises DamagedRow.
         """
-        self._now_s, rows_left, passed = now_s, _ROWS_PER_TICK, 0
+        self._now_s = now_s
+        rows_left = _ROWS_PER_TICK
+        passed = 0
         while rows_left > 0 and passed < len(self._turns):
             walk = self._turns[self._turn]
             self._turn = (self._turn + 1) % len(self._turns)
             passed += 1
             if (due := walk.due(now_s)) is not None:
-                rows_left, passed = rows_left - self._read(walk, due, now_s, is_idle), 0
+                rows_left = rows_left - self._read(walk, due, now_s, is_idle)
+                passed = 0
 
     def _read(self, walk: _Walk, due: _Range, now_s: float, is_idle: bool) -> int:
         """Read one batch of rows from the key range `due`, and pass them to the listeners.
@@ -184,7 +198,8 @@ class RowWalker:
         """
         rows, is_end = self._registers.scans.some_rows(due.start, due.end, min(ROWS, due.rows), BATCH_BYTES)
         deleted = LiveRows(self._registers).record(due.start, rows)
-        cost, due.rows = len(rows) if is_end or len(rows) == due.rows else ROWS, due.rows - len(rows)
+        cost = len(rows) if is_end or len(rows) == due.rows else ROWS
+        due.rows = due.rows - len(rows)
         if not is_end and due.rows:
             due.start = rows[-1][0] + b"\0"
         else:
@@ -201,7 +216,8 @@ class RowWalker:
 
         A listener that is full gets the rows later. Rows with invalid keys are skipped.
         """
-        rows, work = [row for row in rows if self._registers.is_row_key(row[0])], 0
+        rows = [row for row in rows if self._registers.is_row_key(row[0])]
+        work = 0
         for listener in listeners:
             if listener.has_room:
                 work += sum([listener.on_row(key, key_state) for key, key_state in rows])

@@ -41,7 +41,8 @@ def sliced(
 def _handle(
     handler: Handler, rpcs: RpcTable, registers: Registers, is_filling: IsFilling, link: Link, batch: Batch
 ) -> None:
-    view, keys = rpcs.peers.view, _keys(batch)
+    view = rpcs.peers.view
+    keys = _keys(batch)
     # A new replica lacks the rows, so looking for them would only slow down the transfer.
     is_streamed = isinstance(batch, m.Records) and bool(keys) and is_filling(keys[0]) and is_filling(keys[-1])
     if is_streamed or not batch.number or batch.epoch != view.epoch or registers.preload(keys) == len(keys):
@@ -66,8 +67,13 @@ class _Slices:
     """One batch that is being applied. It is also the link on which the handler replies to each slice."""
 
     def __init__(self, handler: Handler, rpcs: RpcTable, registers: Registers, link: Link, batch: Batch) -> None:
-        self.index, self.requests = link.index, 0
-        self._handler, self._rpcs, self._registers, self._link, self._batch = handler, rpcs, registers, link, batch
+        self.index = link.index
+        self.requests = 0
+        self._handler = handler
+        self._rpcs = rpcs
+        self._registers = registers
+        self._link = link
+        self._batch = batch
         self._keys = _keys(batch)
         self._settled = codec.unpack_numbers(batch.settled, len(self._keys)) if isinstance(batch, m.Records) else []
         self._removals = registers.removals.count
@@ -79,7 +85,8 @@ class _Slices:
         return self._link.is_open
 
     def apply_next(self) -> None:
-        batch, start = self._batch, self._end
+        batch = self._batch
+        start = self._end
         self._start, self._end = start, start + self._registers.preload(self._keys[start:])
         fields = batch.fields[m.RECORD_FIELDS * start : m.RECORD_FIELDS * self._end]
         if isinstance(batch, m.Records):

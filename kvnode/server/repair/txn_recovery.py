@@ -97,7 +97,8 @@ class TxnRecovery:
                 return
             if self._known.pop(key, None) is None:  # the check of an earlier key has ended its transaction
                 continue
-            placement, tail = self._view.of_key(key), decode_txn_state(self._registers.known(key).committed.dedup_table)
+            placement = self._view.of_key(key)
+            tail = decode_txn_state(self._registers.known(key).committed.dedup_table)
             names = frozenset(tail.commit_records if tail.intent is None else [*tail.commit_records, tail.intent.name])
             if not (names and self._view.owns(key)):
                 continue
@@ -124,14 +125,17 @@ class TxnRecovery:
 
     def _end(self, key: bytes, placement: Placement, tail: TxnState, names: frozenset[TxnId], age_s: float) -> None:
         """Resolve the transactions `names`, which were first seen on `key` `age_s` ago, if it is this node's turn."""
-        intent, transactions, turn = tail.intent, self._transactions, self._turn(key, placement)
+        intent = tail.intent
+        transactions = self._transactions
+        turn = self._turn(key, placement)
         if intent is not None and intent.name in names:
             if age_s >= _AFTER_S + _STAGGER_S * turn and not self._may_be_running(intent, age_s):
                 self.ended += 1
                 transactions.intent_resolver.resolve(key, intent, is_older=False)
             return
         for name in sorted(names.intersection(tail.commit_records)):  # sorted, so that a simulator seed replays
-            record, stagger_s = tail.commit_records[name], _STAGGER_S
+            record = tail.commit_records[name]
+            stagger_s = _STAGGER_S
             if self._are_responsive(placement):  # the coordinator is probably at work
                 stagger_s = TXN_STEP_S + len(record.keys) * _GRACE_PER_KEY_S
             if age_s >= _AFTER_S + stagger_s * turn and not (transactions.is_finishing(key, name) or self._is_busy()):

@@ -176,7 +176,9 @@ class Acceptor:
 
     def on_prepare_batch(self, link: Link, batch: m.PrepareBatch) -> None:
         """Handle Prepare for each key of a batch (R97)."""
-        acks, epoch, now_ms = BatchAcks(link, batch.number), batch.epoch, self._clock.wall_ms()
+        acks = BatchAcks(link, batch.number)
+        epoch = batch.epoch
+        now_ms = self._clock.wall_ms()
         for key, ballot, known in batch.items:
             self._prepare(link, acks.next_item(), epoch, key, ballot, now_ms, acks, known)
         acks.close()
@@ -238,7 +240,8 @@ class Acceptor:
 
     def on_accept_batch(self, link: Link, batch: m.AcceptBatch) -> None:
         """Handle Accept for each key of a batch (R97)."""
-        acks, epoch = BatchAcks(link, batch.number), batch.epoch
+        acks = BatchAcks(link, batch.number)
+        epoch = batch.epoch
         for key, ballot, body, dedup_table, base, next_ballot, commit in batch.items:
             record = Record(body, dedup_table)
             self._accept(link, acks.next_item(), epoch, key, ballot, record, base, next_ballot, commit, acks)
@@ -262,7 +265,8 @@ class Acceptor:
         `commit`, if set, is an earlier ballot that was chosen. It is committed first, even if `record` is then
         rejected.
         """
-        body, dedup_table = record.body, record.dedup_table
+        body = record.body
+        dedup_table = record.dedup_table
         check_ballot(key, ballot)
         if epoch != self._view.epoch or (
             self.disk.is_write_stalled and not self.disk.may_accept(self._registers.get(key).latest, ballot, record)
@@ -343,7 +347,8 @@ class Acceptor:
         if len(commits) % 2:
             raise m.MessageError("Commits must contain pairs of key and ballot")
         for at in range(0, len(commits), 2):
-            key, ballot = commits[at], Ballot(commits[at + 1])
+            key = commits[at]
+            ballot = Ballot(commits[at + 1])
             check_ballot(key, ballot)
             self._commit(link, key, ballot, NO_RECORD)
 
@@ -361,7 +366,10 @@ class Acceptor:
 
     def on_read(self, link: Link, read: m.Read) -> None:
         """Handle Read: reply with the last durable state, without a sync (R6, R20)."""
-        number, epoch, key, what = read.number, read.epoch, read.key, read.what
+        number = read.number
+        epoch = read.epoch
+        key = read.key
+        what = read.what
         if epoch != self._view.epoch or len(key) < KEY_BYTES_MIN:
             mark("read-from-other-epoch")
             self.refuse(link, number, epoch)
@@ -386,7 +394,10 @@ class Acceptor:
 
     def on_entry(self, link: Link, message: m.Entry) -> None:
         """Handle an eventual write: store it if it is newer, and acknowledge once the result is durable (R29, R30)."""
-        number, epoch, key, entry = message.number, message.epoch, message.key, Entry(message.entry)
+        number = message.number
+        epoch = message.epoch
+        key = message.key
+        entry = Entry(message.entry)
         if not self.takes_entries(link, number, epoch, [key], [entry]):
             return
         register = self._registers.get(key)
@@ -408,10 +419,13 @@ class Acceptor:
         `is_standing_in` means that the caller has just queued these writes as hints for the other replicas. In that
         case even unchanged rows are written, so that the acknowledgement also waits until the hints are synced.
         """
-        keys, entries = message.keys, message.entries
+        keys = message.keys
+        entries = message.entries
         if len(keys) != len(entries):
             raise m.MessageError(f"Entries has {len(keys)} keys and {len(entries)} entries")
-        now_ms, outcomes, is_writing = self._clock.wall_ms(), bytearray(len(keys)), False
+        now_ms = self._clock.wall_ms()
+        outcomes = bytearray(len(keys))
+        is_writing = False
         for at, key in enumerate(keys):
             register = self._registers.get(key)
             verdict = self._take_entry(register, Entry(entries[at]), now_ms)
@@ -455,7 +469,8 @@ class Acceptor:
         are_taken = [not is_full or self._needs_no_space(record) for record in records]
         if not self.takes(link, hints.number, hints.epoch, frees_space=is_full and any(are_taken)):
             return
-        began_s, count = self._clock.monotonic_s(), len(records)
+        began_s = self._clock.monotonic_s()
+        count = len(records)
         records = list(compress(records, are_taken))
         results = iter(self.take(link, records, hints.removals, is_hint=True)[0])
         outcomes = bytes([next(results) if is_taken else m.HINT_LATER for is_taken in are_taken])
@@ -491,9 +506,13 @@ class Acceptor:
             self._registers.end_inserts()
 
     def _take(self, link: Link, records: list[list[bytes]], removals: int, is_hint: bool) -> tuple[bytes, int]:
-        outcomes, changed, now_ms = bytearray(), 0, self._clock.wall_ms()
+        outcomes = bytearray()
+        changed = 0
+        now_ms = self._clock.wall_ms()
         for key, ballot, body, dedup_table, held in records:
-            placement, record, entry = self._owned(key), Record(body, dedup_table), Entry(held)
+            placement = self._owned(key)
+            record = Record(body, dedup_table)
+            entry = Entry(held)
             if placement is None and not is_hint:
                 continue  # a repair is only for the key's replicas
             relay_targets = _relay_targets(link, placement) if is_hint else 0
@@ -508,7 +527,8 @@ class Acceptor:
                     self._registers.get(key).floor = NO_BALLOT
             verdict = self._commit(link, key, Ballot(ballot), record) if ballot else Verdict.REPEAT
             register = self._registers.get(key)
-            outcome, is_stored = m.HINT_TAKEN, False
+            outcome = m.HINT_TAKEN
+            is_stored = False
             if is_hint and verdict is Verdict.FLOOR:
                 mark("hint-below-floor")
                 outcome = m.HINT_LATER  # the sender must first get the record accepted above the floor
@@ -635,7 +655,8 @@ class Acceptor:
 
     def takes_records(self, link: Link, number: int, epoch: int, records: list[list[bytes]]) -> bool:
         """Return whether a batch of anti-entropy or streaming can be stored now. If not, send a rejection (R187)."""
-        view, uses_reserve = self._view, False
+        view = self._view
+        uses_reserve = False
         if self.disk.is_write_stalled and view.membership.is_joint and epoch == view.epoch:
             size_bytes = sum([len(field) for record in records if not self._needs_no_space(record) for field in record])
             uses_reserve = self.disk.admit_streamed(epoch, link.index, len(view.others), size_bytes)

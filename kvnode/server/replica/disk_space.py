@@ -87,7 +87,8 @@ class DiskSpace:
         because the change may not need the stream of a sender that is far ahead.
         """
         if epoch != self._streamed_epoch:
-            self._streamed_epoch, self._streamed_bytes = epoch, {}
+            self._streamed_epoch = epoch
+            self._streamed_bytes = {}
         used_bytes = self._streamed_bytes.get(sender, 0) + size_bytes
         if not self.may_free or 2 * senders * used_bytes > self.backlog_bytes_max:
             return False

@@ -46,7 +46,9 @@ class LiveRows:
         gaps = self._registers.gaps.partitions.get(start[:2], _NO_GAPS)
         at = gaps.end_of(start) or start
         # A skipped gap counts as a row, so that it grows up to the next key. The name index then skips as far (R198).
-        run_start, run_end, run_rows = start, start, RUN_MIN if self.expects_removals else int(at != start)
+        run_start = start
+        run_end = start
+        run_rows = RUN_MIN if self.expects_removals else int(at != start)
         rows = None
         try:
             while at < end:
@@ -56,13 +58,16 @@ class LiveRows:
                     if not self._is_deleted(key, stored):
                         if run_rows:
                             self._end_run(gaps, run_start, key, run_rows)
-                        run_start, run_rows = key + b"\0", 0
+                        run_start = key + b"\0"
+                        run_rows = 0
                         yield key, stored
                         if self._may_precede_removals():
-                            run_rows, at = RUN_MIN, gaps.end_of(run_start) or run_start
+                            run_rows = RUN_MIN
+                            at = gaps.end_of(run_start) or run_start
                             break
                         continue
-                    run_end, run_rows = key + b"\0", run_rows + 1
+                    run_end = key + b"\0"
+                    run_rows = run_rows + 1
                     yield key, stored
                     if gap_end := gaps.end_of(key):
                         at = gap_end
@@ -80,7 +85,9 @@ class LiveRows:
         """Yield one partition's rows with start <= key < end in descending order, skipping known tombstone runs."""
         gaps = self._registers.gaps.partitions.get(start[:2], _NO_GAPS)
         at = gaps.start_below(end) or end
-        run_start, run_end, run_rows = end, end, RUN_MIN if self.expects_removals else int(at != end)
+        run_start = end
+        run_end = end
+        run_rows = RUN_MIN if self.expects_removals else int(at != end)
         rows = None
         try:
             while start < at:
@@ -89,13 +96,16 @@ class LiveRows:
                 for key, stored in rows:
                     if not self._is_deleted(key, stored):
                         self._end_run(gaps, key + b"\0", run_end, run_rows)
-                        run_end, run_rows = key, 0
+                        run_end = key
+                        run_rows = 0
                         yield key, stored
                         if self._may_precede_removals():
-                            run_rows, at = RUN_MIN, gaps.start_below(key) or key
+                            run_rows = RUN_MIN
+                            at = gaps.start_below(key) or key
                             break
                         continue
-                    run_start, run_rows = key, run_rows + 1
+                    run_start = key
+                    run_rows = run_rows + 1
                     yield key, stored
                     if gap_start := gaps.start_below(key):
                         at = gap_start
@@ -114,7 +124,11 @@ class LiveRows:
 
         `rows` must be the unfiltered result of a scan that began at the key `start`.
         """
-        gaps, run_start, run_end, run_rows, deleted = _NO_GAPS, b"", b"", 0, 0
+        gaps = _NO_GAPS
+        run_start = b""
+        run_end = b""
+        run_rows = 0
+        deleted = 0
         for key, key_state in rows:
             is_gone = self._is_deleted(key, key_state)
             if run_rows and not (is_gone and key.startswith(run_start[:2])):
@@ -124,7 +138,9 @@ class LiveRows:
                 if not run_rows:
                     run_start = max(start, key[:2]) if key == rows[0][0] else key
                     gaps = self._registers.gaps.partitions.get(key[:2], _NO_GAPS)
-                run_end, run_rows, deleted = key + b"\0", run_rows + 1, deleted + 1
+                run_end = key + b"\0"
+                run_rows = run_rows + 1
+                deleted = deleted + 1
         self._end_run(gaps, run_start, run_end, run_rows)
         self.finish()
         return deleted
@@ -149,7 +165,8 @@ class LiveRows:
         for start, end in self._found:
             registers.gaps.add(start, end)
             found.add(start, end)
-        first, last = min(self._found)[0], max([run[1] for run in self._found])
+        first = min(self._found)[0]
+        last = max([run[1] for run in self._found])
         for key in unwritten:
             # A busy node has thousands of pending writes, and the older gaps already leave them out.
             if key < first or key >= last or not found.end_of(key):

@@ -64,7 +64,8 @@ class LoadMeter:
             self.after_joins(partial(self._end_joins, self._fill()))
 
     def _fill(self) -> int:
-        self.is_full, self._full_s = True, self._now_s
+        self.is_full = True
+        self._full_s = self._now_s
         self._fills += 1
         return self._fills
 
@@ -87,6 +88,8 @@ class LoadMeter:
     def _empty(self, fill: int, unwritten_bytes: int = 0) -> None:
         # After a timeout, the group commit's late callback must not empty the meter that has filled again.
         if fill == self._fills and self.is_full:
-            self.is_full, self._bytes, self._joined_bytes = False, unwritten_bytes, 0
+            self.is_full = False
+            self._bytes = unwritten_bytes
+            self._joined_bytes = 0
             while self._waiting and not self.is_full:
                 self._waiting.popleft()()

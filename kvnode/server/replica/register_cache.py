@@ -257,7 +257,8 @@ class Registers:
             # The disk does not have this row yet, and a write on top of an empty state would replace it (R142).
             mark("arriving-row-looked-up")
             register = self._arriving.pop(key)
-            register.promised, register.floor = self._base_promise(key), self._floor(key)
+            register.promised = self._base_promise(key)
+            register.floor = self._floor(key)
             return self._admit(register)
         return self._admit(CachedRegister(key, self._stored(key), self._base_promise(key), self._floor(key)))
 
@@ -296,7 +297,8 @@ class Registers:
         before it returns to the event loop, because queued writes could then fill the range.
         """
         if first < last and first[:2] == last[:2] and not self._engine.may_have_rows(first, last + b"\0"):
-            self._vacant_first, self._vacant_last = first, last
+            self._vacant_first = first
+            self._vacant_last = last
 
     def end_inserts(self) -> None:
         """End a bulk insert: stop assuming that the key range given to `begin_inserts` is empty on disk."""
@@ -320,7 +322,8 @@ class Registers:
 
         `register` must have just come from `blank`, which checks that the key is new.
         """
-        key, key_state = register.key, register.latest
+        key = register.key
+        key_state = register.latest
         register.pins = 1
         register.size_bytes = memory_bytes(key_state)
         self._arriving[key] = register
@@ -388,7 +391,8 @@ class Registers:
         When this node becomes a replica of a key, another node streams it the tombstone. The write is not synced.
         """
         register = self.get(key)
-        before, register.floor = register.latest, NO_BALLOT
+        before = register.latest
+        register.floor = NO_BALLOT
         if register.commit_settled(ballot, record, now_ms) is Verdict.DONE:
             mark("settled-tombstone-streamed")
             self.notify(key, before, register.latest)
@@ -443,7 +447,8 @@ class Registers:
         Return False, and write nothing, if the whole row must be written. After a result of True, the caller must not
         call `on_put` or the engine's `put` for this change.
         """
-        key, row_bytes = register.key, held_bytes(register.latest)
+        key = register.key
+        row_bytes = held_bytes(register.latest)
         # A delta refers to the row on disk, so it cannot follow a whole row that is still being written.
         is_row_in_flight = register.pins > 0 and key not in self.deltas.held
         if row_bytes < SHARED_BYTES_MIN or is_row_in_flight:
@@ -494,14 +499,16 @@ class Registers:
 
         If the eventual write `kept` is given, it replaces the row in one step, so that no crash can lose it (R42).
         """
-        register, self._recent = self._cache.pop(key, None), None
+        register = self._cache.pop(key, None)
+        self._recent = None
         if register is not None:
             self._total_bytes -= register.size_bytes
             self._unlist(register)
             self._dropped += 1
             # Without evictions, nothing else would take the dropped keys out of the eviction order.
             if self._dropped > len(self._cache):
-                self._clock_order, self._dropped = deque(self._cache), 0
+                self._clock_order = deque(self._cache)
+                self._dropped = 0
         if self._arriving:
             self._arriving.pop(key, None)
         self.undecided.forget(key)
@@ -540,7 +547,8 @@ class Registers:
         self.loads.tick(now_s)
         for key in self.deltas.tick(now_s):
             self._merge_delta(key)
-        before_s, left_bytes = now_s - _UNWRITTEN_S, _BYTES_PER_TICK
+        before_s = now_s - _UNWRITTEN_S
+        left_bytes = _BYTES_PER_TICK
         # Writing a commit stores the value again, so it waits while the disk has no room (R68).
         if not self._is_oldest_due(before_s) or not self._engine.has_reserve:
             return
@@ -549,7 +557,8 @@ class Registers:
             if register.is_dirty:
                 if register.dirty_s > before_s or left_bytes < 0 or not left:
                     return
-                left, left_bytes = left - 1, left_bytes - register.size_bytes
+                left = left - 1
+                left_bytes = left_bytes - register.size_bytes
                 self._write(register)
             self._unlist(register)
 
@@ -598,7 +607,9 @@ class Registers:
         self._engine.put(register.key, key_state, sync=False, callback=lambda: register.on_durable(key_state))
 
     def _evict(self) -> None:
-        cache, steps, left_bytes = self._cache, 0, min(self._unexamined_bytes, self._register_bytes_max)
+        cache = self._cache
+        steps = 0
+        left_bytes = min(self._unexamined_bytes, self._register_bytes_max)
         self._unexamined_bytes = 0
         while steps < _EVICT_STEPS_MAX or left_bytes > 0:
             steps += 1

@@ -142,7 +142,8 @@ class RowScans:
             if not keys:
                 return None  # all of them have one name, so the range would never advance
             if reverse:
-                rest_start, rest_end = start, last + b"\0"
+                rest_start = start
+                rest_end = last + b"\0"
                 start = rest_end
             else:
                 rest_start = end = last

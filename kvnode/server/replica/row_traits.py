@@ -13,7 +13,8 @@ def is_plain(key: bytes, key_state: KeyState) -> bool:
 
     It must have no tombstone, expiry time or transaction state, and must not be an internal key for membership changes.
     """
-    committed, overlay = key_state.committed, key_state.overlay
+    committed = key_state.committed
+    overlay = key_state.overlay
     if overlay and is_expiring(overlay, ENTRY_BODY_AT):
         return False
     is_special = (
@@ -29,6 +30,7 @@ def is_expiring(body: bytes, at: int = 0) -> bool:
 
 def held_bytes(key_state: KeyState) -> int:
     """Return the total size of a key's accepted and committed values, deduplication tables, and eventual write."""
-    accepted, committed = key_state.accepted, key_state.committed
+    accepted = key_state.accepted
+    committed = key_state.committed
     records_bytes = len(accepted.body) + len(accepted.dedup_table) + len(committed.body) + len(committed.dedup_table)
     return records_bytes + len(key_state.overlay)

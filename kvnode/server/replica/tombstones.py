@@ -75,13 +75,15 @@ class Tombstones:
 
     def on_batch(self, link: Link, batch: m.PurgeBatch) -> None:
         """Perform one of the three purge steps on each tombstone of a batch, and reply once all are durable (R149)."""
-        step, acks = batch.step, BatchAcks(link, batch.number)
+        step = batch.step
+        acks = BatchAcks(link, batch.number)
         if not 0 <= step < len(m.PURGE_STEPS):
             raise m.MessageError(f"PurgeBatch has the unknown step {step}")
         if not self._takes(link, batch.number, batch.epoch, batch.items):
             mark("purge-step-refused")
             return
-        now_ms, is_removing = self._clock.wall_ms(), False
+        now_ms = self._clock.wall_ms()
+        is_removing = False
         horizon = self._horizon(now_ms)
         for key, ballot in batch.items:
             acks.next_item()

@@ -107,7 +107,8 @@ class PartitionUsage:
             return self._recent
         counts = self.stores.get(store)
         if counts is not None:
-            self._recent, self._recent_store = counts, store
+            self._recent = counts
+            self._recent_store = store
             return counts
         # Clients can invent any number of undeclared stores, so their separate counters are limited.
         if store.decode() not in self._view.stores:

@@ -31,7 +31,8 @@ class Audit:
 
     def __init__(self, level: str, now_s: Callable[[], float]) -> None:
         self.logs_writes = level == "writes"
-        self._is_on, self._now_s = level != "off", now_s
+        self._is_on = level != "off"
+        self._now_s = now_s
         self._refused: dict[tuple[str, str], tuple[float, int]] = {}
         """Maps (address, user) to (time of the last logged denial, number of denials suppressed since then).
 

@@ -39,7 +39,9 @@ class Authenticator:
         `trusts` returns whether the CA that signed a certificate is still in the node's CA file. TLS checks this only
         during the handshake, and the operator may remove a CA while a connection is open.
         """
-        self._cluster, self._audit, self._trusts = config.cluster_name, audit, trusts
+        self._cluster = config.cluster_name
+        self._audit = audit
+        self._trusts = trusts
         self._requires_user = config.security.clients == "users"
         self._by_uri: dict[str, User] = {}
         self._by_digest: dict[str, User] = {}
@@ -114,7 +116,8 @@ class Authenticator:
 
     def _identify(self, link: SocketLink) -> None:
         """Authenticate a client and set `link.user`, which is None (unrestricted) if authentication is disabled."""
-        uri, digest = certificate_uri(link.certificate), link.greeting["token"]
+        uri = certificate_uri(link.certificate)
+        digest = link.greeting["token"]
         link.user = self._user(uri, digest, link.is_tls) if self._requires_user else None
 
     def _user(self, uri: str, digest: str, is_tls: bool) -> User:

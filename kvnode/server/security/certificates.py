@@ -42,9 +42,20 @@ CA_DAYS: Final = 3650
 DAYS: Final = 365
 _BACKDATE: Final = timedelta(hours=1)
 """Certificates are backdated by this much, to tolerate machines whose clocks are behind."""
-_CLIENT_AUTH, _SERVER_AUTH = ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH
+_CLIENT_AUTH = ExtendedKeyUsageOID.CLIENT_AUTH
+_SERVER_AUTH = ExtendedKeyUsageOID.SERVER_AUTH
 _USES: Final = {"node": [_CLIENT_AUTH, _SERVER_AUTH], "user": [_CLIENT_AUTH], "gateway": [_SERVER_AUTH]}
-_SIGNS_CERTIFICATES: Final = x509.KeyUsage(False, False, False, False, False, True, False, False, False)
+_SIGNS_CERTIFICATES: Final = x509.KeyUsage(
+    digital_signature=False,
+    content_commitment=False,
+    key_encipherment=False,
+    data_encipherment=False,
+    key_agreement=False,
+    key_cert_sign=True,
+    crl_sign=False,
+    encipher_only=False,
+    decipher_only=False,
+)
 """The X.509 Key Usage extension of a CA certificate.
 
 Strict verification, which is the default from Python 3.13, requires this extension and the key identifiers.

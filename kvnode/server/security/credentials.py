@@ -38,7 +38,8 @@ class Credentials:
         In a loopback-only cluster, missing or expired certificates are issued automatically, unless the operator
         supplied the node's certificate or key (S3). Otherwise, unusable files raise ConfigError.
         """
-        self._cluster, self._name = config.cluster_name, name
+        self._cluster = config.cluster_name
+        self._name = name
         self._paths = (config.ca, *config.pair(name))
         self._limiter = HandshakeLimiter()
         self._read: list[bytes] = []
@@ -95,7 +96,10 @@ class Credentials:
         issuers: dict[Any, Any] = {each["subject"]: each for each in dialling.get_ca_certs()}
         if certificate["issuer"] not in issuers:  # otherwise `trusts` could not detect the issuer's removal
             raise ConfigError(f"{cert} is signed by an intermediate CA that is not in {ca}; add it to that file")
-        self.accepting, self._dialling, self._read, self._issuers = accepting, dialling, read, issuers
+        self.accepting = accepting
+        self._dialling = dialling
+        self._read = read
+        self._issuers = issuers
         self._begins_s = ssl.cert_time_to_seconds(certificate["notBefore"])
         self.ends_s = min(
             ssl.cert_time_to_seconds(each["notAfter"]) for each in (certificate, issuers[certificate["issuer"]])
@@ -135,7 +139,8 @@ class Credentials:
 
 def _test_handshake(accepting: ssl.SSLContext, dialling: ssl.SSLContext) -> dict[str, Any]:
     """Run an in-memory handshake between the two contexts and return the client's certificate. Raises SSLError."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     ends = dialling.wrap_bio(to_client, to_server), accepting.wrap_bio(to_server, to_client, server_side=True)
     for _ in range(_FLIGHTS):
         for end in ends:

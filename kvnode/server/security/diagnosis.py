@@ -84,7 +84,9 @@ def _not_pem(path: Path) -> str:
 def _period_problem(path: Path, certificates: Iterable[x509.Certificate]) -> str:
     now = datetime.now(UTC)
     for each in certificates:
-        which, begins, ends = each.subject.rfc4514_string(), each.not_valid_before_utc, each.not_valid_after_utc
+        which = each.subject.rfc4514_string()
+        begins = each.not_valid_before_utc
+        ends = each.not_valid_after_utc
         if ends <= now:
             remedy = "renew it with `kvnode certs`" if is_generated(each) else "get a new one from your CA"
             return f"the certificate has expired: {which} in {path.name} expired on {ends:%Y-%m-%d %H:%M} UTC; {remedy}"

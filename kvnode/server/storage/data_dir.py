@@ -450,7 +450,17 @@ def _new_identity(path: Path, cluster: str, node: str, random_bits: Callable[[in
         )
     node_id = _new_id(random_bits)
     return DirectoryIdentity(
-        FORMAT, cluster, node, node_id, 0, 1, "", clean=True, volatile=False, has_rows=False, is_bound=False
+        FORMAT,
+        cluster,
+        node,
+        node_id,
+        incarnation=0,
+        since=1,
+        boot_id="",
+        clean=True,
+        volatile=False,
+        has_rows=False,
+        is_bound=False,
     )
 
 

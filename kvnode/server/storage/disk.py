@@ -72,13 +72,17 @@ class DiskEngine:
         self._database = database
         self._fatal = fatal
         self._loop = loop
-        self._syncer, self._flusher = Worker("kvnode-sync", loop), Worker("kvnode-flush", loop)
+        self._syncer = Worker("kvnode-sync", loop)
+        self._flusher = Worker("kvnode-flush", loop)
         self._rows = LoggedRows(log, database, loop, self._syncer, self._flusher, self._on_failure, save_progress)
         self.groups = groups = self._rows.groups
         self.space = SpaceMonitor(path, limits, groups, database)
         self._rows.before_append = self.space.check
-        self.load, self.put, self.remove = self._rows.load, groups.put, groups.remove
-        self.put_meta, self.remove_meta = groups.put_meta, groups.remove_meta
+        self.load = self._rows.load
+        self.put = groups.put
+        self.remove = groups.remove
+        self.put_meta = groups.put_meta
+        self.remove_meta = groups.remove_meta
         self.may_have_rows = self._rows.may_have_rows
         self._scans: WeakSet[Generator[Any, None, None] | Snapshot] = WeakSet()
         self._closed = False

@@ -74,7 +74,9 @@ def open_log(recovery: Recovery, database: Database, salt: int, segment_bytes: i
 
     A log with a tail is resumed, and keeps its rows. Otherwise they move to the database, and a cycle begins.
     """
-    folder, tail, stored = recovery.log, recovery.tail, recovery.checkpoint
+    folder = recovery.log
+    tail = recovery.tail
+    stored = recovery.checkpoint
     # A corrupt witness would later suggest a sync, and an unreadable one cannot be overwritten in part.
     if (witness := folder.read(WITNESS)) is not None and record_at(witness, 0) is None:
         folder.remove(WITNESS)
@@ -224,8 +226,10 @@ class LoggedRows:
 
         The rows are as they were when the first one was requested.
         """
-        previous, current = self._previous, self._current
-        older, newer = previous.snapshot(start, end, reverse), current.snapshot(start, end, reverse)
+        previous = self._previous
+        current = self._current
+        older = previous.snapshot(start, end, reverse)
+        newer = current.snapshot(start, end, reverse)
         stored = self._database.scan(start, end, reverse)
         try:
             items: Iterator[Item] = stored if older is None else overlay(iter(older), stored, reverse)
@@ -245,7 +249,8 @@ class LoggedRows:
         """Return the first `count` row keys with start <= name < end, as `Engine.keys_by_name` does."""
         if not self.index.is_complete:
             return None
-        start, end = name_codec.bound(start), name_codec.bound(end)
+        start = name_codec.bound(start)
+        end = name_codec.bound(end)
         found = self._database.first_keys(start, end, reverse, count)
         if found is None:
             return None
@@ -277,7 +282,9 @@ class LoggedRows:
 
     def freeze(self, end: bytes) -> FrozenRows:
         """Snapshot the rows with keys below `end`, and return a function that yields them from a given key on."""
-        stored, previous, current = self._database.freeze(end), self._previous.freeze(end), self._current.freeze(end)
+        stored = self._database.freeze(end)
+        previous = self._previous.freeze(end)
+        current = self._current.freeze(end)
         return lambda start: overlay(current(start), overlay(previous(start), stored(start)))
 
     def checkpoint(self, callback: Callback) -> None:

@@ -39,7 +39,8 @@ class MemoryDisk:
     def entries(self) -> list[bytes]:
         """Return the sorted entries of the name index, which is built on first use."""
         if self._indexed is not self.keys:
-            self._entries, self._indexed = sorted(name_codec.entries(self.keys)), self.keys
+            self._entries = sorted(name_codec.entries(self.keys))
+            self._indexed = self.keys
         return self._entries
 
     def write(self, group: Group) -> None:
@@ -96,8 +97,10 @@ class MemoryEngine:
         """If set, the next group fails with this error."""
         self._call_soon = call_soon
         self.groups = groups = GroupCommitter(call_soon, self._write, fatal)
-        self.put, self.remove = groups.put, groups.remove
-        self.put_meta, self.remove_meta = groups.put_meta, groups.remove_meta
+        self.put = groups.put
+        self.remove = groups.remove
+        self.put_meta = groups.put_meta
+        self.remove_meta = groups.remove_meta
         self._crashed = False
 
     @property
@@ -148,7 +151,8 @@ class MemoryEngine:
         return Snapshot(lambda start: iter(rows[bisect_left(rows, (start,)) :]), self.scan_meta(row_delta.PREFIX))
 
     def _snapshot(self, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
-        keys, held = self.disk.keys, self.disk.rows
+        keys = self.disk.keys
+        held = self.disk.rows
         return [(key, held[key]) for key in keys[bisect_left(keys, start) : bisect_left(keys, end)]]
 
     def free_bytes(self) -> int:

@@ -76,7 +76,8 @@ class NameIndex:
         with closing(self._database.scan(self._cursor, name_codec.END)) as scan:
             found = [entry for entry, _ in islice(scan, STEP_ROWS)]
         removals: list[Item] = []
-        cursor, size_bytes = b"", 0
+        cursor = b""
+        size_bytes = 0
         for entry, key in zip(found, name_codec.row_keys(found), strict=True):
             cursor = entry + b"\0"
             if (row := self._database.get(key)) is None:

@@ -83,9 +83,11 @@ def read_stopped(directory: Path) -> Iterator[OfflineRows]:
 
     Raises StorageError if the node is running or nothing can be read, and OSError for errors other than damage.
     """
-    rows, damage = directory.resolve() / "rows", Damage()
+    rows = directory.resolve() / "rows"
+    damage = Damage()
     with data_dir.kept_stopped(directory):
-        backend, last = backends.load(data_dir.engine_of(directory), directory), data_dir.last_run(directory)
+        backend = backends.load(data_dir.engine_of(directory), directory)
+        last = data_dir.last_run(directory)
         with backend.read_stopped(rows, last, damage) as database:
             latest, lost, lost_files = log_recovery.salvage(
                 LogFolder(rows), database.checkpoint, last.reached, last.resumed

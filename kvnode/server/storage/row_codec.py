@@ -95,10 +95,17 @@ def has_checksum(key: bytes, row: bytes) -> bool:
 
 def content(state: KeyState) -> bytes:
     """Encode a key's state as a row without its checksum."""
-    promised, accepted_ballot, committed_ballot = state.promised, state.accepted_ballot, state.committed_ballot
-    accepted, committed, overlay, anchored_ms = state.accepted, state.committed, state.overlay, state.anchored_ms
-    accepted_body, accepted_dedup = accepted.body, accepted.dedup_table
-    committed_body, committed_dedup = committed.body, committed.dedup_table
+    promised = state.promised
+    accepted_ballot = state.accepted_ballot
+    committed_ballot = state.committed_ballot
+    accepted = state.accepted
+    committed = state.committed
+    overlay = state.overlay
+    anchored_ms = state.anchored_ms
+    accepted_body = accepted.body
+    accepted_dedup = accepted.dedup_table
+    committed_body = committed.body
+    committed_dedup = committed.dedup_table
     flags = (
         (_PROMISED if promised else 0)
         | (_ACCEPTED if accepted_ballot else 0)
@@ -131,9 +138,13 @@ def decode(key: bytes, row: bytes) -> KeyState:
 
 def decode_content(key: bytes, row: bytes, end: int) -> KeyState:
     """Decode `row[:end]`, which is a row without its checksum. Raises DamagedRow if it is malformed."""
-    form, flags = row[0], row[1]
-    accepted_bytes, accepted_dedup = read_u32(row, 2), read_u32(row, 6)
-    committed_bytes, committed_dedup, overlay_bytes = read_u32(row, 10), read_u32(row, 14), read_u32(row, 18)
+    form = row[0]
+    flags = row[1]
+    accepted_bytes = read_u32(row, 2)
+    accepted_dedup = read_u32(row, 6)
+    committed_bytes = read_u32(row, 10)
+    committed_dedup = read_u32(row, 14)
+    overlay_bytes = read_u32(row, 18)
     if form != ROW_FORMAT or flags & ~_FLAGS:
         raise_damaged(key, f"has format {form} and flags {flags}, which this version does not support")
     promised_end = _HEAD_BYTES + (BALLOT_BYTES if flags & _PROMISED else 0)

@@ -41,7 +41,8 @@ class Snapshot:
         """
         assert self._rows is not None, "the snapshot is closed"
         states: list[tuple[bytes, KeyState]] = []
-        deltas, decode = self._deltas, row_codec.decode
+        deltas = self._deltas
+        decode = row_codec.decode
         for key, row in self._rows(start):
             if key >= end:
                 break
@@ -56,4 +57,5 @@ class Snapshot:
 
     def close(self) -> None:
         """Release the files and the memory. Closing again has no effect."""
-        self._rows, self._deltas = None, {}
+        self._rows = None
+        self._deltas = {}

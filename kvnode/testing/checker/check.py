@@ -35,9 +35,11 @@ def check_history(
 
     The rules share one search, whose time and unknown keys are reported under "linear".
     """
-    history, setup = list(operations), setup or Setup()
+    history = list(operations)
+    setup = setup or Setup()
     results = {name: CheckerResult(name, promise) for name, promise, _ in RULES}
-    keys, started_s = by_key(history), perf_counter()
+    keys = by_key(history)
+    started_s = perf_counter()
     for key in keys:
         check = KeyCheck(key, setup(key.key) if callable(setup) else setup)
         allowance = STEPS_PER_OPERATION * len(key.operations)
@@ -51,7 +53,8 @@ def check_history(
             results["linear"].unknown.append(key.key)
     results["linear"].elapsed_s = perf_counter() - started_s
     for module in (versions, convergence):
-        checked, started_s = list(filter(module.applies, keys)), perf_counter()
+        checked = list(filter(module.applies, keys))
+        started_s = perf_counter()
         findings = list(filter(None, map(module.check, checked)))
         results[module.NAME] = CheckerResult(
             module.NAME, module.PROMISE, len(checked), perf_counter() - started_s, findings

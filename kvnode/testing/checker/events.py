@@ -73,7 +73,8 @@ def before_incr(incr: Operation, total: int) -> Match:
 
 def _reads(operation: Operation, history: KeyHistory) -> Iterator[Match]:
     """Yield what an operation found or, if its outcome is unknown, what it must have found to take effect."""
-    f, saw = operation.f, operation.saw
+    f = operation.f
+    saw = operation.saw
     if not operation.result:
         yield Match((saw,))
         if saw is ABSENT if f == "create" else operation.etag is not None and operation.etag == operation.saw_etag:
@@ -135,7 +136,8 @@ class Events(list[Event]):
     def likely_sources(self) -> dict[int, int]:
         """For some reads, the write that the versions suggest. The search tries it first, but does not trust it."""
         written = self.by_version
-        versions, likely = list(written), {}
+        versions = list(written)
+        likely = {}
         for read in members(self.acknowledged & ~self.writes):
             operation = self[read].operation
             if version := parse_etag(operation.saw_etag or ""):
@@ -154,7 +156,8 @@ class Events(list[Event]):
 
     def predecessors(self, rules: Sequence[Rule | ExtraRule]) -> Iterator[int]:
         """Yield, for each event, the set of events that `rules` put directly before it."""
-        alike, orders = self._alike, [rule.orders for rule in rules if isinstance(rule, Rule)]
+        alike = self._alike
+        orders = [rule.orders for rule in rules if isinstance(rule, Rule)]
         ordered = {b: sum(alike[a] for a in alike if any(each(a, b) for each in orders)) for b in alike}
         extras = [self._apply(rule) for rule in rules if isinstance(rule, ExtraRule)]
         computed = self.computed if COMPUTED in rules else 0

@@ -37,7 +37,8 @@ class KeyCheck:
     """The check of one key. `rules` are those that apply to it, and `steps` counts the work so far."""
 
     def __init__(self, history: KeyHistory, setup: Setup) -> None:
-        self._history, self._events = history, Events(history, setup)
+        self._history = history
+        self._events = Events(history, setup)
         self.rules: Sequence[Rule | ExtraRule] = (*filter(self._events.is_subject_to, RULES), *setup.extra_rules)
         self.steps = 0
 
@@ -68,13 +69,16 @@ class KeyCheck:
 
     def _explain(self, steps_max: int) -> Finding:
         """Find the first rule that makes the history wrong, and ignore every operation that this does not need."""
-        events, each_max = self._events, 2 * self.steps + 100
+        events = self._events
+        each_max = 2 * self.steps + 100
         prefixes = (self.rules[:count] for count in range(1, len(self.rules)))
         rules = next((each for each in prefixes if self._search(each, 0, each_max) is Verdict.CONTRADICTED), self.rules)
         masks: dict[Operation, int] = {}
         for at in members(events.acknowledged & ~1):
             masks[events[at].operation] = masks.get(events[at].operation, 0) | 1 << at
-        ignored, parts, until = 0, [list(masks.values())], self.steps + steps_max
+        ignored = 0
+        parts = [list(masks.values())]
+        until = self.steps + steps_max
         while parts and self.steps < until:
             part = parts.pop()
             if self._search(rules, ignored | sum(part), each_max) is Verdict.CONTRADICTED:

@@ -88,7 +88,8 @@ class Reader:
             raise self._error(f"is not JSON ({error}): write one object per line") from error
         if not isinstance(line, dict):
             raise self._error(f"is {line!r:.80}: expected a JSON object")
-        process, kind = self._integer(line, "process"), line.get("type")
+        process = self._integer(line, "process")
+        kind = line.get("type")
         if kind == "invoke":
             self._invoke(process, line)
         elif kind in ("ok", "fail", "info"):
@@ -102,7 +103,9 @@ class Reader:
         if process in self._retired:
             line_number = self._retired[process]
             raise self._error(f"uses process {process}, retired by the info on line {line_number}: use a new process")
-        f, mode, key = line.get("f"), line.get("mode", "strong"), line.get("key")
+        f = line.get("f")
+        mode = line.get("mode", "strong")
+        key = line.get("key")
         if f not in FUNCTIONS:
             raise self._error(f'has "f" {f!r}: expected one of {", ".join(sorted(FUNCTIONS))}')
         if mode not in MODES:
@@ -142,7 +145,8 @@ class Reader:
             raise self._error(f"completes at {at_ns}, before its invoke at {invoked.call_ns}: use one monotonic clock")
         if status == "info":
             self._retired[process] = self._number
-        is_ok, result = status == "ok", line.get("result", True) is not False
+        is_ok = status == "ok"
+        result = line.get("result", True) is not False
         has_value = is_ok and (invoked.f in RETURNS_VALUE or not result)
         self.operations[at] = replace(
             invoked,

@@ -49,8 +49,11 @@ class Ordering:
 
     def __init__(self, events: Events, rules: Sequence[Rule | ExtraRule], ignored: int = 0) -> None:
         self._tries = self._changes = 0
-        self._events, self._rules, self._ignored = events, rules, ignored
-        required, size = events.acknowledged & ~ignored, len(events)
+        self._events = events
+        self._rules = rules
+        self._ignored = ignored
+        required = events.acknowledged & ~ignored
+        size = len(events)
         applied = required & events.writes
         self._sets = [required & ~applied, 0, applied, applied & events.strong, 0, events.sums]
         self._upto = [1 | 1 << number for number in range(size)]
@@ -108,7 +111,8 @@ class Ordering:
 
     def _try_sources(self, read: int) -> Iterator[bool]:
         """Yield once for each source that `read` can have, with that choice in effect."""
-        mark, is_dead_end = len(self._trail), True
+        mark = len(self._trail)
+        is_dead_end = True
         for write, value in self._sources(read):
             self._tries += 1
             if self._bind(read, write, value):
@@ -131,7 +135,8 @@ class Ordering:
     # -- the order
 
     def _apply_rules(self) -> bool:
-        upto, backward = self._upto, []
+        upto = self._upto
+        backward = []
         for event, direct in enumerate(self._events.predecessors(self._rules)):
             before = direct & ~self._ignored | (self._events.dependent & 1 << event) >> 1
             backward += [(earlier, event) for earlier in members(before >> event << event)]
@@ -148,7 +153,8 @@ class Ordering:
 
     def _order(self, edges: list[tuple[int, int]]) -> bool:
         """Put the first event of each pair at or before the second. Return False if that is a contradiction."""
-        upto, writes = self._upto, self._events.writes
+        upto = self._upto
+        writes = self._events.writes
         while edges:
             first, second = edges.pop()
             if upto[second] >> first & 1:
@@ -194,7 +200,9 @@ class Ordering:
 
     def _sources(self, read: int) -> Iterator[tuple[int, object]]:
         """Yield each possible source of `read`, with the value found there or `PRESENT`."""
-        events, found, writes = self._events, self._found[read], self._candidates(read)
+        events = self._events
+        found = self._found[read]
+        writes = self._candidates(read)
         free = writes & self._sets[_UNSUMMED]
         named = writes if found.is_negated else sum(events.writers[value] for value in found.values) | events.sums
         may_be_removed = self._may_vanish and found.allows(ABSENT)
@@ -211,7 +219,8 @@ class Ordering:
 
     def _increments(self, read: int, total: int, writes: int) -> Iterator[int]:
         """Yield the increments without a known result that may have resulted in `total`."""
-        events, free = self._events, self._sets[_UNSUMMED]
+        events = self._events
+        free = self._sets[_UNSUMMED]
         if self._only_rises:  # no sum occurs twice, and none exceeds that of all increments
             is_taken = events.writers[total] or any(self._value[at] == total for at in members(events.sums & ~free))
             if is_taken or total > sum(amount(events[at].operation) for at in self._begun(events.increments, read)):
@@ -231,7 +240,8 @@ class Ordering:
 
     def _may_be_removed(self, write: int, read: int) -> bool:
         """Return whether the value of `write` may have expired or been evicted by the end of `read`."""
-        setup, reader = self._events.setup, self._events[read].operation
+        setup = self._events.setup
+        reader = self._events[read].operation
         if setup.may_evict and setup.may_evict(self._events[write].operation, reader):
             return True
         setters = (each for each in self._expiry_setters(write, read) if each.ttl_ms > 0)
@@ -239,10 +249,12 @@ class Ordering:
 
     def _has_expiry(self, write: int, read: int) -> bool:
         """Return whether the value of `write` may have the expiry that `read` returned."""
-        setup, reader = self._events.setup, self._events[read].operation
+        setup = self._events.setup
+        reader = self._events[read].operation
         if reader.expires_ns is None:
             return True
-        setters, error_s = list(self._expiry_setters(write, read)), setup.clock_error_s
+        setters = list(self._expiry_setters(write, read))
+        error_s = setup.clock_error_s
         if reader.expires_ns:
             starts = ((each, reader.expires_ns / 1e9 - each.ttl_ms / 1000) for each in setters if each.ttl_ms > 0)
             return any(each.call_s - error_s <= at_s <= each.return_s + error_s for each, at_s in starts)
@@ -252,11 +264,14 @@ class Ordering:
 
     def _expiry_setters(self, write: int, read: int) -> Iterator[Operation]:
         """Yield the operations whose TTL the value of `write` may have at `read`."""
-        events, todo, done = self._events, [(write, read)], set()
+        events = self._events
+        todo = [(write, read)]
+        done = set()
         begun = sum(1 << touch for touch in self._begun(events.touches, read))
         while todo:
             write, read = todo.pop()
-            touches, since_ns = [], -NEVER_NS
+            touches = []
+            since_ns = -NEVER_NS
             for touch in self._begun(begun, read):
                 sources = self._candidates(touch)
                 if any(self._begun(sources & 1 << write, touch)):
@@ -273,7 +288,8 @@ class Ordering:
 
     def _bind(self, read: int, write: int, value: object) -> bool:
         """Make `write` the source of `read`, which found `value`. Return False if that is a contradiction."""
-        events, sets = self._events, self._sets
+        events = self._events
+        sets = self._sets
         self._set(self._source, read, write)
         self._include(_OPEN, read, is_member=False)
         edges = [(write, read), (read, write)]
@@ -326,10 +342,12 @@ def _keeps_expiry(write: Operation) -> bool:
 
 def _may_sum_to(totals: set[int], amounts: list[int]) -> bool:
     """Return False if no subset of `amounts` adds up to one of `totals`. Return True also if that is hard to decide."""
-    least, most = sum(each for each in amounts if each < 0), sum(each for each in amounts if each > 0)
+    least = sum(each for each in amounts if each < 0)
+    most = sum(each for each in amounts if each > 0)
     for each in sorted(amounts, key=abs, reverse=True):
         if 0 in totals or len(totals) > _REMAINDERS_MAX:
             return True
-        least, most = least - min(each, 0), most - max(each, 0)
+        least = least - min(each, 0)
+        most = most - max(each, 0)
         totals = {rest for total in totals for rest in (total, total - each) if least <= rest <= most}
     return 0 in totals

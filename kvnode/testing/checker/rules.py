@@ -136,7 +136,8 @@ class Setup:
     def access(self, operation: Operation, *, is_write: bool) -> Access:
         """Return the read or the write of `operation`."""
         majority = self.replicas // 2 + 1
-        q1, q2 = self.q1 or majority, self.q2 or majority
+        q1 = self.q1 or majority
+        q2 = self.q2 or majority
         is_strong = operation.is_strong
         if is_strong:
             copies = max(q2, operation.copies or 0) if is_write else min(q1, q2, self.replicas - q2 + 1)

@@ -266,7 +266,8 @@ def _laid_out(
     owner: dict[int, int] = {}
     bars: list[_Bar] = []
     for operation in operations:
-        left, is_open = places[operation.call_ns], operation.return_ns is None
+        left = places[operation.call_ns]
+        is_open = operation.return_ns is None
         right = max(end, left + _width(operation, labels)) if is_open else places[_end_ns(operation)]
         lane = owner.get(operation.process, -1)
         if lane < 0 or free[lane] > left:
@@ -286,7 +287,8 @@ def _placed(operations: Sequence[Operation], faults: Sequence[Fault], labels: La
     for operation in operations:
         ends.setdefault(operation.call_ns, [])
         ends.setdefault(_end_ns(operation), []).append(operation)
-    first, last = min(ends), max(ends)
+    first = min(ends)
+    last = max(ends)
     for fault in faults:
         ends = {int(moment): [] for moment in (fault.began_ns, fault.ended_ns) if first < moment < last} | ends
     places: dict[int, float] = {}
@@ -354,7 +356,8 @@ def _lane_text(bars: Sequence[_Bar], lane: int, width: float, labels: Labels) ->
 
 def _scale(places: Mapping[int, float], height: float, first: int, labels: Labels) -> list[str]:
     """Return as many time-axis labels as fit, in milliseconds since the time `first`."""
-    until, texts = 0.0, []
+    until = 0.0
+    texts = []
     for moment, x in places.items():
         text = labels.time(moment - first)
         if x >= until:

@@ -49,7 +49,8 @@ def _two_values(history: KeyHistory) -> Iterator[Finding]:
     for operation in history.operations:
         if operation.saw_etag is not None:
             first = named.setdefault(operation.saw_etag, operation)
-            one, other = etag_value(first), etag_value(operation)
+            one = etag_value(first)
+            other = etag_value(operation)
             if one != other:
                 message = f"ETag {operation.saw_etag} identifies two values, {one!r} and {other!r}"
                 yield Finding(NAME, history.key, message, [first, operation])

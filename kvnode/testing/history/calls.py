@@ -61,7 +61,9 @@ class CallObserver:
 
     def _wrap_one_key(self, store: Store, method: str) -> Callable[..., Any]:
         """Wrap one of the frequent calls. `scripts/bench.py recording` measures this path."""
-        real, (begin, end), second = getattr(store, method), ONE_KEY[method], _SECOND_PARAMETERS.get(method, "")
+        real = getattr(store, method)
+        begin, end = ONE_KEY[method]
+        second = _SECOND_PARAMETERS.get(method, "")
 
         @wraps(real)
         async def call(*arguments: Any, **options: Any) -> Any:
@@ -81,7 +83,9 @@ class CallObserver:
         return call
 
     def _wrap_other(self, store: Store, method: str) -> Callable[..., Any]:
-        real, translate, parameters = getattr(store, method), OTHERS[method], _PARAMETERS[method]
+        real = getattr(store, method)
+        translate = OTHERS[method]
+        parameters = _PARAMETERS[method]
 
         def call(*arguments: Any, **options: Any) -> Any:
             work = run = partial(real, *arguments, **options)
@@ -100,7 +104,8 @@ class CallObserver:
         self, store: Store, keys: Any, prepare: Callable[[str], Any], method: str, options: Arguments
     ) -> dict[str, Any]:
         """Record each key of a batch as a call that begins when it is sent, and ends with the batch."""
-        (begin, end), origin = ONE_KEY[method], callers.origin()  # later keys are sent from callbacks
+        begin, end = ONE_KEY[method]
+        origin = callers.origin()  # later keys are sent from callbacks
         begun: dict[str, Pending | None] = {}
 
         def begin_and_prepare(key: str) -> Any:
@@ -146,7 +151,8 @@ class CallObserver:
         self, name: bytes, hold: AbstractAsyncContextManager[Lease], *, may_fail: bool
     ) -> AsyncIterator[Lease]:
         """Record the time for which a lock is held. The writes of its key are recorded like any others."""
-        recorder, origin = self.recorder, callers.origin()
+        recorder = self.recorder
+        origin = callers.origin()
         asked_ns = recorder.log.now_ns()
         async with AsyncExitStack() as stack:
             outer = callers.inherited.get()
@@ -185,7 +191,9 @@ class _Transaction:
     """Records each read of `atomically` or `snapshot` as a strong get, and each commit as a `transact`."""
 
     def __init__(self, recorder: Recorder, lease: Lease | None) -> None:
-        self._recorder, self._lease, self._began_ns = recorder, lease, recorder.log.now_ns()
+        self._recorder = recorder
+        self._lease = lease
+        self._began_ns = recorder.log.now_ns()
 
     async def read(self, name: bytes, step: Step[bytes]) -> bytes:
         with self._recorder.begin("tx.get", "read", name) as pending:
@@ -254,26 +262,31 @@ def _read(recorder: Recorder, store: Store, method: str, name: bytes, _: Any, gi
     entry = recorder.entry(method, "read" if method == "get" else "exists", name, by)
     entry.session = _session(recorder, store, given)
     if not plan.strong:  # a cached answer may come from no replica
-        entry.mode, entry.copies = "eventual", 0 if max_age_ms else plan.r
+        entry.mode = "eventual"
+        entry.copies = 0 if max_age_ms else plan.r
     elif max_age_ms or plan.is_session:
-        entry.mode, entry.max_age_ms = "eventual", max_age_ms
+        entry.mode = "eventual"
+        entry.max_age_ms = max_age_ms
     return recorder.add(entry, name)
 
 
 def _write(
     recorder: Recorder, store: Store, method: str, name: bytes, value: Any, given: Arguments, by: Origin
 ) -> Pending | None:
-    defaults, etag = store._defaults, given.get("etag")
+    defaults = store._defaults
+    etag = given.get("etag")
     plan = defaults.write_plan(given) if given else defaults.plans.write
     if etag is not None and not isinstance(etag, str):
         return None
     entry = recorder.entry(method, _PUTS[plan.check] if method == "put" else "delete", name, by)
-    entry.etag, entry.session = etag, _session(recorder, store, given)
+    entry.etag = etag
+    entry.session = _session(recorder, store, given)
     if method == "put" and defaults.settings.type == "value":
         entry.value = short_value(defaults.encode(value))
         entry.ttl_ms = _ttl_ms(*defaults.put_ttl(given["ttl"])) if "ttl" in given else defaults.ttl_ms
     if not plan.strong:
-        entry.mode, entry.copies = "eventual", plan.w
+        entry.mode = "eventual"
+        entry.copies = plan.w
     elif (entry.f == "create" or etag) and 1 < defaults.settings.w <= plan.checked_w:
         entry.copies = defaults.settings.w  # of the strong writes, only conditions promise this to readers (R215)
     return recorder.add(entry, name, given.get("operation_id"))
@@ -289,7 +302,8 @@ def _increment(
     if method == "remove" or type(amount) is not int:
         return None
     entry = recorder.entry(method, "incr", name, by)
-    entry.value, entry.etag = amount, None if given.get("create", True) else ANY_ETAG
+    entry.value = amount
+    entry.etag = None if given.get("create", True) else ANY_ETAG
     entry.ttl_ms, _ = store._defaults.put_ttl(given.get("ttl"))
     return recorder.add(entry, name, given.get("operation_id"))
 
@@ -322,7 +336,8 @@ async def _update_crdt(pending: Pending, run: Run) -> Any:
 def _update(recorder: Recorder, store: Store, method: str, given: Arguments, run: partial[Any]) -> Run:
     """Record the updates that bypass the queue. A store with a model passes its own on to a plain store."""
     defaults = store._defaults
-    name, ttl_ms = defaults.row_name(given["key"]), _ttl_ms(*defaults.put_ttl(given["ttl"]))
+    name = defaults.row_name(given["key"])
+    ttl_ms = _ttl_ms(*defaults.put_ttl(given["ttl"]))
     if store.type != "value":
         return partial(_update_crdt, recorder.begin(method, "write", name, excluded=CRDTS), run)
     if given["operation_id"] is None or defaults.to_json is not None:

@@ -47,7 +47,8 @@ def availability(
 
 
 def _bar(number: int, second: Second, step: float, height: int, top: int, step_s: float) -> str:
-    x, y = number * step, float(height)
+    x = number * step
+    y = float(height)
     counts = (
         ("strong", second.strong),
         ("eventual", second.eventual),
@@ -87,7 +88,8 @@ def latency(
         parts.append(f'<text class="tick" x="2" y="{y - 2:.1f}">{ms:g} ms</text>')
     for number, second in enumerate(seconds):
         if second.p99_ms is not None:
-            x, y = number * step, _latency_y(second.p99_ms, height)
+            x = number * step
+            y = _latency_y(second.p99_ms, height)
             title = f"<title>second {number * step_s:g}: p99 {second.p99_ms:.1f} ms</title>"
             dot = f'<line class="p99" x1="{x:.1f}" x2="{x + step:.1f}" y1="{y:.1f}" y2="{y:.1f}"/>'
             parts.append(f"<g>{title}{_hover(x, step, height)}{dot}</g>")
@@ -103,7 +105,8 @@ def _latency_y(ms: float, height: int) -> float:
 def _bands(bands: Iterable[Band], step: float, height: int, *, is_named: bool = True) -> list[str]:
     parts = []
     for band in bands:
-        x, wide = band.begin_s * step, (band.end_s - band.begin_s) * step
+        x = band.begin_s * step
+        wide = (band.end_s - band.begin_s) * step
         title = f"<title>{escape(band.label)}</title>" if is_named else ""
         parts.append(
             f'<rect class="band" x="{x:.1f}" y="0" width="{max(wide, 1):.1f}" height="{height}">{title}</rect>'

@@ -123,13 +123,16 @@ class _Promises:
     """The checks for violations: of each key, of each lock, and across keys."""
 
     def __init__(self, calls: Mapping[str, Sequence[Call]], setups: Mapping[str, Setup], wording: Wording) -> None:
-        self._calls, self._setups, self._wording = calls, setups, wording
+        self._calls = calls
+        self._setups = setups
+        self._wording = wording
         self.checkers: list[checker.CheckerResult] = []
         self.violations: list[Finding] = []
         self.unknown: dict[str, str] = {}
 
     def check_keys(self) -> None:
-        calls, setups = self._calls, self._setups
+        calls = self._calls
+        setups = self._setups
         operations = [call.operation for each in calls.values() for call in origins.first_calls(each, KEY_CALLS_MAX)]
         checked = check_history(operations, setups.__getitem__)
         self.checkers += checked.checkers
@@ -162,7 +165,8 @@ class _Promises:
         return correct
 
     def check_transactions(self, leases: Mapping[str, Sequence[tuple[Hold, Call]]]) -> None:
-        started_s, violated = perf_counter(), {finding.key for finding in self.violations}
+        started_s = perf_counter()
+        violated = {finding.key for finding in self.violations}
         calls = {name: self._calls[name] for name in transactions.keys_of(self._calls) if name not in violated}
         result = checker.CheckerResult(transactions.NAME, transactions.PROMISE, len(calls))
         self.checkers.append(result)

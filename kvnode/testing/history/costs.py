@@ -97,7 +97,8 @@ def costs(recording: Recording, faults: Sequence[Fault], end_ns: int) -> tuple[C
     spans: list[_Span] = []
     healed_ns: float = zero_ns
     for fault in faults:
-        began_ns, ended_ns = max(fault.began_ns, zero_ns), min(fault.ended_ns, end_ns)
+        began_ns = max(fault.began_ns, zero_ns)
+        ended_ns = min(fault.ended_ns, end_ns)
         healthy.duration_s += max(0, began_ns - healed_ns) / 1e9
         healed_ns = max(healed_ns, ended_ns)
         cost = Cost(fault.text, (began_ns - zero_ns) / 1e9, (ended_ns - began_ns) / 1e9)

@@ -69,7 +69,8 @@ os.register_at_fork(after_in_child=_leases.clear)  # the parent renews them, so 
 
 def join(client: Store, directory: Path) -> None:
     """Disturb a client's calls if it belongs to the cluster of the faults in `directory`. `kvclient` calls this."""
-    faults, context = call_faults.opened(directory), client._context
+    faults = call_faults.opened(directory)
+    context = client._context
     if not _belongs(context, faults):
         return
     observer = context.hook.observer
@@ -93,7 +94,8 @@ def _belongs(context: ClientContext, faults: CallFaults) -> bool:
 @contextmanager
 def _inside(outer: _Outer) -> Iterator[None]:
     """Mark the calls of the block as parts of `outer`. They keep its line if a blocking call changes its thread."""
-    outer_token, origin_token = _outer.set(outer), callers.inherited.set(outer.origin)
+    outer_token = _outer.set(outer)
+    origin_token = callers.inherited.set(outer.origin)
     try:
         yield
     finally:
@@ -106,10 +108,13 @@ class Injector:
     """The `kvclient.recording.Observer` of a client whose calls get faults."""
 
     def __init__(self, context: ClientContext, inner: CallObserver, faults: CallFaults) -> None:
-        self._context, self.inner = context, inner
+        self._context = context
+        self.inner = inner
         self.blocks = [faults]
         """The faults of each `chaos` block that the client is in, of which the innermost counts."""
-        self.copy_context, self.batch, self.computation = inner.copy_context, inner.batch, inner.computation
+        self.copy_context = inner.copy_context
+        self.batch = inner.batch
+        self.computation = inner.computation
 
     def instrument(self, store: Store) -> None:
         """Replace the public methods of a new store."""
@@ -151,7 +156,8 @@ class Injector:
 
         @wraps(real)
         async def call(*arguments: Any, **options: Any) -> Any:
-            run, outer = partial(real, *arguments, **options), _outer.get()
+            run = partial(real, *arguments, **options)
+            outer = _outer.get()
             key = arguments[0] if arguments else options.get("key")
             if (faults := self._faults()) is None or store._is_internal(key):
                 return await run()
@@ -335,7 +341,10 @@ class _Transaction:
     """Disturbs the first read and the commits of a transaction. With more, a large one would hardly ever succeed."""
 
     def __init__(self, injector: Injector, inner: TransactionObserver, lease: Lease | None, timeout_s: float) -> None:
-        self._injector, self._inner, self._lease, self._timeout_s = injector, inner, lease, timeout_s
+        self._injector = injector
+        self._inner = inner
+        self._lease = lease
+        self._timeout_s = timeout_s
         self._has_read = False
 
     def _draw(self, method: str, possible: Sequence[Kind]) -> Disturbance | None:
@@ -350,7 +359,8 @@ class _Transaction:
         return await (run() if fault is None else fault.read(run, self._timeout_s, needs_quorum=False))
 
     async def commit(self, bodies: Mapping[KeySteps, bytes | None], step: Step[Any]) -> Any:
-        run, error = partial(self._inner.commit, bodies, step), unknown(None, retryable=False)
+        run = partial(self._inner.commit, bodies, step)
+        error = unknown(None, retryable=False)
         writes = any(part.last_write is not None for part in bodies)
         if not writes or (fault := self._draw("atomically", _WRITE)) is None:
             return await run()

@@ -114,7 +114,8 @@ class Journal:
             raise OSError("the disk is full")
         end = os.lseek(self._file, 0, os.SEEK_CUR)
         self._block = mmap.mmap(self._file, size, offset=end - size)
-        self._block_bytes, self._free_bytes = size, size - line_bytes
+        self._block_bytes = size
+        self._free_bytes = size - line_bytes
         self._has_room = end < self._bytes_max
 
     @property

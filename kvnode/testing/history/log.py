@@ -55,7 +55,8 @@ class Log:
         faults = self._find_faults(addresses)
         with self.lock:
             if self._cluster is None:
-                self._cluster, self._addresses = faults or cluster, addresses
+                self._cluster = faults or cluster
+                self._addresses = addresses
                 self._claim()
                 self.faults = faults or self.faults
                 if not self.is_auditing and (self.journal is None or self.journal.is_empty):

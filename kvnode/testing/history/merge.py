@@ -117,7 +117,9 @@ def call_of(entry: Entry, key: str) -> Call:
 def merged(log: Log) -> Recording:
     """Return what all processes have recorded so far. They may go on meanwhile."""
     with log.lock:
-        end_ns, skipped, others = log.now_ns(), log.skipped.copy(), set(log.other_clusters)
+        end_ns = log.now_ns()
+        skipped = log.skipped.copy()
+        others = set(log.other_clusters)
         latest = {(_OWN, record.number): copy(record) for record in log.records}
         stops = [log.stopped] if log.stopped else []
     has_unrecorded_client = False
@@ -187,7 +189,8 @@ def _renumber(records: list[tuple[str, Entry | Hold]], own_clients: int) -> None
 
     for number, (writer, record) in enumerate(records, 1):
         path = tuple(callers[writer, each] * (1 if each > 0 else -1) for each in record.origin.callers)
-        record.number, record.origin = number, record.origin._replace(callers=path)
+        record.number = number
+        record.origin = record.origin._replace(callers=path)
         record.client = renamed(writer, record.client)
         if isinstance(record, Entry):
             record.session = renamed(writer, record.session)
@@ -196,8 +199,14 @@ def _renumber(records: list[tuple[str, Entry | Hold]], own_clients: int) -> None
 
 def _as_of(entry: Entry, at_ns: int) -> Entry:
     if entry.ended_ns is not None and entry.ended_ns > at_ns:
-        entry.status, entry.ended_ns, entry.error, entry.result = "info", None, "", True
-        entry.saw, entry.is_exact, entry.found, entry.wrote = None, False, b"", b""
+        entry.status = "info"
+        entry.ended_ns = None
+        entry.error = ""
+        entry.result = True
+        entry.saw = None
+        entry.is_exact = False
+        entry.found = b""
+        entry.wrote = b""
     return entry
 
 

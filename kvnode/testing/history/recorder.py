@@ -26,7 +26,8 @@ class Recorder:
     """Records one client in one log. A key's `name` is its form on the wire, which includes its store."""
 
     def __init__(self, context: ClientContext, log: Log) -> None:
-        self.context, self.log = context, log
+        self.context = context
+        self.log = log
         self._table = table = context.router.table
         self._client = log.add_client(table.cluster, list(map(str, table.addresses)), context.pool.client_id)
         self._stores: dict[str, tuple[Settings, Reason | None]] = {}
@@ -54,7 +55,9 @@ class Recorder:
         text = name.decode()
         store = text.partition("\0")[0]
         settings, excluded = self._stores.get(store) or self._settings(store)
-        entry = Entry(0, text, settings, origin, self._client, method, f, 0)
+        entry = Entry(
+            number=0, name=text, settings=settings, origin=origin, client=self._client, method=method, f=f, call_ns=0
+        )
         entry.excluded = excluded
         return entry
 
@@ -72,7 +75,8 @@ class Recorder:
                 lapses = self._lapses[name] = lapses + 1
             if lapses:
                 entry.client = f"{self._client}.{lapses}"
-            entry.number, entry.call_ns = log.calls + 1, entry.call_ns or log.now_ns()
+            entry.number = log.calls + 1
+            entry.call_ns = entry.call_ns or log.now_ns()
             entry.is_extra |= log.is_auditing
             if operation_id is not None:
                 entry.operation_id = str(operation_id)
@@ -135,7 +139,8 @@ class Recorder:
             table = self.context.router.table
             if table.era != self._table.era:
                 self.log.stop(SWITCHED)
-            self._table, self._stores = table, {}
+            self._table = table
+            self._stores = {}
 
     def _settings(self, store: str) -> tuple[Settings, Reason | None]:
         """Return the settings of a store, and why its keys cannot be checked."""
@@ -168,8 +173,11 @@ class Pending:
 
     def __init__(self, recorder: Recorder, name: bytes, entry: Entry | None, *, is_retry: bool = False) -> None:
         """`entry` is None if the log had no room for the call."""
-        self._log, self._seen = recorder.log, recorder.context.seen
-        self._name, self._entry, self._is_retry = name, entry, is_retry
+        self._log = recorder.log
+        self._seen = recorder.context.seen
+        self._name = name
+        self._entry = entry
+        self._is_retry = is_retry
 
     def amend(self, **fields: Any) -> None:
         """Record what was not known when the call began, unless its outcome is already known."""
@@ -183,7 +191,8 @@ class Pending:
         self, found: Item | None = None, wrote: Item | None = None, *, result: bool = True, saw: Value = None
     ) -> None:
         """Record a definite answer, with the item that the call found or the value that it saw, and what it wrote."""
-        log, entry = self._log, self._entry
+        log = self._log
+        entry = self._entry
         if entry is None:
             return
         with log.lock:
@@ -191,9 +200,13 @@ class Pending:
                 if wrote is not None and wrote.version != entry.wrote:
                     log.skip(_OTHER_VERSION)
                 return
-            entry.status, entry.ended_ns, entry.result, entry.saw = "ok", log.now_ns(), result, saw
+            entry.status = "ok"
+            entry.ended_ns = log.now_ns()
+            entry.result = result
+            entry.saw = saw
             if found is not None:
-                entry.saw, entry.found = short_value(item_content(found)), found.version
+                entry.saw = short_value(item_content(found))
+                entry.found = found.version
                 entry.has_expiry = item_expires_ms(found) > 0
             if not result or entry.f in ("read", "exists", "touch"):
                 entry.is_exact = found is not None

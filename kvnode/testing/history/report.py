@@ -206,7 +206,8 @@ class HistoryReport:
         return timeline.document("kvnode history", self._html(problem, seed, command), page.STYLE)
 
     def _html(self, problem: str, seed: int, command: str) -> Iterator[str]:
-        results, (headline, *summary) = self._results, [*filter(None, [problem]), *self._summary()]
+        results = self._results
+        headline, *summary = [*filter(None, [problem]), *self._summary()]
         is_clean = self and not self._has_anomalies and not problem
         style = "holds" if is_clean else "violated" if self.violations else "unknown"
         yield page.headline(headline, style)

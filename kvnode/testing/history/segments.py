@@ -45,7 +45,8 @@ def is_explained(calls: Sequence[Call], setup: Setup, size_max: int) -> bool:
     while len(calls) > size_max:
         for last, earlier, later in islice(_cuts(calls, size_max), _CUTS_MAX):
             if has_order(earlier, *start, _last_read(last)):
-                calls, start = later, [_first_write(last, later[0].operation.call_ns - 1, whole)]
+                calls = later
+                start = [_first_write(last, later[0].operation.call_ns - 1, whole)]
                 break
         else:
             return False
@@ -54,7 +55,8 @@ def is_explained(calls: Sequence[Call], setup: Setup, size_max: int) -> bool:
 
 def _cuts(calls: Sequence[Call], size_max: int) -> Iterator[tuple[Operation, list[Call], list[Call]]]:
     """Yield calls whose value may end a segment, each with that segment and the remaining calls."""
-    near, far = calls[:size_max], calls[size_max:]
+    near = calls[:size_max]
+    far = calls[size_max:]
     size_min = size_max // 5
     candidates = [call for call in near[size_min:] if call.operation.saw_etag]
     stride = len(candidates) // _CANDIDATES_MAX + 1
@@ -70,7 +72,8 @@ def _cuts(calls: Sequence[Call], size_max: int) -> Iterator[tuple[Operation, lis
 
 def _is_up_to(call: Call, last: Call) -> bool:
     """Guess whether `call` belongs to the segment that `last` ends."""
-    version, limit = call.wrote or call.found, last.wrote or last.found
+    version = call.wrote or call.found
+    limit = last.wrote or last.found
     if version and version != limit:
         return version < limit
     return call.wrote == limit or call.operation.call_ns <= last.operation.call_ns
@@ -78,8 +81,11 @@ def _is_up_to(call: Call, last: Call) -> bool:
 
 def _last_read(last: Operation) -> Operation:
     """Return a read after all other calls, which forces a segment's order to end with the value of `last`."""
-    at_ns, value = NEVER_NS - 1, etag_value(last)
-    return Operation(0, 0, "read", last.key, saw=value, call_ns=at_ns, return_ns=at_ns, status="ok", client=_CUT)
+    at_ns = NEVER_NS - 1
+    value = etag_value(last)
+    return Operation(
+        index=0, process=0, f="read", key=last.key, saw=value, call_ns=at_ns, return_ns=at_ns, status="ok", client=_CUT
+    )
 
 
 def _first_write(last: Operation, at_ns: int, whole: KeyHistory) -> Operation:
@@ -89,11 +95,11 @@ def _first_write(last: Operation, at_ns: int, whole: KeyHistory) -> Operation:
     if origin and origin.ttl_ms > 0 and all(each.f != "touch" for each in whole.operations):
         ttl_ms = max(1, origin.ttl_ms - (at_ns - origin.call_ns) // 1_000_000)
     return Operation(
-        0,
-        0,
-        "write",
-        last.key,
-        etag_value(last),
+        index=0,
+        process=0,
+        f="write",
+        key=last.key,
+        value=etag_value(last),
         call_ns=at_ns,
         return_ns=at_ns,
         status="ok",

@@ -45,7 +45,8 @@ class Wording:
     """Writes the messages of one report. Times count from `zero_ns`."""
 
     def __init__(self, faults: Sequence[Fault], zero_ns: int) -> None:
-        self.faults, self.zero_ns = faults, zero_ns
+        self.faults = faults
+        self.zero_ns = zero_ns
 
     def faults_during(self, operations: Sequence[Operation]) -> list[Fault]:
         """Return the faults between the first and the last of `operations`."""
@@ -92,10 +93,12 @@ class Wording:
 
     def _event(self, call: Call, *, with_key: bool = False) -> str:
         """Return a clause such as "client 1's put of 4 (w=1, shop.py:12) was acknowledged at 0.120 s"."""
-        operation, client = call.operation, call.operation.client or "a client"
+        operation = call.operation
+        client = call.operation.client or "a client"
         if not call.method:
             return f"the key held {readable(operation.value)} before the recording"
-        began, ended = self.time(operation.call_ns), self.time(operation.return_ns or operation.call_ns)
+        began = self.time(operation.call_ns)
+        ended = self.time(operation.return_ns or operation.call_ns)
         if call.method in _LOCK_METHODS:
             lock = f"the lock {operation.key}" if with_key else "the lock"
             details = ", ".join(filter(None, (f"token {operation.value}", line_of(call))))
@@ -186,7 +189,8 @@ def _doubt(anomaly: Anomaly) -> str:
 
 def _remedy(anomaly: Anomaly, setup: Setup) -> str:
     """Return the cheapest setting under which a rule of the checker forbids the anomaly."""
-    missed, by = anomaly.missed.operation, anomaly.by.operation
+    missed = anomaly.missed.operation
+    by = anomaly.by.operation
     majority = setup.replicas // 2 + 1
     if anomaly.kind is Kind.OVERWRITTEN:
         if is_anonymous(anomaly.by):

@@ -20,7 +20,8 @@ class SimClock:
     def __init__(self, loop: SimLoop) -> None:
         self._loop = loop
         self._rate = 1.0
-        self._anchor_s, self._monotonic_s = loop.now_s, loop.now_s
+        self._anchor_s = loop.now_s
+        self._monotonic_s = loop.now_s
         self._offset_ms = 0.0
         self._wall_ms = WALL_EPOCH_MS + (loop.now_s - EPOCH_S) * 1000
         self._is_frozen = False
@@ -66,7 +67,9 @@ class SimClock:
     def correct(self) -> None:
         """Remove all clock faults and step the wall clock to the true time, as NTP would."""
         self._take_anchor()
-        self._rate, self._is_frozen, self._offset_ms = 1.0, False, 0.0
+        self._rate = 1.0
+        self._is_frozen = False
+        self._offset_ms = 0.0
         self._wall_ms = WALL_EPOCH_MS + (self._loop.now_s - EPOCH_S) * 1000
 
     # -- the `Clock` interface used by the node
@@ -100,7 +103,9 @@ class SimTimers:
     __slots__ = ("_clock", "_loop", "_process")
 
     def __init__(self, loop: SimLoop, process: SimProcess, clock: SimClock) -> None:
-        self._loop, self._process, self._clock = loop, process, clock
+        self._loop = loop
+        self._process = process
+        self._clock = clock
 
     def call_soon(self, fn: Callable[[], object]) -> SimHandle:
         """Schedule `fn` to run as a separate event-loop callback."""

@@ -44,7 +44,8 @@ class SimDisk(MemoryDisk):
 
     def __init__(self, index: int, rng: Random) -> None:
         super().__init__()
-        self.index, self.rng = index, rng
+        self.index = index
+        self.rng = rng
         self.write_s = 0.00005
         """Mean time in seconds to write a batch of rows without syncing it."""
         self.sync_s = 0.0005
@@ -170,7 +171,8 @@ class SimEngine(MemoryEngine):
         self, loop: SimLoop, process: SimProcess, disk: SimDisk, fatal: Callable[[BaseException], None]
     ) -> None:
         super().__init__(lambda callback: loop.post(process, 0.0, callback), fatal, disk)
-        self._loop, self._process = loop, process
+        self._loop = loop
+        self._process = process
         self._group: Group | None = None
         self._timer: SimHandle | None = None
         disk.on_change = self._on_change
@@ -199,7 +201,8 @@ class SimEngine(MemoryEngine):
         self._timer = self._loop.post(self._process, self._loop.now_s + delay_s, self._complete, group)
 
     def _complete(self, group: Group) -> None:
-        disk, self._timer = self.disk, None
+        disk = self.disk
+        self._timer = None
         if self._crashed or disk.is_stalled:
             return
         self._group = None

@@ -259,7 +259,8 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Make this the thread's running loop, and disable automatic garbage collection (see
         `_run_periodic_checks`).
         """
-        hooks, was_collecting = sys.get_asyncgen_hooks(), gc.isenabled()
+        hooks = sys.get_asyncgen_hooks()
+        was_collecting = gc.isenabled()
         asyncio._set_running_loop(self)
         sys.set_asyncgen_hooks(finalizer=self._close_generator)
         gc.disable()
@@ -278,7 +279,11 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     def _run_callbacks(self) -> None:
         """Run callbacks until the run is over. This is the simulator's hot loop, so its helpers are inlined."""
-        timers, runnable, fifo, draw, step_s = self._timers, self._runnable, self.fifo, self._rng.random, self.step_s
+        timers = self._timers
+        runnable = self._runnable
+        fifo = self.fifo
+        draw = self._rng.random
+        step_s = self.step_s
         while not self._is_over:
             if not runnable:
                 handle = self._advance_to_next_timer()

@@ -32,7 +32,9 @@ class SimServer:
 
     def __init__(self, network: SimNetwork, process: SimProcess, factory: Factory, address: Address) -> None:
         self._network = network
-        self.process, self.factory, self.address = process, factory, address
+        self.process = process
+        self.factory = factory
+        self.address = address
 
     @property
     def sockets(self) -> tuple[SimServer, ...]:
@@ -62,7 +64,9 @@ class SimNetwork:
         """The cluster name in the hosts' simulated certificates."""
         self.on_bytes: OnBytes | None = None
         """Called for each delivery with the source, the target, the connection number and the bytes."""
-        self._loop, self._rng, self._names = loop, rng, names
+        self._loop = loop
+        self._rng = rng
+        self._names = names
         self._wires: dict[tuple[str, str], Wire] = {}
         self._listeners: dict[Address, SimServer] = {}
         self._transports: dict[SimProcess, list[SimTransport]] = {}
@@ -145,7 +149,8 @@ class SimNetwork:
 
     def _send_syn(self, process: SimProcess, factory: Factory, address: Address, waiter: asyncio.Future[Any]) -> None:
         target = self._names.get(address, "")
-        forward, back = self.wire(process.name, target), self.wire(target, process.name)
+        forward = self.wire(process.name, target)
+        back = self.wire(target, process.name)
         at_s = self._loop.now_s + forward.delay_s(self._rng)
 
         def arrive() -> None:
@@ -164,11 +169,9 @@ class SimNetwork:
         loop.post(loop.kernel, at_s, arrive)
 
     def _accept(self, process: SimProcess, factory: Factory, server: SimServer, waiter: asyncio.Future[Any]) -> None:
-        loop, forward, back = (
-            self._loop,
-            self.wire(process.name, server.process.name),
-            self.wire(server.process.name, process.name),
-        )
+        loop = self._loop
+        forward = self.wire(process.name, server.process.name)
+        back = self.wire(server.process.name, process.name)
         self._connections = number = self._connections + 1
         out = Flow(forward, self._rng, number, self.on_bytes)
         into = Flow(back, self._rng, number, self.on_bytes)
@@ -187,7 +190,8 @@ class SimNetwork:
         loop.post(process, loop.now_s + back.delay_s(self._rng), establish)
 
     def _remember(self, flow: Flow, transport: SimTransport) -> None:
-        wire, process = flow.wire, transport.process
+        wire = flow.wire
+        process = transport.process
         wire.flows = {other: None for other in wire.flows if not other.is_over}
         wire.flows[flow] = None
         transports = self._transports.get(process, [])

@@ -37,7 +37,10 @@ class SimProcess:
     def __init__(
         self, name: str, number: int, rng: random.Random, on_error: Callable[[SimProcess, BaseException], None]
     ):
-        self.name, self.number, self.rng, self.on_error = name, number, rng, on_error
+        self.name = name
+        self.number = number
+        self.rng = rng
+        self.on_error = on_error
         self.ready: deque[SimHandle] = deque()
         self.tasks: list[SimTask[Any]] = []
         self.is_dead = self.is_paused = self.is_runnable = False
@@ -53,7 +56,10 @@ class SimHandle(asyncio.TimerHandle):
     def __init__(
         self, callback: Callable[..., object], args: tuple[Any, ...], context: Context, process: SimProcess
     ) -> None:
-        self.callback, self.args, self.context, self.process = callback, args, context, process
+        self.callback = callback
+        self.args = args
+        self.context = context
+        self.process = process
         self.is_cancelled = False
 
     def cancel(self) -> None:

@@ -24,7 +24,8 @@ from kvclient.net.tls import make_uri
 from kvnode.testing.simulation.loop import SimLoop
 from kvnode.testing.simulation.processes import SimProcess
 
-RETRANSMIT_S, RETRANSMIT_S_MAX = 0.2, 5.0
+RETRANSMIT_S = 0.2
+RETRANSMIT_S_MAX = 5.0
 PIECES_MAX = 64
 """Approximate maximum number of packets for one write. It keeps a large value from making a simulation very slow."""
 
@@ -48,7 +49,8 @@ class Wire:
     )
 
     def __init__(self, source: str, target: str, latency_s: float, jitter_s: float) -> None:
-        self.source, self.target = source, target
+        self.source = source
+        self.target = target
         self.latency_s = latency_s
         """Minimum delivery time in seconds."""
         self.jitter_s = jitter_s
@@ -122,7 +124,10 @@ class Flow:
     )
 
     def __init__(self, wire: Wire, rng: Random, number: int, on_bytes: OnBytes | None) -> None:
-        self.wire, self.rng, self.number, self.on_bytes = wire, rng, number, on_bytes
+        self.wire = wire
+        self.rng = rng
+        self.number = number
+        self.on_bytes = on_bytes
         self.sender: SimTransport
         self.receiver: SimTransport
         self.queue: deque[tuple[float, float, bytes]] = deque()
@@ -170,7 +175,8 @@ class Flow:
             at = end
 
     def _push(self, data: bytes) -> None:
-        wire, size = self.wire, len(data)
+        wire = self.wire
+        size = len(data)
         reach_s = self.sender.loop.now_s + wire.delay_s(self.rng)
         self.due_s = due_s = max(reach_s, self.due_s) + size / wire._bytes_per_s
         self.queue.append((due_s, reach_s, data))
@@ -178,7 +184,8 @@ class Flow:
 
     def reschedule(self) -> None:
         """Recompute the arrival times of queued packets after a bandwidth change. A partly sent packet starts over."""
-        due_s, bytes_per_s = self.sender.loop.now_s, self.wire._bytes_per_s
+        due_s = self.sender.loop.now_s
+        bytes_per_s = self.wire._bytes_per_s
         pieces, self.queue = self.queue, deque()
         for _, reach_s, data in pieces:
             due_s = max(reach_s, due_s) + len(data) / bytes_per_s
@@ -205,7 +212,8 @@ class Flow:
         if armed_s != self.armed_s:
             return
         self.armed_s = inf
-        queue, receiver = self.queue, self.receiver
+        queue = self.queue
+        receiver = self.receiver
         if not queue or self.wire._is_blocked or self.is_lost or not receiver.takes_bytes:
             return
         now_s = receiver.loop.now_s
@@ -240,7 +248,9 @@ class Flow:
         """
         self.is_cut = True
         kept = int(self.rng.random() * (self.queued_bytes + 1))
-        pieces, self.queue, self.queued_bytes = self.queue, deque(), 0
+        pieces = self.queue
+        self.queue = deque()
+        self.queued_bytes = 0
         for due_s, reach_s, data in pieces:
             data = data[: kept - self.queued_bytes]
             if not data:
@@ -269,8 +279,11 @@ class SimTransport(asyncio.Transport):
     """One end of a simulated connection. It behaves like asyncio's socket transport."""
 
     def __init__(self, loop: SimLoop, process: SimProcess, into: Flow, out: Flow, socket_bytes: int) -> None:
-        self.loop, self.process, self._socket_bytes = loop, process, socket_bytes
-        self._into, self._out = into, out
+        self.loop = loop
+        self.process = process
+        self._socket_bytes = socket_bytes
+        self._into = into
+        self._out = out
         into.receiver = out.sender = self
         self._protocol: asyncio.Protocol
         self._is_connected = self._is_closing = self._has_ended = self._is_gone = self._has_unread = False
@@ -278,7 +291,8 @@ class SimTransport(asyncio.Transport):
         self._is_paused = False
         self.is_powered_off = False
         """True if this end of the connection is on a machine that has lost power, and so responds to nothing."""
-        self._high, self._low = 64 * 1024, 16 * 1024
+        self._high = 64 * 1024
+        self._low = 16 * 1024
 
     # -- the `asyncio.Transport` interface
 

@@ -85,7 +85,9 @@ class SimHost:
 
     def __init__(self, world: SimWorld, index: int, config: Config) -> None:
         """Create host number `index`. `config` is the content of its cluster file."""
-        self.world, self.index, self.config = world, index, config
+        self.world = world
+        self.index = index
+        self.config = config
         self.name = config.nodes[index].id
         self.rng = world.stream(f"host {self.name}")
         self.replica = index
@@ -153,7 +155,8 @@ class SimHost:
                 f'{self.name} may have lost acknowledged writes to a store with durability "os"; '
                 "pass accept_data_loss=True to start it anyway"
             )
-        self.has_lost, self.has_run = False, True
+        self.has_lost = False
+        self.has_run = True
         self.incarnation += 1
         self.death = None
         loop = self.world.loop
@@ -161,7 +164,8 @@ class SimHost:
         self.world.network.on_process_start(process)
         if self.served.done():
             self.served = loop.create_future()
-        self.ended, self._stopping = loop.create_future(), loop.create_future()
+        self.ended = loop.create_future()
+        self._stopping = loop.create_future()
         try:
             self._build(process)
         except StorageError as error:
@@ -173,16 +177,20 @@ class SimHost:
     def replace_disk(self) -> None:
         """Replace the disk with an empty one, so that the next process has a new node id. The node must be down."""
         assert self.process is None, f"{self.name} is running; stop it first"
-        world, before = self.world, self.disk
+        world = self.world
+        before = self.disk
         if world.on_disk_lost is not None:
             world.on_disk_lost(self.replica)
         self.replica = world.replicas
         world.replicas += 1
         self.disk = SimDisk(self.replica, before.rng)
-        self.disk.on_durable, self.disk.on_written = before.on_durable, before.on_written
+        self.disk.on_durable = before.on_durable
+        self.disk.on_written = before.on_written
         self.node_id = self.rng.getrandbits(64) or 1
         self.incarnation = self.since = 0
-        self.is_bound, self.is_clean, self.first = False, True, None
+        self.is_bound = False
+        self.is_clean = True
+        self.first = None
 
     def backup(self) -> Backup:
         """Return a copy of the data directory in its current state."""
@@ -191,8 +199,10 @@ class SimHost:
     def restore(self, backup: Backup) -> None:
         """Replace the data directory with `backup`. The node must be down."""
         assert self.process is None, f"{self.name} is running; stop it first"
-        self.disk.rows, self.disk.keys = dict(backup.rows), sorted(backup.rows)
-        self.incarnation, self.is_bound = backup.incarnation, backup.is_bound
+        self.disk.rows = dict(backup.rows)
+        self.disk.keys = sorted(backup.rows)
+        self.incarnation = backup.incarnation
+        self.is_bound = backup.is_bound
         self.is_restored = True
 
     def _build(self, process: SimProcess) -> None:
@@ -201,7 +211,8 @@ class SimHost:
         self.engine = SimEngine(loop, process, self.disk, partial(self._die, process))
         identity = ProcessIdentity(self.name, self.node_id, self.incarnation, self.rng.getrandbits(63))
         runtime = sim_runtime(loop, process, self.clock)
-        self.since, self.is_clean = self.since if self.is_clean and self.since else self.incarnation, False
+        self.since = self.since if self.is_clean and self.since else self.incarnation
+        self.is_clean = False
         credentials = cast(Credentials, PlaintextCredentials())
         hooks = ProcessHooks(
             on_listening=lambda: None,
@@ -332,7 +343,8 @@ class SimWorld:
         `spares` is the number of extra hosts that can join later. Only their own configuration lists them. With `fifo`,
         each process runs its callbacks in asyncio's order instead of in random order.
         """
-        self.seed, self.config = seed, config
+        self.seed = seed
+        self.config = config
         self.is_repair_held = False
         """Whether the nodes that start from now on hold background repair (R182)."""
         self.notes_writers = False
@@ -412,7 +424,8 @@ class SimWorld:
         They receive the disk's number, the row's storage key and the key's new state.
         """
         for host in self.hosts:
-            host.disk.on_durable, host.disk.on_written = on_durable, on_written
+            host.disk.on_durable = on_durable
+            host.disk.on_written = on_written
 
     def note_write(self, client: str) -> None:
         """Record that a node has got a write from the client with this id."""
@@ -442,7 +455,8 @@ class SimWorld:
 
         Other threads, such as that of a `kvclient.sync` client, keep real time and real randomness.
         """
-        loop, thread = self.loop, get_ident()
+        loop = self.loop
+        thread = get_ident()
 
         def on_this_thread(real: Callable[..., T], virtual: Callable[..., T]) -> Callable[..., T]:
             return lambda *arguments: virtual(*arguments) if get_ident() == thread else real(*arguments)
@@ -472,7 +486,8 @@ class SimWorld:
     @contextmanager
     def _capture_logs(self) -> Generator[None, None, None]:
         """Redirect the "kvnode" logger to `on_event` and suppress its other output."""
-        log, handler = logging.getLogger("kvnode"), _LogForwarder(self)
+        log = logging.getLogger("kvnode")
+        handler = _LogForwarder(self)
         before = log.level, log.propagate
         log.setLevel(logging.INFO if self.on_event is not None else logging.CRITICAL + 1)
         log.propagate = False

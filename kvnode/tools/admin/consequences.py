@@ -63,7 +63,9 @@ def of_ring(before: Mapping[str, Any], planned: Mapping[str, Any]) -> list[str]:
 
 
 def _budget(store: str, tables: Tables, sizes: Sizes) -> Iterator[str]:
-    budget, evicts, used = int(tables[store]["bytes_max"]), tables[store]["when_full"] == "evict", sizes.get(store)
+    budget = int(tables[store]["bytes_max"])
+    evicts = tables[store]["when_full"] == "evict"
+    used = sizes.get(store)
     if used is not None and used > budget:
         effect = f"about {size(used - budget)} will be evicted" if evicts else "writes that grow it will be refused"
         yield f"holds {size(used)}, which is more than its budget of {size(budget)}, so {effect}"

@@ -189,7 +189,8 @@ def _failing_defaults(table: Table, nodes: Sequence[NodeStatus]) -> Iterator[str
     for name in table.stores:
         settings = table.settings(name)
         w, r = default_quorums(settings)
-        writes, reads = unwritable((settings.replicas, w)), unreadable((settings.replicas, r))
+        writes = unwritable((settings.replicas, w))
+        reads = unreadable((settings.replicas, r))
         for calls, count in [("calls", writes)] if writes == reads else [("writes", writes), ("reads", reads)]:
             if count:
                 groups.setdefault((calls, count), []).append(name)
@@ -271,7 +272,8 @@ def _known_to_peers(node: NodeStatus, nodes: Sequence[NodeStatus]) -> list[str]:
 
     Return an empty list if the node replied, or if the reports explain nothing.
     """
-    name, address = node["node"], node["address"]
+    name = node["node"]
+    address = node["address"]
     if node["state"] not in ("down", "unreachable"):
         return []
     if reached := [each["node"] for each in nodes if each.get("peers", {}).get(name) == UP]:
@@ -291,7 +293,8 @@ def _known_to_peers(node: NodeStatus, nodes: Sequence[NodeStatus]) -> list[str]:
 
 
 def _state(node: NodeStatus, is_local: bool) -> Iterator[str]:
-    name, state = node["node"], node["state"]
+    name = node["node"]
+    state = node["state"]
     why = f" ({node['error']})" if "error" in node else ""
     if state == SERVING:
         return
@@ -338,7 +341,8 @@ def _held_repair(nodes: Sequence[NodeStatus]) -> Iterator[str]:
 
 def _disk(node: NodeStatus) -> Iterator[str]:
     disk = node.get("disk") or {}
-    free, reserve = disk.get("free_bytes", -1), disk.get("reserve_bytes", 0)
+    free = disk.get("free_bytes", -1)
+    reserve = disk.get("reserve_bytes", 0)
     if disk.get("is_full"):
         yield (
             f"the disk of {node['node']} is full: {size(free)} free, with a reserve of {size(reserve)}; it"

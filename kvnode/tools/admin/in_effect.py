@@ -65,7 +65,8 @@ def from_replies(
 
 
 def _member(described: Mapping[str, Any], copy: Config) -> NodeConfig:
-    name, (host, _, port) = described["name"], described["address"].rpartition(":")
+    name = described["name"]
+    host, _, port = described["address"].rpartition(":")
     node = next((node for node in copy.nodes if node.id == name), NodeConfig(name, host, int(port)))
     return replace(node, zone=described["zone"], weight=described["weight"])
 
@@ -85,7 +86,8 @@ async def ask(
 
     A node that has not answered within `timeout_s`, here or for the command's `earlier` result, is not asked again.
     """
-    copy, state = saved_config.load(directory / statefile.CONFIG_FILE), statefile.load(directory)
+    copy = saved_config.load(directory / statefile.CONFIG_FILE)
+    state = statefile.load(directory)
     names = {each.id for each in state.nodes if each.state == "serving"} if state else set()
     loop = asyncio.get_running_loop()
     until_s = loop.time() + _SETTLE_S
@@ -134,7 +136,10 @@ async def _with_ring(copy: Config, nodes: Sequence[NodeStatus]) -> InEffect:
     latest = max(nodes, key=lambda node: (node["epoch"], bool(node.get("settings", {}).get("stores_differ"))))
     # This needs the longer timeout, because the node itself waits for a silent peer.
     ring = await _send(
-        copy, copy.node(latest["node"]), m.ChangeMembership(1, "", "", "", 0, b""), probe.CHANGE_TIMEOUT_S
+        copy,
+        copy.node(latest["node"]),
+        probe.describe_ring(),
+        probe.CHANGE_TIMEOUT_S,
     )
     return from_replies(copy, nodes, Table(ring.welcome), ring.message.stats)
 

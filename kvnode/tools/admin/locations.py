@@ -56,7 +56,8 @@ def merge_zones(zone_of: Mapping[str, str], places: Mapping[str, str]) -> dict[s
     first_nodes: dict[str, str] = {}
     for node in [name for name in zone_of if name in places]:
         neighbour = first_nodes.setdefault(places[node], node)
-        kept, dropped = merged[neighbour], merged[node]
+        kept = merged[neighbour]
+        dropped = merged[node]
         if kept != dropped:
             merged = {name: kept if zone == dropped else zone for name, zone in merged.items()}
     return merged
@@ -70,11 +71,13 @@ def mismatches(ring: Sequence[Location], reports: Reports) -> list[str]:
     ring = [each for each in ring if each.node in reports]
     zone_of = zones({each.node: reports[each.node] for each in ring})
     if len(zone_of) == len(ring) and len(set(zone_of.values())) > 1:
-        kind, places = "zone", zone_of
+        kind = "zone"
+        places = zone_of
         pairs = {(each.zone, places[each.node]) for each in ring}
         is_wrong = not len(pairs) == len({each.zone for each in ring}) == len(set(places.values()))
     else:
-        kind, places = "machine", hosts(ring, reports)
+        kind = "machine"
+        places = hosts(ring, reports)
         # Within a single zone, only their addresses keep the replicas apart.
         has_zones = len({each.zone for each in ring}) > 1
         pairs = {(each.zone if has_zones else each.host, places[each.node]) for each in ring}

@@ -59,13 +59,15 @@ def not_in_effect(path: Path, file: Config, effect: InEffect, overrides: Overrid
     ring_changes = [] if effect.is_ring_changing else edits.of_ring(running, asked)
     if changes := [*ring_changes, *edits.of_stores(running, asked)]:
         apply = shell.command("apply", *where) + later + _first_keep(_undone_by_apply(file, asked))
-        listed, why = some(changes, _LISTED_MAX), _why_not_taken(effect)
+        listed = some(changes, _LISTED_MAX)
+        why = _why_not_taken(effect)
         # No options are recorded for a start without a file, or for one by release 0.9 or older.
         if not overrides.data_dir and _lowers_quorums(running, asked) and not saved_config.is_saved_copy(path):
             apply += ". That lowers W or R, so first put any -w or -r of the cluster's start into the file"
         yield Pending(f"there are settings that are not in effect ({listed}): run {apply}{why}", True)
     if omitted := sorted({node.id for node in running.nodes} - {node.id for node in asked.nodes}):
-        listed, leave = some(omitted, _LISTED_MAX), shell.command("leave", "NODE", *where)
+        listed = some(omitted, _LISTED_MAX)
+        leave = shell.command("leave", "NODE", *where)
         yield Pending(f"the cluster file omits members ({listed}): add them to it, or remove each with {leave}", True)
     if keys := list(differences(running, asked, AppliedBy.RESTART)):
         down = shell.command("down", *where_to_stop)
@@ -81,7 +83,8 @@ def not_in_effect(path: Path, file: Config, effect: InEffect, overrides: Overrid
 
 
 def _lowers_quorums(running: Config, asked: Config) -> bool:
-    was, now = running.stores[DEFAULT_STORE], asked.stores[DEFAULT_STORE]
+    was = running.stores[DEFAULT_STORE]
+    now = asked.stores[DEFAULT_STORE]
     return now.w < was.w or now.r < was.r
 
 

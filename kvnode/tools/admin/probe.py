@@ -95,6 +95,11 @@ async def compact(host: str, port: int, cluster: str, begin: int, timeout_s: flo
     return dict((await request(host, port, cluster, m.CompactionRequest(1, begin), timeout_s)).message.stats)
 
 
+def describe_ring() -> m.ChangeMembership:
+    """Return the request for the state of the ring, which changes nothing."""
+    return m.ChangeMembership(number=1, what="", node="", by="", options=0, ring=b"")
+
+
 async def change(addresses: Iterable[tuple[str, int]], cluster: str, change_request: m.ChangeMembership) -> Stats:
     """Send a membership change or query to the first of these nodes that is serving. Raises ProbeError."""
     is_decision = change_request.what and not change_request.options & m.CHANGE_DRY_RUN

@@ -28,6 +28,6 @@ async def get(found: Target, node: str, store: str, key: str, timeout_s: float) 
     host, port = dict(zip(found.names, found.addresses, strict=True)).get(
         node, table.addresses[table.names.index(node)]
     )
-    query = Get(1, name, 0, 1, max(1, int(timeout_s * 1000)), 1)
+    query = Get(number=1, name=name, strong=0, r=1, timeout_ms=max(1, int(timeout_s * 1000)), explain=1)
     reply = await probe.request(host, port, found.cluster, query, timeout_s)
     return item_from_body(key, reply.message.body, reply.message.explanation)

@@ -22,7 +22,9 @@ class StartReport:
     def __init__(self, planned: Config, config: Path | None, data_dir: Path | None, *, is_restored: bool) -> None:
         """`config` and `data_dir` are the options that have selected the `planned` cluster."""
         self.directory = _shortened(planned.data_dir)
-        self._planned, self._config, self._data_dir = planned, config, data_dir
+        self._planned = planned
+        self._config = config
+        self._data_dir = data_dir
         self._before = plan.last_served(planned.data_dir)
         # Nodes that were started one by one have data, but no saved configuration.
         has_data = any(os.path.exists(planned.data_dir / node.id) for node in planned.nodes)
@@ -37,7 +39,8 @@ class StartReport:
         for child in sorted(children, key=lambda child: child.state != "down"):  # the others may only wait for those
             if child.state != "serving":
                 warn(_describe_failure(child.id, reply["last_words"].get(child.id, "")))
-        running, effect = {child.id for child in children if child.pid}, None
+        running = {child.id for child in children if child.pid}
+        effect = None
         if running and with_settings:  # before the table, after which a script may use or stop the cluster
             with suppress(ConfigError, statefile.LocalError):  # the directory is gone, which the supervisor reports
                 # Nodes that have only just started may be busy.

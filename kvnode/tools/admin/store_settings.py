@@ -38,7 +38,9 @@ def message(what: str, tables: Mapping[str, Mapping[str, Any]], options: int = 0
 
     `what` is SET_STORES to replace all settings, or DECLARE_STORES to add stores.
     """
-    return m.ChangeMembership(1, what, "", "", options, msgpack.packb(store_tables.portable(tables)))
+    return m.ChangeMembership(
+        number=1, what=what, node="", by="", options=options, ring=msgpack.packb(store_tables.portable(tables))
+    )
 
 
 def parse_reply(stats: Mapping[str, Any]) -> Outcome:

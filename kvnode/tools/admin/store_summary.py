@@ -20,7 +20,8 @@ Fields = Mapping[str, Any]
 def quorums(fields: Fields) -> dict[str, Any]:
     """Return a store's N, the W and R of its default calls, and the number of nodes that may fail, for `--json`."""
     settings = parse_settings(dict(fields))
-    n, (w, r) = settings.replicas, default_quorums(settings)
+    n = settings.replicas
+    w, r = default_quorums(settings)
     may_fail = {"default_writes": n - w, "default_reads": n - r, "strong": n - settings.quorum}
     return {"n": n, "w": w, "r": r, "may_fail": may_fail}
 
@@ -97,7 +98,8 @@ def tables(stores: Mapping[str, Fields]) -> str:
     lines = [_HEADERS, *(_row(name, fields) for name, fields in stores.items())]
     parts: list[Sequence[Sequence[Any]]] = [lines]
     if output.is_terminal(sys.stdout):
-        n, w = _HEADERS.index("replicas"), _HEADERS.index("W")
+        n = _HEADERS.index("replicas")
+        w = _HEADERS.index("W")
         parts = [[(*line[:n], *line[n + 1 : w]) for line in lines], [(line[0], line[n], *line[w:]) for line in lines]]
     return output.paragraphs([output.table(headers, rows) for headers, *rows in parts])
 

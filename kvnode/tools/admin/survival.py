@@ -37,8 +37,10 @@ def critical_now(table: Table, nodes: Sequence[NodeStatus]) -> Critical:
     down = set(table.names) - (serving & _reached(nodes) or serving)
     down.update(disk_faults({node["node"]: node for node in nodes}))
 
-    ring, reports = locations.declared(table), locations.reported(nodes)
-    hosts, real_zones = locations.hosts(ring, reports), locations.zones(reports)
+    ring = locations.declared(table)
+    reports = locations.reported(nodes)
+    hosts = locations.hosts(ring, reports)
+    real_zones = locations.zones(reports)
     zones = {each.node: each.zone for each in ring}
     # The ring may have other names for the zones, so the two are mixed only for nodes that are lost anyway.
     knows_zones = bool(real_zones) and zones.keys() - down <= real_zones.keys()

@@ -97,7 +97,8 @@ def _check_not_another(loaded: Config, config: Path | None, data_dir: Path | Non
     other = discovery.listening_on({(node.host, node.port) for node in loaded.nodes})
     if other is None or other == own:
         return
-    file, origin = plan.origin(config), discovery.origin(other)
+    file = plan.origin(config)
+    origin = discovery.origin(other)
     if data_dir is None and origin == file:
         return
     fact = f"the cluster in {own} is not running, and the cluster in {other} has its ports"
@@ -187,7 +188,8 @@ def _check_one_cluster(config: Path | None, data_dir: Path | None) -> None:
     """Raise InvalidRequest if the cluster file and the data directory belong to different clusters."""
     if config is None or data_dir is None or not (data_dir / statefile.CONFIG_FILE).exists():
         return
-    configured, started = from_file(config), from_file(data_dir / statefile.CONFIG_FILE)
+    configured = from_file(config)
+    started = from_file(data_dir / statefile.CONFIG_FILE)
     nodes = dict(zip(configured.names, configured.addresses, strict=True))
     shared = [
         nodes[name] == address for name, address in zip(started.names, started.addresses, strict=True) if name in nodes
@@ -240,7 +242,8 @@ def find_directory_to_stop(config: Path | None, data_dir: Path | None) -> Path:
     """
     if data_dir is not None:
         return find_directory(config, data_dir)
-    running, file = discovery.clusters(), plan.origin(config)
+    running = discovery.clusters()
+    file = plan.origin(config)
     started = sorted(directory for directory in running if discovery.origin(directory) == file)
     try:
         directory = find_directory(config, None)

@@ -108,7 +108,8 @@ class ProcessTree:
             ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
         self._known: set[int] = set()
         self._foreign: set[int] = set()
-        self._foreign, self._known = self.members(), set()
+        self._foreign = self.members()
+        self._known = set()
         self.exit_codes: dict[int, int | None] = {}
         """Maps the id of each tracked child process to its exit code, or to None while it runs.
 

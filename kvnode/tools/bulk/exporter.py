@@ -109,7 +109,7 @@ async def export(kv: Kv, job: ExportJob) -> Exported:
     """
     path = job.output or destination.STANDARD
     if path == destination.STANDARD and output.is_terminal(sys.stdout):
-        return await _write(kv, job, LineWriter(_echo_lines, is_threaded=True), None, 0)
+        return await _write(kv, job, LineWriter(_echo_lines, is_threaded=True), last=None, count=0)
     try:
         with destination.writing(path, "export", resumable_as=_identity(job)) as file:
             if destination.regular_file(path) is None:
@@ -141,7 +141,7 @@ def _line_writer(file: IO[bytes]) -> LineWriter:
 async def _to_stream(kv: Kv, job: ExportJob, stream: IO[bytes]) -> Exported:
     writer = _line_writer(stream)
     try:
-        return await _write(kv, job, writer, None, 0)
+        return await _write(kv, job, writer, last=None, count=0)
     except BrokenPipeError:
         raise
     except BaseException as error:  # mark the output as incomplete
@@ -168,12 +168,16 @@ def _truncate_to_last_line(file: IO[bytes]) -> tuple[jsonl.Line | None, int]:
 
     An incomplete final line is removed first. A file that is too old to resume (`RESUME_S`) is emptied.
     """
-    last, count, end = b"", 0, 0
+    last = b""
+    count = 0
+    end = 0
     file.seek(0)
     if time.time() - os.fstat(file.fileno()).st_mtime < RESUME_S:
         for raw in file:
             if raw.endswith(b"\n"):
-                last, count, end = raw, count + 1, end + len(raw)
+                last = raw
+                count = count + 1
+                end = end + len(raw)
     file.truncate(end)
     file.seek(end)
     return jsonl.parse(last), count

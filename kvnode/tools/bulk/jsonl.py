@@ -244,7 +244,9 @@ def _parse_siblings(fields: dict[str, Any], text: str) -> list[bytes | RawJson]:
     )
     if not siblings or not are_contents:
         raise InvalidRequest('"siblings" must be a list of {"value": ...}, {"json": ...} or {"base64": ...}')
-    written, at, found = _raw_member(text, "siblings"), 0, []
+    written = _raw_member(text, "siblings")
+    at = 0
+    found = []
     for each in siblings:
         own, at = raw_json_at(written, written.index("{", at))
         found.append(parse_content(each, own))
@@ -271,7 +273,8 @@ def _raw_member(text: str, member: str) -> RawJson:
 
 def members(text: str) -> dict[str, str]:
     """Return the verbatim JSON of each member by its name. `text` must be a valid JSON object with a member."""
-    found, at = {}, text.index("{")
+    found = {}
+    at = text.index("{")
     while text[at] != "}":
         name, at = _skimming.raw_decode(text, _after_space(text, at + 1))
         start = _after_space(text, _after_space(text, at) + 1)
@@ -342,7 +345,8 @@ def dump_all(store: str, items: list[Item]) -> list[bytes]:
     This is a faster form of `dump` that copies most JSON values without decoding them. A property test checks that the
     two give the same result.
     """
-    head, lines = f'{{"store":{as_json(store)},"key":'.encode(), []
+    head = f'{{"store":{as_json(store)},"key":'.encode()
+    lines = []
     for item in items:
         content = item_content(item)
         if content and content[0] == TAG_JSON and not item.state and _is_inline_json(raw := content[1:]):
@@ -408,7 +412,9 @@ def _on_one_line(text: str) -> str:
 
 def item_json(item: Item) -> str:
     """Format an item as one JSON object with key, value (or base64), etag, created_at and expires_at."""
-    text, created, expires = json_text(item), item.created_at, item.expires_at
+    text = json_text(item)
+    created = item.created_at
+    expires = item.expires_at
     content = f'"base64":"{_base64(item)}"' if text is None else f'"value":{_on_one_line(text)}'
     rest = {
         "etag": item.etag,

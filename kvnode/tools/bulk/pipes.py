@@ -85,7 +85,9 @@ class LineWriter:
         """
         if self._writing is not None:
             await asyncio.shield(self._writing)
-        lines, self._lines, self._chars = self._lines, [], 0
+        lines = self._lines
+        self._lines = []
+        self._chars = 0
         if not self._is_threaded:
             self._write(lines)
             return

@@ -108,7 +108,8 @@ def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: C
         except ValueError as error:
             raise kvclient.ConfigError(str(error)) from error
         with History(calls_max=plan.calls_max) as history:
-            journal, log = history._log.share(), cluster.faults._log
+            journal = history._log.share()
+            log = cluster.faults._log
             journal.claim(log.addresses)
             tell(f"started a temporary cluster at {url}; the seed is {plan.seed}")
             with ExitStack() as services, ExitStack() as faults:
@@ -179,7 +180,8 @@ class _Runs:
 
     def supervise(self, environment: Mapping[str, str], heal: Callable[[], None]) -> None:
         """Run the program, and call `heal` once: before the signal that ends its time, or else at the end."""
-        plan, is_healed = self.plan, False
+        plan = self.plan
+        is_healed = False
         while not is_healed and self._may_run():
             began_ns = self.log.now_ns()
             program = Program(plan.command, environment, plan.umask, sys.stderr.fileno() if plan.owns_stdout else None)

@@ -12,16 +12,20 @@ class Ticker:
     """Follows a cluster's faults, and those of the program's calls."""
 
     def __init__(self, log: FaultLog, zero_ns: int, tell: Callable[[str], None]) -> None:
-        self._log, self._zero_ns, self._tell = log, zero_ns, tell
+        self._log = log
+        self._zero_ns = zero_ns
+        self._tell = tell
         self._began_ns = self._injections = 0
         self._is_healthy = True
 
     def poll(self) -> None:
         """Tell what has happened since the last poll."""
-        faults, injections = list(self._log.faults), self._log.all_injections()
+        faults = list(self._log.faults)
+        injections = self._log.all_injections()
         events = [(fault.began_ns, fault.text) for fault in faults if fault.began_ns > self._began_ns]
         if events:
-            self._began_ns, self._is_healthy = events[-1][0], False
+            self._began_ns = events[-1][0]
+            self._is_healthy = False
         if not self._is_healthy and (ended_ns := max(fault.ended_ns for fault in faults)) < inf:
             self._is_healthy = True
             events.append((int(ended_ns), "the nodes are healed"))

@@ -38,9 +38,12 @@ class Timer:
         begin_faults: Callable[[], object],
         tell: Callable[[str], None],
     ) -> None:
-        self._journal, self._faults = journal, faults
-        self._duration_s, self._repeats = duration_s, repeats
-        self._begin_faults, self._tell = begin_faults, tell
+        self._journal = journal
+        self._faults = faults
+        self._duration_s = duration_s
+        self._repeats = repeats
+        self._begin_faults = begin_faults
+        self._tell = tell
         self._has_called = False
         self._due_s = self._now_s() + duration_s
         self._until_s = self._due_s

@@ -129,7 +129,8 @@ class _Commands(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Look up a command, and suggest the closest one for an unknown name."""
-        name, node = args[0], "".join(args[1:2])
+        name = args[0]
+        node = "".join(args[1:2])
         if name in ("log", "logs"):
             logs_at = statefile.DEFAULT_DATA_DIR / statefile.LOGS
             raise click.UsageError(f"unknown command {name}; by default, `kvnode up` writes its logs to {logs_at}", ctx)

@@ -124,7 +124,9 @@ class ApplyRunner(ChangeRunner):
         super().__init__(
             cluster.target, ChangeRequest("apply", str(file), ring=pack_ring(ring_record(config))), **flags
         )
-        self._cluster, self._config, self._unchanged_ok = cluster, config, unchanged_ok
+        self._cluster = cluster
+        self._config = config
+        self._unchanged_ok = unchanged_ok
         self._tables = store_tables.to_tables(config.stores)
         self._shown: Outcome | None = None
         """The changes of store settings that were previewed to the user, or None if the settings stay as they are."""
@@ -307,7 +309,8 @@ class ApplyRunner(ChangeRunner):
 
     def _must_wait(self, change: Change, ring: Stats) -> bool:
         """Return whether `change` sets the W or R of a store that has more replicas in `ring` than in the file."""
-        store, replicas = self._config.stores.get(change.store), _replicas(ring, change.store)
+        store = self._config.stores.get(change.store)
+        replicas = _replicas(ring, change.store)
         return change.key in ("w", "r") and store is not None and store.replicas < replicas
 
     def _apply_stores(self, *, is_final: bool = False) -> None:
@@ -335,7 +338,8 @@ class ApplyRunner(ChangeRunner):
         `is_final` means that no further change of them follows, so the nodes reload that file.
         """
         if self._supervised:
-            path, text = str(Path(self._request.node).absolute()), self._config.to_toml()
+            path = str(Path(self._request.node).absolute())
+            text = self._config.to_toml()
             with suppress(LocalError):  # a supervisor of release 0.3 lacks the request; `status` shows a stale copy
                 statefile.send_request(
                     self._supervised, START_S, do="stores", config=path, text=text, is_final=is_final
@@ -345,7 +349,8 @@ class ApplyRunner(ChangeRunner):
     def _send_stores(self, *, dry_run: bool, if_epoch: int = 0) -> Outcome:
         from kvnode.tools.admin import store_settings
 
-        found, tables = self._found, dict(self._tables)
+        found = self._found
+        tables = dict(self._tables)
         for change in () if dry_run else self._deferred:
             tables[change.store] = {**tables[change.store], change.key: change.was}
         return asyncio.run(

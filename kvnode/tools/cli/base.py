@@ -84,7 +84,8 @@ class Command(click.Command):
             option.multiple = True
         given, _, _ = click.Command(self.name, params=params).make_parser(ctx).parse_args(args[:])
         for option in single:
-            name, values = max(option.opts, key=len), given.get(option.name or "", [])
+            name = max(option.opts, key=len)
+            values = given.get(option.name or "", [])
             if len(set(values)) < 2:
                 continue
             if name in _SELECTING.get(self.name or "", ()):
@@ -93,7 +94,8 @@ class Command(click.Command):
 
     def invoke(self, ctx: click.Context) -> Any:
         """Configure logging, then run the command."""
-        level, as_json = ctx.params.pop("log_level"), ctx.params.pop("log_json")
+        level = ctx.params.pop("log_level")
+        as_json = ctx.params.pop("log_json")
         if level:
             os.environ[logs.LEVEL_VARIABLE] = level
         if as_json:

@@ -234,7 +234,8 @@ def restore(
             return
         notice(f"{file}: {summary.describe()}")
         if only is not None:
-            part, window = Part(only, prefix or "", overwrite, into), Window(since, until) if since or until else None
+            part = Part(only, prefix or "", overwrite, into)
+            window = Window(since, until) if since or until else None
             check_part(summary, part)
             if dry_run:
                 done = _preview(cluster, job, opened, summary, part, window, as_lines=as_lines, is_quiet=as_json)

@@ -244,7 +244,8 @@ def _catch_signals(interrupted: threading.Event, stack: ExitStack) -> None:
 
 def _exit_code(outcome: Outcome, allow_unchecked: Sequence[str], *, fail_on_anomalies: bool) -> tuple[int, str]:
     """Return the exit code, and a message with its cause."""
-    report, runs = outcome.report, outcome.exit_codes
+    report = outcome.report
+    runs = outcome.exit_codes
     if report.violations:
         return VIOLATED, "The calls violate a guarantee of kvnode; please report that with the page."
     if codes := [code for code in runs if code]:

@@ -31,7 +31,8 @@ def compact(cluster: ClusterOptions, as_json: bool) -> None:
     Tombstones stay until gc_grace has passed, and the write-ahead log keeps its size. A node that is down is reported,
     and the exit code is 1. With --address, only the given nodes are compacted.
     """
-    found, started = cluster.target, time.monotonic()
+    found = cluster.target
+    started = time.monotonic()
     nodes = asyncio.run(_compact(found))
     seconds = round(time.monotonic() - started, 1)
     is_complete = not any("error" in node for node in nodes)
@@ -71,14 +72,17 @@ async def _compact_node(found: target.Target, at: int, done: list[float]) -> Sta
     """
     from kvnode.tools.admin import probe
 
-    name, (host, port), failures = found.names[at], found.addresses[at], 0
+    name = found.names[at]
+    host, port = found.addresses[at]
+    failures = 0
     try:
         first = stats = await probe.compact(host, port, found.cluster, 1)
         while stats["running"]:
             done[at] = min(0.99, max(done[at], stats["done"]))
             await asyncio.sleep(POLL_S)
             try:
-                stats, failures = await probe.compact(host, port, found.cluster, 0), 0
+                stats = await probe.compact(host, port, found.cluster, 0)
+                failures = 0
             except probe.ProbeError:
                 failures += 1
                 if failures > _FAILED_POLLS_MAX:

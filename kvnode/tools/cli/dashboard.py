@@ -16,7 +16,6 @@ from typing import cast
 
 import kvclient
 from kvclient.internal import Table, degraded_nodes, describe_cause
-from kvclient.wire.client_messages import ChangeMembership
 from kvclient.wire.status import NodeStatus
 from kvnode.config import Config, is_loopback
 from kvnode.local import partition, statefile
@@ -70,7 +69,8 @@ class DashboardBackend:
         """Return the cluster summary that the gateway's dashboard displays, given each node's status report."""
         statuses = cast("Sequence[NodeStatus]", nodes)
         await self._follow_ring(statuses)
-        state, table = self._supervised(), self._table
+        state = self._supervised()
+        table = self._table
         # Nodes report `writable` only to users who are not admins, whose check would count as an error.
         if any("writable" in node for node in statuses):
             self._is_admin = False
@@ -145,9 +145,10 @@ class DashboardBackend:
         latest = max(nodes, key=lambda node: node.get("epoch", -1))
         if latest.get("epoch", -1) > self._ring.get("epoch", -1):
             host, _, port = latest["address"].rpartition(":")
-            addresses, name = [(host, int(port))], self._config.cluster_name
+            addresses = [(host, int(port))]
+            name = self._config.cluster_name
             with contextlib.suppress(probe.ProbeError):  # the next poll retries
-                ring = await probe.change(addresses, name, ChangeMembership(1, "", "", "", 0, b""))
+                ring = await probe.change(addresses, name, probe.describe_ring())
                 # The table is fetched second, so it is never older than the ring.
                 self._ring, self._table = ring, await probe.table(addresses, name)
 

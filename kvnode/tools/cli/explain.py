@@ -42,7 +42,8 @@ def format_explanation(stats: Stats) -> str:
 
 def build_parts(stats: Stats) -> Parts:
     """Convert the result of `Store.explain` to a title, table rows and notes."""
-    names, versions = _BallotNames(stats), ReplicaVersions(stats["replicas"])
+    names = _BallotNames(stats)
+    versions = ReplicaVersions(stats["replicas"])
     first, *others = (replica["node"] for replica in stats["replicas"])
     is_strong = stats["default_read"] is None
     read = f"get (strong): {_strong(stats, names)}" if is_strong else _eventual(stats, versions)
@@ -106,7 +107,8 @@ def _row(replica: Stats, versions: ReplicaVersions) -> list[object]:
 def _value(copy: Stats | None) -> str:
     if copy is None or "begins" not in copy:
         return "(deleted)" if copy else "(absent)"
-    text, remarks = sanitize_line(copy["begins"]), []
+    text = sanitize_line(copy["begins"])
+    remarks = []
     if not text or text.endswith("..."):
         remarks.append(copy["value"])
     if "expires_ms" in copy:
@@ -157,7 +159,8 @@ def _operations(stats: Stats, versions: ReplicaVersions) -> Iterator[str]:
     for replica in stats["replicas"]:
         if "error" in replica:
             continue
-        counts, lacks = operations(replica["shows"]), versions.missing_operations(replica["node"])
+        counts = operations(replica["shows"])
+        lacks = versions.missing_operations(replica["node"])
         origins = ", ".join(f"{count:,} from {names.get(origin, origin)}" for origin, count in counts.items())
         has = f"{replica['node']} has operations: {origins}" if origins else f"{replica['node']} has no operations"
         yield f"{has}; {lacks:,} missing" if lacks else has
@@ -191,7 +194,8 @@ def _agreement(stats: Stats, versions: ReplicaVersions) -> str:
 
 def _eventual(stats: Stats, versions: ReplicaVersions) -> str:
     """Describe the results that a default read can have: the newest among its coordinator and any R - 1 others."""
-    r, reached = stats["default_read"]["r"], stats["default_read"]["replicas"]
+    r = stats["default_read"]["r"]
+    reached = stats["default_read"]["replicas"]
     read = f"get (R={r})"
     if len(reached) < r:
         return f"{read} fails: it reaches {len(reached)} of {len(stats['replicas'])} replicas"

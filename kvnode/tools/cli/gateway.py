@@ -136,7 +136,7 @@ def load_stores(config: Config, table: GatewayConfig) -> dict[str, DaprStore]:
     from kvnode.dapr import component_files
     from kvnode.dapr.settings import DaprStore
 
-    prefix = component_files.key_prefix("appid", "", table.app_id, "")
+    prefix = component_files.key_prefix("appid", name="", app_id=table.app_id, namespace="")
     stores = {name: DaprStore(name, name, prefix) for name in config.stores}
     if table.resources_path:
         stores |= component_files.load(Path(table.resources_path), table.app_id)

@@ -35,7 +35,8 @@ def hot(cluster: ClusterOptions, as_json: bool, limit: int) -> None:
         output.notice(f"{name} is not counted: {why}")
     if len(missing) == len(nodes):
         raise ProbeError("no node reported its hot keys; see `kvnode status`")
-    keys, tags = hottest(nodes)[:limit], hottest(nodes, "tag")[:limit]
+    keys = hottest(nodes)[:limit]
+    tags = hottest(nodes, "tag")[:limit]
     if as_json:
         output.echo(json.dumps({"hot": keys, "hot_tags": tags, "not_counted": list(missing)}))
         return

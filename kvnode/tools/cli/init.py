@@ -106,7 +106,8 @@ def init(
         where = f"{per_host} on each host."
     else:
         count = max(enough, plan.cores()) if nodes == plan.AUTO else nodes or enough
-        config, where = plan.default(count), _LOCAL
+        config = plan.default(count)
+        where = _LOCAL
     if existing is not None:
         least = len(config.nodes) if nodes == plan.AUTO else replication.replicas or 0
         config = _based_on(existing, config, nodes or max(least, len(existing.nodes)))
@@ -177,8 +178,10 @@ def _on_hosts(hosts: list[tuple[str, str]], nodes: int) -> list[NodeConfig]:
 
 
 def _next_steps(file: Path, config: Config) -> str:
-    hosts, copies = len({node.host for node in config.nodes}), config.stores["default"].replicas
-    first, described = config.nodes[0].id, f"{file} describes {output.counted(len(config.nodes), 'node')} on"
+    hosts = len({node.host for node in config.nodes})
+    copies = config.stores["default"].replicas
+    first = config.nodes[0].id
+    described = f"{file} describes {output.counted(len(config.nodes), 'node')} on"
     if hosts == 1:
         return f"{described} this machine; start the cluster with {shell.command('up', '--config', file)}"
     few = f"\nwith {hosts} hosts, some keys have two of their {copies} replicas on one host; use {copies} hosts"

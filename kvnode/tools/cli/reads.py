@@ -181,7 +181,8 @@ class _Notices(logging.Handler):
 @contextmanager
 def _showing_warnings() -> Iterator[None]:
     """A context manager that prints the client's warnings about incomplete key listings to stderr."""
-    log, handler = logging.getLogger("kvclient.ops.scan"), _Notices(logging.WARNING)
+    log = logging.getLogger("kvclient.ops.scan")
+    handler = _Notices(logging.WARNING)
     log.addHandler(handler)
     log.propagate = False  # the command's log would repeat each warning
     try:

@@ -44,7 +44,8 @@ def repair(cluster: ClusterOptions, as_json: bool) -> None:
     sent and repaired on both sides. A range is one partition of all stores with the same replica count. A node that is
     down is reported, and the exit code is 1. With --address, only the given nodes start comparisons.
     """
-    found, store = cluster.target, cluster.store
+    found = cluster.target
+    store = cluster.store
     if store:
         store_prefix(store)
         with suppress(KvError):  # unreachable nodes are reported below

@@ -30,7 +30,8 @@ from kvnode.tools.admin.transfer_meter import TransferMeter
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import ClusterOptions, json_option, target_options
 
-ABORTED, REFUSED = 1, 4
+ABORTED = 1
+REFUSED = 4
 POLL_S = 0.2
 START_S = 90.0
 """Seconds to wait for a newly started node to ask to join the cluster.
@@ -273,8 +274,11 @@ class ChangeRunner:
     def __init__(
         self, found: target.Target, request: ChangeRequest, *, dry_run: bool, yes: bool, as_json: bool
     ) -> None:
-        self._found, self._request = found, request
-        self._dry_run, self._yes, self._as_json = dry_run, yes, as_json
+        self._found = found
+        self._request = request
+        self._dry_run = dry_run
+        self._yes = yes
+        self._as_json = as_json
         self._supervised = found.data_dir if found.data_dir and statefile.is_supervised(found.data_dir) else None
         self._extra: dict[str, Any] = {}
         """Additional fields to include in the command's `--json` output."""
@@ -362,7 +366,8 @@ class ChangeRunner:
         """Ask the `nodes` of a planned ring where they run, and return a warning if that ring disagrees (R236)."""
         from kvnode.tools.admin import probe
 
-        declared, addresses = [], []
+        declared = []
+        addresses = []
         for node in nodes:
             host, _, port = node["address"].rpartition(":")
             declared.append(Location(node["zone"], host_name(host), node["name"]))
@@ -456,9 +461,12 @@ class ChangeRunner:
         """Show progress until the change has finished and every node has dropped the data that it no longer owns."""
         from kvnode.tools.admin import probe
 
-        title, done, is_reported = f"ring {stats['epoch']}: {stats['what']}", -1, False
+        title = f"ring {stats['epoch']}: {stats['what']}"
+        done = -1
+        is_reported = False
         moved_s = replied_s = reported_s = time.monotonic()
-        meter, is_transfer = TransferMeter(stats["epoch"], moved_s), stats["is_joint"]
+        meter = TransferMeter(stats["epoch"], moved_s)
+        is_transfer = stats["is_joint"]
         # The full title would not fit next to the reasons.
         with output.progress(f"ring {stats['epoch']}", None) as advance:
             while stats["is_joint"] or stats["waits_for"]:
@@ -474,7 +482,8 @@ class ChangeRunner:
                     output.notice(f"{title}; waiting: {reasons(stats)}")
                 time.sleep(POLL_S)
                 try:
-                    stats, replied_s = send_change(self._found, QUERY), time.monotonic()
+                    stats = send_change(self._found, QUERY)
+                    replied_s = time.monotonic()
                     meter.update(stats["progress"], replied_s)
                 except probe.ProbeError:  # the queried node may be the one that is leaving
                     if time.monotonic() - replied_s > NO_REPLY_S:

@@ -125,7 +125,8 @@ class ClusterStatus:
         from kvclient.internal import degraded_nodes
         from kvnode.tools.admin import diagnosis, store_summary, survival
 
-        self._cluster, self._ring = cluster, ring
+        self._cluster = cluster
+        self._ring = ring
         roles = {node["name"]: node["state"] for node in ring["nodes"]} if ring else {}
         zones = table.zones if table else {}
         self.nodes = [with_role(with_zone(node, zones), roles) for node in nodes]
@@ -318,9 +319,11 @@ def status_notes(nodes: Sequence[NodeStatus]) -> list[str]:
     They cover tombstones that cannot be purged until a replica returns (R35), Paxos proposals with an unknown outcome,
     stuck transactions, peers with another version of the ring, and peers that are much busier than the rest.
     """
-    notes, lacks_quorum = [], any(node.get("without_quorum") for node in nodes)
+    notes = []
+    lacks_quorum = any(node.get("without_quorum") for node in nodes)
     for node in nodes:
-        deleted, proposals = node.get("tombstones") or {}, node.get("proposals") or {}
+        deleted = node.get("tombstones") or {}
+        proposals = node.get("proposals") or {}
         for other, count in sorted((deleted.get("waits_for") or {}).items()):
             notes.append(f"{node['node']}: {counted(count, 'tombstone')} cannot be purged until {other} is available")
         if proposals.get("undecided", 0) > _UNDECIDED_MAX:
@@ -355,8 +358,11 @@ def _link_notes(node: NodeStatus) -> list[str]:
 
 def usage_lines(node: NodeStatus) -> list[str]:
     """Describe a node's session reads, watchers and CRDT operations. Unused features produce no line."""
-    ops, merging, lines = node.get("ops") or {}, node.get("merging") or {}, []
-    alone, forwarded = ops.get("session get", 0), ops.get("session get, sent on", 0)
+    ops = node.get("ops") or {}
+    merging = node.get("merging") or {}
+    lines = []
+    alone = ops.get("session get", 0)
+    forwarded = ops.get("session get, sent on", 0)
     if alone or forwarded:
         lines.append(f"{node['node']} has served {counted(alone, 'session read')} locally and forwarded {forwarded:,}")
     if node.get("watchers"):
@@ -375,7 +381,8 @@ def hint_lines(node: NodeStatus) -> list[str]:
 
     The list is usually empty.
     """
-    pending, dropped = node.get("hints_owed") or {}, node.get("hints_dropped") or {}
+    pending = node.get("hints_owed") or {}
+    dropped = node.get("hints_dropped") or {}
     silent = [name for name, state in (node.get("peers") or {}).items() if state == "silent"]
     lines = []
     if pending:
@@ -483,12 +490,11 @@ async def _table(found: target.Target, nodes: Sequence[NodeStatus]) -> Table | N
 
 async def _ring(found: target.Target, nodes: Sequence[NodeStatus]) -> Stats | None:
     """Fetch a description of the ring, or return None if no node provides one."""
-    from kvclient.wire.client_messages import ChangeMembership
     from kvnode.tools.admin import probe
 
     reachable = [address for address, node in zip(found.addresses, nodes, strict=True) if probe.serves_clients(node)]
     try:
-        return await probe.change(reachable, found.cluster, ChangeMembership(1, "", "", "", 0, b""))
+        return await probe.change(reachable, found.cluster, probe.describe_ring())
     except probe.ProbeError:  # older versions do not support this query
         return None
 

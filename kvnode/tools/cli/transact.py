@@ -69,7 +69,8 @@ def read_lines(file: IO[bytes]) -> list[tuple[int, bytes]]:
     from kvclient.internal import OPERATIONS_MAX
     from kvnode.tools.bulk.importing import streams
 
-    lines, size = [], 0
+    lines = []
+    size = 0
     for number, raw in streams.lines(streams.open_text(file).stream, INPUT_BYTES_MAX):
         lines.append((number, raw))
         size += len(raw)
@@ -118,7 +119,8 @@ def parse_operation(raw: bytes) -> tuple[str | tuple[str, str], Operation]:
             return address, Delete(etag)
         if fields == {"check": True}:
             return address, Check(etag)
-        create, ttl = fields.pop("create", None), fields.pop("ttl", None)
+        create = fields.pop("create", None)
+        ttl = fields.pop("ttl", None)
         if len(fields) == 1 and not fields.keys().isdisjoint(jsonl.CONTENTS) and isinstance(create, bool | None):
             return address, Put(jsonl.parse_content(fields, text), etag, create, ttl)
     raise InvalidRequest(

@@ -74,7 +74,10 @@ async def _report(kv: Kv, cluster: ClusterOptions, name: str | None, limit: int,
 async def _scan(kv: Kv, store: str, keys: int | None, limit: int) -> Stats:
     from kvclient.internal import Partitions
 
-    largest, done, done_bytes, table = Largest(limit), 0, 0, Partitions(kv).table
+    largest = Largest(limit)
+    done = 0
+    done_bytes = 0
+    table = Partitions(kv).table
     with output.progress("scan", keys) as advance:
         async for page in Partitions(kv).sizes(store):
             for key, size_bytes in page:
@@ -88,7 +91,8 @@ async def _scan(kv: Kv, store: str, keys: int | None, limit: int) -> Stats:
 async def _scan_tags(kv: Kv, store: str, limit: int) -> Stats:
     from kvclient.internal import Partitions
 
-    largest, partitions = LargestTags(limit), Partitions(kv)
+    largest = LargestTags(limit)
+    partitions = Partitions(kv)
     with output.progress("tags", partitions.table.partitions) as advance:
         for partition in range(partitions.table.partitions):
             async for page in partitions.sizes(store, [partition]):
@@ -122,7 +126,8 @@ def _table(rows: output.Rows) -> str:
 def _rows(report: Stats) -> output.Rows:
     rows = []
     for name, store in report["stores"].items():
-        budget, reads = store["bytes_max"], (store["hits"] or 0) + (store["misses"] or 0)
+        budget = store["bytes_max"]
+        reads = (store["hits"] or 0) + (store["misses"] or 0)
         rows.append([
             name,
             *_counts(store, "" if store["complete"] else ">="),

@@ -10,8 +10,10 @@ from kvnode.tools.lab.message_flow import Arrow
 LEGEND = (
     "Time runs down. Solid arrows are requests, dashed arrows are replies, and x marks a message that did not arrive."
 )
-_CHARACTER_PX, _ROW_PX = 8, 28
-_LABEL_MIN, _LABEL_MAX = 8, 80
+_CHARACTER_PX = 8
+_ROW_PX = 28
+_LABEL_MIN = 8
+_LABEL_MAX = 80
 _STYLE = """
 body { font: 17px/1.55 system-ui, sans-serif; color: #1f2328; max-width: 52rem; margin: 2rem auto; padding: 0 1rem }
 svg { max-width: 100%; height: auto } table { border-collapse: collapse } h2 { margin-top: 2em }
@@ -47,7 +49,8 @@ def text(lanes: list[str], arrows: list[Arrow], width: int = 120) -> list[str]:
     columns = next((each for each in layouts if each[lanes[-1]] + len(lanes[-1]) < width), layouts[-1])
     head = empty = ""
     for lane, at in columns.items():
-        head, empty = head.ljust(at - len(lane) // 2) + lane, empty.ljust(at) + "|"
+        head = head.ljust(at - len(lane) // 2) + lane
+        empty = empty.ljust(at) + "|"
     lines = [head]
     for arrow in arrows:
         if not arrow.source:
@@ -68,7 +71,8 @@ def svg(lanes: list[str], arrows: list[Arrow], title: str) -> str:
     columns = {lane: at * _CHARACTER_PX for lane, at in _columns(lanes, arrows).items()}
     span = min(columns.values()) + max(columns.values())
     width = max([span, *(len(arrow.label) * _CHARACTER_PX for arrow in arrows)]) + 48
-    xs, height = {lane: x + (width - span) // 2 for lane, x in columns.items()}, (len(arrows) + 2) * _ROW_PX + 8
+    xs = {lane: x + (width - span) // 2 for lane, x in columns.items()}
+    height = (len(arrows) + 2) * _ROW_PX + 8
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}"'
         f' role="img" font-family="monospace" font-size="13" text-anchor="middle"><title>{escape(title)}</title>',
@@ -78,19 +82,25 @@ def svg(lanes: list[str], arrows: list[Arrow], title: str) -> str:
         parts.append(f'<path d="M{x} 32V{height - 8}" stroke="#d0d7de" stroke-width="2"/>')
         parts.append(f'<text x="{x}" y="24" font-size="15" font-weight="bold">{escape(lane)}</text>')
     for row, arrow in enumerate(arrows):
-        y, label = (row + 2) * _ROW_PX + 6, escape(arrow.label)
+        y = (row + 2) * _ROW_PX + 6
+        label = escape(arrow.label)
         if not arrow.source:
             parts.append(f'<rect x="8" y="{y - 18}" width="{width - 16}" height="22" rx="4" fill="#fff1b8"/>')
             parts.append(f'<text x="{width // 2}" y="{y - 3}">{label}</text>')
             continue
-        start, end = xs[arrow.source], xs[arrow.target]
+        start = xs[arrow.source]
+        end = xs[arrow.target]
         back = 8 if end < start else -8
-        colour, tip = "#1a7f37" if arrow.is_reply else "#0550ae", f"m{back} -4l{-back} 4l{back} 4"
+        colour = "#1a7f37" if arrow.is_reply else "#0550ae"
+        tip = f"m{back} -4l{-back} 4l{back} 4"
         weight = ""
         if arrow.is_error:  # bold as well as red, for readers who cannot distinguish red from green
-            colour, weight = "#cf222e", ' font-weight="bold"'
+            colour = "#cf222e"
+            weight = ' font-weight="bold"'
         if not arrow.has_arrived:
-            colour, tip, end = "#cf222e", "m-5 -5l10 10m0 -10l-10 10", end + 2 * back
+            colour = "#cf222e"
+            tip = "m-5 -5l10 10m0 -10l-10 10"
+            end = end + 2 * back
         parts.append(
             f'<g stroke="{colour}" stroke-width="1.5" fill="none"><path d="M{end} {y}{tip}"/>'
             f'<path d="M{start} {y}H{end}" stroke-dasharray="{4 if arrow.is_reply else 0}"/></g>'

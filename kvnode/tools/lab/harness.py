@@ -177,7 +177,8 @@ class Lab(Narrator):
         """Wait until all nodes that were not killed are serving and connected to each other."""
 
         async def are_linked() -> bool:
-            stats, alive = await self._observer.status(), set(self.cluster.names) - self._dead
+            stats = await self._observer.status()
+            alive = set(self.cluster.names) - self._dead
             return all(
                 stats[node]["state"] == "serving" and all(stats[node]["peers"][peer] == "up" for peer in alive - {node})
                 for node in alive
@@ -253,7 +254,9 @@ class Lab(Narrator):
 
     def note(self, text: str) -> None:
         """Add a note to the diagram being recorded, if there is one."""
-        message_trace.append(self._trace_path, message_trace.TraceRecord("", "", True, text.encode()))
+        message_trace.append(
+            self._trace_path, message_trace.TraceRecord(source="", target="", has_arrived=True, payload=text.encode())
+        )
 
     @asynccontextmanager
     async def diagram(
@@ -280,7 +283,8 @@ class Lab(Narrator):
                     break
         finally:
             self._trace_path.unlink()
-        visible, half = arrows, rows_max // 2
+        visible = arrows
+        half = rows_max // 2
         if len(arrows) > rows_max:
             visible = [*arrows[:half], Arrow("", "", f"{len(arrows) - 2 * half:,} rows omitted"), *arrows[-half:]]
         self.draw(title, self._lanes(visible), visible)

@@ -49,7 +49,8 @@ def measure(keys: int, rng: random.Random) -> dict[int, dict[str, int]]:
 
     Return the traffic and the number of differences found, for each number in `DIFFERING`.
     """
-    one, other = Replica(), Replica()
+    one = Replica()
+    other = Replica()
     for key in range(keys):
         one.change(key, 0, 1)
     other.trees = [tree.copy() for tree in one.trees]
@@ -66,20 +67,27 @@ def measure(keys: int, rng: random.Random) -> dict[int, dict[str, int]]:
 
 def _compare(one: Replica, other: Replica, changed: list[int]) -> dict[str, int]:
     roots = codec.pack_roots((1, number, tree.root) for number, tree in enumerate(one.trees))
-    messages, size, nodes, listed = 1, len(roots), 0, 0
+    messages = 1
+    size = len(roots)
+    nodes = 0
+    listed = 0
     reached: set[tuple[int, int]] = set()
     for at, (mine, theirs, leaf_sizes) in enumerate(zip(one.trees, other.trees, one.leaf_sizes, strict=True)):
         if mine.root == theirs.root:
             continue
-        level, numbers = 0, [0]
+        level = 0
+        numbers = [0]
         for deeper in comparison_levels(BITS_MAX, mine.count):
             requested = children(level, deeper, numbers)
             sent = [shorten(node, _SALT) for node in mine.nodes(deeper, requested)]
-            numbers, level = theirs.differing(deeper, requested, sent, _SALT), deeper
-            messages, nodes = messages + 2, nodes + len(sent)
+            numbers = theirs.differing(deeper, requested, sent, _SALT)
+            level = deeper
+            messages = messages + 2
+            nodes = nodes + len(sent)
             size += len(codec.pack_nodes(sent)) + len(codec.pack_numbers(numbers))
         keys = children(level, BITS_MAX, numbers)
-        messages, listed = messages + 2, listed + sum(leaf_sizes[leaf] for leaf in keys)
+        messages = messages + 2
+        listed = listed + sum(leaf_sizes[leaf] for leaf in keys)
         reached.update((at, leaf) for leaf in keys)
     found = sum((key % RANGES, _position(key) >> (64 - BITS_MAX)) in reached for key in changed)
     size += listed * KEY_BYTES

@@ -138,7 +138,8 @@ def format_label(message: m.Message) -> str:
 
 
 def _change(action: int, message: m.Write | m.Merge | m.Mutate) -> str:
-    key, operand = _key(message.name), message.content
+    key = _key(message.name)
+    operand = message.content
     if action not in (m.PUT, m.ADD, m.REMOVE):
         return f"delete {key}" if action == m.DELETE else "transaction"
     is_sum = action == m.ADD and len(operand) == OPERAND_BYTES and not content.is_json(operand)

@@ -41,7 +41,8 @@ class Narrator:
     def __init__(self, reader: Reader) -> None:
         self.html: list[str] = []
         self._reader = reader
-        self._solution, self._legend = "", diagrams.LEGEND
+        self._solution = ""
+        self._legend = diagrams.LEGEND
         self._answer_start = 0
         """The index in `html` of the first fragment after the latest quiz question.
 

@@ -111,7 +111,9 @@ class KvnodeSaver(BaseCheckpointSaver):
         self, config: Config, checkpoint: Checkpoint, metadata: CheckpointMetadata, new_versions: ChannelVersions
     ) -> Config:
         """Store a checkpoint with all its channels, and return the config that names it."""
-        place, dump, checkpoint = Place.of(config), self.serde.dumps_typed, with_plain_versions(checkpoint)
+        place = Place.of(config)
+        dump = self.serde.dumps_typed
+        checkpoint = with_plain_versions(checkpoint)
         content = dump(checkpoint), dump(get_checkpoint_metadata(config, metadata))
         saved = Saved(*place, checkpoint["id"], get_checkpoint_id(config), *content)
         large = self._split(saved, checkpoint)
@@ -133,7 +135,8 @@ class KvnodeSaver(BaseCheckpointSaver):
 
     def put_writes(self, config: Config, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = "") -> None:
         """Store a task's writes atomically. A repeated write is ignored, unless it is an error, interrupt or resume."""
-        place, checkpoint_id = Place.of(config), config["configurable"]["checkpoint_id"]
+        place = Place.of(config)
+        checkpoint_id = config["configurable"]["checkpoint_id"]
         key = place.writes(checkpoint_id) + key_part(task_id)
         new = {
             WRITES_IDX_MAP.get(channel, position): (channel, self.serde.dumps_typed(value))
@@ -189,7 +192,8 @@ class KvnodeSaver(BaseCheckpointSaver):
 
     def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
         """Copy all checkpoints and writes of a thread to another."""
-        source, target = prefix(WRITES, source_thread_id), prefix(WRITES, target_thread_id)
+        source = prefix(WRITES, source_thread_id)
+        target = prefix(WRITES, target_thread_id)
         checkpoints = sorted(self._records.keys(prefix(CHECKPOINTS, source_thread_id)), key=id_of)
         for item in self._kv.scan(source, complete=True):  # first, so that no checkpoint appears without its data
             self._kv.put(target + item.key.removeprefix(source), item.raw, ttl="never")
@@ -286,7 +290,8 @@ class KvnodeSaver(BaseCheckpointSaver):
 
     def _to_tuple(self, saved: Saved) -> CheckpointTuple | None:
         """Load a checkpoint's values and writes. Return None if they are missing because it has just been deleted."""
-        records, place = self._records, saved.place
+        records = self._records
+        place = saved.place
         try:
             tasks = [records.unpack_task(place, item) for item in self._kv.scan(place.writes(saved.id), complete=True)]
             checkpoint = self.serde.loads_typed(records.inline_part(saved))
@@ -304,7 +309,8 @@ class KvnodeSaver(BaseCheckpointSaver):
         """Remove the values of the large channels from `saved`, and return them."""
         if len(saved.checkpoint[1]) <= INLINE_BYTES_MAX:
             return {}
-        values, dump = checkpoint["channel_values"], self.serde.dumps_typed
+        values = checkpoint["channel_values"]
+        dump = self.serde.dumps_typed
         large = {name: data for name, value in values.items() if len((data := dump(value))[1]) > INLINE_BYTES_MAX}
         if large:
             small = {name: value for name, value in values.items() if name not in large}

@@ -53,7 +53,8 @@ def keep_latest(records: Records, serde: SerializerProtocol, thread_id: str) -> 
     root_id = root.id if root else ""
     latest_ids: dict[str, str] = {}
     released: set[Owner] = set()
-    kept, outdated = [], []
+    kept = []
+    outdated = []
     for saved in records.descending(start):
         metadata = serde.loads_typed(saved.metadata)
         if _needs_parent(metadata):
@@ -125,7 +126,8 @@ def _sweep(
     """
     limits = {key_part(namespace): key_part(last_id) for namespace, last_id in last_ids.items()}
     owners = {key: owner_of(key) for key in records.keys(prefix(WRITES, thread_id))}
-    existing, used = set(), set(spared)
+    existing = set()
+    used = set(spared)
     for saved in records.descending(prefix(CHECKPOINTS, thread_id)):
         existing.add((key_part(saved.namespace), key_part(saved.id)))
         used.update(_shared_keys(saved))

@@ -161,17 +161,20 @@ class Records:
             if len(page) < limit:
                 return
             fitting = PAGE_MAX * PART_BYTES_MAX // max(len(item.raw) for item in page)
-            before, limit = page[-1].key, max(1, min(4 * limit, PAGE_MAX, fitting))
+            before = page[-1].key
+            limit = max(1, min(4 * limit, PAGE_MAX, fitting))
 
     def ancestors(self, saved: Saved) -> Iterator[Saved]:
         """Yield a checkpoint's parent, the parent of that one, and so on, as far as they exist."""
-        start, seen = saved.place.checkpoints(), {saved.id}
+        start = saved.place.checkpoints()
+        seen = {saved.id}
         older = self.descending(start, saved.key)
         while (wanted := saved.parent_id) and wanted not in seen:
             seen.add(wanted)
             parent = next((each for each in older if each.id <= wanted), None)
             if parent is None or parent.id != wanted:  # ids come from clocks, so they may be out of order
-                parent, older = next(self.read([start + wanted]), None), self.descending(start, start + wanted)
+                parent = next(self.read([start + wanted]), None)
+                older = self.descending(start, start + wanted)
             if parent is None:
                 return
             yield parent

@@ -124,7 +124,8 @@ class Evictor:
         if self._led is not self.gauge.led:
             self.recency.follow(self._led, self.gauge.led)
             self._led = self.gauge.led
-        self._scanned, self._is_paused = 0, False
+        self._scanned = 0
+        self._is_paused = False
         if not self.evict() and not self._running and now_s >= self._rescan_s:
             self._rescan_s = now_s + _RESCAN_S
             self.recency.rescan(self._led)
@@ -157,7 +158,9 @@ class Evictor:
 
         This node evicts only its own share of the excess. Return False if it should evict more, but has no key left.
         """
-        excess_bytes, recency, now_ms = self.gauge.excess_bytes(), self.recency, self._clock.wall_ms()
+        excess_bytes = self.gauge.excess_bytes()
+        recency = self.recency
+        now_ms = self._clock.wall_ms()
         recency.expire(now_ms)
         if excess_bytes <= 0 or self.gauge.awaits_reports or self._is_behind():
             return True
@@ -183,7 +186,8 @@ class Evictor:
         """Return the total size of the keys that other nodes would evict before this node's next key."""
         if self.recency.expired_bytes:
             return 0
-        used_s, ahead_bytes = self.recency.next_used_s, 0
+        used_s = self.recency.next_used_s
+        ahead_bytes = 0
         for received in self.gauge.reports:
             report = received.report
             ahead_bytes += report.leaving_bytes
@@ -203,7 +207,8 @@ class Evictor:
         if partition_of(key) not in self._led or not placement.is_local or is_lock_internal(key[2:]):
             return True
         state = self._registers.get(key).latest
-        body, size_bytes = visible_body(state), live_size(key, state)
+        body = visible_body(state)
+        size_bytes = live_size(key, state)
         if not size_bytes or (body_expires_ms(body) and is_lock_record(body_content(body))):
             return True
         is_expired = 0 < body_expires_ms(body) <= self._clock.wall_ms()
@@ -234,7 +239,8 @@ class Evictor:
             mark("eviction-spares-key")
             self._keep(key)
             if result.code or body_version(result.body) == version:  # no quorum, or a transaction has locked the key
-                self._is_paused, self._offers_after_s = True, self._clock.monotonic_s() + _FAILED_S
+                self._is_paused = True
+                self._offers_after_s = self._clock.monotonic_s() + _FAILED_S
         elif body_version(result.body) == version_successor(version) and not is_expired:
             self._usage.count_eviction(self.gauge.store.name)
         self._wake()

@@ -107,7 +107,8 @@ class Budgets:
         """Apply changed store settings, report the stores' sizes, and evict from those that are over their budgets."""
         self._follow_settings()
         if self._budgets:
-            is_behind, is_cut_off = awaits_backlog(self._registers, self._peers), self._peers.is_cut_off()
+            is_behind = awaits_backlog(self._registers, self._peers)
+            is_cut_off = self._peers.is_cut_off()
             for budget in self._budgets.values():
                 budget.tick(now_s, is_behind=is_behind, is_cut_off=is_cut_off)
 
@@ -126,8 +127,10 @@ class Budgets:
         if self._stores is self._view.stores:
             return
         self._stores = self._view.stores
-        budgets, had_evictors = self._budgets, bool(self._evictors)
-        self._budgets, self._evictors = {}, {}
+        budgets = self._budgets
+        had_evictors = bool(self._evictors)
+        self._budgets = {}
+        self._evictors = {}
         for name, store in self._stores.items():
             if store.bytes_max:
                 self._budgets[name] = self._configured(budgets.pop(name, None), store)
@@ -142,7 +145,9 @@ class Budgets:
             self._registers.listeners.append(self._listener)
 
     def _configured(self, budget: StoreBudget | None, store: StoreConfig) -> StoreBudget:
-        rpcs, registers, clock = self._rpcs, self._registers, self._clock
+        rpcs = self._rpcs
+        registers = self._registers
+        clock = self._clock
         if budget is None:
             gauge = Gauge(store, self._peers, self._usage, clock.monotonic_s())
             budget = StoreBudget(gauge, LockAllowance(registers), rpcs, clock, self._engine, self._broadcast)
@@ -176,7 +181,8 @@ class Budgets:
             if evictor is not None and isinstance(message, m.Get | m.SessionGet):
                 evictor.on_read(placement.prefix + message.name)
             return True
-        steps, fetched = steps_of(message), self._fetched.get(request)
+        steps = steps_of(message)
+        fetched = self._fetched.get(request)
         if isinstance(message, m.Mutate) and message.action in (m.ATOMIC, m.TRANSACT):
             # Only the last change of a key's value decides its size.
             steps = list({step.name: step for step in steps if step.action != m.TOUCH}.values())
@@ -267,7 +273,8 @@ class Budgets:
         )
 
     def _fits_lock_allowance(self, budget: StoreBudget, request: Request, steps: list[Step], demand: _Demand) -> bool:
-        step, gauge = steps[0], budget.gauge
+        step = steps[0]
+        gauge = budget.gauge
         if budget.evictor is not None or len(steps) > 1 or not is_lock_record(step.content):
             return False
         key = demand.placement.prefix + step.name
@@ -331,7 +338,8 @@ class Budgets:
         """Retry, in order, the writes that wait for room in a store, except those that must still wait."""
         if self._rpcs.is_stopped:
             return
-        now_s, size_bytes = self._clock.monotonic_s(), budget.gauge.size_bytes()
+        now_s = self._clock.monotonic_s()
+        size_bytes = budget.gauge.size_bytes()
         for each in self._waiting.pop(budget):
             if now_s < each.until_s and not budget.is_stopped and budget.must_wait(size_bytes, each.growth_bytes):
                 self._wait(budget, each)

@@ -91,12 +91,16 @@ class Gauge:
         """Adopt new store settings or a new ring. The next tick determines which node reports each partition's size."""
         view = self._peers.view
         placements = view.of_store(store.name)
-        self.store, self.bytes_max, self.nodes = store, store.bytes_max, 1 + len(view.others)
+        self.store = store
+        self.bytes_max = store.bytes_max
+        self.nodes = 1 + len(view.others)
         self._owners = [each.owners for each in placements]
         self._local = [at for at, each in enumerate(placements) if each.is_local]
         self._followed = (-1, -1)
         if len(self._sizes) != len(placements):
-            self._sizes, self._total_bytes, self._own = [0] * len(placements), 0, set(self._local)
+            self._sizes = [0] * len(placements)
+            self._total_bytes = 0
+            self._own = set(self._local)
             self._count()
 
     def on_report(self, index: int, report: m.BudgetReport, now_s: float) -> bool:
@@ -113,7 +117,8 @@ class Gauge:
             self._received[index] = Received(report, now_s)
             return True
         is_new = before.report.state != report.state or now_s > before.at_s + _SILENCE_S
-        before.report, before.at_s = report, now_s
+        before.report = report
+        before.at_s = now_s
         return is_new
 
     def tick(self, now_s: float, *, is_behind: bool) -> None:
@@ -122,18 +127,21 @@ class Gauge:
         `is_behind` is true if this node may have missed writes. It then reports no partition. A node with a stalled
         disk or a broken link reports only those without a current replica, so that their eviction goes on.
         """
-        peers, partitions = self._peers, self._usage.partitions
+        peers = self._peers
+        partitions = self._usage.partitions
         self._has_counted = self._has_counted or all(partitions[at] is not None for at in self._local)
         is_complete = self._has_counted and not (peers.health.is_stalled or peers.health.unheard)
         self.state = m.BUDGET_BEHIND if is_behind else m.BUDGET_READY if is_complete else m.BUDGET_COUNTING
         states = {peers.view.local: self.state}
-        self.reports, self.awaits_reports = [], False
+        self.reports = []
+        self.awaits_reports = False
         for index in peers.view.others:
             received = self._received.get(index)
             if not peers.responsive >> index & 1:
                 continue
             if received is None and now_s < self._created_s + _SILENCE_S:
-                states[index], self.awaits_reports = m.BUDGET_READY, True
+                states[index] = m.BUDGET_READY
+                self.awaits_reports = True
             elif received is not None and now_s < received.at_s + _SILENCE_S:
                 states[index] = received.report.state
                 self.reports.append(received)
@@ -145,8 +153,10 @@ class Gauge:
         self._count()
 
     def _find_leaders(self, ready: int, counting: int) -> None:
-        local, replicated = self._peers.view.local, set(self._local)
-        self.led, self._own = set(), set()
+        local = self._peers.view.local
+        replicated = set(self._local)
+        self.led = set()
+        self._own = set()
         for at, owners in enumerate(self._owners):
             candidates = [index for index in owners if ready >> index & 1]
             candidates += [index for index in owners if counting >> index & 1]
@@ -161,7 +171,8 @@ class Gauge:
 
         A partition whose counts are being rebuilt keeps its previous size.
         """
-        self._changed_bytes, own_bytes = self._usage.changed_bytes(self.store.name), 0
+        self._changed_bytes = self._usage.changed_bytes(self.store.name)
+        own_bytes = 0
         for at in self._own:
             partition = self._usage.partitions[at]
             if partition is not None:

@@ -24,7 +24,8 @@ def held_bytes(name: bytes, placement: Placement, registers: Registers) -> int:
 
 def fetch_held_bytes(rpc: Rpc, name: bytes, placement: Placement, replica: int, until_s: float) -> Waiting[int]:
     """Ask node `replica` for the combined size of the key `name` and its value. Return -1 if it does not reply."""
-    key, rpc.epoch = placement.prefix + name, placement.epoch
+    key = placement.prefix + name
+    rpc.epoch = placement.epoch
     rpc.send((replica,), until_s, m.Read, key, m.READ_STATE)
     _, reply = yield NEXT_REPLY
     if not isinstance(reply, m.Promise):
@@ -48,7 +49,9 @@ def growth_bytes(step: Step, store_type: str, held: int) -> int:
 
     A step that only maintains a lock counts as 0. So does an increment of an existing number, whose size is bounded.
     """
-    name, action, content = step.name, step.action, step.content
+    name = step.name
+    action = step.action
+    content = step.content
     if action == m.DELETE:
         return -held if store_type == "value" else 0
     if action not in (m.PUT, m.PUT_KEEP_TTL, m.PUT_BESIDE, m.ADD) or is_lock_internal(name):

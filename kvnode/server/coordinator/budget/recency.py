@@ -202,7 +202,8 @@ def bytes_used_before(oldest: list[tuple[int, int]], idle_ms: float) -> int:
             if at and at == len(oldest) - 1:
                 return before_bytes + int((total_bytes - before_bytes) * (before_ms - idle_ms) / (before_ms - pair_ms))
             break
-        before_ms, before_bytes = pair_ms, total_bytes
+        before_ms = pair_ms
+        before_bytes = total_bytes
     return before_bytes
 
 

@@ -100,29 +100,42 @@ class StoreBudget:
         self._engine = engine
         self._meta = f"budget/{gauge.store.name}"
         """The metadata entry with the last limit that was checked, so that a restart does not make it look new."""
-        self._growing, self._shrinking = _InFlight(), _InFlight()
+        self._growing = _InFlight()
+        self._shrinking = _InFlight()
         self._backlog_bytes = -1
         """The extra bytes by which the store may exceed its size limit before writes wait, or -1 if not measured yet.
 
         This allowance keeps writes from waiting while the store shrinks to a lowered limit. It is the smallest excess
         that was measured since the settings changed.
         """
-        self._sent = m.BudgetReport(gauge.store.name, m.BUDGET_BEHIND, [], 0, 0, 0, 0, [])
+        self._sent = m.BudgetReport(
+            gauge.store.name,
+            m.BUDGET_BEHIND,
+            [],
+            growing_bytes=0,
+            shrinking_bytes=0,
+            leaving_bytes=0,
+            unlisted_bytes=0,
+            oldest=[],
+        )
         self._sent_bytes = 0
         self._sent_s = -inf
         self._sent_led: set[int] = set()
         self._is_armed = self._is_polling = False
         self._checked_bytes_max = 0
         """The size limit for which `_check_new_budget` last ran, so that it warns only once for each limit."""
-        self._lowered_from_bytes, self._lowered_s = 0, -inf
-        self._refused_bytes, self._refused_s = 0, -inf
+        self._lowered_from_bytes = 0
+        self._lowered_s = -inf
+        self._refused_bytes = 0
+        self._refused_s = -inf
 
     def on_settings(self) -> None:
         """React to a change of the store's settings or of the ring.
 
         The next tick sends a budget report, and measures again how far the store is over its size limit.
         """
-        self._backlog_bytes, self._sent_s = -1, -inf
+        self._backlog_bytes = -1
+        self._sent_s = -inf
 
     def stop(self) -> None:
         """React to the removal of the store's size limit."""
@@ -176,7 +189,8 @@ class StoreBudget:
 
     def on_refused(self, growth_bytes: int) -> None:
         """Record for STATUS that a write of `growth_bytes` was refused because the store was full."""
-        self._refused_bytes, self._refused_s = growth_bytes, self._clock.monotonic_s()
+        self._refused_bytes = growth_bytes
+        self._refused_s = self._clock.monotonic_s()
 
     # -- reports and eviction
 
@@ -245,7 +259,8 @@ class StoreBudget:
             self.wake()
 
     def _is_report_urgent(self) -> bool:
-        gauge, sent = self.gauge, self._sent
+        gauge = self.gauge
+        sent = self._sent
         room_bytes = gauge.bytes_max - gauge.size_bytes()
         changed_bytes = abs(gauge.own_bytes - self._sent_bytes) + abs(self._growing_bytes() - sent.growing_bytes)
         if gauge.nodes * changed_bytes > max(gauge.bytes_max // _PRECISION, abs(room_bytes) // 2):
@@ -258,14 +273,26 @@ class StoreBudget:
         return room_bytes < shrinking_bytes + gauge.bytes_max // _PRECISION
 
     def _report(self) -> None:
-        gauge, now_s = self.gauge, self._clock.monotonic_s()
-        growing_bytes, shrinking_bytes = self._growing_bytes(), self._shrinking.recent_bytes()
+        gauge = self.gauge
+        now_s = self._clock.monotonic_s()
+        growing_bytes = self._growing_bytes()
+        shrinking_bytes = self._shrinking.recent_bytes()
         report = m.BudgetReport(
-            gauge.store.name, gauge.state, gauge.led_sizes(), growing_bytes, shrinking_bytes, 0, 0, []
+            gauge.store.name,
+            gauge.state,
+            gauge.led_sizes(),
+            growing_bytes,
+            shrinking_bytes,
+            leaving_bytes=0,
+            unlisted_bytes=0,
+            oldest=[],
         )
         if self.evictor is not None:
             self.evictor.offer(report, now_s)
-        self._sent, self._sent_bytes, self._sent_s, self._sent_led = report, gauge.own_bytes, now_s, gauge.led
+        self._sent = report
+        self._sent_bytes = gauge.own_bytes
+        self._sent_s = now_s
+        self._sent_led = gauge.led
         self._send(report)
 
     # -- status
@@ -285,7 +312,8 @@ class StoreBudget:
         if is_known:
             return
         self._engine.put_meta(self._meta, limit, sync=False, callback=None)
-        self._lowered_from_bytes, self._lowered_s = size_bytes if is_above else 0, self._clock.monotonic_s()
+        self._lowered_from_bytes = size_bytes if is_above else 0
+        self._lowered_s = self._clock.monotonic_s()
         if is_above:
             _log.warning(
                 "store %r holds %d bytes, which is more than its budget of bytes_max = %d, so it %s; if that is not"
@@ -298,7 +326,8 @@ class StoreBudget:
 
     def stats(self, now_s: float) -> BudgetStatus:
         """Return the store's fields of STATUS."""
-        size_bytes, bytes_max = self.gauge.size_bytes(), self.gauge.bytes_max
+        size_bytes = self.gauge.size_bytes()
+        bytes_max = self.gauge.bytes_max
         is_recent = now_s < self._refused_s + _REFUSING_S
         if self.evictor is None:
             is_refusing = size_bytes + (self._refused_bytes if is_recent else 1) > bytes_max

@@ -113,7 +113,8 @@ class Conversion:
             rpc.run(self._reply_when_shown(rpc, request, key, w, result))
 
     def _reply_when_shown(self, rpc: Rpc, request: Request, key: bytes, w: int, result: Result) -> Steps:
-        placement, ballot = rpc.place(key), self._registers.get(key).latest.committed_ballot
+        placement = rpc.place(key)
+        ballot = self._registers.get(key).latest.committed_ballot
         self._commits.flush()  # each link delivers the commit ahead of the query
         rpc.send(placement.others, self._rpcs.batcher.now_s() + self._wait_s, m.ReadBatch, [(key,)])
         shown = self._rpcs.peers.view.local_bit

@@ -133,7 +133,9 @@ class CrdtWrites:
 
     def _merge(self, rpc: Rpc, write: _CrdtWrite, crdt_op: CrdtOp, found: bytes) -> Steps:
         """Wait until `crdt_op` can be applied, and apply it. `found` is the state of a majority, or empty."""
-        request, key, deadline_s = write.request, write.key, write.deadline_s
+        request = write.request
+        key = write.key
+        deadline_s = write.deadline_s
         # Without these waits, a removal could miss elements that this node served before a restart (R65), or that a
         # committed transaction added.
         if self._registers.get(key).needs_recovery:
@@ -175,7 +177,8 @@ class CrdtWrites:
 
     def _apply(self, rpc: Rpc, write: _CrdtWrite, crdt_op: CrdtOp, found: bytes) -> Steps:
         """Apply `crdt_op` to the join of the local state and `found`, and replicate the result."""
-        request, key = write.request, write.key
+        request = write.request
+        key = write.key
         # No other operation may run between this read and the write below, or both would get the same operation number.
         # For the same reason, start from the latest state, even if it is not durable yet.
         register = self._registers.get(key)

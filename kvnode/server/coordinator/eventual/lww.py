@@ -161,7 +161,8 @@ class Eventual:
             if not self._is_in_range(write, version):
                 return
             write.assign(version, is_absent)
-            write.stamp, write.state = stamp, State.CONFIRM_VERSION
+            write.stamp = stamp
+            write.state = State.CONFIRM_VERSION
         self._advance(write)
 
     def _advance(self, write: EventualWrite) -> None:
@@ -242,7 +243,8 @@ class Eventual:
 
     def _await_base(self, rpc: Rpc, write: EventualWrite) -> Steps:
         """Resolve each doubt of `_is_clear` once. A busy key may never be clear, but its later writes only overlap."""
-        key, request = write.key, write.request
+        key = write.key
+        request = write.request
         if write.takes_turn:
             self._turns.announce_wait(write)
         yield from self._until_decided(rpc, write)
@@ -260,7 +262,8 @@ class Eventual:
 
     def _until_decided(self, rpc: Rpc, write: EventualWrite) -> Steps:
         """Wait for the outcome of the key's proposal, which cannot be a base because it may never be chosen (R7)."""
-        register, now_s = self._registers.get(write.key), self._clock.monotonic_s()
+        register = self._registers.get(write.key)
+        now_s = self._clock.monotonic_s()
         awaited = max(register.latest.accepted_ballot, register.needs_recovery)
         grace_until_s = now_s + self._undecided_wait_s
         while register.latest.committed_ballot < awaited:
@@ -271,7 +274,8 @@ class Eventual:
                 return
             mark("write-waits-for-commit")
             yield from sleep(_UNDECIDED_STEP_S)
-            register, now_s = self._registers.get(write.key), self._clock.monotonic_s()
+            register = self._registers.get(write.key)
+            now_s = self._clock.monotonic_s()
             if now_s > write.deadline_s:
                 mark("write-expires-before-commit")
                 write.request.fail(codes.DEADLINE_EXCEEDED)
@@ -305,7 +309,8 @@ class Eventual:
     # -- QUERY_VERSIONS
 
     def _on_versions(self, pending: PendingWrite, digests: list[Digest] | None) -> None:
-        write, has_base = cast(EventualWrite, pending), True
+        write = cast(EventualWrite, pending)
+        has_base = True
         if digests is not None:
             version, has_base = version_to_exceed(digests, self._registers.get(write.key).latest)
             write.token = max(write.token, version)
@@ -340,7 +345,9 @@ class Eventual:
 
         An old one could revive a purged key (R37), and one in the far future would leave none for later writes (R2).
         """
-        request, timestamp, now_ms = write.request, version_timestamp(version), self._batcher.now_ms()
+        request = write.request
+        timestamp = version_timestamp(version)
+        now_ms = self._batcher.now_ms()
         if now_ms - timestamp_to_ms(timestamp) > 1000 * write.placement.store.gc_grace_s:
             request.fail(codes.INVALID_REQUEST, "timestamp is older than gc_grace; the key may have been purged since")
         elif not is_plausible(timestamp, now_ms):
@@ -387,14 +394,16 @@ class Eventual:
         has a strong write therefore ignores the hinted one. The request is rejected if the client's version token
         refers to a strong write, because only a read could confirm that write.
         """
-        request, placement = write.request, write.placement
+        request = write.request
+        placement = write.placement
         if version_base_ballot(write.token) > NO_BASE_BALLOT:
             request.fail_no_quorum(self._peers, placement, 1, is_write=True)
             return
         timestamp = self._hlc.issue(self._clock.wall_ms(), version_timestamp(write.token))
         version = version_eventual(NO_BASE_BALLOT, timestamp, self._hlc.writer)
         write.assign(version, True)
-        entry, is_synced = write.entry, placement.store.durability == "fsync"
+        entry = write.entry
+        is_synced = placement.store.durability == "fsync"
         rpc.renew(write.deadline_s)
         request.may_have_effect = True
         stored: Inbox[bool] = Inbox(rpc)

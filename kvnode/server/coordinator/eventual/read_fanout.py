@@ -123,7 +123,8 @@ class ReadFanout:
 
     def begin(self, read: EventualRead) -> None:
         """Ask the other replicas for digests, or all replicas for states if the local copy is in doubt."""
-        register, others = self._registers.get(read.key), read.placement.others
+        register = self._registers.get(read.key)
+        others = read.placement.others
         state = register.durable
         # Only the others' states can show whether a local proposal or intent has been decided.
         is_in_doubt = bool(register.needs_recovery or state.accepted_ballot) or has_write_intent(state)
@@ -142,7 +143,8 @@ class ReadFanout:
         The sender must pass the reply of node `index`, and all later ones, to the result.
         """
         attempt = _Attempt(self, read, uses_digests=True)
-        attempt.sender, attempt.is_answered = sender, is_answered
+        attempt.sender = sender
+        attempt.is_answered = is_answered
         attempt.replies.on_state(self._view.local, digest)
         for replica in read.placement.others:
             if equal >> replica & 1:
@@ -181,7 +183,8 @@ class ReadFanout:
         # A new read must not pass the waiting ones, or they could starve.
         is_free = self._crdt_bytes < STEP_BYTES_MAX and not self._waiting
         if read.is_next or is_free:
-            attempt.crdt_bytes, read.is_next = size_bytes, False
+            attempt.crdt_bytes = size_bytes
+            read.is_next = False
             self._crdt_bytes += size_bytes
             return True
         self.end(attempt)
@@ -250,14 +253,18 @@ class ReadFanout:
         return may_continue(self._view, read.request, read.placement)
 
     def _answer(self, attempt: _Attempt) -> None:
-        read, replies, states = attempt.read, attempt.replies, self._states(attempt)
+        read = attempt.read
+        replies = attempt.replies
+        states = self._states(attempt)
         if replies.agree:
             body = exposed_body(states[0])
         else:
             result = newest(states)
-            body, read.repaired = result.body, self._repair_stale(attempt, result)
+            body = result.body
+            read.repaired = self._repair_stale(attempt, result)
             read.request.statistics.joined += all(exposed_body(state) != body for state in states)
-        read.responders, attempt.is_answered = replies.counted, True
+        read.responders = replies.counted
+        attempt.is_answered = True
         attempt.until_s = self._batcher.now_s() + LATE_REPLY_S
         self._await_late_replies(attempt)
         self._on_quorum(read, states, body)
@@ -270,7 +277,8 @@ class ReadFanout:
 
     def _repair_stale(self, attempt: _Attempt, result: Newest) -> list[int]:
         """Send `result` to the replicas that lack it, and return those to which it was sent."""
-        key, stale = attempt.read.key, attempt.replies.take_repairs(result)
+        key = attempt.read.key
+        stale = attempt.replies.take_repairs(result)
         if not attempt.read.placement.is_crdt:  # a CRDT's version does not show whose operations a replica lacks
             stale = [at for at in stale if not self._read_repair.is_on_its_way(at, key, result.version)]
         return [at for at in stale if self._read_repair.repair(at, key, result.ballot, result.record, result.overlay)]

@@ -95,7 +95,8 @@ class EventualReads:
         A waiting watch does not count as a request in flight: it uses no resources, and a shutdown does not wait for
         it.
         """
-        statistics, errors = request.statistics, self._rpcs.errors
+        statistics = request.statistics
+        errors = self._rpcs.errors
 
         def reply() -> None:
             statistics.in_flight += 1
@@ -119,7 +120,11 @@ class EventualReads:
             must_settle = not is_watch and must_include_strong_writes(placement.voters, 1, placement.store.w)
             if must_wait or must_settle:
                 rpc = guarded_rpc(self._rpcs, request, placement)
-                rpc.run(self._read_in_doubt(rpc, EventualRead(request, key, placement, 1, 1, deadline_s), must_settle))
+                rpc.run(
+                    self._read_in_doubt(
+                        rpc, EventualRead(request, key, placement, r=1, asked=1, deadline_s=deadline_s), must_settle
+                    )
+                )
                 return
         self._reply_from_local(request, register)
 
@@ -128,7 +133,8 @@ class EventualReads:
 
     def _read_in_doubt(self, rpc: Rpc, read: EventualRead, must_settle: bool) -> Steps:
         """Read a local copy that needs recovery, or that has a proposal or an intent."""
-        key, read.responders = read.key, self._peers.view.local_bit
+        key = read.key
+        read.responders = self._peers.view.local_bit
         if self._registers.get(key).needs_recovery:
             mark("local-read-waits-for-recovery")
             yield from self._recovery.until_learned(rpc, key, read.deadline_s)
@@ -169,7 +175,8 @@ class EventualReads:
 
     def _read_strongly(self, read: EventualRead, r: int) -> None:
         """Answer with a strong read that includes the eventual writes of a read quorum, or of `r` replicas if more."""
-        placement, on_result = read.placement, partial(self._on_result, read)
+        placement = read.placement
+        on_result = partial(self._on_result, read)
         min_replies = min(r, len(placement.owners)) if r > placement.voters.read_quorum else 0
         left_ms = max(0, int(1000 * (read.deadline_s - self._clock.monotonic_s())))
         self._strong.execute(

@@ -122,7 +122,8 @@ class Batch:
 
         `stand_in` asks the replica to store hints for the others too, because this node's disk is stalled.
         """
-        keys, entries = self._keys, self._entries
+        keys = self._keys
+        entries = self._entries
         if not keys:  # a batch no longer changes once it is sent, so its messages share these lists
             for write in self.newest.values():
                 keys.append(write.key)
@@ -152,7 +153,8 @@ class Replication:
         self._acceptor = acceptor
         self._hints = hints
         self._unsynced = unsynced
-        self._clock, self._timers = runtime.clock, runtime.timers
+        self._clock = runtime.clock
+        self._timers = runtime.timers
         self._is_sync_overdue = False
         self.forming: dict[tuple[Voters, int, bool], Batch] = {}
         """The batches that have not been sent yet, keyed by (replicas, W, whether the writes are deletes).
@@ -196,7 +198,8 @@ class Replication:
 
     def store_locally(self, rpc: Rpc, batch: Batch) -> None:
         """Pass the batch to the local replica, which applies or rejects it before this call returns."""
-        view, members = self._view, batch.placement.members
+        view = self._view
+        members = batch.placement.members
         for key in batch.newest:
             self._hints.on_send(key, members)
         batch.acks.abandon()  # this request cancels the replies to any earlier one
@@ -250,7 +253,8 @@ class Replication:
             del self._waiting[rpc]
 
     def _send_to_others(self, rpc: Rpc, batch: Batch) -> None:
-        others, acks = batch.placement.others, batch.acks
+        others = batch.placement.others
+        acks = batch.acks
         if self._is_sync_overdue:
             batch.awaiting = Awaiting.STAND_INS
         elif self._acceptor.disk.is_write_stalled:  # the local replica rejects the batch, so others must confirm it
@@ -294,7 +298,8 @@ class Replication:
                 batch.refusal = reply.code
 
     def _count_outcomes(self, rpc: Rpc, batch: Batch, index: int, reply: m.EntriesReply) -> None:
-        sent, outcomes = batch.newest, reply.outcomes
+        sent = batch.newest
+        outcomes = reply.outcomes
         if len(outcomes) != len(sent):
             rpc.protocol_error = m.MessageError(f"invalid reply to {len(sent)} entries: {len(outcomes)} outcomes")
             batch.acks.on_unknown(index)
@@ -327,7 +332,8 @@ class Replication:
         now_s = self._clock.monotonic_s()
         for write in batch.writes:
             alone = Batch(write, self._view.local_bit, batch.acks.may_be_kept)
-            alone.awaiting, alone.refusal = Awaiting.REPLICAS, batch.refusal
+            alone.awaiting = Awaiting.REPLICAS
+            alone.refusal = batch.refusal
             if now_s < write.deadline_s:
                 self._begin(alone)
             else:

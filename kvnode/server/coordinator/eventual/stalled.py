@@ -18,7 +18,8 @@ _UNFIT: Final = (DISK_FULL, SLOW_DISK, NO_QUORUM)
 
 def substitutes(peers: Peers, placement: Placement) -> tuple[int, ...]:
     """Return the other replicas that can serve a request instead, the healthiest first."""
-    table, others = peers.health_table, placement.voters.members & peers.responsive & ~peers.view.local_bit
+    table = peers.health_table
+    others = placement.voters.members & peers.responsive & ~peers.view.local_bit
     return tuple(
         [at for at in table.order(placement.owners) if others >> at & 1 and table.rows[at].degraded not in _UNFIT]
     )

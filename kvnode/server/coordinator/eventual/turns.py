@@ -51,7 +51,8 @@ class Turns:
 
     def is_needed(self, write: PendingWrite, version: Version) -> bool:
         """Return whether a strong write could hide `write` at `version`, or is being held back for that version."""
-        key, holds = write.key, self._strong.holds
+        key = write.key
+        holds = self._strong.holds
         if holds and key in holds and version in holds[key]:
             return True
         return write.takes_turn and (self._is_changing(key) or is_overtaken(version, self._registers.get(key).latest))
@@ -65,7 +66,8 @@ class Turns:
 
     def announce_wait(self, write: PendingWrite) -> float:
         """Return how long `write` may wait for a strong write, and tell its client not to hedge for that time."""
-        request, peers = write.request, self._rpcs.peers
+        request = write.request
+        peers = self._rpcs.peers
         # Without a quorum the strong write cannot end, and a default write must not depend on one.
         if not (self._is_changing(write.key) and write.placement.voters.can_complete_round(peers.responsive)):
             return 0.0
@@ -94,7 +96,8 @@ class Turns:
         self._rpcs.pause(partial(self._strong.release, write.key, write.request), 0.0)
 
     def _is_changing(self, key: bytes) -> bool:
-        key_state, now_ms = self._registers.get(key).latest, self._rpcs.batcher.now_ms()
+        key_state = self._registers.get(key).latest
+        now_ms = self._rpcs.batcher.now_ms()
         return self._strong.is_writing(key) or is_contested(key_state, NO_VERSION, now_ms)
 
     def _hold(self, key: bytes, holder: object, limit_s: float) -> None:

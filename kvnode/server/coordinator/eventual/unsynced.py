@@ -101,7 +101,8 @@ class UnsyncedWrites:
         self._registers.when_written(partial(self._on_barrier, self._barriers))
 
     def _on_barrier(self, number: int) -> None:
-        keys, passed = self.keys, self._passed
+        keys = self.keys
+        passed = self._passed
         while keys and next(iter(keys.values())).barrier <= number:
             key, unsynced = keys.popitem(last=False)
             passed[key] = unsynced
@@ -139,7 +140,8 @@ class UnsyncedWrites:
         rpc.run(self._read(rpc, request, key, get, read_locally))
 
     def _read(self, rpc: Rpc, request: Request, key: bytes, get: m.Get, read_locally: Callable[[], None]) -> Steps:
-        deadline_s, tried = request.started_s + get.timeout_ms / 1000, 0
+        deadline_s = request.started_s + get.timeout_ms / 1000
+        tried = 0
         while self.lacks(key):
             is_pending = key in self.keys
             unsynced = self.keys[key] if is_pending else self._passed[key]

@@ -82,7 +82,8 @@ class VersionQueries:
             rpc.run(self._ask(rpc, query))
 
     def _ask(self, rpc: Rpc, query: _Query) -> Steps:
-        placement, replies = query.placement, query.replies
+        placement = query.placement
+        replies = query.replies
         for key in query.keys:
             register = self._registers.get(key)
             replies.on_local(key, register.durable, self._registers.digest(register))
@@ -91,7 +92,8 @@ class VersionQueries:
         self._sent += 1
         others = self._peers.health_table.order(placement.others, self._sent) if placement.others else ()
         needed = len(others) if placement.voters.joining else query.count - 1
-        items, unasked = [(key,) for key in query.keys], others[needed:]
+        items = [(key,) for key in query.keys]
+        unasked = others[needed:]
         rpc.epoch = placement.epoch
         rpc.send(others[:needed], _NEXT_TICK, m.ReadBatch, items)
 

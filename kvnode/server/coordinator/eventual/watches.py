@@ -125,7 +125,8 @@ class Watches:
             return
         register = self._registers.get(key)
         body = exposed_body(register.durable)
-        visible, is_absent = body_version(body), body_is_absent(body)
+        visible = body_version(body)
+        is_absent = body_is_absent(body)
         due = [number for number, wait in waits.items() if wait.seen < visible and (wait.seen or not is_absent)]
         for number in [number for number, wait in waits.items() if wait.seen > visible and number not in self._behind]:
             self._behind.add(number)

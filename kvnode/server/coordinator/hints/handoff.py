@@ -165,7 +165,8 @@ class Hints:
         """
         if not self.is_on:
             return False
-        now_ms, version = self._clock.wall_ms(), entry_version(entry)
+        now_ms = self._clock.wall_ms()
+        version = entry_version(entry)
         rows = [t for t in owners if self.queues.enqueue(t, key, now_ms, version, len(entry)) is EnqueueResult.NEW]
         for target in rows:
             self._rows.put(target, key, now_ms, entry, sync=sync, callback=callback if target == rows[-1] else None)
@@ -202,7 +203,9 @@ class Hints:
         self._load()
         missing = peers.lossy & ~self._lossy
         if self._refusing and now_s >= self._backfill_s:
-            missing, self._refusing, self._backfill_s = missing | self._refusing, 0, now_s + _REFUSED_S
+            missing = missing | self._refusing
+            self._refusing = 0
+            self._backfill_s = now_s + _REFUSED_S
         for target in self.queues.by_node:
             losses = peers.nodes[target].losses
             if losses != self._losses[target] or missing >> target & 1:
@@ -361,7 +364,8 @@ class Hints:
 
         Return the records to send and their size in bytes.
         """
-        now_ms, view = self._clock.wall_ms(), self._view
+        now_ms = self._clock.wall_ms()
+        view = self._view
         records: list[list[bytes]] = []
         size_bytes = 0
         factor = IDLE_FACTOR if self._budget.is_idle and not self._budget.is_configured else 1

@@ -63,7 +63,8 @@ class HintStore:
         callback: Callable[[], None] | None = None,
     ) -> None:
         """Write a hint for node `target`, and call `callback` once it is durable."""
-        name, row = self._name(target, key), since_ms.to_bytes(_TIME_BYTES, "big") + entry
+        name = self._name(target, key)
+        row = since_ms.to_bytes(_TIME_BYTES, "big") + entry
         if self.is_loading:
             self._touched.add(name)
         if entry or name not in self.orphans:

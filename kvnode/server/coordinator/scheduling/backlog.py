@@ -214,7 +214,9 @@ class Backlog:
             self.loads.when_free(self._next)
             return
         self._is_armed = False
-        quick, clock, takes_s = self._quick, self._runtime.clock, self._rounds.round_s
+        quick = self._quick
+        clock = self._runtime.clock
+        takes_s = self._rounds.round_s
         now_s = clock.monotonic_s()
         self._update_persistence(now_s, quick.waited_s(now_s))
         if not quick.count:
@@ -233,8 +235,11 @@ class Backlog:
         self._arm()
 
     def _begin_share(self) -> None:
-        quick, clock, takes_s = self._quick, self._runtime.clock, self._rounds.round_s
-        now_s, begun = clock.monotonic_s(), 0
+        quick = self._quick
+        clock = self._runtime.clock
+        takes_s = self._rounds.round_s
+        now_s = clock.monotonic_s()
+        begun = 0
         end_s = now_s + _SHARE_S_MAX
         while begun < self._share and not self.loads.is_full and (taken := quick.take()) is not None:
             request, deadline_s = taken
@@ -269,7 +274,8 @@ class Backlog:
         if (waited_s > WAIT_S / 5) is self._is_persistent:
             self._since_s = now_s
         elif now_s - self._since_s > PERSISTENT_S:
-            self._is_persistent, self._since_s = not self._is_persistent, now_s
+            self._is_persistent = not self._is_persistent
+            self._since_s = now_s
 
     # -- slow requests
 
@@ -292,9 +298,11 @@ class Backlog:
             self._drain_slow()
 
     def _run_slow(self, work: Work, is_short: bool) -> None:
-        clock, timers = self._runtime.clock, self._runtime.timers
+        clock = self._runtime.clock
+        timers = self._runtime.timers
         self._is_slow_busy = True
-        started_s, may_continue = clock.monotonic_s(), False
+        started_s = clock.monotonic_s()
+        may_continue = False
         try:
             work()
             may_continue = is_short
@@ -313,7 +321,9 @@ class Backlog:
         # With a fixed slice, scans would starve on a node whose iterations are long, such as one that purges.
         delay_s = self._runtime.clock.monotonic_s() - due_s if self._slow.count else 0.0
         self._slice_s_max = min(_SLICE_S_MAX, max(_SLICE_S, delay_s / 2))
-        self._is_slow_busy, self._slice_s, self._slice_requests = False, 0.0, 0
+        self._is_slow_busy = False
+        self._slice_s = 0.0
+        self._slice_requests = 0
         self._drain_slow()
 
     def _drain_slow(self) -> None:

@@ -177,10 +177,12 @@ class FairQueue:
         link.wait(False)
         if unserved.batch:
             self.take(link, unserved.batch[:share])
-            rest, data = unserved.batch[share:], unserved.data
+            rest = unserved.batch[share:]
+            data = unserved.data
         else:
             self._spend(SHARE_MIN)
             link.receive(unserved.data[:_PIECE_BYTES])
-            rest, data = [], unserved.data[_PIECE_BYTES:]
+            rest = []
+            data = unserved.data[_PIECE_BYTES:]
         if rest or data:
             self._enqueue(link, rest, data)

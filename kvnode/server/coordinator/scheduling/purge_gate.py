@@ -152,7 +152,9 @@ class PurgeGate:
 
     def tick(self, now_s: float) -> None:
         """Reject the writes whose wait has ended, start those that may, and tell the peers if the purge holds any."""
-        steps, self.pace.steps, self._started_keys = self.pace.steps, 0, 0
+        steps = self.pace.steps
+        self.pace.steps = 0
+        self._started_keys = 0
         if not self.is_closed:
             return
         for line in self._lines():

@@ -90,7 +90,8 @@ class Window:
         return place
 
     def _target_s(self, write: AnyWrite, weight: int) -> float:
-        trips, half_s = _TARGET_TRIPS + weight // _WEIGHT_PER_TRIP, _half_timeout_s(write)
+        trips = _TARGET_TRIPS + weight // _WEIGHT_PER_TRIP
+        half_s = _half_timeout_s(write)
         work_s = min(self._limits.round_timeout_s, half_s)
         distant_s = self._part * work_s + trips * self._rpcs.peers.health_table.farthest_s
         # The distance follows slower links only after minutes. The latency may be due to load, so it counts
@@ -105,7 +106,8 @@ class Window:
 
     def leave(self, place: Place) -> None:
         """Free a place, and adapt the limit to the time for which it was held."""
-        took_s, step = self._rpcs.batcher.now_s() - place.entered_s, min(self._limit, place.weight) // 2
+        took_s = self._rpcs.batcher.now_s() - place.entered_s
+        step = min(self._limit, place.weight) // 2
         if took_s > place.target_s:
             self._limit = max(LIMIT_MIN, self._limit - step)
         elif took_s < place.target_s / 2 and self._waiting.count:
@@ -136,7 +138,8 @@ class Window:
             self._follow_latency()
         for place in list(self._places):
             if place.has_progressed:
-                place.has_progressed, place.progressed_s = False, now_s
+                place.has_progressed = False
+                place.progressed_s = now_s
             elif now_s - place.progressed_s > STALLED_S:
                 self._free(place)
         if self._waiting.count:
@@ -172,7 +175,8 @@ def wait_ends_s(rpcs: RpcTable, limits: Limits, request: Request) -> float:
 
     It keeps half of its timeout to run, or it could expire with an unknown outcome.
     """
-    message, now_ms = request.message, rpcs.batcher.now_ms()
+    message = request.message
+    now_ms = rpcs.batcher.now_ms()
     if isinstance(message, m.Mutate) and (message.attempt <= 1 or message.deadline_ms >= now_ms):
         return rpcs.batcher.now_s() + (message.deadline_ms - now_ms) / 1000 - _half_timeout_s(message)
     # EXPLAIN has no timeout, nor has a retry that comes after its deadline to learn its outcome (R24).

@@ -182,12 +182,14 @@ class KeyQueue(KeyRpc):
     def begin_read(self, reading: Reading) -> None:
         """Enter the state READING, in which replies go to the quorum read `reading`."""
         assert self.state is State.SELECTING, self.state
-        self.state, self.reading = State.READING, reading
+        self.state = State.READING
+        self.reading = reading
 
     def begin_round(self, round_: Round) -> None:
         """Enter the state VOTING, in which replies go to the Paxos round `round_`."""
         assert self.state is State.SELECTING, self.state
-        self.state, self.round = State.VOTING, round_
+        self.state = State.VOTING
+        self.round = round_
 
     def end_batch(self) -> None:
         """End the current Paxos round or read, and ignore further replies to it. It may be running or have failed."""
@@ -201,7 +203,8 @@ class KeyQueue(KeyRpc):
         Late rejections of a failed round are still recorded meanwhile.
         """
         assert self.state is State.VOTING or self.state is State.SELECTING, self.state
-        self.state, self.until_s = State.PAUSED, inf
+        self.state = State.PAUSED
+        self.until_s = inf
 
     def block(self) -> None:
         """Wait until the transaction or turn that blocks the key ends, or an operation may run anyway."""
@@ -242,7 +245,11 @@ class KeyQueue(KeyRpc):
 
     def forget_failures(self) -> None:
         """Reset the retry state, so that the next round starts afresh."""
-        self.attempts, self.setbacks, self.seen, self.rejection_code, self.refusers = 0, (), NO_BALLOT, "", 0
+        self.attempts = 0
+        self.setbacks = ()
+        self.seen = NO_BALLOT
+        self.rejection_code = ""
+        self.refusers = 0
 
     def on_reply(self, index: int, reply: m.Message | NoReply) -> None:
         """Pass a reply of node `index` to the `QueueOwner`, which runs the round or read."""
@@ -272,8 +279,10 @@ class KeyQueue(KeyRpc):
         At most `prewrites_max` prewrites may wait. The limit does not apply to the transaction that holds the lock,
         because the others are waiting for it to finish.
         """
-        part, name = operation.part, operation.name
-        self.prewrites, self.endings = self.prewrites or {}, self.endings or []
+        part = operation.part
+        name = operation.name
+        self.prewrites = self.prewrites or {}
+        self.endings = self.endings or []
         if isinstance(part, Prewrite):
             self._fence(name, part.run)
             if (later := self.prewrites.get(name)) is not None:
@@ -359,7 +368,8 @@ class KeyQueue(KeyRpc):
         """Return whether the oldest prewrite runs alone now. Of two that cannot share a round, the older goes first."""
         if not self.waiting:
             return True
-        first, prewrite = self.waiting[0], self._oldest_prewrite()
+        first = self.waiting[0]
+        prewrite = self._oldest_prewrite()
         # By age, the batch that was just postponed would run first again (R27).
         if Setback.SLOW_REPLICA in self.setbacks:
             return prewrite.min_replies < first.min_replies

@@ -123,7 +123,8 @@ class StrongReads:
         self.commits = commits
         self._read_repair = read_repair
         self._statistics = statistics
-        self._clock, self._timers = runtime.clock, runtime.timers
+        self._clock = runtime.clock
+        self._timers = runtime.timers
         self._limits = limits
         self.hedge = Hedge(limits.hedge_min_s, limits.hedge_max_s)
         self._open: dict[KeyRpc, float] = {}
@@ -151,7 +152,8 @@ class StrongReads:
 
         If this is the read's second try, request it from all replicas.
         """
-        now_s, rpc = self._batcher.now_s(), reading.rpc
+        now_s = self._batcher.now_s()
+        rpc = reading.rpc
         reading.local = self._registers.digest(self._registers.get(reading.key))
         if reading.is_second:
             reading.hedged_s = now_s
@@ -170,7 +172,10 @@ class StrongReads:
 
     def begin_again(self, reading: Reading) -> Found:
         """Start a read's second try, which queries all replicas, after the first try was inconclusive."""
-        reading.queried, reading.first, reading.proof, reading.missing = 0, 0, None, NO_BALLOT
+        reading.queried = 0
+        reading.first = 0
+        reading.proof = None
+        reading.missing = NO_BALLOT
         reading.is_second = reading.is_hedged = True
         return self.begin(reading)
 
@@ -201,7 +206,8 @@ class StrongReads:
 
     def _query(self, reading: Reading, count: int) -> int:
         """Request digests from up to `count` more replicas, fastest first. Return the number of requests sent."""
-        sent, others = 0, reading.placement.others
+        sent = 0
+        others = reading.placement.others
         if count < len(others):
             others = self.fastest_first(reading.placement)
         for index in others:
@@ -212,7 +218,8 @@ class StrongReads:
     def fastest_first(self, placement: Placement) -> tuple[int, ...]:
         """Return the other replicas in the order in which the current batch of reads asks them."""
         if self._turn_at != self._batcher.flushes:
-            self._turn_at, self._ordered_members = self._batcher.flushes, 0
+            self._turn_at = self._batcher.flushes
+            self._ordered_members = 0
             self._turn += 1
         if self._ordered_members != placement.members:
             self._ordered_members = placement.members
@@ -256,7 +263,9 @@ class StrongReads:
         return reading.proof.on_digest(self._local, reading.local)
 
     def _evaluate(self, reading: Reading, verdict: Evidence) -> Found:
-        proof, key, placement = reading.proof, reading.key, reading.placement
+        proof = reading.proof
+        key = reading.key
+        placement = reading.placement
         assert proof is not None
         if verdict is Evidence.PROVED:
             reading.repaired += self.repair(key, placement, proof)
@@ -325,10 +334,12 @@ class StrongReads:
             if state.settled:
                 mark("fetched-tombstone-settled")
                 return self._result(reading, b"")  # storing the tombstone here would undo its purge (R38)
-            ballot, record = state.committed_ballot, state.committed
+            ballot = state.committed_ballot
+            record = state.committed
         elif state.accepted_ballot == missing:
             mark("fetched-record-only-accepted")
-            ballot, record = missing, state.accepted
+            ballot = missing
+            record = state.accepted
         else:
             mark("fetched-state-lacks-record")
             return WAIT  # all replicas were asked, and `_check_hedges` ends the wait if none sends the record
@@ -348,10 +359,11 @@ class StrongReads:
         for operation in reading.operations:
             if operation.is_explained:
                 explanation = self._explain(reading)
-        return Result(VALUE, NO_VERSION, body, "", False, explanation)
+        return Result(VALUE, NO_VERSION, body, code="", is_final=False, explanation=explanation)
 
     def _explain(self, reading: Reading) -> dict[str, Any]:
-        names, replied = self._peers.view.names, reading.queried & ~reading.rpc.pending
+        names = self._peers.view.names
+        replied = reading.queried & ~reading.rpc.pending
         if reading.proof is not None:
             responders = reading.proof.responders
         else:
@@ -365,7 +377,9 @@ class StrongReads:
 
     def repair(self, key: bytes, placement: Placement, proof: FastRead) -> tuple[int, ...]:
         """Send the proved record to the replicas that lack it, and return those to which it was sent."""
-        ballot, laggards, state = proof.ballot, proof.laggards, self._registers.get(key).durable
+        ballot = proof.ballot
+        laggards = proof.laggards
+        state = self._registers.get(key).durable
         if proof.needs_commit_notification:  # without it, a replica would show eventual reads the older value
             self.commits.remind(key, ballot, placement)
         if laggards and ballot not in (state.committed_ballot, state.accepted_ballot):
@@ -411,8 +425,11 @@ class StrongReads:
 
         The delay is counted against the replicas that were queried first, so that a node that is often slow is avoided.
         """
-        now_s, others = self._clock.monotonic_s(), reading.placement.others
-        reading.is_hedged, reading.hedged_s, reading.first = True, now_s, reading.queried
+        now_s = self._clock.monotonic_s()
+        others = reading.placement.others
+        reading.is_hedged = True
+        reading.hedged_s = now_s
+        reading.first = reading.queried
         del self._open[reading.rpc]
         self._hedged[reading.rpc] = reading
         self.note_late(reading.placement, reading.queried, now_s)

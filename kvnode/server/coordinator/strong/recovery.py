@@ -65,7 +65,8 @@ class Recovery:
         self._registers = registers
         self._strong = strong
         self._commits = commits
-        self._clock, self._timers = runtime.clock, runtime.timers
+        self._clock = runtime.clock
+        self._timers = runtime.timers
         self._grace_until_s = runtime.clock.monotonic_s() + STARTUP_GRACE_S
         self._waiting: dict[bytes, list[tuple[float, Callback]]] = {}
         """For each key being recovered, the callbacks that wait for it, each with its monotonic deadline.
@@ -113,7 +114,8 @@ class Recovery:
         """
         now_s = self._clock.monotonic_s()
         until_s = now_s + _WAIT_FRACTION * (deadline_s - now_s)
-        left, are_known = len(keys), True
+        left = len(keys)
+        are_known = True
 
         def on_key(is_known: bool) -> None:
             nonlocal left, are_known
@@ -170,7 +172,9 @@ class Recovery:
         left = {key: at for at, key in enumerate(keys)}
         lacking: set[bytes] = set()
         replies: dict[int, list[Digest]] = {}
-        sent_s, outstanding, responders = self._clock.monotonic_s(), len(placement.others), self._peers.view.local_bit
+        sent_s = self._clock.monotonic_s()
+        outstanding = len(placement.others)
+        responders = self._peers.view.local_bit
         rpc.send(placement.others, sent_s + RECOVERY_S, m.ReadBatch, [(key,) for key in keys])
         while True:
             is_quorum = placement.voters.can_read(responders)
@@ -266,7 +270,8 @@ class Recovery:
         if remaining_ms <= 0:
             self._finish(key, is_known=False)
             return
-        placement, on_result = self._peers.view.of_key(key), partial(self._on_result, key)
+        placement = self._peers.view.of_key(key)
+        on_result = partial(self._on_result, key)
         if not copies:
             mark("recovery-runs-round")
             if not self._strong.resolve(key, placement, ACCEPT_AGAIN, on_result):
@@ -288,7 +293,8 @@ class Recovery:
 
         A node that is no longer a replica of the key gives up instead (R40).
         """
-        placement, now_s = self._peers.view.of_key(key), self._clock.monotonic_s()
+        placement = self._peers.view.of_key(key)
+        now_s = self._clock.monotonic_s()
         is_quorum = placement.voters.can_read(self._peers.up)
         # After a power failure, the proposal may be an acknowledged write whose other replicas are still starting.
         may_come = self.is_starting and bool(self._registers.get(key).latest.accepted_ballot)

@@ -150,7 +150,9 @@ class Strong(QueueOwner):
         self._hints = hints
         self._reads = reads
         self._allowance = allowance
-        self._clock, self._timers, self._rng = runtime.clock, runtime.timers, runtime.rng
+        self._clock = runtime.clock
+        self._timers = runtime.timers
+        self._rng = runtime.rng
         self._limits = limits
         self._queues_max: int = limits.requests_in_flight_max
         self._waiting_max: int = limits.key_queue_max
@@ -326,7 +328,7 @@ class Strong(QueueOwner):
             self._promises.take(key)  # the round must see every replica's overlay, at a fresh ballot
         queue.batch = [self._identity_read(identity, copies, callback)]
         if identity == EVICT:
-            queue.batch[0].steps = (Edit(CHECK_ETAG, version, b"", 0),)
+            queue.batch[0].steps = (Edit(CHECK_ETAG, version, content=b"", expires_at_ms=0),)
         self._start_alone(queue, partial(self._begin_round, queue))
         return True
 
@@ -349,7 +351,8 @@ class Strong(QueueOwner):
         self.execute(key, placement, self._identity_read(ACCEPT_AGAIN, 0, None))
 
     def _identity_read(self, identity: int, copies: int, callback: Callable[[Result], None] | None) -> Operation:
-        now_ms, timeout_s = self._clock.wall_ms(), self._limits.timeout_s
+        now_ms = self._clock.wall_ms()
+        timeout_s = self._limits.timeout_s
         return identity_read(identity, copies, now_ms, timeout_s, callback or (lambda result: None))
 
     def _start(self, queue: KeyQueue, first: Callable[[], bool] | None = None) -> None:
@@ -389,7 +392,9 @@ class Strong(QueueOwner):
 
     def _has_room(self, queue: KeyQueue) -> bool:
         """Return whether the key's row may be used for a batch now. If not, pause the queue (R192, R193)."""
-        key, registers, window = queue.key, self._registers, self._window
+        key = queue.key
+        registers = self._registers
+        window = self._window
         window.leave(key)
         if queue.is_idle:
             return True
@@ -407,7 +412,8 @@ class Strong(QueueOwner):
             if size_bytes < COUNTED_BYTES_MIN or window.enter(key, size_bytes):
                 return True
             window.wait(key, partial(self._resume, queue, queue.ticket, None))
-        queue.batch, queue.known = [], None
+        queue.batch = []
+        queue.known = None
         queue.pause()
         return False
 
@@ -444,7 +450,8 @@ class Strong(QueueOwner):
 
     def on_reply(self, queue: KeyQueue, index: int, reply: m.Message | NoReply) -> None:
         """Pass a reply of node `index`, or the reason why there is none, to the queue's round or read."""
-        round_, reading = queue.round, queue.reading
+        round_ = queue.round
+        reading = queue.reading
         if queue.state is State.PAUSED:
             # If every replica refuses a failed round, its outcome is "not applied" instead of unknown (R21).
             if round_ is not None and not isinstance(reply, m.Accepted | NoReply):
@@ -461,7 +468,9 @@ class Strong(QueueOwner):
 
         Depending on the request, `ack` stands for a promise, stands for an acceptance, or is the key's digest.
         """
-        round_, reading, known = queue.round, queue.reading, queue.known
+        round_ = queue.round
+        reading = queue.reading
+        known = queue.known
         if queue.state is State.PAUSED:
             return
         if round_ is not None:
@@ -522,7 +531,9 @@ class Strong(QueueOwner):
         if queue.is_idle:
             return False
         if queue.endings:  # they remove the lock, so behind it they would wait forever
-            queue.batch, queue.endings, queue.holder = queue.endings, [], None
+            queue.batch = queue.endings
+            queue.endings = []
+            queue.holder = None
             return True
         intent = self.current_intent(queue)
         if intent is not None:
@@ -551,7 +562,8 @@ class Strong(QueueOwner):
         """Add newly queued operations to a batch of reads that is falling back to a Paxos round (R20)."""
         if queue.waiting and queue.key not in self.holds and may_share_round(queue.batch[0], queue.waiting[0]):
             count = min(BATCH_MAX - len(queue.batch), batch_size(queue.waiting))
-            queue.batch, queue.waiting = queue.batch + queue.waiting[:count], queue.waiting[count:]
+            queue.batch = queue.batch + queue.waiting[:count]
+            queue.waiting = queue.waiting[count:]
 
     def _end_if_late(self, queue: KeyQueue, operation: Operation) -> bool:
         """Fail a queued operation if its deadline has passed, and return whether it can be removed from the queue.
@@ -578,7 +590,8 @@ class Strong(QueueOwner):
         """Start a Paxos round for the batch: prepare, then accept. A cached promise skips the prepare (R14-R19)."""
         if not (may_coordinate(self._view, queue.placement) or self._follow_ring(queue)):
             return self._hand_back(queue)
-        placement, min_replies = queue.placement, queue.batch[0].min_replies
+        placement = queue.placement
+        min_replies = queue.batch[0].min_replies
         # A proposal that cannot win would only turn "not applied" into an unknown outcome.
         if not placement.voters.can_complete_round(self._peers.up, min_replies):
             # A node that has just been admitted needs a moment to connect, which must not fail requests.
@@ -633,7 +646,8 @@ class Strong(QueueOwner):
 
     def _make_round(self, queue: KeyQueue) -> Round:
         """Create a Paxos round for the queue's current batch. A usable cached promise lets the round skip phase 1."""
-        placement, cached = queue.placement, self._promises.take(queue.key)
+        placement = queue.placement
+        cached = self._promises.take(queue.key)
         # A cleanup must not wait for more replicas than it needs, or join an operation that runs alone.
         cleanup = self.piggybacked.get(queue.key) if self.piggybacked else None
         if cleanup is not None and may_share_round(queue.batch[0], cleanup):
@@ -649,7 +663,8 @@ class Strong(QueueOwner):
 
     def _propose(self, queue: KeyQueue, round_: Round) -> None:
         """Begin the accept phase, piggybacking the commit notification of the previous round (R12, R212)."""
-        key, placement = queue.key, queue.placement
+        key = queue.key
+        placement = queue.placement
         commit = self._commits.take(key)
         self._hints.on_send(key, placement.members)
         queue.known = None
@@ -657,7 +672,8 @@ class Strong(QueueOwner):
         self._send_accept(queue, round_, placement.others if round_.defers_local else placement.owners, commit)
 
     def _send_accept(self, queue: KeyQueue, round_: Round, replicas: tuple[int, ...], commit: Ballot) -> None:
-        key, record = queue.key, round_.record
+        key = queue.key
+        record = round_.record
         item = (key, round_.ballot, record.body, record.dedup_table, round_.base_version, round_.next_ballot, commit)
         size_bytes = len(key) + len(record.body) + len(record.dedup_table) + _BALLOTS_BYTES
         for index in replicas:
@@ -689,7 +705,8 @@ class Strong(QueueOwner):
         self.round_s += _SMOOTHING * (took_s - self.round_s)
         identity = round_.operations[0].identity
         is_below_floor = self._commit(queue, round_, step) is _FLOOR
-        held, unanswered = [], []
+        held = []
+        unanswered = []
         for at, operation in enumerate(round_.operations):
             result = round_.results[at]
             if result is LOCKED:
@@ -720,7 +737,9 @@ class Strong(QueueOwner):
 
     def _commit(self, queue: KeyQueue, round_: Round, step: Next) -> Verdict:
         """Commit the round's chosen record locally, so that local reads see what the clients are told (R12)."""
-        key, placement, identity = queue.key, queue.placement, round_.operations[0].identity
+        key = queue.key
+        placement = queue.placement
+        identity = round_.operations[0].identity
         if step is _CHOSEN:
             verdict = self._registers.commit(key, round_.ballot, round_.record)[1]
             self._commits.add(key, round_.ballot, placement)
@@ -759,7 +778,8 @@ class Strong(QueueOwner):
             self.contention.mark(queue.key)
         code = self._why_hopeless(queue, round_)
         if not code:
-            queue.rejection_code, queue.refusers = "", 0
+            queue.rejection_code = ""
+            queue.refusers = 0
             now_ms = self._batcher.now_ms()
             deadline_ms = min([op.deadline_ms for op in queue.batch if op.deadline_ms > now_ms], default=now_ms)
             queue.requeue(queue.batch)
@@ -855,7 +875,8 @@ class Strong(QueueOwner):
             self._timers.call_soon(partial(self._start_alone, queue))
         self._reads.forget(queue)
         queue.abort()
-        operations, queue.batch = [op for op in queue.batch if op.on_result is not None], []
+        operations = [op for op in queue.batch if op.on_result is not None]
+        queue.batch = []
         if len(operations) > 1:
             for operation in operations:
                 operation.runs_alone = True

@@ -98,7 +98,8 @@ class IntentResolver:
         self._peers = rpcs.peers
         self._registers = registers
         self._strong = strong
-        self._clock, self._timers = runtime.clock, runtime.timers
+        self._clock = runtime.clock
+        self._timers = runtime.timers
         self._edits = Edits(limits)
         self.coordinating: dict[TxnId, int] = {}
         """Maps each transaction that this node is coordinating to the number of its current try at committing."""
@@ -273,7 +274,9 @@ class IntentResolver:
         self, rpc: Rpc, index: int, owners: tuple[int, ...], until_s: float, request: m.TxnRequest
     ) -> Waiting[Message | NoReply]:
         """Keep waiting for node `index`. While every awaited replica is unhealthy, also ask a better one (R210)."""
-        health, asked, awaited = self._peers.health_table, 1 << index, 1 << index
+        health = self._peers.health_table
+        asked = 1 << index
+        awaited = 1 << index
         reply: Message | NoReply = EXPIRED
         sent_s = self._clock.monotonic_s() - TXN_CHECK_S
         while True:
@@ -283,7 +286,8 @@ class IntentResolver:
                 best = health.order(owners)[0]
                 unhealthy = health.suspected if now_s < sent_s + TXN_DEGRADED_S else health.avoided
                 if not (awaited & ~unhealthy or asked >> best & 1):
-                    asked, awaited = asked | 1 << best, awaited | 1 << best
+                    asked = asked | 1 << best
+                    awaited = awaited | 1 << best
                     rpc.send_also(best, rpc.until_s, request)
                     self._strong.start_ready()
             else:
@@ -313,7 +317,9 @@ class IntentResolver:
 
     def _take(self, link: Link, message: m.TxnRequest) -> None:
         """Validate a transaction message, and queue its step on the local key."""
-        view, key, number = self._peers.view, message.key, message.number
+        view = self._peers.view
+        key = message.key
+        number = message.number
         if not view.is_row_key(key):
             raise m.MessageError("invalid row key in a transaction message")
         placement = view.of_key(key)
@@ -328,13 +334,18 @@ class IntentResolver:
         self._submit(message, placement, callback)
 
     def _submit(self, message: m.TxnRequest, placement: Placement, callback: Callable[[Result], None]) -> None:
-        key, fence = message.key, self._peers.view.fence
+        key = message.key
+        fence = self._peers.view.fence
         steps: tuple[Edit, ...] = ()
-        first_incomplete, deadline_ms, packed = 0, NO_DEADLINE_MS, b""
+        first_incomplete = 0
+        deadline_ms = NO_DEADLINE_MS
+        packed = b""
         part: TxnStep
         if isinstance(message, m.Prewrite):
             part = Prewrite(message.run, message.since_ms, message.digest, message.txn_primary)
-            first_incomplete, deadline_ms, packed = message.first_incomplete, message.deadline_ms, message.steps
+            first_incomplete = message.first_incomplete
+            deadline_ms = message.deadline_ms
+            packed = message.steps
         elif isinstance(message, m.ResolveIntent):
             part = ResolveIntent(bool(message.is_applied), message.run)
         else:

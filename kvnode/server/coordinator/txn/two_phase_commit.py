@@ -137,7 +137,9 @@ class Transactions:
         self._registers = registers
         self._strong = strong
         self.intent_resolver = intent_resolver
-        self._clock, self._timers, self._rng = runtime.clock, runtime.timers, runtime.rng
+        self._clock = runtime.clock
+        self._timers = runtime.timers
+        self._rng = runtime.rng
         self._edits = Edits(limits)
         self._bytes_max = limits.value_bytes_max // 2
         self._cleanups: list[tuple[bytes, Operation]] = []
@@ -173,7 +175,8 @@ class Transactions:
 
     def _read(self, work: _Work, since_ms: int, parts: list[tuple[bytes, int, bytes]]) -> None:
         """Validate the keys and steps of the request, and fill in `work`."""
-        mutate, view = work.mutate, self._peers.view
+        mutate = work.mutate
+        view = self._peers.view
         count = 0
         for name, first_incomplete, packed in parts:
             place = view.of(name)
@@ -234,7 +237,8 @@ class Transactions:
     def _run(self, rpc: Rpc, work: _Work, txn: TxnStateMachine) -> Waiting[Next]:
         """Drive the state machine `txn` until the transaction ends, and return its final step."""
         events: Inbox[_Event] = Inbox(rpc)
-        step, calls = Next.PREWRITE, ParticipantCalls([])
+        step = Next.PREWRITE
+        calls = ParticipantCalls([])
         was_checked = False
         while step < Next.APPLIED:
             if step is not Next.WAIT:
@@ -291,7 +295,8 @@ class Transactions:
 
         When the step completes, an event is put into `events`. Calling that event passes the result to `on_result`.
         """
-        mutate, key = work.mutate, work.keys[0]
+        mutate = work.mutate
+        key = work.keys[0]
         steps = work.steps if isinstance(part, CommitPrimary) else ()  # a status check changes no value
         operation = Operation(
             steps, mutate.series, mutate.sequence, mutate.attempt, work.first_incompletes[0], mutate.issued_at_ms,
@@ -364,7 +369,8 @@ class Transactions:
         self._strong.piggybacked[key] = cleanup
         now_s = self._clock.monotonic_s()
         if not 0 < len(self._cleanups) < _CLEANUPS_MAX or now_s >= self._gathers_until_s:
-            self._cleanups, self._gathers_until_s = [], now_s + _CLEANUP_GATHER_S
+            self._cleanups = []
+            self._gathers_until_s = now_s + _CLEANUP_GATHER_S
             drop = partial(self._drop_commit_records, self._cleanups)
             self._timers.call_later(_CLEANUP_S, partial(self._strong.start_together, drop))
         self._cleanups.append((key, cleanup))
@@ -387,9 +393,11 @@ def _in_window(window: Window, weight: int, work: _Work, transaction: Steps) -> 
 
 def _prewrite_calls(events: Inbox[_Event], work: _Work, txn: TxnStateMachine) -> list[ParticipantCall]:
     """Build the Prewrite request to each secondary for the transaction's current run (try)."""
-    mutate, run = work.mutate, txn.run
+    mutate = work.mutate
+    run = txn.run
     series, sequence = work.name
-    issued_at_ms, deadline_ms = mutate.issued_at_ms, mutate.deadline_ms
+    issued_at_ms = mutate.issued_at_ms
+    deadline_ms = mutate.deadline_ms
 
     def on_prewrite(at: int, result: Result) -> None:
         events.put(lambda: txn.on_prewrite_result(at, run, result))
@@ -417,7 +425,17 @@ def _resolve_calls(
     series, sequence = name
 
     def make_request(number: int, epoch: int, key: bytes) -> m.TxnRequest:
-        return m.ResolveIntent(number, epoch, key, series, sequence, refused_up_to, 0, 0, int(not refused_up_to))
+        return m.ResolveIntent(
+            number,
+            epoch,
+            key,
+            series,
+            sequence,
+            refused_up_to,
+            issued_at_ms=0,
+            deadline_ms=0,
+            is_applied=int(not refused_up_to),
+        )
 
     return [(key, partial(callback, at), make_request) for at, key in enumerate(secondaries, 1)]
 

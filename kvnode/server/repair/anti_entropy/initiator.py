@@ -145,7 +145,8 @@ class AntiEntropy:
             self._partners[index].may_differ = True
 
     def _find_partners(self) -> None:
-        names, before = self._names, self._partners
+        names = self._names
+        before = self._partners
         self._sharing = sharing = [index for index in self._view.others if self._shared(index)]
         self._targets = [index for index in sharing if names[index] > names[self._view.local]]
         for index in before.keys() - set(sharing):  # a session with this peer may still be finishing
@@ -274,7 +275,8 @@ class AntiEntropy:
         ]
 
     def _session(self, delivery: Delivery, store: str) -> Steps:
-        index, ranges = delivery.index, self._shared(delivery.index)
+        index = delivery.index
+        ranges = self._shared(delivery.index)
         manual = self.manual if self.manual.is_running else ManualRepair()
         try:
             is_complete = yield from self._until_equal(delivery, ranges, store, manual)
@@ -382,12 +384,14 @@ class AntiEntropy:
         tree = self._trees.get(*range_id)
         if tree is None:
             return None
-        level, hashes = 0, {0: 0}
+        level = 0
+        hashes = {0: 0}
         for below in comparison_levels(min(tree.bits, self._partners[delivery.index].bits), tree.count):
             lower = yield from self._compare_nodes(delivery, range_id, level, below, list(hashes))
             if lower is None:
                 return None
-            level, hashes = below, lower
+            level = below
+            hashes = lower
         return _Leaves(level, [], hashes)
 
     def _recheck(self, delivery: Delivery, range_id: Range, leaves: _Leaves) -> Waiting[bool]:
@@ -420,7 +424,8 @@ class AntiEntropy:
             return None
         if not parents:
             return {}
-        salt, numbers = self._next_salt(), children(level, below, parents)
+        salt = self._next_salt()
+        numbers = children(level, below, parents)
         hashes = dict(zip(numbers, tree.nodes(below, numbers), strict=True))
         nodes = codec.pack_nodes([shorten(node, salt) for node in hashes.values()])
         reply = yield from self._responder.request(
@@ -456,7 +461,8 @@ class AntiEntropy:
         """
         keys: dict[int, bytes] = {}
         summaries: list[bytes] = []
-        numbers, after = frozenset(codec.unpack_numbers(head.numbers)), b""
+        numbers = frozenset(codec.unpack_numbers(head.numbers))
+        after = b""
         for rows in self._responder.read(head.copies, head.partition, head.level, numbers, head.store, (b"", b"")):
             if isinstance(rows, float):
                 yield from sleep(rows)
@@ -470,7 +476,9 @@ class AntiEntropy:
                 last = rows[-1][0]
                 if not (yield from self._exchange(delivery, head, keys, summaries, (after, last))):
                     return False
-                keys, summaries, after = {}, [], last
+                keys = {}
+                summaries = []
+                after = last
         return (yield from self._exchange(delivery, head, keys, summaries, (after, b"")))
 
     def _exchange(
@@ -563,7 +571,8 @@ class Partner:
 
     def soon(self, now_s: float) -> None:
         """Schedule a session in RECONNECT_DELAY_S seconds and reset the backoff."""
-        self.returned_s, self._quick = now_s, 0
+        self.returned_s = now_s
+        self._quick = 0
         self.due_s = now_s + RECONNECT_DELAY_S
         self._failures = 0
 

@@ -99,7 +99,8 @@ class Responder:
         self._acceptor = acceptor
         self._registers = registers
         self._budget = budget
-        self._clock, self._timers = runtime.clock, runtime.timers
+        self._clock = runtime.clock
+        self._timers = runtime.timers
         self._in_flight_bytes_max = min(_IN_FLIGHT_BYTES, limits.outbox_bytes_max // 4)
         self._in_flight_bytes: Counter[int] = Counter()
         self._listing: set[int] = set()
@@ -147,7 +148,8 @@ class Responder:
             link.send(m.Refused(number, codes.BUSY, "this node is in an anti-entropy session with another node"))
             return
         if differing:
-            self._initiator, self._initiator_until_s = link.index, now_s + _SESSION_IDLE_S
+            self._initiator = link.index
+            self._initiator_until_s = now_s + _SESSION_IDLE_S
         elif link.index == self._initiator:
             self._initiator_until_s = 0.0
         bits = self._trees.bits if self._trees.is_ready else 0
@@ -155,8 +157,10 @@ class Responder:
 
     def on_nodes(self, link: Link, walk: m.TreeNodes) -> None:
         """Reply with the descendants of the given tree nodes whose local hashes differ from the initiator's."""
-        level, below = walk.level, walk.below
-        parents, shortened = codec.unpack_numbers(walk.numbers), codec.unpack_nodes(walk.shortened)
+        level = walk.level
+        below = walk.below
+        parents = codec.unpack_numbers(walk.numbers)
+        shortened = codec.unpack_nodes(walk.shortened)
         if not self._acceptor.takes(link, walk.number, walk.epoch):
             return
         tree = self._trees.get(walk.copies, walk.partition)
@@ -176,7 +180,9 @@ class Responder:
 
         The reply lists the keys that this node needs in return.
         """
-        number, partition, level = message.number, message.partition, message.level
+        number = message.number
+        partition = message.partition
+        level = message.level
         codec.unpack_numbers(message.numbers), codec.unpack_keys(message.keys)
         if not self._acceptor.takes(link, number, message.epoch):
             return
@@ -199,7 +205,8 @@ class Responder:
             self._listing.discard(link.index)
 
     def _list(self, delivery: Delivery, link: Link, message: m.TreeKeys) -> Steps:
-        salt, sends_all = message.salt, message.sends
+        salt = message.salt
+        sends_all = message.sends
         tree_nodes = frozenset(codec.unpack_numbers(message.numbers))
         theirs = codec.unpack_keys(message.keys)
         lacked: list[int] = []
@@ -251,7 +258,9 @@ class Responder:
         trees = self._trees
         prefix = partition.to_bytes(2, "big")
         head = prefix + store.encode() + b"\0" if store else b""
-        after, is_last, shift = bounds[0] or prefix, False, 64 - level
+        after = bounds[0] or prefix
+        is_last = False
+        shift = 64 - level
         while not is_last:
             rows, is_last = trees.slice(prefix, after, is_shown=True, last=bounds[1])
             found = []
@@ -296,7 +305,8 @@ class Responder:
             batch_bytes += len(record[0]) + len(record[2]) + len(record[3]) + len(record[4])
             if len(batch) >= records_max or batch_bytes >= bytes_max:
                 yield batch
-                batch, batch_bytes = [], 0
+                batch = []
+                batch_bytes = 0
         if batch:
             yield batch
 
@@ -446,7 +456,8 @@ def _sync_directions(
     if theirs is None:
         return bool(item), False
     # with a CRDT, each side may lack updates
-    times, sends_all = codec.version_times(key_state), sends_all or is_crdt(visible_body(key_state))
+    times = codec.version_times(key_state)
+    sends_all = sends_all or is_crdt(visible_body(key_state))
     if not item:  # R38: do not fetch a settled tombstone again, but fetch any later write
         return False, not key_state.settled or bool(sends_all) or times != theirs.times
     if shorten(item, salt) == theirs.item:

@@ -170,7 +170,9 @@ class Trees:
         - A store was newly declared, and the partition counts undeclared stores under one shared total.
         """
         self._catch_up_all()  # while the replication factors are those under which the changes were noted
-        view, before, default_before = self._view, self._copies, self._copies_default
+        view = self._view
+        before = self._copies
+        default_before = self._copies_default
         self._copies = {name.encode(): store.replicas for name, store in view.stores.items()}
         self._copies_default = self._copies[b"default"]
         self.all_copies = sorted(set(self._copies.values()))
@@ -185,7 +187,8 @@ class Trees:
             owned = [copies for copies in sorted(ranges) if ranges[copies].is_local]
             usage = self._usage.partitions[partition]
             if has_moved or owned != self._owned[partition] or (has_new_stores and usage and usage.has_others):
-                self._owned[partition], self._trees[partition] = owned, None
+                self._owned[partition] = owned
+                self._trees[partition] = None
                 self._usage.replace(partition, None)
         self._usage.on_epoch()
         self.partitions = [number for number, copies in enumerate(self._owned) if copies]
@@ -242,7 +245,8 @@ class Trees:
         partition = key[0] << 8 | key[1]
         if partition >= len(self._trees):
             return  # a key that decides the next ring, which belongs to no partition
-        trees, building = self._trees[partition], self._building
+        trees = self._trees[partition]
+        building = self._building
         is_building = building is not None and building.partition == partition
         if trees is None and not is_building:
             return
@@ -254,10 +258,12 @@ class Trees:
         if tree is not None and self.lagging and key in self._lags[partition]:
             self.lagging -= 1
             self._lags[partition].pop(key).apply(key, tree)
-        old, new = item_hash(key, before), item_hash(key, after)
+        old = item_hash(key, before)
+        new = item_hash(key, after)
         if old == new or (tree is None and copies not in self._owned[partition]):
             return
-        position, size = key_position(key), live_size(key, after)
+        position = key_position(key)
+        size = live_size(key, after)
         grown = size - live_size(key, before)
         usage = self._usage.partitions[partition]
         if tree is not None and usage is not None:
@@ -272,7 +278,8 @@ class Trees:
         Only a change that replaces one value with another can be deferred. After False, the caller must apply any
         earlier deferred update of the key before it applies this one.
         """
-        before_bytes, after_bytes = value_bytes(before), value_bytes(after)
+        before_bytes = value_bytes(before)
+        after_bytes = value_bytes(after)
         if not before_bytes or not after_bytes:
             return False
         lag = self._lags[partition].get(key)
@@ -281,7 +288,8 @@ class Trees:
                 return False
             lag = self._lags[partition][key] = _Lag(item_hash(key, before))
             self.lagging += 1
-        lag.versions, lag.has_overlay = item_versions(after), bool(after.overlay)
+        lag.versions = item_versions(after)
+        lag.has_overlay = bool(after.overlay)
         grown = after_bytes - before_bytes
         if grown and (usage := self._usage.partitions[partition]) is not None:
             usage.counts(key).add(0, grown, 0)
@@ -303,7 +311,8 @@ class Trees:
 
     def _catch_up(self, partition: int) -> int:
         """Apply the deferred key changes to a partition's trees, and return their number."""
-        trees, lags = self._trees[partition], self._lags[partition]
+        trees = self._trees[partition]
+        lags = self._lags[partition]
         if trees is None or not lags:
             return 0
         self._lags[partition] = {}
@@ -329,9 +338,11 @@ class Trees:
         unwritten = self._registers.scans.unwritten()
         if unwritten is None:
             return
-        written_to, occupied = {key[:2] for key in unwritten}, 0
+        written_to = {key[:2] for key in unwritten}
+        occupied = 0
         for partition in self.missing:
-            prefix, owned = partition.to_bytes(2, "big"), self._owned[partition]
+            prefix = partition.to_bytes(2, "big")
+            owned = self._owned[partition]
             if prefix not in written_to and not self._engine.may_have_rows(prefix, prefix + b"\xff"):
                 self._trees[partition] = {copies: MerkleTree(self.bits) for copies in owned}
                 self._usage.replace(partition, PartitionUsage(self._view, owned))

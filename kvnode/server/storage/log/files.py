@@ -59,7 +59,8 @@ class LogFile:
         Earlier unsynced writes may remain unsynced.
         """
         if self._direct is not None and size <= _DIRECT_BYTES_MAX:
-            buffer, start = self._buffer, len(header)
+            buffer = self._buffer
+            start = len(header)
             end = start + len(payload)
             buffer[:start] = header
             buffer[start:end] = payload

@@ -37,7 +37,10 @@ class Snapshot:
     """An iterator over a range of pending rows. It copies its remaining rows only if they are about to change."""
 
     def __init__(self, keys: list[bytes], rows: Rows, at: int, end: int, reverse: bool = False) -> None:
-        self._keys, self._rows, self._at, self._end = keys, rows, at, end
+        self._keys = keys
+        self._rows = rows
+        self._at = at
+        self._end = end
         self._reverse = reverse
 
     def __iter__(self) -> Iterator[Item]:
@@ -53,8 +56,12 @@ class Snapshot:
 
     def detach(self) -> None:
         """Copy the snapshot's remaining keys and rows, so that later writes do not affect it."""
-        keys, rows = self._keys[self._at : self._end], self._rows
-        self._keys, self._rows, self._at, self._end = keys, {key: rows[key] for key in keys}, 0, len(keys)
+        keys = self._keys[self._at : self._end]
+        rows = self._rows
+        self._keys = keys
+        self._rows = {key: rows[key] for key in keys}
+        self._at = 0
+        self._end = len(keys)
 
 
 class PendingRows:
@@ -123,7 +130,8 @@ class PendingRows:
 
         Removed rows have entries too. Return None if there are more new keys than one call may sort.
         """
-        entries, behind = self._entries, len(self.rows) - self._indexed
+        entries = self._entries
+        behind = len(self.rows) - self._indexed
         if behind > _INDEXED_MAX:
             some = islice(self.rows, self._indexed, self._indexed + _INDEXED_MAX)
             merge_sorted(entries, sorted(name_codec.entries(some)))
@@ -153,7 +161,8 @@ class PendingRows:
         The snapshot copies the list of keys, but not the bytes of the rows.
         """
         self._sort()
-        keys, rows = self._keys[self._dropped : bisect_left(self._keys, end, self._dropped)], self.rows.copy()
+        keys = self._keys[self._dropped : bisect_left(self._keys, end, self._dropped)]
+        rows = self.rows.copy()
         return lambda start: iter(Snapshot(keys, rows, bisect_left(keys, start), len(keys)))
 
     def release(self, snapshot: Snapshot) -> None:
@@ -181,7 +190,8 @@ def merge_sorted(keys: list[bytes], added: list[bytes]) -> None:
         at = bisect_left(keys, added[done], at)
         stop = bisect_left(added, keys[at], done) if at < len(keys) else count
         keys[at:at] = added[done:stop]
-        done, runs = stop, runs + 1
+        done = stop
+        runs = runs + 1
 
 
 def overlay(newer: Iterator[Item], older: Iterator[Item], reverse: bool = False) -> Iterator[Item]:

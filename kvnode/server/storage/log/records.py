@@ -149,7 +149,8 @@ def unknown_format(data: bytes) -> bytes | None:
 
     The tag is taken from the first record, whose header must be intact.
     """
-    fields, crc = data[: _FIELDS.size], data[_FIELDS.size : HEADER_BYTES]
+    fields = data[: _FIELDS.size]
+    crc = data[_FIELDS.size : HEADER_BYTES]
     is_other = data.startswith(_FAMILY) and not data.startswith(_MAGIC) and crc == _CRC.pack(crc32c(fields))
     return data[: len(_MAGIC)] if is_other else None
 

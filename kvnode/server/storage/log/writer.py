@@ -73,12 +73,15 @@ class LogWriter:
 
         On return, the record survives a crash of the process. With `sync`, it also survives a power failure.
         """
-        segment, sequence, at = self._segment, self._sequence, self.used_bytes
+        segment = self._segment
+        sequence = self._sequence
+        at = self.used_bytes
         payload = encode_payload(rows)
         header = encode_header(self._cycle, self._salt, sequence, self._synced, payload)
         end = at + aligned(HEADER_BYTES + len(payload))
         size = (end if end <= segment.size else aligned(end, _GROWTH_BYTES)) - at
-        self._sequence, self.used_bytes = sequence + 1, end
+        self._sequence = sequence + 1
+        self.used_bytes = end
         if sync and self._synced == sequence - 1:
             segment.write_synced(header, payload, at, size)
             self._synced = sequence
@@ -110,7 +113,9 @@ class LogWriter:
         That file needs no sync, because an outdated position in it is still a valid lower bound. This method may be
         called while an append is in progress.
         """
-        self._witness.write(encode_header(self._cycle, self._salt, 0, self._synced, b""), b"", 0, HEADER_BYTES)
+        self._witness.write(
+            encode_header(self._cycle, self._salt, sequence=0, synced=self._synced, payload=b""), b"", 0, HEADER_BYTES
+        )
 
     def remove(self) -> None:
         """Delete the log's files.

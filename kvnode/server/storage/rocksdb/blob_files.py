@@ -31,7 +31,9 @@ _STAND_IN_BYTES: Final = 1 << 30
 
 def is_intact(content: bytes) -> bool:
     """Return whether `content` is a complete blob file whose checksums match."""
-    view, at, end = memoryview(content), len(_HEADER), len(content) - _FOOTER_BYTES
+    view = memoryview(content)
+    at = len(_HEADER)
+    end = len(content) - _FOOTER_BYTES
     if not content.startswith(_HEADER) or end < at or content[end:] != _footer(content[end + 4 : -4]):
         return False
     while at < end:

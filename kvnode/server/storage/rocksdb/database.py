@@ -50,7 +50,8 @@ class RocksDatabase:
         """Open or create the database in the directory `path`."""
         self._path = path
         try:
-            self._sizes, options = Sizes.of(limits, path), database_options(limits, path)
+            self._sizes = Sizes.of(limits, path)
+            options = database_options(limits, path)
             self.rdict = Rdict(str(path), options, {"default": options})
         except Exception as error:  # rocksdict raises the base class `Exception`.
             self._raise(error, f"the database in {path} cannot be opened")
@@ -144,7 +145,8 @@ class RocksDatabase:
             del cursor
 
     def _rows_backwards(self, start: bytes, end: bytes) -> Generator[Item, None, None]:
-        cursor, reached = self._cursor(end), end
+        cursor = self._cursor(end)
+        reached = end
         try:
             cursor.seek_to_last()
             while cursor.valid() and (reached := cursor.key()) >= start:

@@ -21,8 +21,15 @@ from kvnode.server.storage.rocksdb.wal_salvage import append_batch, batches, int
 SEQUENCE_MAX: Final = 1 << 55
 """A sequence number above those of all stored rows, and below RocksDB's limit of 2^56."""
 
-_LOG_NUMBER, _NEXT_FILE, _LAST_SEQUENCE, _DELETED_TABLE, _NEW_TABLE, _NEW_BLOB_FILE = 2, 3, 4, 6, 103, 400
-_END_OF_TABLE, _OLDEST_BLOB_FILE, _EPOCH = 1, 4, 13
+_LOG_NUMBER = 2
+_NEXT_FILE = 3
+_LAST_SEQUENCE = 4
+_DELETED_TABLE = 6
+_NEW_TABLE = 103
+_NEW_BLOB_FILE = 400
+_END_OF_TABLE = 1
+_OLDEST_BLOB_FILE = 4
+_EPOCH = 13
 _KEY_SUFFIX: Final = (1).to_bytes(8, "little")
 """The 8 bytes that RocksDB appends to a key internally, here for sequence number 0 and the type "value"."""
 _CURRENT: Final = re.compile(rb"(MANIFEST-\d+)\n")

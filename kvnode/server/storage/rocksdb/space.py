@@ -30,7 +30,8 @@ def measure(database: Rdict, path: Path, sizes: Sizes, is_tight: bool) -> DiskUs
     on_disk: Counter[str] = Counter()
     for name, stats in files:
         on_disk[name.rpartition(".")[2]] += max(stats.st_size, stats.st_blocks * 512)
-    tables_bytes, blobs_bytes = _property(database, "total-sst-files-size"), _property(database, "total-blob-file-size")
+    tables_bytes = _property(database, "total-sst-files-size")
+    blobs_bytes = _property(database, "total-blob-file-size")
     blobs = sorted((len(name), name, stats.st_size) for name, stats in files if name.endswith(".blob"))
     old_blobs = blobs[: int(len(blobs) * BLOB_AGE_CUTOFF)]
     old_blob_bytes = sum(size for *_, size in old_blobs or blobs)  # Without old ones, `all_blobs` may move all.

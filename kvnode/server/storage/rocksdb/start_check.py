@@ -81,7 +81,8 @@ def check_view(views: Views, manifest: Manifest, limits: Limits, last: LastRun) 
 
 
 def _check(views: Views, manifest: Manifest, database: Rdict, last: LastRun) -> Recovery:
-    path, log = views.rows, LogFolder(views.rows)
+    path = views.rows
+    log = LogFolder(views.rows)
     has_own_log = any((path / name).exists() for name in SEGMENTS)
     if last.has_rows and not (last.is_clean or has_own_log or numbered_files(path, ".log")):
         raise DamagedRow(f"the write-ahead log (*.log) is missing from {path}")

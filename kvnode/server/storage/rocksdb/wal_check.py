@@ -39,7 +39,10 @@ _CRC_MASK_DELTA = 0xA282EAD8
 
 RocksDB stores CRCs in this masked form, because the checksummed data may itself contain CRCs.
 """
-FULL, FIRST, MIDDLE, LAST = 1, 2, 3, 4
+FULL = 1
+FIRST = 2
+MIDDLE = 3
+LAST = 4
 
 
 def numbered_files(folder: Path, suffix: str) -> list[Path]:
@@ -62,7 +65,8 @@ def check_logs(folder: Path, sizes: Mapping[Path, int] | None = None) -> int:
         for sequence, count, at in _batch_headers(log, data[: (sizes or {}).get(log)]):
             if following and sequence != following:
                 _raise_damaged(log, at, f"expected sequence number {following}, found {sequence}")
-            first, following = first or sequence, sequence + count
+            first = first or sequence
+            following = sequence + count
     return first
 
 
@@ -71,7 +75,8 @@ def _batch_headers(log: Path, data: bytes) -> Iterator[tuple[int, int, int]]:
 
     Raises DamagedRow if the log is corrupt.
     """
-    at, head = 0, b""
+    at = 0
+    head = b""
     while at + HEADER.size <= len(data):
         left = BLOCK_BYTES - at % BLOCK_BYTES
         if left < HEADER.size:

@@ -69,7 +69,8 @@ class LogCopier:
                     self._lost += sequence - self._following
                 else:
                     self._lost += max(sequence - self._flushed - 1, self._is_damaged)
-                self._following, self._is_damaged = sequence + count, False
+                self._following = sequence + count
+                self._is_damaged = False
                 append_batch(copy, batch)
 
 
@@ -124,7 +125,8 @@ def batches(log: bytes, at: int = 0) -> Iterator[bytes | None]:
             if following is None and (end > len(log) or not log[at:].strip(b"\0")):
                 return  # a torn tail
             yield None
-            at, fragments = following or len(log), []
+            at = following or len(log)
+            fragments = []
             continue
         if kind in (FULL, FIRST):
             fragments = [log[at + HEADER.size : end]]
@@ -138,7 +140,8 @@ def batches(log: bytes, at: int = 0) -> Iterator[bytes | None]:
 
 def append_batch(log: IO[bytes], batch: bytes) -> None:
     """Write `batch` at the end of `log`, as one or more records."""
-    at, is_first = 0, True
+    at = 0
+    is_first = True
     while at < len(batch):
         left = BLOCK_BYTES - log.tell() % BLOCK_BYTES
         if left < HEADER.size:
@@ -148,4 +151,5 @@ def append_batch(log: IO[bytes], batch: bytes) -> None:
         is_last = at + len(payload) == len(batch)
         kind = (FULL if is_last else FIRST) if is_first else (LAST if is_last else MIDDLE)
         log.write(HEADER.pack(checksum(kind, payload), len(payload), kind) + payload)
-        at, is_first = at + len(payload), False
+        at = at + len(payload)
+        is_first = False

@@ -112,14 +112,16 @@ def split(block: Block) -> list[Block]:
     offsets = [0, *accumulate(_sizes(items))]
     even_bytes = offsets[-1] / max(1, -(-offsets[-1] // _FILL_BYTES))
     pieces: list[Block] = []
-    low, first = block.low, 0
+    low = block.low
+    first = 0
     while low != block.high:
         even = bisect_left(offsets, offsets[first] + even_bytes)
         fitting = bisect_right(offsets, offsets[first] + _FILL_BYTES) - 1
         stop = max(first + 1, min(even, fitting))
         high = items[stop][0] if stop < len(items) else block.high
         pieces.append(Block(low, high, dict(items[first:stop])))
-        low, first = high, stop
+        low = high
+        first = stop
     return pieces
 
 

@@ -195,7 +195,8 @@ class SqliteDatabase:
             self._check_file()
             with self._buffers_lock:
                 buffer = self._buffers[0]
-                rows, rest = buffer.between(b"", name_codec.PREFIX), buffer.between(name_codec.PREFIX, END)
+                rows = buffer.between(b"", name_codec.PREFIX)
+                rest = buffer.between(name_codec.PREFIX, END)
                 self._buffers = WriteBuffer(), buffer
                 self._writer.sequence = self.sequence
             new_keys = {key for batch in _batches(rows) for key in self._apply(batch)}
@@ -467,6 +468,7 @@ def _batches(items: Iterator[Item]) -> Iterator[list[Item]]:
         size_bytes += len(item[1] or b"")
         if len(batch) == BATCH_KEYS or size_bytes >= _BATCH_BYTES:
             yield batch
-            batch, size_bytes = [], 0
+            batch = []
+            size_bytes = 0
     if batch:
         yield batch

@@ -76,7 +76,10 @@ def create(folder: Path) -> None:
         )
         connection.execute("INSERT INTO blocks VALUES (1, ?)", (first,))
         connection.execute("INSERT INTO ranges VALUES (?, 1, ?)", (b"", crc32c(first)))
-        connection.execute("INSERT INTO head VALUES (?)", (blocks.Head(0, 2, 1, crc32c(first)).encode(),))
+        connection.execute(
+            "INSERT INTO head VALUES (?)",
+            (blocks.Head(sequence=0, next_block_id=2, next_row_id=1, crc_sum=crc32c(first)).encode(),),
+        )
         connection.execute("PRAGMA journal_mode = WAL").fetchall()
     content = draft.read_bytes()
     draft.unlink()

@@ -43,7 +43,8 @@ def read_stopped(path: Path, last: LastRun, damage: Damage) -> Iterator[StoppedD
     """Open the database in the directory `path`, and count the damage that this reveals."""
     with ExitStack() as stack:
         reader = _read_if_intact(path, stack) or _read_copy(path, stack, damage)
-        salvaged, checkpoint = _Blocks(reader, files.suspects(path)), NO_CHECKPOINT
+        salvaged = _Blocks(reader, files.suspects(path))
+        checkpoint = NO_CHECKPOINT
         with suppress(DamagedRow):
             rows = dict(salvaged.readable(CHECKPOINT_KEY, END, Damage()))
             checkpoint = Checkpoint.decode(rows.get(CHECKPOINT_KEY))
@@ -93,10 +94,12 @@ class _Blocks:
         was_intact = True
         while start < min(end, END):
             try:
-                block, was_intact = self._reader.block(start), True
+                block = self._reader.block(start)
+                was_intact = True
             except DamagedRow:
                 damage.add(*self._names, regions=int(was_intact))
-                block, was_intact = self._remains(start), False
+                block = self._remains(start)
+                was_intact = False
             for key, row in block.between(start, min(end, block.high)):
                 try:
                     yield key, self._reader.large_row(key, row) if isinstance(row, tuple) else row

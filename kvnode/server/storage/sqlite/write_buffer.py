@@ -24,7 +24,8 @@ class WriteBuffer:
         """The number of open scans. While there is one, the buffer must not change, so a writer takes a copy."""
         self._bytes = 0
         # Rows arrive in key order, and index entries do not. Apart, a scan of rows never pays for sorting entries.
-        self._row_keys, self._index_keys = _SortedKeys(), _SortedKeys()
+        self._row_keys = _SortedKeys()
+        self._index_keys = _SortedKeys()
 
     def is_full(self, bytes_max: int) -> bool:
         """Return whether the buffer must be flushed before it takes more rows."""
@@ -33,13 +34,17 @@ class WriteBuffer:
     def copy(self) -> WriteBuffer:
         """Return a buffer with the same rows, and without scans."""
         copy = WriteBuffer()
-        copy.rows, copy._bytes = self.rows.copy(), self._bytes
-        copy._row_keys, copy._index_keys = self._row_keys.copy(), self._index_keys.copy()
+        copy.rows = self.rows.copy()
+        copy._bytes = self._bytes
+        copy._row_keys = self._row_keys.copy()
+        copy._index_keys = self._index_keys.copy()
         return copy
 
     def update(self, items: Sequence[Item]) -> None:
         """Add or replace rows."""
-        rows, row_keys, index_keys = self.rows, self._row_keys, self._index_keys
+        rows = self.rows
+        row_keys = self._row_keys
+        index_keys = self._index_keys
         changes = dict(items)
         new_keys = [key for key in changes if key not in rows]
         row_keys.added += [key for key in new_keys if key < name_codec.PREFIX]
@@ -55,7 +60,8 @@ class WriteBuffer:
         parts = [self._row_keys.sort()] if start < name_codec.PREFIX else []
         parts += [self._index_keys.sort()] if end > name_codec.PREFIX else []
         spans = [(keys, range(bisect_left(keys, start), bisect_left(keys, end))) for keys in parts]
-        step, rows = -1 if reverse else 1, self.rows
+        step = -1 if reverse else 1
+        rows = self.rows
         return ((keys[at], rows[keys[at]]) for keys, span in spans[::step] for at in span[::step])
 
 
@@ -76,5 +82,6 @@ class _SortedKeys:
     def copy(self) -> _SortedKeys:
         """Return an independent copy."""
         copy = _SortedKeys()
-        copy.added, copy._sorted = self.added.copy(), self._sorted.copy()
+        copy.added = self.added.copy()
+        copy._sorted = self._sorted.copy()
         return copy

@@ -159,7 +159,9 @@ class Writer:
     def _load(self, keys: list[bytes]) -> tuple[list[_Loaded], list[int]]:
         """Return the blocks of the sorted `keys` in order, and for each the index at which its keys end."""
         loaded = self._select(_BLOCKS_OF, keys + keys[-1:] * (BATCH_KEYS - len(keys)))
-        at, high, stops = 0, b"", []
+        at = 0
+        high = b""
+        stops = []
         for each in loaded:
             is_expected = at < len(keys) and high <= each.block.low <= keys[at] < each.block.high
             if not is_expected:
@@ -183,7 +185,8 @@ class Writer:
         statement = _SELECT.format(data="data" if self._can_join_blobs else "hex(data)", lows=lows)
         ids, crcs, sizes, joined = self._execute(statement, list(map(blob, keys))).fetchone()
         content = (joined or b"") if self._can_join_blobs else unhexlify(joined or b"")
-        loaded, at = [], 0
+        loaded = []
+        at = 0
         # A missing block has no size. The checksums, or the caller's check of the bounds, reveal that.
         for block_id, crc, size in zip(integers(ids), integers(crcs), integers(sizes), strict=False):
             data = blocks.verified(content[at : at + size], crc)
@@ -193,7 +196,8 @@ class Writer:
 
     def _change(self, loaded: _Loaded, items: Sequence[Item], changes: _Changes) -> None:
         """Apply `items` to a block, and add the other effects to `changes`."""
-        rows, has_new_keys = loaded.block.rows, False
+        rows = loaded.block.rows
+        has_new_keys = False
         for key, row in items:
             old = rows.get(key)
             if old == row:
@@ -246,7 +250,8 @@ class Writer:
             if len(run) == 1 and len(first.data) <= blocks.BLOCK_BYTES_MAX:
                 written.append((first.id, first.block.low, first.data))
                 continue
-            whole, ids = _joined(run), [each.id for each in reversed(run)]
+            whole = _joined(run)
+            ids = [each.id for each in reversed(run)]
             fits = len(run) > 1 and len(blocks.encode(whole)) <= blocks.BLOCK_BYTES_MAX
             pieces = [whole] if fits else blocks.split(whole)
             written += [(ids.pop() if ids else self._new_block_id(), each.low, blocks.encode(each)) for each in pieces]

@@ -186,7 +186,8 @@ class Writer:
 
         `exported` holds one JSON line for each item. This method adds the item's creation time to that line.
         """
-        pairs, encode = zip(items, exported, strict=True), msgspec.json.encode
+        pairs = zip(items, exported, strict=True)
+        encode = msgspec.json.encode
         self._write(b"".join([b'%b,"created_at":%b}\n' % (line[:-1], encode(item.created_at)) for item, line in pairs]))
 
     def end(
@@ -308,14 +309,17 @@ def check(file: IO[bytes], name: str, copy: IO[bytes] | None = None) -> Summary:
 
 
 def _summary(pieces: Iterator[bytes]) -> Summary:
-    checksum, last, size = hashlib.sha256(), [next(pieces, b"")], 0
+    checksum = hashlib.sha256()
+    last = [next(pieces, b"")]
+    size = 0
     if last != [_FIRST_LINE]:
         raise ValueError(f"unknown header {last[0][:40]!r}; this version reads backup format {FORMAT}")
     for piece in pieces:
         if last[-1].endswith(b"\n") or size > SUMMARY_BYTES_MAX:  # then it is not the summary
             for earlier in last:
                 checksum.update(earlier)
-            last, size = [], 0
+            last = []
+            size = 0
         last.append(piece)
         size += len(piece)
     try:

@@ -68,7 +68,9 @@ class _Input:
     """Wraps a compressed backup file to count and limit the bytes read, and optionally to copy them to another file."""
 
     def __init__(self, head: bytes, file: IO[bytes], copy: IO[bytes] | None) -> None:
-        self._head, self._file, self._copy = head, file, copy
+        self._head = head
+        self._file = file
+        self._copy = copy
         self.total = 0
         self.limit = _INPUT_BYTES_MAX
 
@@ -157,7 +159,8 @@ def pieces(head: bytes, file: IO[bytes], copy: IO[bytes] | None = None) -> Itera
             recent.clear()
         recent.add(digest)
         is_flat = piece.endswith(b"\n") and piece.count(b"[") + piece.count(b"{") <= LINE_NESTING_MAX
-        nesting, start = None if is_flat else _Nesting(), total
+        nesting = None if is_flat else _Nesting()
+        start = total
         bytes_max = LINE_BYTES_MAX if is_flat else _line_bytes_max(piece)
         while piece:
             total += len(piece)

@@ -114,7 +114,8 @@ class Backup:
         return await self._end(stores, None)
 
     async def _end(self, stores: dict[str, Tally], snapshot_at: datetime | None) -> Summary:
-        until, settings = datetime.now(UTC), current_settings(self._kv)
+        until = datetime.now(UTC)
+        settings = current_settings(self._kv)
         cluster = Partitions(self._kv).table.cluster
         end = partial(self._writer.end, snapshot_at=snapshot_at, settings=settings, cluster=cluster)
         summary = await self._output(partial(end, self._since, until, stores))
@@ -158,7 +159,8 @@ class _SnapshotReader:
 
     async def pages(self, partition: int, pacer: pacing.Pacer) -> AsyncIterator[Items]:
         """Yield a partition's items page by page. Keys locked by a transaction are left for `locked_items`."""
-        prefix, replicas = partition.to_bytes(2, "big"), self.snapshot.replicas(partition)
+        prefix = partition.to_bytes(2, "big")
+        replicas = self.snapshot.replicas(partition)
         start = prefix
         try:
             while self.lost is None:
@@ -214,10 +216,13 @@ async def scan_all(
     receives each page of items. The callback `pages`, if given, replaces the scan as the source of each partition's
     pages. Errors of both callbacks propagate.
     """
-    partitions, pacer = Partitions(kv), pacing.Pacer(kv, pace)
+    partitions = Partitions(kv)
+    pacer = pacing.Pacer(kv, pace)
     table = partitions.table
     tallies = {name: Tally(table.settings(name).type) for name in table.stores}
-    todo, done, keys = iter(range(table.partitions)), 0, 0
+    todo = iter(range(table.partitions))
+    done = 0
+    keys = 0
 
     async def scan(partition: int, pacer: pacing.Pacer) -> AsyncIterator[Items]:
         async for store, items in partitions.pages(partition, pacer.page_keys):

@@ -65,7 +65,8 @@ def missing_tables(declared: Tables, summary: Summary, names: Iterable[str]) -> 
     """
     found = {}
     for name in names:
-        tally, saved = summary.stores[name], summary.settings.get(name)
+        tally = summary.stores[name]
+        saved = summary.settings.get(name)
         if name not in declared and (saved is not None or (tally.keys and tally.type != "value")):
             own = saved_table(summary, name)
             found[name] = {**declared[DEFAULT_STORE], **NOT_INHERITED, **own, **NO_BUDGET, "type": tally.type}
@@ -85,7 +86,8 @@ def note_quorums(in_use: Tables, summary: Summary, names: Iterable[str]) -> None
     """Warn of the stores in `names` whose `replicas`, `q1` or `q2` differ between `in_use` and the backup."""
     groups: dict[tuple[str, ...], list[str]] = {}
     for name in names:
-        saved, now = quorums_in(summary.settings, name), quorums_in(in_use, name)
+        saved = quorums_in(summary.settings, name)
+        now = quorums_in(in_use, name)
         if now | saved != now:
             texts = tuple(", ".join(f"{key} = {value!r}" for key, value in each.items()) for each in (now, saved))
             groups.setdefault(texts, []).append(name)

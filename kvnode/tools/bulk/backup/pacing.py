@@ -45,7 +45,8 @@ _DELAY_S, _PACED_DELAY_S = 0.1, 0.01
 The delay is the time that the request takes beyond 1.5 network round trips. `_DELAY_S` applies at full speed, and
 `_PACED_DELAY_S` while the backup is throttled.
 """
-_OBSERVE_S, _FIRST_OBSERVE_S = 1.0, 0.1
+_OBSERVE_S = 1.0
+_FIRST_OBSERVE_S = 0.1
 
 
 class Pacer:
@@ -83,7 +84,9 @@ class Pacer:
     async def _read(self, group: asyncio.TaskGroup, idle: list[AsyncIterator[object]]) -> None:
         running: set[asyncio.Task[None]] = set()
         while idle or running:
-            pace, began_s, round_trip_s = self._pace, self._now_s(), self._round_trip_s()
+            pace = self._pace
+            began_s = self._now_s()
+            round_trip_s = self._round_trip_s()
             window = min(WINDOW_MAX, self._window if pace < 1 else max(self._window, _FULL_WINDOW_MIN))
             while idle and len(running) < window:
                 running.add(group.create_task(self._step(idle.pop(), idle, round_trip_s)))
@@ -114,13 +117,16 @@ class Pacer:
         The pace is full speed while the cluster is idle, and `BUSY_PACE` while other clients use it.
         """
         before: dict[str, int] = {}
-        before_s, wait_s = self._now_s(), _FIRST_OBSERVE_S
+        before_s = self._now_s()
+        wait_s = _FIRST_OBSERVE_S
         while self._is_adaptive:
-            counts, now_s = await self._operations(), self._now_s()
+            counts = await self._operations()
+            now_s = self._now_s()
             added = [abs(count - before[name]) for name, count in counts.items() if name in before]
             is_idle = bool(added) and sum(added) < BUSY_OPERATIONS_PER_S * (now_s - before_s)
             self._pace = 1.0 if is_idle else BUSY_PACE
-            before, before_s = counts, now_s
+            before = counts
+            before_s = now_s
             await asyncio.sleep(wait_s)
             wait_s = _OBSERVE_S
 

@@ -84,7 +84,8 @@ async def report_complete(kv: Kv) -> bool:
     Return True if a node confirmed it, or if no connected node supports this message.
     """
     links = [link for link in Partitions(kv).connections.values() if link.version >= m.MIN_VERSION_LAST_BACKUP]
-    deadline_s, replies = asyncio.get_running_loop().time() + _REPORT_S, []
+    deadline_s = asyncio.get_running_loop().time() + _REPORT_S
+    replies = []
     for link in links:
         with suppress(Overloaded):
             replies.append(link.send_request(m.KeepSnapshot(0, 0, m.BACKUP_COMPLETE), deadline_s))
@@ -162,7 +163,8 @@ class ClusterSnapshot:
         The call waits at most `pause_ms` for the replies. If enough nodes for a snapshot have paused, it waits only
         until half of `pause_ms` has passed.
         """
-        replies, began_s = Replies(), self._loop.time()
+        replies = Replies()
+        began_s = self._loop.time()
         for name in nodes:
             request = m.TakeSnapshot(0, self.table.epoch, pause_ms)
             replies[name] = self._send(name, request)
@@ -228,7 +230,8 @@ class ClusterSnapshot:
 
         Raises NoSnapshot or AccessDenied.
         """
-        replicas, end = self.replicas(partition), (partition + 1).to_bytes(2, "big")
+        replicas = self.replicas(partition)
+        end = (partition + 1).to_bytes(2, "big")
         pages: dict[str, m.SnapshotPage] = {}
         give_up_s = self._loop.time() + self._timeout_s
         while not self._covers(replicas, pages):
@@ -248,7 +251,8 @@ class ClusterSnapshot:
                 elif isinstance(reply := future.result(), m.SnapshotPage):
                     pages[name] = reply
                 elif isinstance(reply, m.Failed) and reply.code == codes.OVERLOADED and self._loop.time() < give_up_s:
-                    self.left_out[name], is_overloaded = "overloaded", True
+                    self.left_out[name] = "overloaded"
+                    is_overloaded = True
                 else:
                     self._drop(name, reply)
             if is_overloaded:

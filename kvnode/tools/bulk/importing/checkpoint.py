@@ -84,7 +84,9 @@ class Checkpoint:
 
     def close(self) -> None:
         """Release the lock on the checkpoint file."""
-        file, self._locked_file, self._file_bytes = self._locked_file, None, 0
+        file = self._locked_file
+        self._locked_file = None
+        self._file_bytes = 0
         if file is not None:
             file.close()
 
@@ -100,7 +102,8 @@ class Checkpoint:
         fields = {"format": FORMAT, "source": asdict(self.source), "done": self.done, "bad": self.bad}
         if self.has_expired_keys:
             fields["has_expired_keys"] = True
-        data, file = json.dumps(fields).encode() + b"\n", self._locked_file
+        data = json.dumps(fields).encode() + b"\n"
+        file = self._locked_file
         try:
             if file is not None and len(data) == self._file_bytes <= _SECTOR_BYTES and os.fstat(file.fileno()).st_nlink:
                 os.pwrite(file.fileno(), data, 0)
@@ -116,7 +119,8 @@ class Checkpoint:
                 f"cannot save progress to {self.path}: {error.strerror}; choose another file with --progress"
             ) from error
         self.close()
-        self._locked_file, self._file_bytes = file, len(data)
+        self._locked_file = file
+        self._file_bytes = len(data)
 
 
 def _locked(path: Path, *, create: bool = False) -> IO[bytes]:
@@ -148,13 +152,14 @@ def load(path: Path) -> Checkpoint | None:
             checkpoint.has_expired_keys = bool(fields.get("has_expired_keys"))
         elif fields["format"] == _FORMAT_OF_0_1:
             # Release 0.1 also left this file after a complete import. It matches no source, so the import starts over.
-            checkpoint = Checkpoint(path, Source("", 0, "", "", {}))
+            checkpoint = Checkpoint(path, Source(digest="", lines=0, store="", consistency="", nodes={}))
         else:
             raise ConfigError(
                 f"{path} has format {fields['format']!s:.20}, but this version uses format {FORMAT}; remove it to"
                 " start over"
             )
-        checkpoint._locked_file, checkpoint.is_loaded = file, True
+        checkpoint._locked_file = file
+        checkpoint.is_loaded = True
     except FileNotFoundError:
         return None
     except OSError as error:

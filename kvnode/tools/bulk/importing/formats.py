@@ -21,6 +21,8 @@ from kvnode.tools.bulk.importing.json_stream import first_object
 from kvnode.tools.bulk.importing.streams import Entry
 from kvnode.tools.bulk.importing.tables import Columns, TableReader
 
+_UNTYPED_FORMATS = ("consul", "etcd")
+"""The JSON formats whose values are bytes, to which `--as` gives a type."""
 _JSON_FORMATS: dict[str, tuple[str, Callable[[JsonReader], Iterator[Entry]]]] = {
     "jsonl": ("JSON Lines", JsonReader.lines),
     "json-array": ("a JSON array or sequence of entries", JsonReader.array),
@@ -98,7 +100,8 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
     """
     if options.match is not None or options.convert or options.serializer:
         raise InvalidRequest("--match, --convert and --serializer apply only to a Redis URL, not to a file")
-    text, note = streams.open_text(file, options.encoding), cache(note)
+    text = streams.open_text(file, options.encoding)
+    note = cache(note)
     suffix = PurePath(name.lower().removesuffix(".gz")).suffix
     found = options.format or _detect(text.head, suffix, options.columns)
     gaps: Sequence[str] = ()
@@ -107,38 +110,38 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
         _check_dynamodb_options(options)
         reader = JsonReader(text.stream, value_bytes_max, None, note)
         records = RecordParser(options.columns, value_bytes_max, note)
-        description, gaps, doubts = f"DynamoDB's {records.describe()}", reader.gaps, records.doubts
+        description = f"DynamoDB's {records.describe()}"
+        gaps = reader.gaps
+        doubts = records.doubts
         entries = reader.dynamodb(records.parse, is_wrapped=not dynamodb.starts_with_item(text.head))
     elif found in _JSON_FORMATS:
         description, method = _JSON_FORMATS[found]
-        has_records = options.columns != Columns()
-        if has_records and found not in ("jsonl", "json-array"):
-            raise InvalidRequest(
-                f"the file is {description}, but --quoting and column options apply only to CSV, TSV and JSON records"
-            )
-        if found in ("consul", "etcd"):
+        _check_json_options(options, found, description)
+        if found in _UNTYPED_FORMATS:
             description += f", values as {options.kind or 'bytes'}"
-        elif options.kind:
-            raise InvalidRequest(f"the file is {description}, whose values have their own types; omit --as")
         reader = JsonReader(text.stream, value_bytes_max, options.kind, note)
         reader.is_detected = options.format is None
         if (start := text.head.lstrip()).startswith("{") and not first_object(start)[2]:  # the file is a single object
             reader.advice = "; if each member is a key, pass --format json-object"
-        if has_records:
+        if options.columns != Columns():
             records = RecordParser(options.columns, value_bytes_max, note)
-            description, doubts = records.describe(), records.doubts
+            description = records.describe()
+            doubts = records.doubts
             entries = (reader.lines if found == "jsonl" else reader.array)(records.parse)
         else:
-            entries, gaps = method(reader), reader.gaps
+            entries = method(reader)
+            gaps = reader.gaps
     elif text.head.strip():
         text = streams.with_longer_head(text, tables.HEADER_BYTES_MAX)
         header = tables.find_header(text.head, _delimiters(options), options.columns)
         table = TableReader(header, options.columns, value_bytes_max, options.kind, note)
         found = "tsv" if header.delimiter == "\t" else "csv"
         separated = "TSV" if found == "tsv" else f"CSV with {tables.DELIMITERS.get(header.delimiter, header.delimiter)}"
-        description, entries = f"{separated}, {table.describe()}", table.entries(text.stream)
+        description = f"{separated}, {table.describe()}"
+        entries = table.entries(text.stream)
     elif not options.columns.has_header:
-        description, entries = "an empty table", iter(())
+        description = "an empty table"
+        entries = iter(())
     else:
         raise InvalidRequest("line 1: the CSV header is missing, because the file is empty")
     description += f" ({', '.join(text.layers)})" if text.layers else ""
@@ -152,6 +155,15 @@ def _delimiters(options: ReadOptions) -> str:
     if options.columns.delimiter not in (None, "\t"):
         raise InvalidRequest("--format tsv means that tabs are the delimiter; omit it or --delimiter")
     return "\t"
+
+
+def _check_json_options(options: ReadOptions, found: str, description: str) -> None:
+    if options.columns != Columns() and found not in ("jsonl", "json-array"):
+        raise InvalidRequest(
+            f"the file is {description}, but --quoting and column options apply only to CSV, TSV and JSON records"
+        )
+    if options.kind and found not in _UNTYPED_FORMATS:
+        raise InvalidRequest(f"the file is {description}, whose values have their own types; omit --as")
 
 
 def _check_dynamodb_options(options: ReadOptions) -> None:

@@ -98,7 +98,10 @@ SMALL_VALUE_BYTES = 2048
 Larger values gain little from batching, and would all pass through one node's network interface.
 """
 EXPIRED = 0.0
-DONE, USAGE, REFUSED, UNKNOWN = 0, 2, 4, 5
+DONE = 0
+USAGE = 2
+REFUSED = 4
+UNKNOWN = 5
 STDIN = "-"
 
 
@@ -244,7 +247,8 @@ def opened(name: str) -> Iterator[IO[bytes]]:
 
 @asynccontextmanager
 async def _connected(job: ImportJob, target: Target) -> AsyncIterator[Kv]:
-    where, connect_s = target.address_texts, min(job.timeout, CONNECT_TIMEOUT_S)
+    where = target.address_texts
+    connect_s = min(job.timeout, CONNECT_TIMEOUT_S)
     connecting = kvclient.connect(where, cluster=target.cluster, timeout=job.timeout, connect_timeout=connect_s)
     async with connecting.once() as kv:
         yield kv
@@ -318,7 +322,7 @@ async def _reading(job: ImportJob, file: IO[bytes], value_bytes_max: int) -> Asy
 async def _open_checkpoint(job: ImportJob, target: Target, file: IO[bytes], found: Input) -> Checkpoint:
     """Return the checkpoint that an interrupted import of the same file left, or a new one."""
     if job.file == STDIN or found.can_pause:
-        return Checkpoint(None, Source("", 0, job.store, job.consistency, {}))
+        return Checkpoint(None, Source(digest="", lines=0, store=job.store, consistency=job.consistency, nodes={}))
     digest, count = await asyncio.to_thread(_digest, file)
     # Other options would give the same file other entries.
     if found.format != "jsonl" or job.reading.encoding or job.reading.columns != ReadOptions().columns:
@@ -344,7 +348,10 @@ def _digest(file: IO[bytes]) -> tuple[str, int]:
 
     For a large file, the line count is an estimate.
     """
-    digest, count, size, last = xxhash.xxh3_128(), 0, 0, b"\n"
+    digest = xxhash.xxh3_128()
+    count = 0
+    size = 0
+    last = b"\n"
     while size < DIGEST_BYTES_MAX and (chunk := os.pread(file.fileno(), 1 << 20, size)):
         digest.update(chunk)
         count += chunk.count(b"\n")
@@ -398,7 +405,8 @@ class Importer:
         self._ahead = (ThreadedReadAhead if source.can_pause else ReadAhead)(source.entries, job.concurrency)
         self._entries = source.entries if source.pending else self._ahead  # a network source reads ahead by itself
         self._pending = self._ahead.pending if isinstance(self._ahead, ThreadedReadAhead) else source.pending
-        self._doubts, self._gaps = source.doubts, source.gaps
+        self._doubts = source.doubts
+        self._gaps = source.gaps
         self._is_redis = source.format == "redis"
         self._is_piped = source.can_pause
         self._last_read = progress.done
@@ -446,7 +454,8 @@ class Importer:
 
     def _finish_report(self) -> None:
         self.report.is_complete = not self._failed_at
-        self.report.doubts, self.report.gaps = list(self._doubts), list(self._gaps)
+        self.report.doubts = list(self._doubts)
+        self.report.gaps = list(self._gaps)
         self.report.is_repeated_exact &= not self.report.before
         if self._is_redis:
             self.report.remedy = "run the same command again, which copies every key again"
@@ -507,7 +516,8 @@ class Importer:
         return self._with_new_prefix(line) if self._job.strip_prefix or self._job.add_prefix else line
 
     def _with_new_prefix(self, line: jsonl.Line) -> jsonl.Line:
-        old, new = self._job.strip_prefix, self._job.add_prefix
+        old = self._job.strip_prefix
+        new = self._job.add_prefix
         if line.key == TOKENS and self._store(line.store or self._job.store).type == "value":
             return line  # locks find their counter only under this name (R81)
         if not line.key.startswith(old):
@@ -573,7 +583,8 @@ class Importer:
         store = self._store(line.store or self._job.store)
         if line.older and store.type != "siblings":
             raise InvalidRequest(f"store {store.name!r} does not support siblings; set its type in the cluster file")
-        began, failure = time.monotonic(), None
+        began = time.monotonic()
+        failure = None
         # The usual line needs no operation id in advance, because no expiry depends on its issue time.
         if not line.older and not line.expires_ms:
             try:
@@ -600,7 +611,8 @@ class Importer:
                 await self._expired.expire(store, line.key)
 
     def _count_written(self, store: Store) -> None:
-        stores, name = self.report.stores, store.name
+        stores = self.report.stores
+        name = store.name
         stores[name] = stores.get(name, 0) + 1
 
     async def _try(self, store: Store, line: jsonl.Line, shared_id: OperationId | str | None, left_s: float) -> bool:
@@ -677,7 +689,8 @@ class Importer:
         """Record that line `number` is invalid, so that the checkpoint does not advance past it."""
         self._failed_at = min(self._failed_at or number, number)
         if not self._bad_at or number < self._bad_at:
-            self._bad_at, self._remedy = number, remedy
+            self._bad_at = number
+            self._remedy = remedy
 
     def _error_message(self, error: KvError) -> str:
         if not isinstance(error, OutcomeUnknown) or self._checkpoint.path is None:

@@ -61,7 +61,9 @@ class JsonReader:
 
     def lines(self, parse: Callable[[bytes], Line] | None = None) -> Iterator[Entry]:
         """Yield an entry for each line of JSON Lines. `parse`, if given, replaces the default parser of a line."""
-        is_backup, number, raw = False, 0, b""
+        is_backup = False
+        number = 0
+        raw = b""
         for number, raw in streams.lines(self._stream, json_stream.entry_bytes_max(self._value_bytes_max)):
             is_backup = is_backup or (number == 1 and parse is None and raw.startswith(_BACKUP_BEGIN))
             yield Entry(number, number, partial(parse or self._parse_line, raw))
@@ -76,12 +78,16 @@ class JsonReader:
 
     def mapping(self) -> Iterator[Entry]:
         """Read one object whose members are the keys and values."""
-        largest_name, largest, total = "", "", 0
+        largest_name = ""
+        largest = ""
+        total = 0
         for number, name in enumerate(self._json.members(), 1):
-            line, value = self._json.line, self._member_value(name)
+            line = self._json.line
+            value = self._member_value(name)
             total += len(value)
             if len(value) > len(largest):
-                largest_name, largest = name, value
+                largest_name = name
+                largest = value
             yield Entry(number, line, partial(self._parse_member, name, value))
         self._json.end()
         self._note_if_wrapper([largest_name], largest, total)
@@ -105,7 +111,8 @@ class JsonReader:
     def _entries(
         self, stops: Iterator[None], parse: Callable[[bytes], Line | None], *, is_record: bool = False
     ) -> Iterator[Entry]:
-        number, raw = 0, b""
+        number = 0
+        raw = b""
         for number, _ in enumerate(stops, 1):
             line = self._json.line
             raw = json_stream.unindent(self._json.value(is_record=is_record)).encode(streams.VIEW)
@@ -144,14 +151,16 @@ class JsonReader:
             query = "".join(f".{name:.200}" for name in path).encode(streams.VIEW).decode(errors="replace")
             options = " --key-column NAME"
             if records[1] == "[":  # a row has no field names, so its first cell becomes the key
-                query, options = query + " | map({key: (.[0] | tostring), value: .[1:]})", ""
+                query = query + " | map({key: (.[0] | tostring), value: .[1:]})"
+                options = ""
             self._note(
                 "an array of records is read as one value; to give each record its own key, run"
                 f" `jq {shlex.quote(query)} FILE | kvnode import -{options}`"
             )
 
     def _etcd_elements(self) -> Iterator[None]:
-        has_keys, count = False, "0"
+        has_keys = False
+        count = "0"
         for name in self._json.members():
             line = self._json.line
             if name == '"kvs"':

@@ -57,7 +57,8 @@ def check_size(entry: str | bytes, value_bytes_max: int) -> None:
     bytes_max = max(value_bytes_max, _SIBLINGS_BYTES_MAX) + _WRAPPER_BYTES_MAX
     if len(entry) <= bytes_max:
         return
-    outline, saved = _Outline(), 0
+    outline = _Outline()
+    saved = 0
     for at in range(0, len(entry), streams.CHUNK_BYTES):
         chunk = entry[at : at + streams.CHUNK_BYTES]
         chunk = chunk if isinstance(chunk, str) else chunk.decode(streams.VIEW)
@@ -169,10 +170,12 @@ class JsonStream:
         """Skip whitespace and return the next character, or "" at the end of the input."""
         if (character := self._text[self._at : self._at + 1]) not in " \t\r\n":
             return character
-        line, skipped = self.line, 0
+        line = self.line
+        skipped = 0
         while (found := _NOT_SPACE.search(self._text, self._at)) is None:
             self._advance(len(self._text))
-            self._text, self._at = self._stream.read(streams.CHUNK_BYTES), 0
+            self._text = self._stream.read(streams.CHUNK_BYTES)
+            self._at = 0
             skipped += len(self._text)
             if not self._text:
                 return ""
@@ -253,11 +256,14 @@ class JsonStream:
             self._skip_chunks()
 
     def _skip_chunks(self) -> None:
-        outline, before_last = _Outline(), _Outline()
+        outline = _Outline()
+        before_last = _Outline()
         self._text, self._at = self._text[self._at + 1 :], 0
         while not outline.feed(self._text):
             self._advance(len(self._text))
-            self._text, self._at, before_last = self._stream.read(streams.CHUNK_BYTES), 0, copy(outline)
+            self._text = self._stream.read(streams.CHUNK_BYTES)
+            self._at = 0
+            before_last = copy(outline)
             if not self._text:
                 raise self._unexpected("a closing bracket")
         self._advance(before_last.end_in(self._text))
@@ -274,13 +280,17 @@ class JsonStream:
 
     def _read_to_end(self, is_record: bool) -> int:
         """Read until the buffer holds the whole value at the cursor, and return the index of its end."""
-        chunks, outline = [self._text[self._at :]], _Outline()
-        first, size, before_last = chunks[0][0], len(chunks[0]), outline
+        chunks = [self._text[self._at :]]
+        outline = _Outline()
+        first = chunks[0][0]
+        size = len(chunks[0])
+        before_last = outline
         try:
             has_ended = self._ends_in(first, chunks[0][1:], outline)
             while not has_ended and size <= self._bytes_max and (chunk := self._stream.read(streams.CHUNK_BYTES)):
                 chunks.append(chunk)
-                size, before_last = size + len(chunk), copy(outline)
+                size = size + len(chunk)
+                before_last = copy(outline)
                 has_ended = self._ends_in(first, chunk, outline)
             self._text, self._at = "".join(chunks), 0
             if is_record and has_ended and first == "{" and size > _SIBLINGS_BYTES_MAX and len(chunks) > 1:
@@ -339,7 +349,8 @@ def first_object(start: str) -> tuple[dict[str, str], int, bool]:
     Return a tuple of three things: a dictionary from each member's name to its JSON text, the number of lines that were
     read, and whether another object follows this one.
     """
-    stream, members = JsonStream(io.StringIO(start, newline=""), len(start)), {}
+    stream = JsonStream(io.StringIO(start, newline=""), len(start))
+    members = {}
     with suppress(InvalidRequest):
         for name in stream.members():
             members[name[1:-1]] = stream.upcoming(1024)  # kept if the value is cut off

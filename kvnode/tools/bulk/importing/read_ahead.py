@@ -58,7 +58,8 @@ class ReadAhead(Iterator[Entry]):
             try:
                 entry = next(self._entries)
             except Exception as error:  # includes StopIteration
-                self._error, self._is_reading = error, False
+                self._error = error
+                self._is_reading = False
             else:
                 parsed, size = _parse(entry)
                 self._ready.append((parsed, size))
@@ -129,7 +130,8 @@ class ThreadedReadAhead(Iterator[Entry]):
                     self._room.wait_for(self._has_room_or_is_closed)
         except Exception as error:  # includes StopIteration
             with self._room:
-                self._error, self._is_reading = error, False
+                self._error = error
+                self._is_reading = False
                 self._wake_consumers()
 
     def _has_room_or_is_closed(self) -> bool:

@@ -57,7 +57,8 @@ class RedisServer:
         Raises ConfigError.
         """
         settings = _settings(url)
-        self._retry_s, self._note = retry_s, note
+        self._retry_s = retry_s
+        self._note = note
         self._password: str = settings["password"] or ""
         self._connections = 0
         self._cancelled = threading.Event()
@@ -120,7 +121,8 @@ class RedisServer:
 
         Raises InvalidRequest if the server stays unavailable, or may have been replaced.
         """
-        commands, give_up = list(commands), None
+        commands = list(commands)
+        give_up = None
         while commands:
             try:
                 return self._run_once(commands)
@@ -220,7 +222,8 @@ def _settings(url: str) -> dict[str, Any]:
     except ImportError as error:
         raise ConfigError("an import from a Redis URL needs redis-py; install it with `pip install redis`") from error
     try:
-        parts, given = urlsplit(url), parse_url(url)
+        parts = urlsplit(url)
+        given = parse_url(url)
     except ValueError:  # the message may quote a part of the password
         raise ConfigError(_BAD_URL) from None
     # redis-py would take the start of a password with a slash for the host and port, and an invalid DB for 0.

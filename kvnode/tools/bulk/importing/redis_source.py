@@ -105,7 +105,8 @@ class _Buffer:
             self._cancel()  # the process cannot exit while the thread waits for Redis
             raise
         self._entries.extend(batch or ())
-        self._has_ended, self._reading = batch is None, None
+        self._has_ended = batch is None
+        self._reading = None
 
     def entries(self) -> Iterator[Entry]:
         """Yield the entries fetched from Redis.
@@ -174,7 +175,8 @@ class RedisSource:
         """
         self._value_bytes_max = value_bytes_max
         self._offset_ms = now_ms - time.monotonic() * 1000
-        options, buffer = self._options, _Buffer(self._batches(), self._server.cancel)
+        options = self._options
+        buffer = _Buffer(self._batches(), self._server.cancel)
         values = f"entries of {options.convert}" if options.convert else f"strings as {options.kind or 'bytes'}"
         keys = "all keys" if options.match is None else f"the keys that match {options.match!r:.80}"
         description = f"a Redis database: {keys}, {values}"
@@ -184,7 +186,8 @@ class RedisSource:
 
     def _batches(self) -> Iterator[list[Entry]]:
         match = () if self._options.match is None else ("MATCH", os.fsencode(self._options.match))
-        cursor, listed = None, 0
+        cursor = None
+        listed = 0
         while cursor != 0:
             (reply,) = self._run([("SCAN", cursor or 0, *match, "COUNT", PAGE_KEYS)])
             if isinstance(reply, Exception):
@@ -201,7 +204,8 @@ class RedisSource:
 
         Keys that have expired during the import do not count as missing.
         """
-        first, info = self._server.size, self._server.info
+        first = self._server.size
+        info = self._server.info
         last, *stats = self._run([("DBSIZE",), ("INFO", "stats")] if info else [("DBSIZE",)])
         if not isinstance(last, int):
             return
@@ -226,7 +230,8 @@ class RedisSource:
         for key in (key for key in keys if not key.error):
             if size + key.size_max > BATCH_BYTES_MAX:
                 yield list(self._fetch(batch))
-                batch, size = [], 0
+                batch = []
+                size = 0
             batch.append(key)
             size += key.size_max
         yield list(self._fetch(batch))
@@ -295,7 +300,9 @@ class RedisSource:
     def _read_in_pages(self, key: _Key) -> Any:
         """Return the elements of a collection, or the exception that describes why it cannot be imported."""
         elements: Any = {"list": [], "set": set()}.get(key.type, {})
-        cursor, size, step = 0, 0, 1
+        cursor = 0
+        size = 0
+        step = 1
         while True:
             if key.type == "list":
                 (reply,) = self._run([("LRANGE", key.name, cursor, cursor + step - 1)])
@@ -320,7 +327,8 @@ class RedisSource:
         return self._server.run(commands)
 
     def _entry(self, key: _Key, value: Any, expires_ms: int) -> Entry:
-        number, shown = next(self._numbers), sanitize_line(key.name[:200].decode(errors="backslashreplace"))
+        number = next(self._numbers)
+        shown = sanitize_line(key.name[:200].decode(errors="backslashreplace"))
         return Entry(number, number, partial(self._parse, key.name, key.type, value, expires_ms), f'key "{shown}"')
 
     def _parse(self, name: bytes, type_: str, value: Any, expires_ms: int) -> Line:

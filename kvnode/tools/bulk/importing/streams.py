@@ -176,7 +176,8 @@ def lines(stream: IO[str], bytes_max: int) -> Iterator[tuple[int, bytes]]:
         if len(line) > bytes_max:
             raise too_long(number, "line", bytes_max)
         if line.strip(" \t\r\n"):
-            last, raw = number, line.encode(VIEW)
+            last = number
+            raw = line.encode(VIEW)
             del line  # it may be large
             yield number, raw
         elif number - last > BLANK_LINES_MAX:

@@ -100,14 +100,18 @@ def find_header(head: str, delimiters: str, columns: Columns) -> Header:
     """Find the header in the start of a file, trying each of `delimiters`. Raises InvalidRequest."""
     hint = _EXCEL_HINT.match(head)
     key = columns.keys[0] if columns.keys else "key"
-    first_rows, headers, doubtful = [], [], []
+    first_rows = []
+    headers = []
+    doubtful = []
     first_line_delimiters = set(delimiters) & set(head.lstrip().partition("\n")[0])
     candidates = columns.delimiter or (hint[1] if hint else delimiters)
     heads = {each: _without_quoted(head, each, candidates, columns) for each in candidates}
     for delimiter in candidates:
-        widest, others = 0, first_line_delimiters - {delimiter}
+        widest = 0
+        others = first_line_delimiters - {delimiter}
         for header in _first_rows(heads[delimiter], delimiter, columns, skips_hint=bool(hint)):
-            names, width = header.names, sum(map(bool, header.names))
+            names = header.names
+            width = sum(map(bool, header.names))
             if not header.has_title:
                 first_rows.append(header)
             if len(names) > 1 and _folded(key) in map(_folded, names):
@@ -180,7 +184,8 @@ def _choose_delimiter(heads: dict[str, str], first_rows: list[Header], columns: 
     user's options decide it.
     """
     named = {*columns.keys, *columns.values, columns.expiry or "1"}
-    fitting, in_every_row = {}, []
+    fitting = {}
+    in_every_row = []
     for first in first_rows:
         width = len(first.names)
         rows = _first_rows(heads[first.delimiter], first.delimiter, columns, skips_hint=False)
@@ -350,11 +355,17 @@ class TableReader:
 
         Raises InvalidRequest if a row exceeds a size limit. One row may span several lines.
         """
-        delimiter, last, key = self._header.delimiter, self._header.line, self._keys[0]
-        blank, whole_lines, hides_delimiter = f" \r\n{delimiter}", 0, False
+        delimiter = self._header.delimiter
+        last = self._header.line
+        key = self._keys[0]
+        blank = f" \r\n{delimiter}"
+        whole_lines = 0
+        hides_delimiter = False
         for number, line in enumerate(iter(partial(stream.readline, self._row_bytes_max + 1), ""), 1):
             if not self._row_bytes:
-                self._row_line, whole_lines, hides_delimiter = number, 0, False
+                self._row_line = number
+                whole_lines = 0
+                hides_delimiter = False
             if self._row_bytes + len(line) > self._row_bytes_max:
                 raise streams.too_long(self._row_line, "row", self._row_bytes_max)
             if not self._row_bytes and (number <= last or not line.strip(blank)):

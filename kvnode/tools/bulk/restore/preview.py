@@ -53,7 +53,8 @@ async def preview(
 
     With a `window`, only the keys that may have been last written in it are shown. Raises as `restore_part.prepare`.
     """
-    began_s, report = time.monotonic(), Report(part.destination, remedy="run the same command again")
+    began_s = time.monotonic()
+    report = Report(part.destination, remedy="run the same command again")
     summary, is_new = await restore_part.prepare(kv, target, summary, part, is_dry_run=True)
     comparison = _Comparison(kv, job, saved, part, summary, show, window)
     try:
@@ -110,10 +111,13 @@ class _Comparison:
                 while saved is not None and (last is None or saved[0] <= last):
                     batch.append((saved, body := self.replicas.agreed(listings, saved[0])))
                     if body is None:
-                        reads, read_bytes = reads + 1, read_bytes + len(self._saved.line(saved[0]))
+                        reads = reads + 1
+                        read_bytes = read_bytes + len(self._saved.line(saved[0]))
                     if len(batch) == _BATCH_KEYS or reads == _READS_MAX or read_bytes > BYTES_IN_FLIGHT_MAX:
                         await self._compare(batch)
-                        batch, reads, read_bytes = [], 0, 0
+                        batch = []
+                        reads = 0
+                        read_bytes = 0
                     saved = next(keys, None)
                 await self._compare(batch)
                 if saved is None:

@@ -91,7 +91,8 @@ async def record_restore(kv: Kv) -> None:
 
     Prints a warning for each node that does not confirm it.
     """
-    cluster, time_ms = Partitions(kv), kv.new_operation_id().issued_at_ms
+    cluster = Partitions(kv)
+    time_ms = kv.new_operation_id().issued_at_ms
 
     async def tell(name: str) -> str:
         link = cluster.connections.get(name)
@@ -202,9 +203,11 @@ def line_values(line: Line) -> list[bytes]:
 
 async def _compare(kv: Kv, expected: dict[str, Tally]) -> None:
     """Raise InvalidRequest unless each store's key count and digest match the backup."""
-    found, empty = await scan_all(kv, "compare"), Tally("")
+    found = await scan_all(kv, "compare")
+    empty = Tally("")
     for name in sorted({*expected, *found}):
-        was, now = expected.get(name, empty), found.get(name, empty)
+        was = expected.get(name, empty)
+        now = found.get(name, empty)
         is_same = (now.permanent, now.digest) == (was.permanent, was.digest)
         if declare.evicts(kv, name) and now.permanent < was.permanent:
             output.notice(f"warning: store {name!r} has evicted keys of the backup, so its digest is not verified")

@@ -86,7 +86,8 @@ class PartReport(NamedTuple):
 
     def stats(self) -> dict[str, Any]:
         """Return the result as a dictionary for `--json` output."""
-        run, part = self.run.stats(), self.part
+        run = self.run.stats()
+        part = self.part
         names = ["created", "kept", "replaced", "expired", "locks"]
         names += ["equal", "different", "outside", "undated"] if self.is_dry_run else []
         names += ["equal", "changed"] if self.is_selection else []
@@ -96,7 +97,9 @@ class PartReport(NamedTuple):
 
     def describe(self, *, predicts: bool = True) -> str:
         """Return the result as one human-readable line. Unless it `predicts`, a dry run gives only its comparison."""
-        counts, run, part = self.counts, self.run, self.part
+        counts = self.counts
+        run = self.run
+        part = self.part
         text = f"store {part.destination!r}" + (f", prefix {part.prefix!r}" if part.prefix else "")
         details = []
         if predicts:
@@ -142,7 +145,8 @@ async def prepare(
     Raises the errors of `check_part`, and InvalidRequest if the store has a different type in the cluster.
     """
     check_part(summary, part)
-    name, tally = part.destination, summary.stores[part.store]
+    name = part.destination
+    tally = summary.stores[part.store]
     settings = {other: table for other, table in summary.settings.items() if other != name}
     if part.store in summary.settings:
         settings[name] = summary.settings[part.store]
@@ -162,7 +166,8 @@ async def restore_part(
 
     Raises the errors of `prepare` before any write. Also raises ConfigError.
     """
-    name, lines = part.destination, summary.keys + 2
+    name = part.destination
+    lines = summary.keys + 2
     summary, is_new = await prepare(kv, target, summary, part)
     is_added = name in Partitions(kv).table.added_stores  # perhaps by an interrupted run
     asked = output.as_json(part[:3] if part.into is None else part)
@@ -320,7 +325,8 @@ class _PartRestorer(Importer):
         `current` is the key's item in the cluster, and `line` is its line in the backup. Nothing is written unless the
         values of `current` are a proper prefix of the values of `line`.
         """
-        values, held = restore.line_values(line), restore.item_values(current)
+        values = restore.line_values(line)
+        held = restore.item_values(current)
         if len(held) >= len(values) or held != values[: len(held)]:
             return False
         for value in (*line.older, line.value)[len(held) :]:
@@ -352,7 +358,14 @@ class _SelectionRestorer(_PartRestorer):
     def __init__(self, job: ImportJob, kv: Kv, saved: SortedPart, part: Part, lock_tokens: int | None) -> None:
         selected = enumerate(saved.selected(), 1)
         entries = (Entry(number, line, partial(jsonl.parse, raw)) for number, (line, raw) in selected)
-        super().__init__(job, kv, Checkpoint(None, Source("", 0, "", job.consistency, {})), entries, part, lock_tokens)
+        super().__init__(
+            job,
+            kv,
+            Checkpoint(None, Source(digest="", lines=0, store="", consistency=job.consistency, nodes={})),
+            entries,
+            part,
+            lock_tokens,
+        )
         self._saved = saved
         self.replicas = Partitions(kv).all_replicas(part.destination, job.timeout)
 

@@ -43,7 +43,8 @@ _BATCH_BYTES = 1 << 20
 """Lines are read, and their rows written, in batches of this size. A longer line is a batch of its own."""
 _UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
-_JSON, _BYTES = content_pack(TAG_JSON, b""), content_pack(TAG_BYTES, b"")
+_JSON = content_pack(TAG_JSON, b"")
+_BYTES = content_pack(TAG_BYTES, b"")
 
 Row = tuple[bytes, bytes]
 """A storage key and its encoded row."""
@@ -193,9 +194,12 @@ class RestoredState:
         rows into use before the iteration has finished.
         """
         yield self._first_batch()
-        checksum, counts, number = hashlib.sha256(), Counter[str](), 0
+        checksum = hashlib.sha256()
+        counts = Counter[str]()
+        number = 0
         stores = self._summary.stores
-        stream, held = BufferedReader(cast(Any, archive.decompressed(file)), _BATCH_BYTES), b""
+        stream = BufferedReader(cast(Any, archive.decompressed(file)), _BATCH_BYTES)
+        held = b""
         while lines := stream.readlines(_BATCH_BYTES):
             checksum.update(b"".join([held, *lines[:-1]]))
             held = lines[-1]  # the checksum excludes the file's last line
@@ -238,7 +242,8 @@ class RestoredState:
 
         Raises ValueError if the cluster cannot store it.
         """
-        name, contents = f"{entry.store}\0{entry.key}".encode(), entry.contents
+        name = f"{entry.store}\0{entry.key}".encode()
+        contents = entry.contents
         placement = self._view.of(name)
         for content in contents:
             if (size := len(content) - 1) > (limit := self._config.limits.value_bytes_max):

@@ -122,7 +122,8 @@ def salvage(directories: Sequence[Path], path: Path) -> Salvaged:
             salvage_sources.check_settings(unique)
             nodes = {directory: stack.enter_context(read_stopped(directory)) for directory in unique}
             salvage_sources.check_node_ids(nodes)
-            outdated, tagged = salvage_sources.outdated(unique), salvage_sources.tagged_stores(unique)
+            outdated = salvage_sources.outdated(unique)
+            tagged = salvage_sources.tagged_stores(unique)
         except StorageError as error:
             raise ConfigError(str(error)) from error
         except OSError as error:
@@ -132,7 +133,8 @@ def salvage(directories: Sequence[Path], path: Path) -> Salvaged:
 
 
 def _merge(nodes: dict[Path, OfflineRows], outdated: list[Path], tagged: list[str], file: IO[bytes]) -> Salvaged:
-    backup, transactions = _Backup(Writer(file)), Transactions()
+    backup = _Backup(Writer(file))
+    transactions = Transactions()
     hinted: defaultdict[bytes, list[Entry]] = defaultdict(list)
     for rows in nodes.values():
         for name, row in rows.scan_meta(PREFIX):

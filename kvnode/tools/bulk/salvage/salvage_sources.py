@@ -66,10 +66,12 @@ def check_node_ids(nodes: Mapping[Path, OfflineRows]) -> None:
     """
     groups: list[tuple[set[int], list[Path]]] = []
     for path, rows in nodes.items():
-        ids, paths = _known_ids(path, rows), [path]
+        ids = _known_ids(path, rows)
+        paths = [path]
         for group in [group for group in groups if group[0] & ids]:
             groups.remove(group)
-            ids, paths = ids | group[0], group[1] + paths
+            ids = ids | group[0]
+            paths = group[1] + paths
         if ids:
             groups.append((ids, paths))
     if len(groups) > 1:
@@ -85,7 +87,9 @@ def outdated(directories: Iterable[Path]) -> list[Path]:
     An outdated directory can bring back deleted keys. The newer directories may lack the tombstones of those keys,
     because a tombstone is removed once all current members have it (R35).
     """
-    epochs, starts, latest = {}, {}, dict[int, int]()
+    epochs = {}
+    starts = {}
+    latest = dict[int, int]()
     for path in directories:
         if ring := data_dir.read_ring(path):
             epochs[path] = ring["epoch"]

@@ -10,7 +10,8 @@ from kvclient.wire.values import version_stamp_ms
 from kvnode.tools.lab.harness import Lab, Setup
 from kvnode.tools.lab.lww_store import Replica
 
-HOUR_S, SLIGHTLY_S = 3600, 25
+HOUR_S = 3600
+SLIGHTLY_S = 25
 SETUP = Setup(limits={"max_offset_ms": 60_000, "timeout_s": 90.0})
 """Cluster settings for this experiment, which tolerate a large clock error.
 
@@ -30,7 +31,9 @@ async def run(lab: Lab) -> None:
         ahead. Bob sets a valve to "open" through n3. Then Ada sets it to "shut" through n1. No message is lost.
     """)
     await lab.guess("Which value do the toy's replicas hold?", "open", "shut", "they differ", answer="open")
-    n1, n2, n3 = Replica(), Replica(), Replica(ahead_s=HOUR_S)
+    n1 = Replica()
+    n2 = Replica()
+    n3 = Replica(ahead_s=HOUR_S)
     writes = n3.put("valve", "open", [n1, n2]), n1.put("valve", "shut", [n2, n3])
     _show(lab, *writes)
     lab.claim(
@@ -39,10 +42,12 @@ async def run(lab: Lab) -> None:
     lab.narrate("For an hour, every write to this key at n1 or n2 will appear to succeed but have no effect.")
 
     lab.heading("The same writes on a real cluster")
-    ada, bob = await lab.client("Ada", "n1"), await lab.client("Bob", "n3")
+    ada = await lab.client("Ada", "n1")
+    bob = await lab.client("Bob", "n3")
     async with lab.diagram("The clock of n3 is an hour ahead"):
         await _set_ahead(lab, bob, HOUR_S)
-        first, second = await bob.put("valve", "open", w=3), await ada.put("valve", "shut", w=3)
+        first = await bob.put("valve", "open", w=3)
+        second = await ada.put("valve", "shut", w=3)
     _show(lab, _stamped(first), _stamped(second))
     is_outvoted = _stamped(first)[0] < time.time() + HOUR_S / 2
     valve = await lab.value(bob, "valve")
@@ -78,7 +83,8 @@ async def _slightly_ahead(lab: Lab, ada: Kv, bob: Kv) -> None:
     await lab.guess("Which value do the replicas hold?", "open", "shut", "they differ", answer="open")
     await _set_ahead(lab, bob, SLIGHTLY_S)
     await lab.partition("n3")
-    first, second = await bob.put("gate", "open"), await ada.put("gate", "shut")
+    first = await bob.put("gate", "open")
+    second = await ada.put("gate", "shut")
     await lab.heal()
     await lab.converged("gate")
     lab.claim(await lab.value(ada, "gate") == "open", "Neither write saw the other, so the fast clock won.")

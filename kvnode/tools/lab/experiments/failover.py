@@ -10,7 +10,9 @@ from kvclient import Kv, KvError
 from kvnode.tools.lab.availability import PUBLISHED, SOURCE, longest_gap_s
 from kvnode.tools.lab.harness import Lab
 
-WRITES, WATCH_S, PAUSE_S = 20, 1.5, 0.005
+WRITES = 20
+WATCH_S = 1.5
+PAUSE_S = 0.005
 
 
 async def run(lab: Lab) -> None:
@@ -54,7 +56,8 @@ async def run(lab: Lab) -> None:
     """)
     clients = {"Bob, at n2": bob, "Cy, at n3": await lab.client("Cy", "n3"), "Di, any node": await lab.client("Di")}
     successes: dict[str, list[float]] = {name: [] for name in clients}
-    spans, is_done = [], asyncio.Event()
+    spans = []
+    is_done = asyncio.Event()
 
     async def count(name: str, kv: Kv, key: str) -> bool:
         while not is_done.is_set():

@@ -9,7 +9,9 @@ from collections.abc import Awaitable, Iterable
 from kvclient import Kv
 from kvnode.tools.lab.harness import Lab
 
-CALLS, PARTS, BAR = 300, 30, 40
+CALLS = 300
+PARTS = 30
+BAR = 40
 
 
 async def run(lab: Lab) -> None:

@@ -19,12 +19,14 @@ async def run(lab: Lab) -> None:
         balance, adds to it, and writes the sum back. Both happen to read before either writes. There are no faults, and
         every call is strong, so a read always returns the latest value.
     """)
-    ada, bob = await lab.client("Ada", "n1", consistency="strong"), await lab.client("Bob", "n3", consistency="strong")
+    ada = await lab.client("Ada", "n1", consistency="strong")
+    bob = await lab.client("Bob", "n3", consistency="strong")
     await ada.put("balance", 100)
     await lab.guess("What is the final balance?", "130", "120", "110, and Bob gets an error", answer="120")
 
     async with lab.diagram("Read, add, write (messages between nodes are omitted)", CLIENT_REQUESTS):
-        ada_balance, bob_balance = await lab.value(ada, "balance"), await lab.value(bob, "balance")
+        ada_balance = await lab.value(ada, "balance")
+        bob_balance = await lab.value(bob, "balance")
         await ada.put("balance", ada_balance + 10)
         await bob.put("balance", bob_balance + 20)
         balance = await lab.value(ada, "balance")

@@ -14,7 +14,9 @@ from kvnode.tools.lab import merkle_cost
 from kvnode.tools.lab.harness import Lab, Setup
 
 SETUP = Setup(nodes=2, limits={"hint_bytes_max": 0, "link_silence_s": 600.0}, variables={HOLD_REPAIR_VARIABLE: "1"})
-MILLION, KEYS, MISSED = 1_000_000, 5_000, 5
+MILLION = 1_000_000
+KEYS = 5_000
+MISSED = 5
 
 
 async def run(lab: Lab) -> None:
@@ -65,7 +67,8 @@ async def repair(lab: Lab) -> None:
         thousand. Normally n1 would store a hint for each missed write and deliver it later. We have disabled hints, as
         if they had expired, and held background repair.
     """)
-    n1, n2 = await lab.client("Ada", "n1"), await lab.client("Bob", "n2")
+    n1 = await lab.client("Ada", "n1")
+    n2 = await lab.client("Bob", "n2")
 
     async def reports(*, is_full: bool) -> bool:
         return bool((await n2.status())["n2"]["degraded"] == (DISK_FULL if is_full else ""))

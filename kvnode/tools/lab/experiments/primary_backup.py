@@ -24,7 +24,8 @@ async def run(lab: Lab) -> None:
         (`q1 = 1`). For strong calls, `q2` and `q1` correspond to the usual W and R.
     """)
     ada = await lab.client("Ada", "n1")
-    every_copy, majority = ada.store("every-copy"), ada.store("majority")
+    every_copy = ada.store("every-copy")
+    majority = ada.store("majority")
     for store in (every_copy, majority):
         await store.put("stock", 10)
     async with lab.diagram("A write waits for both backups") as arrows:
@@ -61,7 +62,8 @@ async def run(lab: Lab) -> None:
     lab.heading("The other backup fails too")
     await lab.guess("Only n1 is left. Which store can be read?", "the first", "the second", "none", answer="the first")
     await _kill(lab, ada, "n2")
-    stock, refused_read = await lab.value(every_copy, "stock"), await lab.attempt(majority.get("stock"))
+    stock = await lab.value(every_copy, "stock")
+    refused_read = await lab.attempt(majority.get("stock"))
     lab.claim(
         stock == 9 and isinstance(refused_read, QuorumUnreachable),
         f"The store that writes all replicas returned {stock}. The majority store rejected the read.",

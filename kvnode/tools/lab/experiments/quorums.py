@@ -17,7 +17,8 @@ LIMITS = {"heartbeat_s": 10.0, "link_silence_s": 600.0}  # links must outlast th
 SETUP = Setup(5, [StoreConfig(f"copies-{n}", replicas=n) for n in (1, 3, 5)], LIMITS)
 N_R_W = [(1, 1, 1), (3, 1, 1), (3, 1, 2), (3, 2, 1), (3, 2, 2), (3, 1, 3), (3, 3, 1), (5, 1, 1), (5, 3, 3)]
 SETTINGS: list[tuple[int, int, int, Any]] = [*((*each, "eventual") for each in N_R_W), (3, 2, 2, "strong")]
-KEYS, REPEATS = 20, 12
+KEYS = 20
+REPEATS = 12
 
 
 async def run(lab: Lab) -> None:
@@ -34,9 +35,11 @@ async def run(lab: Lab) -> None:
         replica. A read is stale if it misses that write. Messages from n1 to n3 and n5 are delayed by 40 ms.
     """)
     await lab.guess("With N=3, which setting is never stale?", "R=1, W=2", "R=2, W=1", "R=2, W=2", answer="R=2, W=2")
-    ada, bobs = await lab.client("Ada", "n1"), {n: await lab.client("Bob", f"n{n}") for n in (1, 3, 5)}
+    ada = await lab.client("Ada", "n1")
+    bobs = {n: await lab.client("Bob", f"n{n}") for n in (1, 3, 5)}
     await lab.cluster.slow([("n1", "n3"), ("n1", "n5")], 40)
-    rows, used = [], []
+    rows = []
+    used = []
     for n, r, w, how in SETTINGS:
         writer, reader = (kv.store(f"copies-{n}", consistency=how, r=r, w=w) for kv in (ada, bobs[n]))
         keys = lab.keys_at(lab.cluster.names[:n], KEYS, f"{how}-{r}-{w}", writer.name)
@@ -126,7 +129,8 @@ async def back_in_time(lab: Lab) -> None:
                 await n2.get("another key", r=2)
             lab.note("n2 needs a third replica: we connect it to n1 instead of n3")
             await lab.partition("n1,n2/n3,n4,n5")
-            first, second = await reading, await lab.value(bob_again, "price")
+            first = await reading
+            second = await lab.value(bob_again, "price")
             strong = await lab.attempt(bob.get("price", consistency="strong", timeout=0.5))
             lab.note("Bob times out after half a second; Ada is still waiting")
         await lab.heal()

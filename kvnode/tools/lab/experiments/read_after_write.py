@@ -15,7 +15,8 @@ async def run(lab: Lab) -> None:
         her form uses n1, and the server that renders her next page uses n3. A write usually reaches n3 within
         milliseconds, so tests rarely catch the following problem. We prolong that delay by isolating n3.
     """)
-    form, page = await lab.client("form", "n1"), await lab.client("page", "n3")
+    form = await lab.client("form", "n1")
+    page = await lab.client("page", "n3")
     await form.put("name", "Byron", w=3)
     await lab.guess("The form reports success. Which name is on the page?", "Lovelace", "Byron", answer="Byron")
 

@@ -17,7 +17,8 @@ async def run(lab: Lab) -> None:
         cart through n1. A moment later, Bob adds jam through n3. Each side acts as if it were the whole cluster: a
         split brain.
     """)
-    ada, bob = await lab.client("Ada", "n1"), await lab.client("Bob", "n3")
+    ada = await lab.client("Ada", "n1")
+    bob = await lab.client("Bob", "n3")
     await lab.guess("What is in the cart after the partition heals?", "tea", "jam", "both", answer="jam")
     async with lab.diagram("Both writes are acknowledged"):
         await lab.partition("n3")
@@ -102,7 +103,8 @@ async def _both_sides_count(lab: Lab, ada: Kv, bob: Kv) -> None:
         stores = kv.store("counters"), kv.store("sets"), kv.store("siblings", merge=sorted)
         return [await lab.value(store, keys[store.name]) for store in stores]
 
-    ada_values, bob_values = await read(ada), await read(bob)
+    ada_values = await read(ada)
+    bob_values = await read(bob)
     await lab.heal()
     for store, key in keys.items():
         await lab.converged(key, store)

@@ -14,7 +14,8 @@ async def run(lab: Lab) -> None:
         to n3. We isolate n3 from the other two nodes, which is called a network partition. Ada then raises the price to
         12 and waits until two of the three replicas have it. Only then does Bob read.
     """)
-    ada, bob = await lab.client("Ada", "n1"), await lab.client("Bob", "n3")
+    ada = await lab.client("Ada", "n1")
+    bob = await lab.client("Bob", "n3")
     await ada.put("price", 10, w=3)
     await lab.guess(
         "What does Bob get?", "12, the new price", "10, the old price", "an error", answer="10, the old price"

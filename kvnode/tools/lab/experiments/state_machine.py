@@ -98,7 +98,8 @@ async def _lose_replies(lab: Lab) -> None:
         id.
     """)
     await lab.guess("What are the final values of a and b?", "1 and 1", "2 and 1", "2 and 2", answer="2 and 1")
-    ada, bob = await lab.client("Ada", "n1"), await lab.client("Bob", "n3")
+    ada = await lab.client("Ada", "n1")
+    bob = await lab.client("Bob", "n3")
     for key in "ab":  # n1 caches a promise for each key, so its next write skips the prepare phase (R19)
         await ada.put(key, 0, consistency="strong", w=3)
     operation_id = ada.new_operation_id()
