@@ -28,7 +28,11 @@ class Overrides:
     def replication(self, file: Config) -> Replication:
         """Return the options for N, W and R that differ from `file`, and that no edit of it has superseded."""
         default = file.stores[DEFAULT_STORE]
-        lasting = {key: given for key, (was, given) in self.quorums.items() if getattr(default, key) == was != given}
+        lasting = {}
+        for key, (was, given) in self.quorums.items():
+            is_unedited = getattr(default, key) == was
+            if is_unedited and given != was:
+                lasting[key] = given
         return Replication(**lasting)
 
     def applied_to(self, file: Config, running: Config) -> Config:
