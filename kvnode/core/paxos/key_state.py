@@ -252,12 +252,10 @@ def _lowers(content: bytes, new_content: bytes) -> bool:
 
 def precondition_fails(steps: tuple[Edit, ...], body: bytes) -> bool:
     """Return whether a precondition in `steps` would fail on a key that holds the encoded value `body`."""
-    return (
-        WorkingState(ballot_make(timestamp=0, node_id=0, incarnation=0, number=0), Record(body, b""), 0).edit(steps, 0)[
-            0
-        ]
-        == dedup.REFUSED
-    )
+    ballot = ballot_make(timestamp=0, node_id=0, incarnation=0, number=0)
+    key = WorkingState(ballot, Record(body, b""), now_ms=0)
+    outcome, _ = key.edit(steps, created_at_ms=0)
+    return outcome == dedup.REFUSED
 
 
 def filled_version(step: Edit, created_at_ms: int, recorded: Version) -> Version:
