@@ -37,7 +37,7 @@ The client logs to the logger "kvclient": connections and disconnections at INFO
 Warnings go to stderr unless the application configures logging.
 """
 
-from kvclient import _moved, sync_exit  # noqa: F401 (it registers the exit handler)
+from kvclient import _moved
 from kvclient.client import Connecting, Kv, Session, connect
 from kvclient.content import RawJson
 from kvclient.crdt_store import MergingStore
@@ -61,12 +61,13 @@ from kvclient.errors import (
 from kvclient.health import Health
 from kvclient.item import Item
 from kvclient.operation_ids import OperationId
-from kvclient.ops.atomically import Transaction
-from kvclient.ops.folders import Entry
-from kvclient.ops.lock import Lease, Loss
-from kvclient.ops.lock_handle import Lock
-from kvclient.ops.watch_prefix import KeyChange, PrefixWatch
+from kvclient.ops.listings.folders import Entry
+from kvclient.ops.locks.lock import Lease, Loss
+from kvclient.ops.locks.lock_handle import Lock
+from kvclient.ops.transactions.atomically import Transaction
+from kvclient.ops.watches.watch_prefix import KeyChange, PrefixWatch
 from kvclient.options import Concurrency, Consistency, Copies, Ttl
+from kvclient.shutdown import process_exit  # noqa: F401 (it registers the exit handler)
 from kvclient.store import Store
 from kvclient.transaction import Add, Check, Delete, Put
 

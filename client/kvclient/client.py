@@ -27,12 +27,12 @@ from kvclient.net.credentials import Credentials, File
 from kvclient.net.outage import Outage
 from kvclient.net.pool import ConnectionPool
 from kvclient.operation_ids import SERIES_BYTES, OperationId
-from kvclient.ops import scan as scans
-from kvclient.ops.all_replicas import AllReplicas
-from kvclient.ops.context import ClientContext
-from kvclient.ops.explain import peek, query_nodes
-from kvclient.ops.update_queue import UpdateQueue
-from kvclient.ops.usage import fetch_usage
+from kvclient.ops.listings import scan as scans
+from kvclient.ops.listings.all_replicas import AllReplicas
+from kvclient.ops.listings.usage import fetch_usage
+from kvclient.ops.requests.context import ClientContext
+from kvclient.ops.requests.explain import peek, query_nodes
+from kvclient.ops.updates.update_queue import UpdateQueue
 from kvclient.options import (
     Concurrency,
     ConnectOptions,

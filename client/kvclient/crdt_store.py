@@ -12,15 +12,15 @@ from copy import deepcopy
 from typing import Any, Final
 
 from kvclient import content as contents
-from kvclient.calls import CALLS
+from kvclient.call_kinds import CALLS
 from kvclient.consistency import runs_strongly
 from kvclient.errors import InvalidRequest, OperationRefused
 from kvclient.item import Item, TypedItem, item_from_body, merged_item
 from kvclient.operation_ids import OperationId
-from kvclient.ops import eventual_write, strong_write
-from kvclient.ops.context import ClientContext
-from kvclient.ops.mutation import Mutation
-from kvclient.ops.update_queue import UpdateQueue
+from kvclient.ops.requests import eventual_write, strong_write
+from kvclient.ops.requests.context import ClientContext
+from kvclient.ops.requests.mutation import Mutation
+from kvclient.ops.updates.update_queue import UpdateQueue
 from kvclient.options import Concurrency, Consistency, Copies, Options, PutTtl, Seconds, Ttl
 from kvclient.state.session import SessionVersions
 from kvclient.store import Store

@@ -17,10 +17,11 @@ from functools import partial
 from math import inf
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from kvclient import loop_end, runtime, tasks
+from kvclient import runtime, tasks
 from kvclient.errors import KvError, NotConnected
 from kvclient.net.outage import Outage
-from kvclient.ops.watch import report_outage
+from kvclient.ops.watches.watch import report_outage
+from kvclient.shutdown import loop_end
 
 CLOSED: Final = "the client is closed: connect again"
 RETRY_S: Final = 1.0

@@ -8,7 +8,7 @@ a name, check whether the public API can do the job. This module defines nothing
 """
 
 from kvclient import recording, runtime
-from kvclient.calls import CALLS, Quorum
+from kvclient.call_kinds import CALLS, Quorum
 from kvclient.client import CONNECT_TIMEOUT_S, Partitions
 from kvclient.health import (
     SERVING,
@@ -27,14 +27,14 @@ from kvclient.item import item_content, item_expires_ms, item_from_body
 from kvclient.net.addresses import Address, parse_seeds
 from kvclient.net.pool import ConnectionPool
 from kvclient.net.replies import EXPIRED, UNSENT, ClientRequest, Reply
-from kvclient.net.routing import Table
+from kvclient.net.routing_table import Table
 from kvclient.net.store_names import closest
 from kvclient.net.url import Url, from_environment, is_url, parse_url
 from kvclient.operation_ids import BackdatedId
-from kvclient.ops import folders
-from kvclient.ops.all_replicas import AllReplicas
-from kvclient.ops.batch import BYTES_IN_FLIGHT_MAX, IN_FLIGHT_MAX, each
-from kvclient.ops.glob import Glob
+from kvclient.ops.listings import folders
+from kvclient.ops.listings.all_replicas import AllReplicas
+from kvclient.ops.listings.glob import Glob
+from kvclient.ops.requests.batch import BYTES_IN_FLIGHT_MAX, IN_FLIGHT_MAX, each
 from kvclient.options import MAX_AGE_S_MAX, Options, key_bytes, parse_settings, seconds, store_prefix
 from kvclient.store.prefixes import open_listing, scan_span
 from kvclient.transaction import OPERATIONS_MAX, BoundedAdd, Operation

@@ -20,7 +20,7 @@ from kvclient import tasks
 from kvclient.errors import NotConnected
 from kvclient.first_connection import CLOSED, FirstConnection, Open, limit_s, remaining, wait_for_first_connection
 from kvclient.handle import AsyncOnly, StoreHandle, store_name
-from kvclient.ops.lock_handle import Lock
+from kvclient.ops.locks.lock_handle import Lock
 from kvclient.options import store_prefix
 from kvclient.store import Store
 from kvclient.store.base import NOT_PICKLED, name_class_after, name_methods_after

@@ -11,10 +11,10 @@ import msgspec
 from kvclient.errors import InvalidRequest, KvError
 from kvclient.item import Item
 from kvclient.model import Model
-from kvclient.ops.context import ClientContext
-from kvclient.ops.lock import is_lock
-from kvclient.ops.transact import KeySteps
-from kvclient.ops.update_queue import UpdateQueue
+from kvclient.ops.locks.lock import is_lock
+from kvclient.ops.requests.context import ClientContext
+from kvclient.ops.transactions.transact import KeySteps
+from kvclient.ops.updates.update_queue import UpdateQueue
 from kvclient.options import Options
 from kvclient.state.session import SessionVersions
 from kvclient.store import Store

@@ -26,7 +26,7 @@ from typing import Any, Concatenate, Generic, Literal, NoReturn, ParamSpec, Type
 
 from kvclient import client as aio
 from kvclient import runtime
-from kvclient.calls import CALLS
+from kvclient.call_kinds import CALLS
 from kvclient.client import CONNECT_TIMEOUT_S, DEFAULT_STORE, HEALTH_TIMEOUT_S
 from kvclient.errors import InvalidRequest, KvError, NotConnected
 from kvclient.first_connection import limit_s, remaining
@@ -35,13 +35,13 @@ from kvclient.health import Health
 from kvclient.item import Item, V
 from kvclient.net.credentials import File
 from kvclient.operation_ids import OperationId
-from kvclient.ops.atomically import Transaction as AsyncTransaction
-from kvclient.ops.batch import unique_keys
-from kvclient.ops.folders import Entry
-from kvclient.ops.lock import Lease
-from kvclient.ops.lock_handle import Holds
-from kvclient.ops.scan import CHUNK, next_chunk
-from kvclient.ops.watch_prefix import KeyChange, next_changes
+from kvclient.ops.listings.folders import Entry
+from kvclient.ops.listings.scan import CHUNK, next_chunk
+from kvclient.ops.locks.lock import Lease
+from kvclient.ops.locks.lock_handle import Holds
+from kvclient.ops.requests.batch import unique_keys
+from kvclient.ops.transactions.atomically import Transaction as AsyncTransaction
+from kvclient.ops.watches.watch_prefix import KeyChange, next_changes
 from kvclient.options import Concurrency, Consistency, Copies, PutTtl, Seconds, StoreOptions, Tracing, Ttl
 from kvclient.state.read_cache import BYTES_MAX
 from kvclient.store import Store as AsyncStore

@@ -32,7 +32,7 @@ from kvclient.errors import ConfigError, DeadlineExceeded, InvalidRequest, KvErr
 from kvclient.first_connection import CLOSED, FirstConnection, limit_s, wait_for_first_connection
 from kvclient.net import threads
 from kvclient.net.outage import Outage
-from kvclient.sync_exit import parked_at_exit
+from kvclient.shutdown.process_exit import parked_at_exit
 
 DEFAULT_WAIT_S: Final = 5.0
 HELD_S: Final = 1.0
@@ -127,7 +127,7 @@ class Thread:
     def run_here(self, work: Coroutine[Any, Any, T], timeout: object = None, *, has_effect: bool = False) -> T:
         """Run `work` on the calling thread, move it to the event loop if it suspends, and return its result.
 
-        Until it suspends, `work` may touch only thread-safe state. It must send requests through `ops.call.send`, and
+        Until it suspends, `work` may touch only thread-safe state. It must send requests through `call.send`, and
         must await `ConnectionPool.enter_loop` before it uses anything else of asyncio.
         """
         if self._is_stopped or self._current_thread() == self._loop_thread or sys.is_finalizing():

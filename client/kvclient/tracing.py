@@ -20,7 +20,7 @@ from importlib import import_module
 from typing import Any, Final
 
 from kvclient import errors
-from kvclient.calls import CALLS
+from kvclient.call_kinds import CALLS
 from kvclient.errors import ConfigError, InvalidRequest, KvError
 from kvclient.options import Tracing
 from kvclient.wire.values import KEY_BYTES_MAX

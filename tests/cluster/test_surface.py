@@ -75,7 +75,17 @@ def test_objects_pickled_by_a_release_load(file):
 
 
 @pytest.mark.parametrize(
-    ("module", "name"), [("locks", "Lease"), ("atomically", "Transaction"), ("merging", "MergingStore")]
+    ("module", "name"),
+    [
+        ("locks", "Lease"),
+        ("atomically", "Transaction"),
+        ("merging", "MergingStore"),
+        ("ops.atomically", "Transaction"),
+        ("ops.folders", "Entry"),
+        ("ops.lock", "Lease"),
+        ("ops.lock_handle", "Lock"),
+        ("ops.watch_prefix", "KeyChange"),
+    ],
 )
 def test_moved_client_modules_keep_their_old_import_paths(module, name):
     assert getattr(import_module(f"kvclient.{module}"), name) is getattr(kvclient, name)

@@ -15,7 +15,7 @@ from support.fixed_schedules import Case, both_ways, claim
 
 import kvclient
 from kvclient.internal import AllReplicas
-from kvclient.ops.scan_reader import ScanReader
+from kvclient.ops.listings.scan_reader import ScanReader
 from kvnode.config import StoreConfig, local
 from kvnode.server import messages as m
 from kvnode.testing.simulation.world import SimWorld

@@ -90,7 +90,7 @@ def test_a_listing_may_miss_a_write_only_if_it_warns(runner, monkeypatch, call) 
     """R215: the client reaches only the replica that lacks the write."""
     script = parse(f"start absent w=2 r=2\nput a value=100 by=only-n1 hold=n1>n2\n{call} by=only-n2 ms=1500")
     assert not runner.run(script).failure
-    monkeypatch.setattr("kvclient.ops.scan.warn_incomplete", lambda *arguments: None)
+    monkeypatch.setattr("kvclient.ops.listings.scan.warn_incomplete", lambda *arguments: None)
     assert runner.run(script).check == "quorum"
 
 

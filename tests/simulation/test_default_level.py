@@ -11,7 +11,7 @@ import pytest
 from simulation.small import CONFIG, inside, run, serving
 
 import kvclient
-from kvclient.ops import read_check
+from kvclient.ops.requests import read_check
 from kvclient.wire.status import CATCHING_UP, NO_QUORUM
 from kvnode.config import Limits, StoreConfig, local
 from kvnode.server import messages as m

@@ -9,7 +9,7 @@ import pytest
 
 import kvclient
 from kvclient.net.connection import BULK_BYTES
-from kvclient.ops import connection_checks
+from kvclient.ops.requests import connection_checks
 from kvclient.testing import Simulator
 from kvnode.config import local
 from kvnode.testing.simulation.world import MAIN

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 import kvclient
-from kvclient.ops import fill_lease
+from kvclient.ops.updates import fill_lease
 from kvclient.testing import Simulator
 from kvclient.wire.client_messages import CHECK_STILL_ABSENT
 from kvclient.wire.values import NO_BALLOT, NO_VERSION, TOMBSTONE, body_pack

@@ -10,7 +10,7 @@ import pytest
 
 import kvclient
 import kvnode
-from kvclient.calls import CALLS
+from kvclient.call_kinds import CALLS
 from kvnode.config import local
 from kvnode.testing.checker.check import check_history
 from kvnode.testing.checker.ordering import Ordering, Verdict

@@ -362,7 +362,7 @@ def test_a_client_that_the_test_has_left_out_may_write_other_keys():
 
 @pytest.mark.patches
 def test_a_client_that_only_prepares_the_keys_and_reads_hides_no_violation(monkeypatch):
-    monkeypatch.setattr("kvclient.ops.add.make_operand", lambda *_, **__: operand_pack(2, 0))
+    monkeypatch.setattr("kvclient.ops.updates.add.make_operand", lambda *_, **__: operand_pack(2, 0))
     assert verdict_beside(lambda kv: kv.put("n", 0), lambda kv: kv.get("n")) == "violated"
 
 
@@ -421,7 +421,9 @@ def test_a_snapshot_that_finds_a_moved_value_twice_or_never_is_a_violation(monke
         await ada.put("todo", "mail")
         await ada.atomically(read_across_the_move)
 
-    monkeypatch.setattr("kvclient.ops.atomically.TxnRetryLoop._validate_reads", lambda _: asyncio.sleep(0, True))
+    monkeypatch.setattr(
+        "kvclient.ops.transactions.atomically.TxnRetryLoop._validate_reads", lambda _: asyncio.sleep(0, True)
+    )
     [text] = history_of(program).check().violations
     assert "Transactions and snapshots are atomic" in text
 
@@ -429,7 +431,7 @@ def test_a_snapshot_that_finds_a_moved_value_twice_or_never_is_a_violation(monke
 @pytest.mark.patches
 @pytest.mark.parametrize(("is_atomic", "verdict"), [(True, "passed"), (False, "violated")])
 def test_a_transaction_without_a_reply_is_applied_to_all_keys_or_to_none(monkeypatch, is_atomic, verdict):
-    run = kvclient.ops.transact.run
+    run = kvclient.ops.transactions.transact.run
 
     async def lose_the_reply(context, seen, parts, *rest, **options):
         await run(context, seen, parts if is_atomic else parts[:1], *rest, **options)
@@ -442,7 +444,7 @@ def test_a_transaction_without_a_reply_is_applied_to_all_keys_or_to_none(monkeyp
         await bob.get("a")
         await bob.get("b")
 
-    monkeypatch.setattr("kvclient.ops.transact.run", lose_the_reply)
+    monkeypatch.setattr("kvclient.ops.transactions.transact.run", lose_the_reply)
     assert history_of(program).check().verdict == verdict
 
 

@@ -15,7 +15,8 @@ import pytest
 import kvclient
 from kvclient import runtime
 from kvclient.net.connection import NodeConnection
-from kvclient.ops import lock_queue, scan_reader
+from kvclient.ops.listings import scan_reader
+from kvclient.ops.locks import lock_queue
 from kvclient.wire.lock_keys import is_queue_key
 from kvnode.server import messages as m
 from kvnode.testing.simulation.world import SimWorld

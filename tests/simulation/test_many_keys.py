@@ -11,7 +11,7 @@ import pytest
 import kvclient
 from kvclient.net.hedge_timer import HedgeTimer
 from kvclient.net.hedging import BUDGET_MAX, BUDGET_SHARE
-from kvclient.ops import delete_listing
+from kvclient.ops.listings import delete_listing
 from kvclient.testing import Simulator
 from kvnode.config import local
 from kvnode.server import messages as m

@@ -26,7 +26,7 @@ def as_release_0_8(monkeypatch) -> None:
     monkeypatch.setattr(
         "kvclient.net.connection.hello", lambda name, fields: hello(name, {**fields, "version": m.MIN_VERSION_OFFERS})
     )
-    monkeypatch.setattr("kvclient.ops.call.CONVERTIBLE", NOT_CONVERTIBLE)
+    monkeypatch.setattr("kvclient.ops.requests.call.CONVERTIBLE", NOT_CONVERTIBLE)
     monkeypatch.setattr("kvclient.crdt_store.CONVERTIBLE", NOT_CONVERTIBLE)
 
 

@@ -149,7 +149,7 @@ async def a_hot_key_rejects_a_retry_as_not_applied(world, kv):
     set_links(world, 0.05)
     async with AsyncExitStack() as stack:
         stack.enter_context(
-            patch("kvclient.ops.strong_write.IN_FLIGHT_MIN", inf)
+            patch("kvclient.ops.requests.strong_write.IN_FLIGHT_MIN", inf)
         )  # as if each caller had its own client
         clients = cycle([await stack.enter_async_context(kvclient.connect(world.addresses)) for _ in range(8)])
         _, outcomes = await load(world, lambda _: next(clients).incr("hot"), 1500, 2)

@@ -10,9 +10,9 @@ import pytest
 import kvclient
 from kvclient import Delete, Put, QuorumUnreachable
 from kvclient.consistency import ONE_REPLICA, READ_QUORUM
-from kvclient.ops import delete_listing
-from kvclient.ops.own_writes import OwnWrites
-from kvclient.ops.scan import QUORUM_WAIT_S
+from kvclient.ops.listings import delete_listing
+from kvclient.ops.listings.own_writes import OwnWrites
+from kvclient.ops.listings.scan import QUORUM_WAIT_S
 from kvclient.store.prefixes import PrefixCalls
 from kvclient.testing import Simulator
 from kvnode.config import local

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import kvclient
-from kvclient.ops import subscriptions
+from kvclient.ops.watches import prefix_subscriptions
 from kvnode import config as configuration
 from kvnode.server import messages as m
 from kvnode.server.coordinator.prefix_watches import LEASE_S
@@ -221,7 +221,7 @@ def test_scans_find_the_changes_that_no_subscription_reports(
         assert scans(simulation) > before
 
     for name, value in setting.items():
-        monkeypatch.setattr(subscriptions, name, value)
+        monkeypatch.setattr(prefix_subscriptions, name, value)
     simulate(scenario, **limits)
 
 
@@ -238,7 +238,7 @@ def test_nodes_free_the_subscriptions_of_closed_dropped_and_silent_watches() -> 
         await asyncio.sleep(1)
         assert subscribed(simulation) == 3
         simulation.faults.disconnect(*simulation.nodes)
-        await asyncio.sleep(subscriptions.WAIT_S + LEASE_S + 2)
+        await asyncio.sleep(prefix_subscriptions.WAIT_S + LEASE_S + 2)
         assert subscribed(simulation) == 0
         assert total(simulation, lambda node: len(node.registers.listeners)) == listeners
 

@@ -11,7 +11,7 @@ import pytest
 
 import kvclient
 from kvclient import Delete, Put
-from kvclient.calls import CALLS, Quorum
+from kvclient.call_kinds import CALLS, Quorum
 from kvclient.testing import Simulator
 from kvnode.config import StoreConfig, local
 from kvnode.dapr import locks

@@ -11,7 +11,8 @@ import pytest
 import kvclient
 from kvclient import Put
 from kvclient.internal import BackdatedId, item_expires_ms
-from kvclient.ops import strong_write, ttls, update
+from kvclient.ops.requests import strong_write, ttls
+from kvclient.ops.updates import update
 from kvclient.testing import Simulator
 from kvnode.config import StoreConfig, local
 from scripts.harness.simulator.mutants import operation_ids as mutants

@@ -1,7 +1,10 @@
 """Logger names are promised (docs/reference/compatibility.md), so they must not follow a module that moves."""
 
 import re
+from importlib import import_module
 from pathlib import Path
+
+import pytest
 
 import kvnode
 
@@ -23,3 +26,8 @@ def test_the_released_loggers_exist_and_none_is_named_after_its_module():
     arguments = {found for path in sources for found in re.findall(r"getLogger\((.*?)\)", path.read_text("utf-8"))}
     assert "__name__" not in arguments
     assert {f'"{name}"' for name in RELEASED} <= arguments
+
+
+@pytest.mark.parametrize("path", ["late_release", "ops.keep_alive", "ops.lock", "ops.retry", "ops.scan", "ops.watch"])
+def test_a_moved_module_of_the_client_logs_under_its_released_path(path):
+    assert import_module(f"kvclient.{path}")._log.name == f"kvclient.{path}"

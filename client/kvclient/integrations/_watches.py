@@ -17,7 +17,7 @@ import kvclient
 from kvclient.integrations._common import CLIENTS_MAX, is_outage
 from kvclient.item import Item
 from kvclient.net import threads
-from kvclient.sync_exit import parked_at_exit
+from kvclient.shutdown.process_exit import parked_at_exit
 
 WATCHES_MAX: Final = 256
 """Maximum number of keys that one caller watches at once. Further keys are queued until a watch is stopped."""

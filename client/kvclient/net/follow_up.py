@@ -1,7 +1,7 @@
 """Completes the second request of an eventual write with the reply to its first (R25).
 
 A connection sends that request as soon as the reply arrives, because waking the caller would cost each put another
-iteration of the event loop. Every other step of the write is in `ops.eventual_write`.
+iteration of the event loop. Every other step of the write is in `ops.requests.eventual_write`.
 """
 
 from __future__ import annotations

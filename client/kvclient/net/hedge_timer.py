@@ -1,6 +1,6 @@
 """Finds the overdue requests of one connection, and gives each the interim result `Late` (R104).
 
-`hedging` decides when a request is overdue, and `ops.retry` sends the hedge.
+`hedging` decides when a request is overdue, and `ops.requests.retry` sends the hedge.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from functools import partial
 from math import inf
 from typing import Any, NamedTuple
 
-from kvclient import loop_end, runtime, tasks
+from kvclient import runtime, tasks
 from kvclient.errors import InvalidRequest, KvError, NotConnected, Overloaded
 from kvclient.net.activity import Activity
 from kvclient.net.addresses import Address, Seeds
@@ -35,8 +35,9 @@ from kvclient.net.liveness import TICK_S
 from kvclient.net.outage import Outage
 from kvclient.net.replies import Reply
 from kvclient.net.router import Router
-from kvclient.net.routing import Table
+from kvclient.net.routing_table import Table
 from kvclient.net.zone_router import ZoneRouter
+from kvclient.shutdown import loop_end
 from kvclient.state.stalls import Stalls
 from kvclient.wire import codes
 from kvclient.wire.client_messages import MIN_VERSION_NODE_IDS, Result, Status

@@ -16,7 +16,7 @@ from kvclient import runtime
 from kvclient.errors import NotConnected
 from kvclient.net.connection import NodeConnection
 from kvclient.net.hedging import Hedging
-from kvclient.net.routing import Table
+from kvclient.net.routing_table import Table
 from kvclient.wire.client_messages import VERSION
 from kvclient.wire.values import name_hash, tag_name
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from kvclient.net.connection import NodeConnection
 from kvclient.net.router import PINS_MAX, Router
-from kvclient.net.routing import Table
+from kvclient.net.routing_table import Table
 
 CONTENDED_TICKS: Final = 40
 """Timer ticks for which a key's requests go to its primary after a node reports contention (ten seconds in all)."""

@@ -1,1 +1,4 @@
-"""Operations: one module for each kind of call that a store offers."""
+"""The protocols behind a store's calls, with one package for each topic.
+
+Start with `requests`, which reads and writes single keys. The other packages build on it.
+"""

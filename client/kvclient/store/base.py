@@ -10,13 +10,13 @@ from contextlib import (
 from types import FunctionType
 from typing import Any, NoReturn
 
-from kvclient.calls import CALLS, Quorum
+from kvclient.call_kinds import CALLS, Quorum
 from kvclient.consistency import ONE_REPLICA, ReadPlan, plan_listing
 from kvclient.errors import DeadlineExceeded, InvalidRequest
 from kvclient.handle import StoreHandle
 from kvclient.item import Item, V
-from kvclient.ops.context import ClientContext
-from kvclient.ops.update_queue import UpdateQueue
+from kvclient.ops.requests.context import ClientContext
+from kvclient.ops.updates.update_queue import UpdateQueue
 from kvclient.options import Options, Seconds, seconds
 from kvclient.state.session import SessionVersions
 from kvclient.store.defaults import StoreDefaults

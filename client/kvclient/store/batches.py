@@ -8,11 +8,11 @@ from typing import Any, Literal, overload
 
 from kvclient.errors import InvalidRequest, KvError
 from kvclient.item import Item, V
-from kvclient.ops import keys as key_ops
-from kvclient.ops.atomically import note_write
-from kvclient.ops.batch import Result, each, pipeline, unique_keys
-from kvclient.ops.call import Call
-from kvclient.ops.first_error import combined_outcome, raise_first_error, raise_write_error
+from kvclient.ops.listings import count_and_delete
+from kvclient.ops.requests.batch import Result, each, pipeline, unique_keys
+from kvclient.ops.requests.call import Call
+from kvclient.ops.requests.first_error import combined_outcome, raise_first_error, raise_write_error
+from kvclient.ops.transactions.atomically import note_write
 from kvclient.options import (
     Concurrency,
     Consistency,
@@ -220,7 +220,7 @@ class BatchCalls(KeyCalls[V]):
         consistency: Consistency | None,
         w: Copies | None,
         timeout: Seconds | None,
-        listed: key_ops.Page,
+        listed: count_and_delete.Page,
     ) -> None:
         if not self._may_bypass(KeyCalls.delete):
             raise_write_error(await each(listed, partial(self.delete, consistency=consistency, w=w, timeout=timeout)))
@@ -228,7 +228,7 @@ class BatchCalls(KeyCalls[V]):
 
         def prepare(key: str) -> Call[Item]:
             call = self._defaults.delete(key, None, consistency, None, None, w, timeout, None, None)
-            key_ops.use_timestamp(call, listed[key])
+            count_and_delete.use_timestamp(call, listed[key])
             return call
 
         raise_write_error(await self._write_many(listed, prepare, "delete", {"consistency": consistency, "w": w}))

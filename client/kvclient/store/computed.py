@@ -3,7 +3,7 @@
 A missing value is computed under a lock. Within one client, only one caller at a time tries to take that lock. A client
 that finds it held watches it, and reads the value again once it is free. It also watches the key, which any writer
 may fill. The client does not join the lock's queue, because queued waiters would be woken one by one. The lock needs no
-fencing token, because the result is written only if the key has not changed (`ops.fill_lease`).
+fencing token, because the result is written only if the key has not changed (`ops.updates.fill_lease`).
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from typing import Final, NamedTuple, cast
 from kvclient import tasks
 from kvclient.errors import InvalidRequest, KvError, LockNotAcquired
 from kvclient.item import Item, V
-from kvclient.ops import lock
-from kvclient.ops.atomically import note_write
-from kvclient.ops.call import StrongKeyWrite
-from kvclient.ops.fill_lease import FillLease
-from kvclient.ops.results import new_item
-from kvclient.ops.retry import discard
-from kvclient.ops.watch import watch
+from kvclient.ops.locks import lock
+from kvclient.ops.requests.call import StrongKeyWrite
+from kvclient.ops.requests.results import new_item
+from kvclient.ops.requests.retry import discard
+from kvclient.ops.transactions.atomically import note_write
+from kvclient.ops.updates.fill_lease import FillLease
+from kvclient.ops.watches.watch import watch
 from kvclient.options import Seconds, Ttl, parse_ttl_ms
 from kvclient.state.locks import Turn
 from kvclient.store.keys import KeyCalls

@@ -25,10 +25,10 @@ from kvclient.consistency import (
 from kvclient.errors import InvalidRequest
 from kvclient.item import Item
 from kvclient.net.connection import BULK_BYTES, BYTES_PER_S_MIN
-from kvclient.net.routing import Table
-from kvclient.ops.call import Call, EventualWrite, Read, StrongKeyWrite
-from kvclient.ops.context import ClientContext
-from kvclient.ops.mutation import Mutation
+from kvclient.net.routing_table import Table
+from kvclient.ops.requests.call import Call, EventualWrite, Read, StrongKeyWrite
+from kvclient.ops.requests.context import ClientContext
+from kvclient.ops.requests.mutation import Mutation
 from kvclient.options import (
     Options,
     StoreSettings,

@@ -8,9 +8,10 @@ from collections.abc import Iterable
 from kvclient.errors import InvalidRequest
 from kvclient.item import Item, V
 from kvclient.operation_ids import OperationId
-from kvclient.ops import add, results, strong_write
-from kvclient.ops.atomically import note_write
-from kvclient.ops.mutation import Mutation
+from kvclient.ops.requests import results, strong_write
+from kvclient.ops.requests.mutation import Mutation
+from kvclient.ops.transactions.atomically import note_write
+from kvclient.ops.updates import add
 from kvclient.options import (
     Consistency,
     Copies,

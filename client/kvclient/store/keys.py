@@ -10,13 +10,13 @@ from typing import Any
 from kvclient.item import Item, V
 from kvclient.net.replies import UNSENT
 from kvclient.operation_ids import OperationId
-from kvclient.ops import keys as key_ops
-from kvclient.ops import pop, results, strong_write
-from kvclient.ops.atomically import enclosing, note_write
-from kvclient.ops.dispatch import run_call
-from kvclient.ops.explain import explain_key
-from kvclient.ops.mutation import Mutation
-from kvclient.ops.read import cached_or_session
+from kvclient.ops.requests import results, strong_write
+from kvclient.ops.requests.dispatch import run_call
+from kvclient.ops.requests.explain import explain_key
+from kvclient.ops.requests.mutation import Mutation
+from kvclient.ops.requests.read import cached_or_session, key_exists
+from kvclient.ops.transactions.atomically import enclosing, note_write
+from kvclient.ops.updates import pop
 from kvclient.options import (
     Concurrency,
     Consistency,
@@ -102,7 +102,7 @@ class KeyCalls(StoreBase[V]):
         """
         name = self._defaults.row_name(key)
         plan = self._defaults.plans.for_read(consistency, r)
-        return await key_ops.exists(self._context, self._seen, name, plan, self._defaults.timeout(timeout))
+        return await key_exists(self._context, self._seen, name, plan, self._defaults.timeout(timeout))
 
     async def explain(self, key: str, *, timeout: Seconds | None = None) -> dict[str, Any]:
         """Report where `key` is stored, the state of each replica, and how a read would be served now.

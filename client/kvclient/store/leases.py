@@ -10,11 +10,11 @@ from typing import Any
 from kvclient import tasks
 from kvclient.errors import InvalidRequest
 from kvclient.item import V
-from kvclient.ops import keep_alive, lock
-from kvclient.ops.lock import Lease, LockRequest
-from kvclient.ops.lock_handle import Lock
-from kvclient.ops.lock_queue import LockStore
-from kvclient.ops.mutation import Mutation
+from kvclient.ops.locks import keep_alive, lock
+from kvclient.ops.locks.lock import Lease, LockRequest
+from kvclient.ops.locks.lock_handle import Lock
+from kvclient.ops.locks.lock_queue import LockStore
+from kvclient.ops.requests.mutation import Mutation
 from kvclient.options import (
     Seconds,
     is_zero,

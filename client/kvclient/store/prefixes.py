@@ -9,13 +9,12 @@ from typing import Any
 
 from kvclient.consistency import ONE_REPLICA, ReadPlan
 from kvclient.item import Item, V
-from kvclient.ops import delete_listing, folders
-from kvclient.ops import keys as key_ops
-from kvclient.ops import scan as scans
-from kvclient.ops.folders import Entry
-from kvclient.ops.glob import Glob
-from kvclient.ops.own_writes import OwnWrites
-from kvclient.ops.scan_reader import Read, read_quorum
+from kvclient.ops.listings import count_and_delete, delete_listing, folders
+from kvclient.ops.listings import scan as scans
+from kvclient.ops.listings.folders import Entry
+from kvclient.ops.listings.glob import Glob
+from kvclient.ops.listings.own_writes import OwnWrites
+from kvclient.ops.listings.scan_reader import Read, read_quorum
 from kvclient.options import Consistency, Copies, Seconds, check_prefix
 from kvclient.store.batches import BatchCalls
 from kvclient.store.keys import KeyCalls
@@ -174,7 +173,7 @@ class PrefixCalls(BatchCalls[V]):
             check = self._check(plan, timeout_s)
             is_required = complete is not None
             try:
-                return await key_ops.count_complete(
+                return await count_and_delete.count_complete(
                     context, own, self._name, prefix, timeout_s, plan, check, waits_for_replicas=is_required
                 )
             except scans.QUORUM_ERRORS as error:
@@ -183,7 +182,7 @@ class PrefixCalls(BatchCalls[V]):
                 if plan == wanted:
                     scans.warn_incomplete("count", self._name, error)
                 plan = scans.fallback_plan(self._pool, self._name, plan)
-        return await key_ops.count(context, own, self._name, prefix, timeout_s)
+        return await count_and_delete.count(context, own, self._name, prefix, timeout_s)
 
     async def delete_prefix(
         self,
@@ -223,7 +222,7 @@ class PrefixCalls(BatchCalls[V]):
         check_prefix("a prefix", prefix)
         glob = None if match is None else Glob(match)
         start = prefix if glob is None else glob.narrowed(prefix)
-        key_ops.check_deletable(start, match, everything=everything)
+        count_and_delete.check_deletable(start, match, everything=everything)
         self._defaults.follow_settings()
         plan = self._defaults.plans.for_write(consistency, None, w)
         # A delete with a higher W may need its version from a quorum, which a scan cannot give (R178).
@@ -238,7 +237,7 @@ class PrefixCalls(BatchCalls[V]):
         listed = delete_listing.pages(
             self._pool, own, self._name, start, timeout_s, check, glob=glob, complete=complete, timestamps=timestamps
         )
-        return await key_ops.delete_pages(listed, partial(self._delete_page, consistency, w, timeout))
+        return await count_and_delete.delete_pages(listed, partial(self._delete_page, consistency, w, timeout))
 
     async def _reachable_r(
         self, prefix: str, consistency: Consistency | None, timeout_s: float, *, complete: bool
@@ -272,7 +271,7 @@ class PrefixCalls(BatchCalls[V]):
         level, r = self._level_and_r(plan)
         return partial(self.get_many, consistency=level, r=r, timeout=timeout_s, max_age=0, raise_errors=False)
 
-    def _check(self, plan: ReadPlan, timeout_s: float) -> key_ops.Exists:
+    def _check(self, plan: ReadPlan, timeout_s: float) -> count_and_delete.Exists:
         level, r = self._level_and_r(plan)
         return partial(self.exists, consistency=level, r=r, timeout=timeout_s)
 

@@ -10,14 +10,15 @@ from kvclient.errors import InvalidRequest
 from kvclient.handle import StoreHandle
 from kvclient.item import Item, V
 from kvclient.operation_ids import OperationId
-from kvclient.ops import txn_request, update
-from kvclient.ops.atomically import Transaction, TxnRetryLoop, note_write, note_writes
-from kvclient.ops.batch import unique_keys
-from kvclient.ops.lock import Lease
-from kvclient.ops.transact import KeySteps
-from kvclient.ops.txn_lease import LeaseCondition
-from kvclient.ops.txn_steps import make_steps
-from kvclient.ops.update import Update
+from kvclient.ops.locks.lock import Lease
+from kvclient.ops.requests.batch import unique_keys
+from kvclient.ops.transactions import txn_request
+from kvclient.ops.transactions.atomically import Transaction, TxnRetryLoop, note_write, note_writes
+from kvclient.ops.transactions.transact import KeySteps
+from kvclient.ops.transactions.txn_lease import LeaseCondition
+from kvclient.ops.transactions.txn_steps import make_steps
+from kvclient.ops.updates import update
+from kvclient.ops.updates.update import Update
 from kvclient.options import (
     PutTtl,
     Seconds,

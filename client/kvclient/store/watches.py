@@ -8,8 +8,8 @@ from typing import Any, cast
 from kvclient.consistency import READ_QUORUM
 from kvclient.errors import KvError
 from kvclient.item import Item, V
-from kvclient.ops import watch
-from kvclient.ops.watch_prefix import PrefixWatch
+from kvclient.ops.watches import watch
+from kvclient.ops.watches.watch_prefix import PrefixWatch
 from kvclient.options import Seconds, check_prefix
 from kvclient.store.prefixes import PrefixCalls
 

@@ -18,10 +18,10 @@ from typing import Any, Final
 from kvclient import EtagMismatch, Item, KvError, Lease, Store, tasks
 from kvclient.internal import item_content, item_from_body
 from kvclient.operation_ids import parse_operation_id
-from kvclient.ops.batch import pipeline
-from kvclient.ops.mutation import Mutation
-from kvclient.ops.transact import KeySteps
-from kvclient.ops.update import Update
+from kvclient.ops.requests.batch import pipeline
+from kvclient.ops.requests.mutation import Mutation
+from kvclient.ops.transactions.transact import KeySteps
+from kvclient.ops.updates.update import Update
 from kvclient.options import parse_max_age_s
 from kvclient.recording import Step
 from kvclient.wire.client_messages import ADD, CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, DELETE, KEEP, PUT_KEEP_TTL

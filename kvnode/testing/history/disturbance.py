@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from kvclient import DeadlineExceeded, KvError, Lease, NotConnected, OperationId, OutcomeUnknown, QuorumUnreachable
-from kvclient.ops.context import ClientContext
+from kvclient.ops.requests.context import ClientContext
 from kvclient.recording import Step
 from kvnode.local.call_faults import CallFaults
 from kvnode.local.injections import Kind

@@ -20,11 +20,11 @@ from typing import Any, Final, cast
 from kvclient import EtagMismatch, Item, Kv, KvError, Lease, NotConnected, OperationId, OutcomeUnknown, Store, tasks
 from kvclient.internal import CALLS
 from kvclient.operation_ids import parse_operation_id
-from kvclient.ops import results
-from kvclient.ops.context import ClientContext
-from kvclient.ops.strong_write import mutate
-from kvclient.ops.transact import KeySteps
-from kvclient.ops.update import Update
+from kvclient.ops.requests import results
+from kvclient.ops.requests.context import ClientContext
+from kvclient.ops.requests.strong_write import mutate
+from kvclient.ops.transactions.transact import KeySteps
+from kvclient.ops.updates.update import Update
 from kvclient.recording import Step, TransactionObserver
 from kvclient.wire.client_messages import Applied
 from kvnode.local import call_faults

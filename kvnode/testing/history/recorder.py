@@ -6,7 +6,7 @@ from typing import Any, Final, Self
 
 from kvclient import EtagMismatch, Item, KvError, Lease, OperationRefused, OutcomeUnknown
 from kvclient.internal import item_content, item_expires_ms
-from kvclient.ops.context import ClientContext
+from kvclient.ops.requests.context import ClientContext
 from kvnode.testing.checker.operation import Function, Value
 from kvnode.testing.checker.rules import CLOCK_ERROR_S
 from kvnode.testing.history import callers

@@ -14,7 +14,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from kvclient import InvalidRequest, KvError, StoreFull
-from kvclient.ops.read_check import STRONG_READ_S
+from kvclient.ops.requests.read_check import STRONG_READ_S
 from kvnode.testing.checker.operation import Operation, Value
 from kvnode.testing.checker.report import Finding
 from kvnode.testing.checker.rules import ExtraRule

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from kvclient import Consistency, calls
+from kvclient import Consistency, call_kinds
 from scripts.harness.search.arguments import extras, parameters
 from scripts.harness.search.calls import CALLS, KEEPS_TTL, LISTINGS
 from scripts.harness.search.cluster import FIRST_VALUES
@@ -25,7 +25,7 @@ _BASIC_PARTS: Final = ((), ("put", "put"), ("check", "put"))
 
 def is_write(step: Step) -> bool:
     """Return whether the call may change a key."""
-    return calls.CALLS[step.name].writes
+    return call_kinds.CALLS[step.name].writes
 
 
 def needs_absent_key(step: Step) -> bool:
@@ -91,7 +91,7 @@ def _forms(name: str, store_type: StoreType) -> Iterator[Step]:
         yield replace(step, on="a", parts=("add" if store_type == "value" else "put",))
         return
     merges = store_type != "value" and (name in ("add", "incr") or (name, store_type) == ("update", "siblings"))
-    if calls.CALLS[name].quorum is calls.Quorum.STRONG and not merges:
+    if call_kinds.CALLS[name].quorum is call_kinds.Quorum.STRONG and not merges:
         yield step
         return
     levels = [level for level in LEVELS if level != "session" or not is_write(step)]  # a session's writes are strong

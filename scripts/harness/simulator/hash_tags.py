@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from kvclient.net import router, routing
+from kvclient.net import router, routing_table
 from kvclient.wire import values
 from kvnode.server.cluster import view
 from scripts.harness.simulator.patching import Patcher
@@ -29,7 +29,7 @@ def with_tags(scenario: Scenario) -> Scenario:
 def first_character_tags(*, is_on: bool) -> Iterator[None]:
     """Replace the definition of a tag in the nodes and the clients, except where a mutant has replaced it."""
     with Patcher() as patch:
-        for module in (view, router, routing) if is_on else ():
+        for module in (view, router, routing_table) if is_on else ():
             if module.tag_name is values.tag_name:
                 patch.setattr(module, "tag_name", _first_character)
         yield

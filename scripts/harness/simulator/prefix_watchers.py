@@ -11,7 +11,7 @@ from typing import Final
 
 import kvclient
 from kvclient.errors import KvError
-from kvclient.ops.watch_prefix import KeyChange
+from kvclient.ops.watches.watch_prefix import KeyChange
 from kvclient.wire.values import Version
 from kvnode.core.model.version import version_text
 from scripts.harness.simulator.violation import fail_check

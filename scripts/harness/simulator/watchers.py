@@ -16,7 +16,7 @@ from scripts.harness.simulator.oracle import Oracle
 from scripts.harness.simulator.violation import fail_check
 
 WAIT_S: Final = 3.0
-"""The long-poll duration of a watch in the simulator. Replaces `kvclient.ops.watch.WAIT_S`."""
+"""The long-poll duration of a watch in the simulator. Replaces `kvclient.ops.watches.watch.WAIT_S`."""
 FINAL_STATE_S: Final = 2 * WAIT_S
 """Time within which a watch must return the final state after quiescence: one long poll plus one strong read."""
 

@@ -4,8 +4,8 @@ import pytest
 
 import kvclient
 import kvclient.sync
-from kvclient.ops import keys
-from kvclient.ops.first_error import raise_write_error
+from kvclient.ops.listings import count_and_delete
+from kvclient.ops.requests.first_error import raise_write_error
 from kvclient.state.batch_warnings import INTERVAL_S, BatchWarnings
 
 ROWS = {"good": 1, "bad": float("nan")}
@@ -66,13 +66,13 @@ def test_an_unknown_outcome_of_any_key_is_not_hidden() -> None:
 async def test_a_listing_that_fails_after_deletes_makes_delete_prefix_partial(pages, outcome) -> None:
     async def listed():
         for _ in range(pages):
-            yield dict.fromkeys(map(str, range(keys.BATCH_KEYS)), b"")
+            yield dict.fromkeys(map(str, range(count_and_delete.BATCH_KEYS)), b"")
         raise kvclient.QuorumUnreachable("no quorum")
 
     async def delete(page):
         pass
 
     with pytest.raises(kvclient.QuorumUnreachable) as raised:
-        await keys.delete_pages(listed(), delete)
+        await count_and_delete.delete_pages(listed(), delete)
     assert raised.value.outcome == outcome
     assert str(raised.value) == "no quorum" + pages * "; however, the call has changed other keys"

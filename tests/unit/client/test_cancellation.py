@@ -32,7 +32,7 @@ HEDGED = {"get", "get_many", "put", "put_many", "delete_many", "add", "update", 
 @pytest.fixture(autouse=True)
 def retry_after_resets(monkeypatch: pytest.MonkeyPatch) -> None:
     """A hedged write that loses both connections would end as unknown, and leave its lock to expire."""
-    monkeypatch.setattr("kvclient.ops.retry.DEATHS_MAX", 100)
+    monkeypatch.setattr("kvclient.ops.requests.retry.DEATHS_MAX", 100)
 
 
 def test_every_public_call_is_covered() -> None:

@@ -8,8 +8,8 @@ import pytest
 
 import kvclient
 import kvclient.sync
-from kvclient import late_release, runtime
-from kvclient.ops import held_keys
+from kvclient import runtime
+from kvclient.shutdown import held_keys, late_release
 
 pytestmark = pytest.mark.slow
 KEYS = ["lock", "alive"]

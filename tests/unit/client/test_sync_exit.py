@@ -6,7 +6,7 @@ import sys
 import pytest
 
 import kvclient.sync
-from kvclient import sync_exit
+from kvclient.shutdown import process_exit
 
 pytestmark = pytest.mark.starts_process
 
@@ -27,7 +27,7 @@ libc.__cxa_atexit(libc.sleep, ctypes.c_void_p(1), None)
 FORK = """
 if os.fork(): os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
 kv.get("k")
-kvclient.sync_exit.PARK_S = 90  # the exit must not wait for the parent's loop
+kvclient.shutdown.process_exit.PARK_S = 90  # the exit must not wait for the parent's loop
 """
 DESTRUCTOR = """
 class Buffer:
@@ -245,10 +245,10 @@ def test_the_exit_of_a_forked_child_leaves_the_lock_of_a_closed_loop(served):
 
 
 def test_the_loop_of_a_closed_client_is_forgotten(served):
-    before = set(sync_exit._loops)
+    before = set(process_exit._loops)
     with kvclient.sync.connect(served.nodes[0].address):
-        (loop,) = set(sync_exit._loops) - before
-    assert loop not in sync_exit._loops
+        (loop,) = set(process_exit._loops) - before
+    assert loop not in process_exit._loops
 
 
 @pytest.mark.slow

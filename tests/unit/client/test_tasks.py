@@ -14,8 +14,7 @@ from unit.client.every_call import CALLS, KEYS, both, hold
 
 import kvclient
 import kvclient.sync
-from kvclient import loop_end
-from kvclient.ops import held_keys
+from kvclient.shutdown import held_keys, loop_end
 from kvnode import config
 from kvnode.testing.simulated import Simulator
 

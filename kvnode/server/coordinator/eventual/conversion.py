@@ -8,7 +8,8 @@ got its version just before an `update` would thus be acknowledged and lost, alt
       2. The client sends the same change as a `Mutate`, which Paxos orders with the key's other strong writes.
       3. If that is certainly not applied, the client sends the eventual write again, and the node must take it.
 
-`core.eventual_write` decides what contests a key, and `kvclient.ops.eventual_write` whether a write may be converted.
+`core.eventual_write` decides what contests a key, and `kvclient.ops.requests.eventual_write` whether a write may be
+converted.
 """
 
 from __future__ import annotations

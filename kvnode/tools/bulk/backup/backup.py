@@ -1,8 +1,8 @@
 """Take a backup by reading all partitions in parallel, from a snapshot if the cluster can take one (R115).
 
 Without a snapshot, each partition is scanned on enough replicas to see every write that a quorum has acknowledged
-(`kvclient.ops.scan`, R71). If too many nodes lose their snapshots during the backup, a backup to a file starts over. A
-backup to a pipe cannot, so it scans the remaining keys instead.
+(`kvclient.ops.listings.scan`, R71). If too many nodes lose their snapshots during the backup, a backup to a file starts
+over. A backup to a pipe cannot, so it scans the remaining keys instead.
 
 `pacing` decides how many pages are read at once, and how fast.
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvclient.ops.all_replicas import AllReplicas
+from kvclient.ops.listings.all_replicas import AllReplicas
 from kvnode.server.storage.group_commit import GroupCommitter
 from kvnode.tools.bulk.backup.replica_merge import Transactions
 from kvnode.tools.bulk.backup.snapshot import ClusterSnapshot

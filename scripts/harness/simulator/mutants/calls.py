@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.consistency import ONE_REPLICA, ReadPlan
-from kvclient.ops import pop, scan
-from kvclient.ops.mutation import Mutation
+from kvclient.ops.listings import scan
+from kvclient.ops.requests.mutation import Mutation
+from kvclient.ops.updates import pop
 from kvnode.core.paxos import key_state
 from kvnode.core.paxos.key_state import WorkingState
 from kvnode.server.messages import CHECK_NONE

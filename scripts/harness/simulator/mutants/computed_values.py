@@ -5,7 +5,7 @@ test_get_or_compute.py, test_computed_versions.py and test_placeholders.py catch
 
 from __future__ import annotations
 
-from kvclient.ops import fill_lease
+from kvclient.ops.updates import fill_lease
 from kvclient.store import computed
 from kvclient.wire.values import TOMBSTONE
 from kvnode.core.paxos.key_state import WorkingState

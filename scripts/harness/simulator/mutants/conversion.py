@@ -6,8 +6,8 @@ from math import inf
 from typing import Any
 
 from kvclient.net.hedging import WRITE
-from kvclient.ops.eventual_write import PutAttempts, State
-from kvclient.ops.strong_write import ConvertedAttempts, StrongAttempts
+from kvclient.ops.requests.eventual_write import PutAttempts, State
+from kvclient.ops.requests.strong_write import ConvertedAttempts, StrongAttempts
 from kvnode.core import eventual_write
 from kvnode.server.coordinator.eventual import conversion, lww
 from kvnode.server.coordinator.eventual.conversion import Conversion
@@ -69,7 +69,7 @@ def converted_write_is_never_withdrawn(patch: Patcher) -> None:
 
 
 def quick_writes_make_others_overdue(patch: Patcher) -> None:
-    patch.setattr("kvclient.ops.call.LOCAL_WRITE", WRITE)
+    patch.setattr("kvclient.ops.requests.call.LOCAL_WRITE", WRITE)
 
 
 def round_ignores_unsynced_entry(patch: Patcher) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 from kvclient import consistency
 from kvclient.net.replies import UNSENT
-from kvclient.ops import eventual_write
+from kvclient.ops.requests import eventual_write
 from kvclient.wire.crdt import Actor, decode, encode
 from kvclient.wire.values import ENTRY_CRDT, body_content, body_times, body_version
 from kvnode.core.model import crdt

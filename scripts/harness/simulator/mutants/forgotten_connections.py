@@ -8,7 +8,7 @@ from __future__ import annotations
 from math import inf
 
 from kvclient.net.pool import ConnectionPool
-from kvclient.ops import connection_checks
+from kvclient.ops.requests import connection_checks
 from scripts.harness.simulator.patching import Patcher
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvclient.ops.eventual_write import PutAttempts
+from kvclient.ops.requests.eventual_write import PutAttempts
 from scripts.harness.simulator.patching import Patcher
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvclient.ops.scan_reader import ScanReader, _Stream
+from kvclient.ops.listings.scan_reader import ScanReader, _Stream
 from kvnode.server import messages as m
 from kvnode.server.coordinator.page import PageReader
 from kvnode.server.coordinator.partition_sets import PartitionSets

@@ -6,8 +6,8 @@ import asyncio
 from typing import Any
 
 from kvclient import runtime
-from kvclient.ops.lock import Lease
-from kvclient.ops.lock_queue import LockQueue, Waiter
+from kvclient.ops.locks.lock import Lease
+from kvclient.ops.locks.lock_queue import LockQueue, Waiter
 from kvnode.server.coordinator import validation
 from scripts.harness.simulator.patching import Patcher
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvclient.ops import read_check
+from kvclient.ops.requests import read_check
 from kvclient.state.session import SessionVersions
 from kvclient.wire.values import TOMBSTONE
 from kvnode.core.full_disk import may_add_tombstone

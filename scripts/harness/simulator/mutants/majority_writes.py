@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient import consistency
-from kvclient.ops.strong_write import StrongAttempts
+from kvclient.ops.requests.strong_write import StrongAttempts
 from kvclient.store import base
 from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.quorum import Voters

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from kvclient import runtime
 from kvclient.operation_ids import SERIES_BYTES, BackdatedId, OperationId
-from kvclient.ops import id_chain, ttls
-from kvclient.ops.id_chain import IdChain
-from kvclient.ops.lock import Lease
+from kvclient.ops.locks.lock import Lease
+from kvclient.ops.requests import ttls
+from kvclient.ops.updates import id_chain
+from kvclient.ops.updates.id_chain import IdChain
 from scripts.harness.simulator.patching import Patcher
 
 

@@ -5,9 +5,9 @@ The history checkers ignore waiting times, so the schedules of tests/simulation/
 
 from __future__ import annotations
 
-from kvclient.ops import strong_write
-from kvclient.ops.context import ClientContext
-from kvclient.ops.strong_write import StrongAttempts
+from kvclient.ops.requests import strong_write
+from kvclient.ops.requests.context import ClientContext
+from kvclient.ops.requests.strong_write import StrongAttempts
 from kvnode.core.purge_pace import PurgePace
 from kvnode.server.cluster.peers import Peers
 from kvnode.server.cluster.rpc import EXPIRED, NoReply, Waiting

@@ -5,9 +5,9 @@ from __future__ import annotations
 from math import inf
 from typing import Any
 
-from kvclient.ops import watch_prefix
-from kvclient.ops.subscriptions import Subscriptions
-from kvclient.ops.watch_prefix import PrefixWatch
+from kvclient.ops.watches import watch_prefix
+from kvclient.ops.watches.prefix_subscriptions import Subscriptions
+from kvclient.ops.watches.watch_prefix import PrefixWatch
 from kvnode.server.coordinator.prefix_watches import PrefixWatches
 from scripts.harness.simulator.patching import Patcher
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvclient.ops import refusal
+from kvclient.ops.requests import refusal
 from kvclient.wire.integers import parse_integer, with_sum
 from kvclient.wire.values import body_pack
 from kvnode.core.model import dedup

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvclient.ops import call, results
+from kvclient.ops.requests import call, results
 from kvclient.state import session
 from kvclient.state.read_cache import ReadCache
 from kvclient.state.session import SessionVersions

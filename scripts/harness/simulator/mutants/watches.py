@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from kvclient import runtime
-from kvclient.ops import watch
+from kvclient.ops.watches import watch
 from kvnode.server import messages as m
 from scripts.harness.simulator.patching import Patcher
 

@@ -13,7 +13,7 @@ from unit.name_server import name_server
 import kvclient
 from kvclient.net import connection, liveness
 from kvclient.net.addresses import Address
-from kvclient.ops import watch
+from kvclient.ops.watches import watch
 from kvclient.wire import codes, frames
 from kvnode.local.plan import free_ports
 from kvnode.server import messages as m

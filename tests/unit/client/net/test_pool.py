@@ -15,7 +15,7 @@ import kvclient
 from kvclient.net.credentials import ANONYMOUS
 from kvclient.net.direct_connection import DirectConnection
 from kvclient.net.replies import LOST
-from kvclient.ops import keep_alive, lock, lock_queue
+from kvclient.ops.locks import keep_alive, lock, lock_queue
 from kvclient.wire import frames
 from kvnode.server import messages as m
 

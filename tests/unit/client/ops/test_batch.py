@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 import kvclient
-from kvclient.ops import batch
+from kvclient.ops.requests import batch
 from kvnode.server import messages as m
 
 

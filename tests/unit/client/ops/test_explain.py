@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 import kvclient
-from kvclient.ops import explain
+from kvclient.ops.requests import explain
 from kvnode.server import messages as m
 
 OWNERS = ["n1", "n2", "n3"]

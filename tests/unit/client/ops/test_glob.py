@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvclient import InvalidRequest
-from kvclient.ops.glob import Glob
+from kvclient.ops.listings.glob import Glob
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import pytest
 
 import kvclient
 from kvclient import EtagMismatch, OperationRefused, Put
-from kvclient.ops import refusal
+from kvclient.ops.requests import refusal
 from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import retries as mutants
 

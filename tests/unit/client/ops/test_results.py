@@ -7,7 +7,7 @@ import pickle
 import pytest
 
 from kvclient.item import Item
-from kvclient.ops.results import new_item
+from kvclient.ops.requests.results import new_item
 from kvclient.wire.values import BODY_HEADER_BYTES, VERSION_BYTES, Version, body_pack
 
 VERSION = Version(bytes(range(VERSION_BYTES)))

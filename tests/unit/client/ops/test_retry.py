@@ -10,7 +10,7 @@ from msgspec.structs import astuple
 
 import kvclient
 from kvclient.net import node_health
-from kvclient.ops import retry
+from kvclient.ops.requests import retry
 from kvclient.wire.bitmaps import from_bitmap
 from kvnode.server import messages as m
 

@@ -11,7 +11,7 @@ import pytest
 
 import kvclient
 from kvclient import runtime
-from kvclient.ops import update, update_queue
+from kvclient.ops.updates import update, update_queue
 from kvnode.server import messages as m
 
 

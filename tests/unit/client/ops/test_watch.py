@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import kvclient
-from kvclient.ops import watch
+from kvclient.ops.watches import watch
 from kvnode.server import messages as m
 
 

@@ -8,7 +8,7 @@ import pytest
 from kvnode.server import messages as m
 
 ROOT = Path(__file__).parents[4]
-ADMISSION, CALL = "kvnode/server/coordinator/admission.py", "client/kvclient/ops/call.py"
+ADMISSION, CALL = "kvnode/server/coordinator/admission.py", "client/kvclient/ops/requests/call.py"
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,132 @@
+"""Read a store at every replica that the client can reach, in order to compare it with a backup (R203).
+
+An acknowledged eventual write may exist on only one replica, which a strong read and a complete scan can both miss.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator
+from contextlib import AsyncExitStack, aclosing
+from typing import Final
+
+from kvclient.errors import KvError
+from kvclient.item import Item, item_from_body
+from kvclient.net.connection import NodeConnection
+from kvclient.net.pool import ConnectionPool
+from kvclient.net.replies import UNSENT, Reply
+from kvclient.ops.listings.delete_listing import aligned, holdings
+from kvclient.ops.listings.own_writes import Row
+from kvclient.ops.listings.scan_reader import ScanReader, read_quorum
+from kvclient.ops.requests.retry import make_error
+from kvclient.wire.client_messages import SCAN_VALUES, Get, ItemReply
+from kvclient.wire.values import VERSION_BYTES
+
+REPLY_WAIT_S: Final = 10.0
+"""Seconds after which a replica that has not answered a read counts as unreachable."""
+Listings = dict[str, dict[str, bytes]]
+"""The bodies that the nodes list for one range of keys, by node name and then by key."""
+_log = logging.getLogger("kvclient.ops.scan")
+
+
+class AllReplicas:
+    """Reads one store at all reachable replicas."""
+
+    def __init__(self, pool: ConnectionPool, store: str, timeout_s: float) -> None:
+        self._pool = pool
+        self._store = store
+        self._timeout_s = timeout_s
+        self._table = self._pool.table
+        self._replicas = self._table.settings(store).replicas
+        self._quorum = read_quorum(self._pool, store)
+        self._listed: dict[str, set[int]] = {}
+        """The partitions that each node lists. A node is removed when its listing fails."""
+        self.missed: set[str] = set()
+        """The names of the replicas that were left out of some comparison."""
+
+    async def get(self, key: str) -> Item | None:
+        """Return the newest item that any reachable replica has. Raises KvError unless one of them has a quorum.
+
+        Each replica coordinates a strong read, which folds its own eventual write into the register (R111). A later
+        conditional write therefore sees that write too.
+        """
+        table = self._pool.table
+        name = f"{self._store}\0{key}".encode()
+        links = self._pool.router.replicas(name)
+        replies = await self._ask(links, name, strong=True)
+        bodies = {link.name: reply.body for link, reply in replies if isinstance(reply, ItemReply)}
+        if not bodies:
+            raise make_error(*replies[0]) if replies else make_error(None, UNSENT)
+        replies = await self._ask([link for link in links if link.name not in bodies], name, strong=False)
+        bodies |= {link.name: reply.body for link, reply in replies if isinstance(reply, ItemReply)}
+        self.missed |= set(table.replica_names(name)) - bodies.keys()
+        return item_from_body(key, max(bodies.values(), key=lambda body: body[:VERSION_BYTES]))
+
+    async def _ask(
+        self, links: list[NodeConnection], name: bytes, *, strong: bool
+    ) -> list[tuple[NodeConnection, Reply]]:
+        wait_s = min(self._timeout_s, REPLY_WAIT_S)
+        deadline_s = self._pool.loop.time() + wait_s
+        wait_ms = max(1, round(wait_s * 1000))
+        sent = [
+            link.send_request(
+                Get(number=0, name=name, strong=int(strong), r=1, timeout_ms=wait_ms, explain=0), deadline_s
+            )
+            for link in links
+        ]
+        return [(link, await reply) for link, reply in zip(links, sent, strict=True)]
+
+    async def connect(self) -> None:
+        """Wait briefly for the connections to all nodes, because a new client starts with only some of them."""
+        pool = self._pool
+        until_s = pool.loop.time() + min(self._timeout_s, 2.0)
+        while any(name not in pool.links for name in pool.table.names) and pool.loop.time() < until_s:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+
+    async def ranges(self, prefix: str) -> AsyncGenerator[tuple[str | None, Listings], None]:
+        """Yield each range of keys under `prefix` as its last key and its listings. The final range ends in None."""
+        shares = holdings(self._pool, self._store, prefix)
+        self._listed = {node: set(partitions) for node, partitions in shares.items()}
+        async with AsyncExitStack() as stack:
+            nodes = [await stack.enter_async_context(aclosing(self._list(prefix, *share))) for share in shares.items()]
+            async for by_node in await stack.enter_async_context(aclosing(aligned(nodes))):
+                last = max(rows[-1][0] for rows in by_node if rows)
+                yield last, {node: dict(rows) for node, rows in zip(shares, by_node, strict=True)}
+        yield None, {node: {} for node in shares}
+
+    async def _list(self, prefix: str, node: str, partitions: list[int]) -> AsyncGenerator[list[Row], None]:
+        reader = ScanReader(self._pool, self._store, prefix, SCAN_VALUES, None, self._timeout_s)
+        reader.node = node
+        reader.wait_s = 0.0
+        reader.partitions = partitions
+        try:
+            while not reader.is_finished:
+                yield await reader.next_rows()
+        except KvError as error:
+            del self._listed[node]
+            _log.warning("continuing without the listing of store %r from %s: %s", self._store, node, error)
+
+    def agreed(self, listings: Listings, key: str) -> bytes | None:
+        """Return the body that all replicas list for `key`, which is empty if it is absent, or None if it needs `get`.
+
+        `listings` must be the current result of `ranges`, and its range must contain the key.
+        """
+        table = self._table
+        if self._pool.table is not table and self._pool.table.ring != table.ring:
+            return None
+        bodies = [rows[key] for rows in listings.values() if key in rows]
+        copies = self._replicas
+        if len(bodies) < copies:
+            partition = table.partition(f"{self._store}\0{key}".encode())
+            owners = [table.names[index] for index in table.preference[partition][:copies]]
+            unlisted = [node for node in owners if partition not in self._listed.get(node, ())]
+            if unlisted:
+                copies -= len(unlisted)
+                is_usable = any(link.name in unlisted for link in self._pool.router.owners(partition, self._replicas))
+                if is_usable or copies < self._quorum:
+                    return None
+                self.missed.update(unlisted)
+            if not bodies:
+                return b""
+        return bodies[0] if bodies[0] and bodies.count(bodies[0]) == copies else None  # an undecided key has no body

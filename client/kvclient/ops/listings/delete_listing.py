@@ -1,0 +1,171 @@
+"""Finds the keys that `delete_prefix` must delete, on every replica that the client can reach (R141).
+
+An acknowledged eventual write may exist on only one replica, which even a quorum scan can miss. The client therefore
+asks each connected node to list its keys, in addition to the ordinary scan. If a node fails, its listing is dropped. A
+k-way merge combines the listings, so no key is deleted twice. The merge keeps only one page of each listing in memory.
+
+A pattern never leaves the client. Nodes get one delete for each matching key, so no release of them can ignore it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import AsyncExitStack, aclosing
+from functools import partial
+from operator import itemgetter
+
+from kvclient import tasks
+from kvclient.consistency import ONE_REPLICA, READ_QUORUM
+from kvclient.errors import KvError
+from kvclient.net.pool import ConnectionPool
+from kvclient.ops.listings import scan as scans
+from kvclient.ops.listings.count_and_delete import Exists, Page
+from kvclient.ops.listings.glob import Glob
+from kvclient.ops.listings.own_writes import OwnWrites, Row
+from kvclient.ops.requests.batch import each
+from kvclient.ops.requests.first_error import raise_first_error
+from kvclient.wire.client_messages import UNDECIDED_MARK
+from kvclient.wire.values import NO_VERSION, Version, body_version
+
+_log = logging.getLogger("kvclient.ops.scan")
+
+
+async def pages(
+    pool: ConnectionPool, own: OwnWrites, store: str, prefix: str, timeout_s: float, exists: Exists,
+    *, glob: Glob | None, complete: bool, timestamps: bool,
+) -> AsyncIterator[Page]:  # fmt: skip
+    """Yield pages of the keys under `prefix` that match `glob`, if there is one, and must be deleted.
+
+    With `complete`, the scan reads a quorum instead of one replica. The callback `exists` must test a key with the same
+    consistency. With `timestamps`, a single-replica scan also fetches a write timestamp for each key, so that each
+    delete needs one round trip less.
+    """
+    scan = scans.headers(
+        pool, store, prefix, timeout_s, plan=READ_QUORUM if complete else ONE_REPLICA, timestamps=timestamps
+    )
+    shares = holdings(pool, store, prefix)
+    nodes = [_listed_by(pool, node, store, prefix, timeout_s, held) for node, held in shares.items()]
+    replicas = pool.table.settings(store).replicas
+    async with AsyncExitStack() as stack:  # an error in one listing leaves the others suspended
+        listings = [await stack.enter_async_context(aclosing(listing)) for listing in (scan, *nodes)]
+        async for listed in await stack.enter_async_context(aclosing(aligned(listings))):
+            scanned, *by_node = (_matching(rows, glob) for rows in listed)
+            yield await _to_delete(own, exists, scanned, by_node, replicas, complete=complete)
+
+
+def _matching(rows: list[Row], glob: Glob | None) -> list[Row]:
+    return rows if glob is None else [row for row in rows if glob.matches(row[0])]
+
+
+async def _to_delete(
+    own: OwnWrites, exists: Exists, scanned: list[Row], by_node: list[list[Row]], replicas: int, *, complete: bool
+) -> Page:
+    """Return the keys of one key range that `delete_prefix` must delete.
+
+    `scanned` holds the rows that an ordinary scan found in the range. `by_node` holds one list of rows for each node,
+    which may include keys that the scan missed.
+    """
+    page = {key: b"" for key, header in scanned if header} if complete else dict(scanned)
+    copies: dict[str, list[bytes]] = {key: [] for key, _ in scanned}
+    for rows in by_node:
+        for key, header in rows:
+            copies.setdefault(key, []).append(header)
+    page = {key: stamp for key, stamp in page.items() if not _may_be_deleted(own, key, copies[key])}
+    newest = {key: _newest(set(headers)) for key, headers in copies.items() if key not in page or len(set(headers)) > 1}
+    doubtful = {}
+    for key, version in newest.items():
+        if version != NO_VERSION and own.is_ordered:
+            own.note(key, version)
+        if key in page:
+            continue
+        if own.is_ordered and _is_just_written(copies[key], version, replicas) and version >= own.version(key):
+            page[key] = b""
+        else:
+            doubtful[key] = version
+    found = raise_first_error(await each(doubtful, partial(_needs_delete, own, exists, doubtful, complete)))
+    return page | {key: b"" for key in doubtful if found[key]}
+
+
+async def _needs_delete(own: OwnWrites, exists: Exists, listed: dict[str, Version], complete: bool, key: str) -> bool:
+    """Return whether `delete_prefix` must delete `key`.
+
+    The result is True if the callback `exists` finds the key. Otherwise it depends on `listed`, which maps each key to
+    the newest version that any replica has listed. A key with a listed value must be deleted, unless this client has
+    seen a newer version, such as a tombstone.
+    """
+    is_visible = listed[key] != NO_VERSION
+    try:
+        if await exists(key):
+            return True
+    except KvError as error:
+        if complete or is_visible or own.version(key) != NO_VERSION:
+            raise
+        _log.warning("delete_prefix leaves %.80r, which another client's undecided write may create: %s", key, error)
+    return is_visible and own.is_ordered and listed[key] >= own.version(key)
+
+
+def _may_be_deleted(own: OwnWrites, key: str, headers: list[bytes]) -> bool:
+    """Return whether the listed `headers` of `key` may predate this client's delete, as just after a transaction."""
+    if own.is_ordered:
+        return (seen := own.version(key)) != NO_VERSION and seen > _newest(set(headers))
+    return not headers or any(header.startswith(UNDECIDED_MARK) for header in headers)
+
+
+def _is_just_written(headers: list[bytes], newest: Version, replicas: int) -> bool:
+    """Return whether all replicas list a key, and only those that have yet to commit `newest` call it undecided.
+
+    The key then exists: the replica that coordinated a later delete would omit it, or would call `newest` undecided.
+    """
+    marked = UNDECIDED_MARK + newest
+    return len(headers) == replicas and not any(header.startswith(marked) for header in headers)
+
+
+def _newest(headers: set[bytes]) -> Version:
+    visible = [header.removeprefix(UNDECIDED_MARK) for header in headers]
+    return max((body_version(header) for header in visible if header), default=NO_VERSION)
+
+
+def holdings(pool: ConnectionPool, store: str, prefix: str) -> dict[str, list[int]]:
+    """Return, for each usable node, the partitions that it replicates and that may have keys under `prefix`."""
+    replicas = pool.table.settings(store).replicas
+    held: dict[str, list[int]] = defaultdict(list)
+    for first, group in pool.table.grouped(pool.table.prefix_partitions(store, prefix)).items():
+        for link in pool.router.owners(first, replicas):
+            held[link.name] += group
+    return held
+
+
+async def _listed_by(
+    pool: ConnectionPool, node: str, store: str, prefix: str, timeout_s: float, partitions: list[int]
+) -> AsyncGenerator[list[Row], None]:
+    try:
+        async with aclosing(scans.marked_headers(pool, store, prefix, timeout_s, node, partitions)) as listing:
+            async for rows in listing:
+                yield rows
+    except KvError as error:
+        _log.warning("delete_prefix may leave keys of store %r that only %s has: %s", store, node, error)
+
+
+async def aligned(listings: Sequence[AsyncIterator[list[Row]]]) -> AsyncGenerator[list[list[Row]], None]:
+    """Advance through sorted `listings` together. Each step yields every listing's rows for the same range of keys."""
+    buffers: list[list[Row]] = [[] for _ in listings]
+
+    async def fill(at: int) -> None:
+        while not buffers[at] and (rows := await anext(listings[at], None)) is not None:
+            buffers[at] = rows
+
+    while True:
+        empty = [at for at, rows in enumerate(buffers) if not rows]
+        for result in await asyncio.gather(*map(tasks.start, map(fill, empty)), return_exceptions=True):
+            if result is not None:
+                raise result
+        if not any(buffers):
+            return
+        last = min(rows[-1][0] for rows in buffers if rows)
+        counts = [bisect_right(rows, last, key=itemgetter(0)) for rows in buffers]
+        yield [rows[:count] for rows, count in zip(buffers, counts, strict=True)]
+        buffers[:] = [rows[count:] for rows, count in zip(buffers, counts, strict=True)]

@@ -1,0 +1,306 @@
+"""The kinds of scan: of items, of keys with their metadata or sizes, and of store names.
+
+`ScanReader` reads the rows for all of them. An ordinary scan reads each partition from one replica, and is eventually
+consistent; see `Store.scan`. A *complete* scan reads each partition from a read quorum, and reads a key strongly if the
+replicas disagree on it. This is necessary because a node that was down lacks acknowledged writes until it is repaired
+(R71). A scan with R > 1 likewise compares R replicas, and reads such a key as `get` would (R215).
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing
+from functools import partial
+from typing import Final, TypeVar
+
+from kvclient.consistency import ONE_REPLICA, ReadPlan
+from kvclient.errors import DeadlineExceeded, InvalidRequest, KvError, NotConnected, QuorumUnreachable
+from kvclient.item import Item
+from kvclient.net.pool import ConnectionPool
+from kvclient.ops.listings.glob import Glob
+from kvclient.ops.listings.own_writes import OwnWrites, Row
+from kvclient.ops.listings.scan_reader import Read, ScanReader, key_only, read_quorum
+from kvclient.ops.requests.batch import each
+from kvclient.options import check_prefix
+from kvclient.tracing import note_level
+from kvclient.wire.client_messages import (
+    SCAN_COMPLETE,
+    SCAN_HEADERS,
+    SCAN_MARKS,
+    SCAN_REVERSE,
+    SCAN_SIZES,
+    SCAN_TIMESTAMPS,
+    SCAN_UNDECIDED,
+    SCAN_VALUES,
+)
+
+CHUNK = 256
+"""Number of items that the sync client passes between threads at once."""
+QUORUM_WAIT_S: Final = 1.0
+"""Seconds for which a scan waits for connections to a quorum, before it falls back to reading fewer replicas.
+
+The wait is needed because a live replica may not be connected yet, for example just after `connect` or after its
+restart.
+"""
+QUORUM_ERRORS: Final = (QuorumUnreachable, DeadlineExceeded, NotConnected)
+"""The errors that a scan of a read quorum can raise if too few replicas are reachable."""
+T = TypeVar("T")
+_log = logging.getLogger("kvclient.ops.scan")
+
+
+class Listing:
+    """The items of a store that have one prefix. They can be read in one range, or in several after each other."""
+
+    def __init__(
+        self,
+        pool: ConnectionPool,
+        store: str,
+        prefix: str,
+        *,
+        values: bool,
+        timeout_s: float,
+        own: OwnWrites,
+        plan: ReadPlan,
+        make_read: Callable[[ReadPlan], Read],
+        may_fall_back: bool,
+        with_tokens: bool,
+        glob: Glob | None,
+    ) -> None:
+        """Prepare to list the keys that start with `prefix` and match `glob`. Raises InvalidRequest.
+
+        If `plan` asks for several replicas, `make_read(plan)` returns the function that fetches the keys on which they
+        disagree. With `may_fall_back`, the listing continues on fewer replicas if too few are reachable (R140).
+        """
+        check_prefix("a prefix", prefix)
+        narrowed = glob.narrowed(prefix) if glob else prefix
+        self._pool = pool
+        self._store = store
+        self._prefix = narrowed or prefix
+        self._glob = glob
+        self._is_empty = narrowed is None
+        self._values = values
+        self._with_tokens = with_tokens
+        self._timeout_s = timeout_s
+        self._own = own
+        self._make_read = make_read
+        self._may_fall_back = may_fall_back
+        self._wanted = plan
+        self._plan = plan
+        """The plan after any fallback. Later ranges keep it, so that the listing waits and warns only once."""
+
+    def items(self, after: str, before: str, *, reverse: bool, limit: int | None) -> AsyncIterator[Item]:
+        """Return an iterator over the items between `after` and `before`.
+
+        InvalidRequest is raised at once; other errors are raised during iteration.
+        """
+        check_range(after, before, limit)
+        if type(reverse) is not bool:
+            raise InvalidRequest(f"reverse must be True or False, not {reverse!r:.80}")
+        start, stop = (before, after) if reverse else (after, before)
+        read = self._with_fallback if self._may_fall_back and self._plan != ONE_REPLICA else self._items
+        return read(start, stop, reverse, 0 if self._is_empty else limit)
+
+    def _items(self, start: str, stop: str, reverse: bool, limit: int | None) -> AsyncIterator[Item]:
+        plan = self._plan
+        own = self._own
+        options = SCAN_VALUES | (SCAN_REVERSE if reverse else 0) | (0 if self._values else SCAN_HEADERS)
+        options |= SCAN_MARKS if plan == ONE_REPLICA else 0
+        # With a pattern, the limit counts matches, and says nothing about how many keys must be read.
+        rows_max = None if self._glob else limit
+        reader = ScanReader(
+            self._pool, self._store, self._prefix, options, rows_max, self._timeout_s, self._with_tokens, start, stop
+        )
+        reader.glob = self._glob
+        reader.fetches_ahead = limit is None
+        reader.shares_limit = rows_max is not None
+        if plan == ONE_REPLICA:
+            return _up_to_limit(reader, partial(reader.next_eventual_items, own), limit)
+        reader.consult(plan)
+        reader.fits_any_quorum = own.fits_any_quorum and bool(reader.options & SCAN_COMPLETE)
+        if self._may_fall_back:
+            reader.wait_s = QUORUM_WAIT_S
+        return _up_to_limit(reader, partial(reader.next_items, self._make_read(plan), own), limit)
+
+    async def _with_fallback(self, start: str, stop: str, reverse: bool, limit: int | None) -> AsyncIterator[Item]:
+        while True:
+            try:
+                async for item in self._items(start, stop, reverse, limit):
+                    yield item
+                    start = item.key
+                    if limit is not None:
+                        limit -= 1
+            except QUORUM_ERRORS as error:
+                if self._plan == ONE_REPLICA:
+                    raise
+                if self._plan == self._wanted:
+                    warn_incomplete("scan", self._store, error)
+                self._plan = fallback_plan(self._pool, self._store, self._plan)
+            else:
+                return
+
+
+def check_range(after: str, before: str, limit: int | None) -> None:
+    """Raise InvalidRequest unless the bounds and the limit of a listing are valid."""
+    if limit is not None and (type(limit) is not int or limit < 0):
+        raise InvalidRequest(f"limit must be a number of items, 0 or more, not {limit!r:.80}")
+    check_prefix("after", after)
+    check_prefix("before", before)
+
+
+async def read_keys_only(
+    exists: Callable[[str], Awaitable[bool]], keys: list[str]
+) -> Mapping[str, Item | KvError | None]:
+    """Read `keys` for a complete scan without values. The callback `exists` tests one key."""
+
+    async def one(key: str) -> Item | None:
+        return key_only(key) if await exists(key) else None
+
+    return await each(keys, one)
+
+
+async def _up_to_limit(
+    reader: ScanReader, next_batch: Callable[[], Awaitable[list[Item]]], limit: int | None
+) -> AsyncIterator[Item]:
+    reader.pool.check_loop()
+    while limit != 0 and not reader.is_finished:
+        items = (await next_batch())[:limit]
+        if limit is not None:
+            limit -= len(items)
+        if reader.limit is not None:
+            reader.limit = limit
+        for item in items:
+            yield item
+
+
+def fallback_plan(pool: ConnectionPool, store: str, plan: ReadPlan) -> ReadPlan:
+    """Return what a listing reads if too few replicas are reachable for `plan`: a read quorum, or else one (R215)."""
+    quorum = read_quorum(pool, store)
+    return ReadPlan(plan.strong, quorum) if plan.r > quorum else ONE_REPLICA
+
+
+def warn_incomplete(call: str, store: str, error: KvError) -> None:
+    """Log that a listing continues with fewer replicas than it should read."""
+    note_level("eventual")
+    _log.warning("the %s of store %r is not complete and may miss acknowledged writes: %s", call, store, error)
+
+
+async def pages(
+    pool: ConnectionPool, store: str, read: Read, timeout_s: float, *, prefix: str = "", after: str = "",
+    partitions: Sequence[int] = (), keys_max: int | None = None, with_tokens: bool = True, own: OwnWrites | None = None,
+) -> AsyncIterator[list[Item]]:  # fmt: skip
+    """Scan `partitions` at a read quorum, and yield pages of items. A page may be empty.
+
+    If `partitions` is empty, all are scanned. The callback `read` makes a strong read of the keys on which the replicas
+    disagree.
+    """
+    reader = ScanReader(pool, store, prefix, SCAN_VALUES | SCAN_COMPLETE, keys_max, timeout_s, with_tokens, after)
+    reader.partitions = partitions
+    while not reader.is_finished:
+        yield await reader.next_items(read, own)
+
+
+async def _rows(reader: ScanReader, partitions: Sequence[int] = ()) -> AsyncGenerator[list[Row], None]:
+    reader.partitions = partitions
+    while not reader.is_finished:
+        yield await reader.next_rows()
+
+
+async def headers(
+    pool: ConnectionPool, store: str, prefix: str, timeout_s: float,
+    *, plan: ReadPlan, timestamps: bool = False, waits_for_replicas: bool = True,
+) -> AsyncGenerator[list[Row], None]:  # fmt: skip
+    """Yield pages of (key, metadata) tuples for the keys under `prefix`, without the internal keys of locks (R107).
+
+    The metadata depends on the options:
+
+    - If `plan` asks for several replicas, the metadata is the key's encoded version and times, or is empty if the key
+      needs a read of its own. Without `waits_for_replicas`, the scan waits only briefly for them to connect.
+    - With only `timestamps`, the metadata may be a timestamp for a later eventual write of the key.
+    - With neither, the metadata is empty.
+    """
+    options = SCAN_VALUES | SCAN_HEADERS if plan != ONE_REPLICA else SCAN_TIMESTAMPS if timestamps else 0
+    listing = ScanReader(pool, store, prefix, options, None, timeout_s, pool.table.settings(store).type != "value")
+    if plan != ONE_REPLICA:
+        listing.consult(plan)
+    listing.wait_s = math.inf if waits_for_replicas else QUORUM_WAIT_S
+    async with aclosing(_rows(listing)) as batches:
+        async for rows in batches:
+            yield listing.listed(rows)
+
+
+async def check_replicas(pool: ConnectionPool, store: str, prefix: str, timeout_s: float, plan: ReadPlan) -> None:
+    """Raise one of `QUORUM_ERRORS` unless as many replicas as `plan` asks for can list the keys under `prefix`."""
+    listing = ScanReader(pool, store, prefix, SCAN_VALUES | SCAN_HEADERS, 1, timeout_s)
+    listing.consult(plan)
+    listing.wait_s = QUORUM_WAIT_S
+    await listing.next_rows()
+
+
+async def marked_headers(
+    pool: ConnectionPool, store: str, prefix: str, timeout_s: float, node: str = "", partitions: Sequence[int] = ()
+) -> AsyncGenerator[list[Row], None]:
+    """Yield pages of (key, header) tuples for the keys under `prefix`, without the internal keys of locks.
+
+    A header is the key's encoded version and times. It starts with `UNDECIDED_MARK` if a write to the key is still in
+    progress. A node that is too old to set this mark returns an empty header instead. If `node` is given, only that
+    node is read.
+    """
+    options = SCAN_VALUES | SCAN_HEADERS | SCAN_MARKS
+    listing = ScanReader(pool, store, prefix, options, None, timeout_s, pool.table.settings(store).type != "value")
+    if node:
+        listing.node = node
+        listing.wait_s = 0.0
+    async with aclosing(_rows(listing, partitions)) as batches:
+        async for rows in batches:
+            yield listing.listed(rows)
+
+
+async def sizes(
+    pool: ConnectionPool, store: str, timeout_s: float, partitions: Sequence[int] = ()
+) -> AsyncIterator[list[tuple[str, int]]]:
+    """Yield pages of a store's keys, including the internal keys of locks, each with its size in bytes (R134)."""
+    listing = ScanReader(
+        pool, store, prefix="", options=SCAN_VALUES | SCAN_HEADERS | SCAN_SIZES, limit=None, timeout_s=timeout_s
+    )
+    async for rows in _rows(listing, partitions):
+        if any(len(size) != 4 for _, size in rows):  # an older node ignores SCAN_SIZES
+            raise InvalidRequest("a node runs a release before 0.4, which cannot list the sizes of keys; upgrade it")
+        yield [(key, int.from_bytes(size, "big")) for key, size in rows]
+
+
+async def stores(
+    pool: ConnectionPool, *, complete: bool, timeout_s: float, partitions: Sequence[int] = ()
+) -> list[str]:
+    """Return the names of the stores that have keys in `partitions`, or in any partition if that is empty.
+
+    The names are read from the nodes that replicate the store "default".
+    """
+    listing = ScanReader(
+        pool, store="", prefix="", options=SCAN_COMPLETE if complete else 0, limit=None, timeout_s=timeout_s
+    )
+    return [name async for rows in _rows(listing, partitions) for name, _ in rows]
+
+
+async def undecided(pool: ConnectionPool, store: str, prefix: str, timeout_s: float) -> AsyncIterator[str]:
+    """Yield the keys for which the scanned replica holds a Paxos proposal that it does not know to be chosen (R71).
+
+    Such a key may have a newer value than the replica shows. If `store` is empty, yield the names of the stores that
+    have any key, even one that is only proposed. The nodes must support SCAN_UNDECIDED.
+    """
+    listing = ScanReader(pool, store, prefix, SCAN_VALUES | SCAN_UNDECIDED, None, timeout_s)
+    async for rows in _rows(listing):
+        for key, body in listing.listed(rows):
+            if not body:
+                yield key
+
+
+async def next_chunk(items: AsyncIterator[T], count: int = CHUNK) -> list[T]:
+    """Return the next `count` items, or fewer if the iterator ends."""
+    chunk: list[T] = []
+    async for item in items:
+        chunk.append(item)
+        if len(chunk) == count:
+            break
+    return chunk

@@ -1,0 +1,109 @@
+"""Computes the size of one copy of each store by adding up the counts that the nodes keep (R134).
+
+Nodes keep their counts by *range*. A range is the part of a partition that belongs to the stores with one replication
+factor. The client requests each range's counts from the range's first replica. If that node does not reply, or has not
+counted the range since it started, the next replica is asked. Avoided nodes come last, because they may be behind.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict
+from functools import partial
+from typing import Any
+
+from kvclient import tasks
+from kvclient.errors import AccessDenied, InvalidRequest, NotConnected
+from kvclient.net.pool import ConnectionPool
+from kvclient.ops.requests.connection_checks import ask
+from kvclient.ops.requests.retry import make_error
+from kvclient.wire.client_messages import MIN_VERSION_USAGE, Result, UsageRequest
+
+_COUNTS = ("keys", "bytes", "tombstones")
+_ACTIVITY = ("evictions", "requests", "hits", "misses")
+_OTHERS = ""
+Range = tuple[int, int]
+
+
+async def fetch_usage(pool: ConnectionPool, store: str, timeout_s: float) -> dict[str, Any]:
+    """Return the result of `Kv.usage`, waiting up to `timeout_s` for each round of requests."""
+    await pool.reconnect_idle(pool.loop.time() + timeout_s)
+    table = pool.table
+    factors = {table.settings(name).replicas for name in ([store] if store else table.stores)}
+    left = {(copies, partition) for copies in factors for partition in range(table.partitions)}
+    sums: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    declared: set[str] = set()
+    failures: dict[str, str] = {}
+    has_others = False
+    avoided = {at for at, name in enumerate(table.names) if name in pool.links and pool.links[name].is_avoided}
+    for rank in range(max(factors)):
+        # The first round goes to every node, because each counts its own requests and evictions.
+        shares: dict[str, list[Range]] = {} if rank else {name: [] for name in table.names}
+        for copies, partition in sorted(left):
+            for index in sorted(table.preference[partition][:copies], key=avoided.__contains__)[rank : rank + 1]:
+                if table.names[index] not in failures:
+                    shares.setdefault(table.names[index], []).append((copies, partition))
+        for reply in await _ask(pool, store, shares, timeout_s, failures):
+            left -= {(copies, partition) for copies, partition in reply["counted"]}
+            has_others |= reply["has_others"]
+            for name, counts in reply["stores"].items():
+                sums[name].update(dict(zip(_COUNTS, counts, strict=False)))
+            for name, counts in () if rank else reply["activity"].items():
+                sums[name].update(dict(zip(_ACTIVITY, counts, strict=False)))
+                declared.add(name)
+    if len(failures) == len(table.names):
+        reasons = "; ".join(f"{name}: {why}" for name, why in failures.items())
+        raise NotConnected(f"no node reported its usage ({reasons})")
+
+    missing = Counter(copies for copies, _ in left)
+
+    def describe(name: str) -> dict[str, Any]:
+        counts = sums[name]
+        is_declared = name in declared
+        fields = table.store_fields.get(name, {})
+        partitions = missing[table.settings(name).replicas]
+        return {
+            **{field: counts[field] for field in _COUNTS},
+            "bytes_max": fields.get("bytes_max") or None,
+            "when_full": fields["when_full"] if fields.get("bytes_max") else None,
+            **{field: counts[field] if is_declared else None for field in _ACTIVITY},
+            "partitions_missing": partitions,
+            "complete": not partitions and (is_declared or not has_others),
+        }
+
+    others = sums.pop(_OTHERS, None)
+    return {
+        "stores": {name: describe(name) for name in ([store] if store else sorted(sums))},
+        "others": None if others is None else {field: others[field] for field in _COUNTS},
+        "partitions": table.partitions,
+        "not_counted": failures,
+    }
+
+
+async def _ask(
+    pool: ConnectionPool, store: str, shares: dict[str, list[Range]], timeout_s: float, failures: dict[str, str]
+) -> list[dict[str, Any]]:
+    """Request usage counts from several nodes, and return their replies.
+
+    `shares` maps each node's name to the ranges (parts of partitions) that it should report. If a node returns no
+    counts, its name and the reason are added to `failures`.
+    """
+    deadline_s = pool.loop.time() + timeout_s
+    pending = {}
+    replies = []
+    for name, ranges in shares.items():
+        link = pool.links.get(name)
+        if link is None or not link.is_open:
+            failures[name] = "no connection"
+        elif link.version < MIN_VERSION_USAGE:
+            failures[name] = "it runs a release before 0.4; upgrade it"
+        else:
+            pending[link] = ask(pool, link, partial(UsageRequest, 0, store, ranges), deadline_s)
+    for link, reply in zip(pending, await asyncio.gather(*map(tasks.start, pending.values())), strict=True):
+        if isinstance(reply, Result):
+            replies.append(reply.stats)
+        elif isinstance(error := make_error(link, reply), AccessDenied | InvalidRequest):
+            raise error
+        else:
+            failures[link.name] = str(error)
+    return replies

@@ -1,0 +1,1 @@
+"""Transactions: `transact` sends one, and `atomically` builds one from a function and retries it after a conflict."""

@@ -1,0 +1,510 @@
+"""Interactive transactions with optimistic concurrency control, for `Store.atomically` and `Store.snapshot`.
+
+- Each key is read once, strongly. The commit validates every key that was read, including those that are not written.
+- If the user's function only reads or has raised, there is nothing to commit, and all keys are read a second time.
+  Versions are never reused (R58), so if no version has changed, the values were a consistent snapshot. Otherwise the
+  function runs again with the new values. If the keys keep changing, they are read under locks on the nodes, which
+  gives a snapshot that needs no second read.
+- After a conflict on a key, this client's transactions on that key take a local lock and run one at a time, in arrival
+  order. They reread all keys, because values become stale during the wait. The holder of the local lock can still
+  conflict with another client. It then backs off for a random time, which shrinks with each conflict.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import partial
+from types import FunctionType, ModuleType
+from typing import Any, Final, Generic, TypeVar, overload
+
+from kvclient import runtime
+from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, OutcomeUnknown
+from kvclient.handle import Other, StoreHandle
+from kvclient.item import Item, V, item_from_body
+from kvclient.ops.requests import read
+from kvclient.ops.requests.batch import each, unique_keys
+from kvclient.ops.requests.context import ClientContext
+from kvclient.ops.transactions import transact
+from kvclient.ops.transactions.transact import KeySteps, Step
+from kvclient.ops.transactions.txn_lease import LeaseCondition
+from kvclient.ops.updates.update import RACE_PAUSE_S
+from kvclient.options import PutTtl
+from kvclient.recording import TransactionObserver
+from kvclient.state.session import SessionVersions
+from kvclient.transaction import OPERATIONS_MAX, Delete, Operation, Put
+from kvclient.wire.client_messages import CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, KEEP, Get
+from kvclient.wire.values import NO_VERSION, body_version
+
+Key = TypeVar("Key")
+Found = TypeVar("Found")
+MakeSteps = Callable[[Any, Sequence[Operation]], KeySteps]
+"""A function that converts a key (a string or `(store, key)`) and its transaction operations into `KeySteps`."""
+Read = Callable[[bytes], Awaitable[bytes]]
+_NO_STEP: Final[Step] = KEEP, CHECK_NONE, "", b"", 0
+SELF_CONFLICTS_MAX: Final = 4
+"""Number of consecutive tries in which a transaction function may invalidate its own reads before the call fails.
+
+A function that keeps doing so would never commit.
+"""
+OPTIMISTIC_PASSES: Final = 2
+"""Number of conflicts after which a transaction locks its keys while it rereads them."""
+REFERENTS_MAX: Final = 1000
+"""Maximum number of objects to visit when checking whether a returned iterator refers to its transaction."""
+enclosing: Final[ContextVar[tuple[TxnRetryLoop, ...]]] = ContextVar("enclosing transactions", default=())
+"""The `atomically` calls whose transaction functions are running in the current context, outermost first."""
+
+
+def note_write(context: ClientContext, name: bytes) -> None:
+    """If called from within a transaction function, record that it wrote a key outside its transaction."""
+    for transaction in enclosing.get():
+        transaction.note_write(context, name)
+
+
+def note_writes(context: ClientContext, parts: Iterable[KeySteps]) -> None:
+    """Tell any enclosing `atomically` calls which keys a separate transaction, made of `parts`, has just changed.
+
+    They use this to detect a transaction function that invalidates its own reads.
+    """
+    if enclosing.get():
+        for part in parts:
+            if any(step[0] != KEEP for step in part.steps):
+                note_write(context, part.name)
+
+
+class _Touched:
+    """A key that the transaction function has read, written, or both."""
+
+    __slots__ = ("body", "is_checked", "part")
+
+    def __init__(self, part: KeySteps, body: bytes | None = None) -> None:
+        self.part = part
+        """A `KeySteps` that holds the key's name and the transaction's last buffered write to the key, if any."""
+        self.body = body
+        """The encoded version and value that were read, or None if the key was not read."""
+        self.is_checked = False
+        """Whether the commit must validate that the key is unchanged since it was read."""
+
+    @property
+    def item(self) -> Item | None:
+        """The item that the transaction function sees: its own write if there is one, otherwise the value read."""
+        written = self.part.last_write
+        if written is None:
+            return item_from_body(self.part.key, self.body or b"")
+        return Item(self.part.key, NO_VERSION, written.content, expires_ms=0, created_ms=0) if written.content else None
+
+    @property
+    def is_sent(self) -> bool:
+        """Whether the commit includes this key."""
+        return self.is_checked or bool(self.part.steps)
+
+    @property
+    def sent(self) -> KeySteps:
+        """The operation that the commit sends for this key: its buffered write, or only a check if it has none.
+
+        If the key was read with `check=True`, the operation requires that the key is unchanged.
+        """
+        action, check, etag, content, ttl_ms = self.part.steps[0] if self.part.steps else _NO_STEP
+        if self.is_checked:
+            read = item_from_body(self.part.key, self.body or b"")
+            check, etag = (CHECK_ABSENT, "") if read is None else (CHECK_ETAG, read.etag)
+        part = self.part
+        return KeySteps(part.label, part.key, part.name, [(action, check, etag, content, ttl_ms)], part.present, part.w)
+
+
+class _Run(dict[bytes, _Touched]):
+    """The keys that one run of a transaction function has read or written, indexed by store-qualified key."""
+
+    is_over = False
+    overwritten: str | None = None
+    """A key that the function read, and then wrote through the client instead of the transaction."""
+
+
+class Transaction(Generic[V]):
+    """The handle through which the function passed to `Store.atomically` reads and writes keys.
+
+    Writes are buffered, and committed after the function returns. Reads raise the same errors as a strong `get`; the
+    function should let them propagate.
+    """
+
+    def __init__(self, run: _Run, make_steps: MakeSteps, read: Read, store: str | StoreHandle | None = None) -> None:
+        self._run = run
+        self._make_steps = make_steps
+        self._read = read
+        self._store = store
+
+    def store(self, name: str | StoreHandle[Other]) -> Transaction[Other]:
+        """Return a view of this transaction that accesses another store.
+
+        Args:
+            name: The name of the other store, or a handle from `kv.store` of the same client. With a handle, the view
+                has its model or merge function, and its default `ttl`.
+
+        Returns:
+            A `Transaction` whose reads and writes are committed together with those of this one.
+        """
+        return Transaction(self._run, self._make_steps, self._read, name)
+
+    async def get(self, key: str, *, check: bool = True) -> Item[V] | None:
+        """Read `key` with strong consistency.
+
+        Repeated reads return the same item. If this transaction has written the key, the written value is returned,
+        without an ETag.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            check: If False, the commit does not validate this read, so other clients may change the key in the
+                meantime. This avoids contention on keys that are read often and changed rarely.
+
+        Returns:
+            The item, or None if the key does not exist.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the transaction has ended.
+            KvError: The read failed. Let the error propagate out of the transaction function.
+        """
+        part = self._part(key)
+        touched = self._run.get(part.name)
+        if touched is None:
+            read = _Touched(part, await self._read(part.name))
+            touched = self._run.setdefault(part.name, read)  # a concurrent read of the key may have finished first
+        touched.is_checked = touched.is_checked or (check and touched.body is not None)
+        item = touched.item
+        return item and part.present(item)  # the key may have been accessed through another handle before
+
+    @overload
+    async def get_many(self, keys: Iterable[str], *, check: bool = True) -> dict[str, Item[V] | None]: ...
+
+    @overload
+    async def get_many(self, keys: Iterable[Key], *, check: bool = True) -> dict[Key, Item | None]: ...
+
+    async def get_many(self, keys: Iterable[Any], *, check: bool = True) -> dict[Any, Item | None]:
+        """Read several keys concurrently, as `get` does.
+
+        Args:
+            keys: The keys to read.
+            check: If False, the commit does not validate these reads.
+
+        Returns:
+            For each key, its item, or None if the key does not exist.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the transaction has ended.
+            KvError: One of the reads failed. Let the error propagate out of the transaction function.
+        """
+        return _unwrap(await each(unique_keys(keys), partial(self.get, check=check)))
+
+    def put(self, key: str, value: V, *, ttl: PutTtl | None = None) -> None:
+        """Buffer a write of `value` to `key`, to be applied at commit.
+
+        If the transaction has read the key, the commit requires it to be unchanged. Otherwise the write is
+        unconditional.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+            value: `bytes` or a JSON-compatible value, or an instance of the store's model.
+            ttl: Seconds until the key expires, "never", or "keep" for the key's current expiry. None uses the store's
+                default.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the transaction has ended.
+        """
+        self._write(key, Put(value, create=False, ttl=ttl))
+
+    def delete(self, key: str) -> None:
+        """Buffer a deletion of `key`, to be applied at commit. Deleting a missing key is not an error.
+
+        Args:
+            key: The key, 1 to 1,024 bytes in UTF-8.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the transaction has ended.
+        """
+        self._write(key, Delete())
+
+    def _write(self, key: str, operation: Operation) -> None:
+        part = self._part(key, operation)
+        self._run.setdefault(part.name, _Touched(part)).part = part
+
+    def _part(self, key: Any, *operations: Operation) -> KeySteps:
+        if self._run.is_over:
+            raise InvalidRequest("this transaction has ended: use it only while its function is running")
+        return self._make_steps(key if self._store is None else (self._store, key), operations)
+
+
+class TxnRetryLoop:
+    """The retry loop of one `Store.atomically` call.
+
+    For each run, call `begin`, and run the function inside `running`. Then call `handle_error` if the function raised,
+    and otherwise `check_result` and `commit`.
+    """
+
+    def __init__(
+        self,
+        context: ClientContext,
+        seen: SessionVersions,
+        make_steps: MakeSteps,
+        timeout_s: float,
+        lease: LeaseCondition | None,
+        observer: TransactionObserver | None,
+    ) -> None:
+        self._lease = lease
+        self._observer = observer
+        self._context = context
+        self._seen = seen
+        self._make_steps = make_steps
+        self._timeout_s = timeout_s
+        self._is_nested = bool(enclosing.get())
+        self._began_s = context.loop.time()
+        context.pool.wake()  # an idle client would not notice a stall before the first request
+        self._run = _Run()
+        self._reread: dict[bytes, bytes] = {}
+        """The encoded values that the last validation read, by key. The retry uses them instead of reading again."""
+        self._snapshot: dict[bytes, bytes] = {}
+        """The encoded values that were last read under locks, by store-qualified key.
+
+        They are a consistent snapshot.
+        """
+        self._conflicts = 0
+        self._self_conflicts = 0
+        self._last_conflict: EtagMismatch | None = None
+        self._took_s = 0.0
+        """Seconds that the last conflicting commit took.
+
+        If less time than this remains, no further commit is sent, because it would probably time out with an unknown
+        outcome.
+        """
+        self._key_lock: asyncio.Lock | None = None
+        """The in-process lock with which this call queues for a contended key, or None.
+
+        A call holds at most one such lock, so calls cannot deadlock.
+        """
+        self._holds_key_lock = False
+
+    def begin(self) -> Transaction:
+        """Start one try of the transaction, and return the handle to pass to the transaction function.
+
+        Raises DeadlineExceeded, InvalidRequest or LockNotAcquired.
+        """
+        self._check_lease()
+        self._self_conflicts = 0 if self._run.overwritten is None else self._self_conflicts + 1
+        if self._self_conflicts >= SELF_CONFLICTS_MAX:
+            raise InvalidRequest(
+                f"the transaction function reads {self._run.overwritten!r:.80} and then writes it through the client,"
+                " so it conflicts with itself and can never commit: write through the transaction instead"
+            )
+        if self._conflicts and self._left_s() <= 0:
+            raise self._deadline_error() from self._last_conflict
+        self._run = _Run()
+        return Transaction(self._run, self._make_steps, self._read)
+
+    def _check_lease(self) -> None:
+        if self._lease is not None:
+            self._lease.check()
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """A context manager that attributes the client calls inside it to the running transaction function."""
+        token = enclosing.set((*enclosing.get(), self))
+        try:
+            yield
+        finally:
+            enclosing.reset(token)
+
+    def note_write(self, context: ClientContext, name: bytes) -> None:
+        """Record that the transaction function has written a key through the client, bypassing the transaction."""
+        touched = self._run.get(name) if context is self._context else None
+        if touched is not None and touched.is_checked and not self._run.is_over:
+            self._run.overwritten = touched.part.key
+
+    def check_result(self, result: object, handle_type: type = Transaction) -> None:
+        """Raise InvalidRequest if the transaction function returned a coroutine or generator instead of running it.
+
+        `result` is rejected in these cases:
+
+        - It is a coroutine or generator that has the transaction in a local variable.
+        - It is any coroutine, and the function has accessed no key.
+        - It is an iterator that refers to the transaction indirectly, and the function has accessed no key.
+        """
+        if not isinstance(result, Coroutine | Iterator | AsyncIterator):
+            return
+        frames = (getattr(result, name, None) for name in ("cr_frame", "gi_frame", "ag_frame"))
+        uses_handle = any(isinstance(value, handle_type) for f in frames if f for value in f.f_locals.values())
+        if not uses_handle and (self._run or not (isinstance(result, Coroutine) or _refers_to(result, handle_type))):
+            return
+        if isinstance(result, Coroutine):
+            result.close()
+        raise InvalidRequest(
+            f"the transaction function returned a {type(result).__name__} object whose code has not run, so nothing"
+            " was written: do all reads and writes before the function returns, without `yield` or a missing `await`"
+        )
+
+    async def commit(self) -> bool:
+        """Commit the function's writes, or only validate its reads if it wrote nothing.
+
+        Return False after a conflict; the function must then run again. Raises the same errors as a strong write.
+        """
+        if self._observer is None:
+            return await self._commit() is not None
+        bodies = {touched.sent: touched.body for touched in self._run.values() if touched.is_sent}
+        return await self._observer.commit(bodies, self._commit) is not None
+
+    async def _commit(self) -> dict[Any, Item | None] | None:
+        """Return the items that the commit has made, by the labels of their keys, or None after a conflict."""
+        self._run.is_over = True
+        self._check_lease()
+        if not any(touched.part.steps for touched in self._run.values()):
+            return {} if await self._validate_reads() else None
+        parts = [touched.sent for touched in self._run.values() if touched.is_sent]
+        left_s = self._left_s()
+        if left_s <= self._took_s:
+            raise self._deadline_error() from self._last_conflict
+        try:
+            if self._lease is None:
+                written = await transact.run(self._context, self._seen, parts, left_s, since_s=self._began_s)
+            else:
+                written = await self._lease.run(parts, left_s, None, self._began_s)
+        except EtagMismatch as lost:
+            self._last_conflict = lost
+            self._conflicts = self._conflicts + 1
+            self._took_s = left_s - self._left_s()
+            name = next(part.name for part in parts if part.label == lost.key)
+            if not await self._acquire_key_lock(self._context.locks.keys.setdefault(name, asyncio.Lock())):
+                await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S / self._conflicts)
+            return None
+        except OutcomeUnknown as error:
+            text = f"the transaction may or may not be applied ({error.__cause__ or error}): read its keys to check"
+            raise OutcomeUnknown(text, retryable=False) from error
+        note_writes(self._context, parts)
+        return written
+
+    async def handle_error(self, error: Exception) -> None:
+        """Re-raise the transaction function's exception if the function read a consistent snapshot.
+
+        Otherwise return normally, so that the caller runs the function again.
+        """
+        try:
+            is_consistent = await self._validate_reads()
+        except KvError as read_error:
+            raise read_error from error
+        if is_consistent:
+            raise error
+
+    async def _validate_reads(self) -> bool:
+        """Reread the keys that the function read. Return True if none changed, which proves a consistent snapshot."""
+        self._run.is_over = True
+        read = {name: touched.body for name, touched in self._run.items() if touched.is_checked}
+        if len(read) < 2 or read.items() <= self._snapshot.items():
+            return True
+        if self._conflicts >= OPTIMISTIC_PASSES and await self._read_locked(read):
+            self._reread = dict(self._snapshot)
+        else:
+            self._reread = _unwrap(await each(read, self._fetch))
+        self._conflicts += self._reread != read
+        return self._reread == read
+
+    async def _read_locked(self, read: dict[bytes, bytes | None]) -> bool:
+        """Reread the keys of the dictionary `read` while they are locked on the nodes. Return True on success.
+
+        The values form a consistent snapshot, and are stored in `_snapshot`.
+        """
+        size = sum(len(name) + len(body or b"") for name, body in read.items())
+        if len(read) > OPERATIONS_MAX or size > self._context.router.table.value_bytes_max // 2 or self._left_s() <= 0:
+            return False
+        bodies = await transact.read_locked(self._context, list(read), self._left_s(), self._began_s)
+        if bodies is not None:
+            self._snapshot = bodies
+            for name, body in bodies.items():
+                self._seen.note(name, body_version(body))
+        return bodies is not None
+
+    async def _read(self, name: bytes) -> bytes:
+        reread = self._reread.pop(name, None)
+        if reread is not None:
+            return reread
+        lock = self._context.locks.keys.get(name)
+        if lock is not None and lock.locked() and self._key_lock is None:
+            await self._acquire_key_lock(lock)
+        return await self._fetch(name)
+
+    async def _acquire_key_lock(self, lock: asyncio.Lock) -> bool:
+        """Wait for the in-process lock of a contended key, at most until the deadline, and return True.
+
+        Return False without waiting if this transaction has already requested that lock, or if it is nested in another
+        transaction, which may hold the lock.
+        """
+        if self._key_lock is lock or self._is_nested:
+            return False
+        self.end()
+        self._key_lock = lock
+        with suppress(TimeoutError):
+            async with asyncio.timeout(max(0.0, self._left_s())):
+                await lock.acquire()
+            if self._key_lock is lock:
+                self._holds_key_lock = True
+            else:  # the call ended while this read was still waiting
+                lock.release()
+        return True
+
+    def end(self) -> None:
+        """Release the local key lock, if this call holds one."""
+        if self._key_lock is not None and self._holds_key_lock:
+            self._key_lock.release()
+        self._key_lock = None
+        self._holds_key_lock = False
+
+    def _fetch(self, name: bytes) -> Awaitable[bytes]:
+        return self._get(name) if self._observer is None else self._observer.read(name, partial(self._get, name))
+
+    async def _get(self, name: bytes) -> bytes:
+        """Read a key strongly and return its encoded version and value, which may be a tombstone."""
+        message = Get(number=0, name=name, strong=1, r=0, timeout_ms=max(1, int(self._left_s() * 1000)), explain=0)
+        try:
+            body = (await read.get(self._context, message, self._began_s + self._timeout_s)).body
+        except DeadlineExceeded as error:
+            self._check_lease()  # a pause that has cost the lock has often used up the timeout too
+            if self._conflicts:
+                raise self._deadline_error() from error
+            raise
+        if body:
+            self._seen.note(name, body_version(body))
+        return body
+
+    def _deadline_error(self) -> DeadlineExceeded:
+        if self._conflicts:
+            text = f"the transaction conflicted with other writes {self._conflicts} times within {self._timeout_s:g} s"
+        else:
+            text = f"the transaction took more than {self._timeout_s:g} s: increase the timeout"
+        return self._context.pool.stalls.explain(DeadlineExceeded(text))
+
+    def _left_s(self) -> float:
+        return self._began_s + self._timeout_s - self._context.loop.time()
+
+
+def _refers_to(root: object, wanted: type) -> bool:
+    """Return whether `root` refers, even indirectly, to an instance of `wanted`.
+
+    The search skips global variables, and ends after `REFERENTS_MAX` objects.
+    """
+    found = [root]
+    for value in found:  # breadth first: the list grows during the loop
+        if type(value) is wanted:
+            return True
+        if isinstance(value, FunctionType):
+            found += [value.__closure__, value.__defaults__][: max(0, REFERENTS_MAX - len(found))]
+        elif not isinstance(value, type | ModuleType):
+            found += gc.get_referents(value)[: max(0, REFERENTS_MAX - len(found))]
+    return False
+
+
+def _unwrap(replies: dict[Key, Found | KvError]) -> dict[Key, Found]:
+    """Return the results of a batch of reads, or raise the first error among them."""
+    found: dict[Key, Found] = {}
+    for key, reply in replies.items():
+        if isinstance(reply, KvError):
+            raise reply
+        found[key] = reply
+    return found

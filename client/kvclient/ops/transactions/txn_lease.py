@@ -1,0 +1,139 @@
+"""Makes a transaction conditional on a held lock (R218).
+
+The lock's key joins the transaction with a check of its ETag. It becomes the primary, so the check and the commit are
+one step, and the transaction never locks the key against a renewal or a takeover. Each renewal changes the ETag, so a
+check that fails on the holder's own token is tried again.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, LockNotAcquired, OutcomeUnknown
+from kvclient.item import Item
+from kvclient.operation_ids import OperationId, parse_operation_id
+from kvclient.ops.locks.lock import Lease
+from kvclient.ops.requests.context import ClientContext
+from kvclient.ops.transactions import transact
+from kvclient.ops.transactions.transact import KeySteps
+from kvclient.ops.updates.id_chain import IdChain
+from kvclient.state.session import SessionVersions
+from kvclient.wire.client_messages import CHECK_ETAG, KEEP
+
+Items = dict[Any, Item | None]
+
+
+class LeaseCondition:
+    """Runs the commits of one `transact` or `atomically` call, on condition that its lease is still held."""
+
+    def __init__(self, context: ClientContext, seen: SessionVersions, lease: Lease, name: bytes) -> None:
+        self._context = context
+        self._seen = seen
+        self._lease = lease
+        self._name = name
+        self._lock = f"the lock {lease._key!r:.80} in store {lease._store.name!r}"
+        self._successor: Item | None = None
+
+    def check(self) -> None:
+        """Raise LockNotAcquired if the lease is over. The caller must know that nothing was applied."""
+        if self._lease.lost:
+            text = f"{self._lock} was lost or released, so the transaction was not applied: acquire the lock again"
+            lost = LockNotAcquired(text, self._successor)
+            lost.retryable = False  # a lease never comes back
+            raise lost from None
+
+    async def run(
+        self, parts: list[KeySteps], timeout_s: float, operation_id: str | OperationId | None, since_s: float = 0.0
+    ) -> Items:
+        """Run a transaction as `transact.run` does. A failure after the lock's loss raises LockNotAcquired."""
+        if any(part.name == self._name for part in parts):
+            raise InvalidRequest(f"`lease` already checks {self._lock}: leave that key out of the transaction")
+        deadline_s = self._context.loop.time() + timeout_s
+        try:
+            if operation_id is None:
+                return await self._commit(parts, deadline_s, since_s=since_s)
+            return await self._run_named(parts, deadline_s, operation_id)
+        except OutcomeUnknown as unknown:
+            if operation_id is not None:
+                unknown.operation_id = str(operation_id)  # a retry with a derived id would follow another chain
+            raise
+        except KvError as error:
+            # After a pause, a timeout or a successor's write is only a symptom of the loss.
+            if error.retryable or isinstance(error, EtagMismatch):
+                self.check()
+            raise
+
+    async def _run_named(self, parts: list[KeySteps], deadline_s: float, operation_id: str | OperationId) -> Items:
+        chain = IdChain(self._context, self._name, parse_operation_id(operation_id), 0, deadline_s)
+        try:
+            return await self._commit(parts, deadline_s, name=operation_id, chain=chain)
+        except (EtagMismatch, DeadlineExceeded):
+            # The error speaks only for one id. An earlier call may have committed under a later one, before the loss,
+            # and its own writes then fail the conditions.
+            if (applied := await chain.cancel()) is None:
+                raise
+        return await self._send(parts, self._lease._etag or "", deadline_s, str(applied[0]))
+
+    async def _commit(
+        self,
+        parts: list[KeySteps],
+        deadline_s: float,
+        *,
+        since_s: float = 0.0,
+        name: str | OperationId | None = None,
+        chain: IdChain | None = None,
+    ) -> Items:
+        """Send the transaction until no renewal intervenes. `name` is the caller's id, which starts `chain`."""
+        etag = self._lease._etag or ""
+        took_s = 0.0
+        # A try that has less time than the previous one took would probably end with an unknown outcome.
+        while not self._lease.lost and (began_s := self._context.loop.time()) + took_s < deadline_s:
+            outcome = await self._try(parts, etag, deadline_s, name, since_s)
+            if not isinstance(outcome, str):
+                return outcome
+            etag = outcome
+            took_s = self._context.loop.time() - began_s
+            if chain is not None:
+                # The refusal of an id object may be unrecorded (R23), so the same id is first tried as a string.
+                if isinstance(name, str):
+                    await chain.advance()
+                name = chain.current
+        late = DeadlineExceeded(
+            f"the transaction did not commit between two renewals of {self._lock}: increase its ttl, or the timeout"
+        )
+        raise self._context.pool.stalls.explain(late)
+
+    async def _try(
+        self, parts: list[KeySteps], etag: str, deadline_s: float, name: str | OperationId | None, since_s: float
+    ) -> Items | str:
+        """Return the transaction's items or, if the lock's key has refused it, the ETag for the next try."""
+        try:
+            return await self._send(parts, etag, deadline_s, name, since_s)
+        except EtagMismatch as mismatch:
+            if any(part.label == mismatch.key for part in parts):
+                raise
+            current = mismatch.current
+        if current is not None and self._lease._owns(current):
+            return current.etag
+        # The key was deleted, or expired early because of a clock step. The next renewal would find the same.
+        self._successor = current
+        self._lease._lose()
+        return etag
+
+    async def _send(
+        self, parts: list[KeySteps], etag: str, deadline_s: float, name: str | OperationId | None, since_s: float = 0.0
+    ) -> Items:
+        # The first key that is only checked becomes the primary.
+        lock = KeySteps(
+            label=None,
+            key=self._lease._key,
+            name=self._name,
+            steps=[(KEEP, CHECK_ETAG, etag, b"", 0)],
+            present=lambda item: item,
+            w=0,
+        )
+        left_s = self._left_s(deadline_s)
+        return await transact.run(self._context, self._seen, [lock, *parts], left_s, name, since_s=since_s)
+
+    def _left_s(self, deadline_s: float) -> float:
+        return max(0.001, deadline_s - self._context.loop.time())

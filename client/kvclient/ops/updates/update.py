@@ -1,0 +1,323 @@
+"""The read-modify-write loop behind `Store.update`, and its exactly-once retries (R69, R70).
+
+Calls without an operation id (idempotency key) are batched into shared writes by `update_queue`. A caller can pass two
+kinds of id:
+
+- An id from `new_operation_id()` identifies the call itself. The first conditional write uses that id. After each
+  conflict, the write uses the next id of a deterministic chain (`OperationId.next`). A retry from any process follows
+  the same chain. It either finds the write that was applied or performs that write, so the function takes effect once.
+- An id from OutcomeUnknown identifies an earlier shared write. It also gives the call's position in that write's batch
+  (`OperationId.part`). If the write was applied, the update is done. Otherwise the client cancels the write, and
+  applies the function again, under a chain of ids that it derives from the caller's (`id_chain`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import copy
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from types import CoroutineType
+from typing import Any, Final
+
+from kvclient import content as contents
+from kvclient import runtime
+from kvclient.errors import DeadlineExceeded, EtagMismatch, InvalidRequest, KvError, NotConnected, OutcomeUnknown
+from kvclient.item import Item, item_content
+from kvclient.operation_ids import OperationId, parse_operation_id
+from kvclient.ops.requests import results, strong_write
+from kvclient.ops.requests.context import ClientContext
+from kvclient.ops.requests.mutation import Mutation
+from kvclient.ops.updates.id_chain import IdChain, cancel_ids
+from kvclient.wire.client_messages import (
+    CHECK_ABSENT,
+    CHECK_ETAG,
+    MIN_VERSION_EXPIRY,
+    PUT,
+    PUT_KEEP_TTL,
+    Applied,
+)
+from kvclient.wire.values import Version, parse_etag
+
+RACE_PAUSE_S: Final = 0.008
+RERUN_MS: Final = 60_000
+"""How long after a shared write's deadline its updates can run again. Nodes keep its outcome for as long (R24).
+
+Clients of different releases must compute the same deadline, so this must never change.
+"""
+
+Read = Callable[[int | None, float], Awaitable[Item | None]]
+"""A callback that reads the key strongly. Its arguments are the number of replicas `r` and a timeout in seconds."""
+
+
+@dataclass(eq=False)
+class Update:
+    """The arguments and progress of one `update` call."""
+
+    key: str
+    name: bytes
+    function: Callable[[Any], Any]
+    default: Any
+    present: Callable[[Item], Item]
+    encode: Callable[[Any], bytes]
+    read: Read
+    r: int | None
+    w: int
+    ttl_ms: int
+    timeout_s: float
+    keeps_ttl: bool = False
+    """True for `ttl="keep"`: an existing key keeps its expiry, and `ttl_ms` applies only to a new key (R106)."""
+
+    def __post_init__(self) -> None:
+        loop = asyncio.get_running_loop()
+        self.deadline_s = loop.time() + self.timeout_s
+        self.outcome: asyncio.Future[Item | BaseException] = loop.create_future()
+        self.since = 0
+        """How many requests the client had sent for concurrent `update` calls on this key when this call started.
+
+        The reply to any later request is recent enough for this call, which then needs no read of its own.
+        """
+        self.made = b""
+        self.raised: BaseException | None = None
+        """The exception from the latest run of the update function, or None if that run returned normally.
+
+        It is kept here until it can be delivered to the caller.
+        """
+        self.operation_id: OperationId | None = None
+        """The operation id of the write that stores this call's result. It is set while that write is in flight."""
+        self.lost: EtagMismatch | None = None
+        self.races = 0
+        self.on_applied: Callable[[Item | None, bytes], None] | None = None
+        """An observer's callback, which gets the arguments of each successful `apply`."""
+        self._context = contextvars.copy_context()
+
+    def apply(self, base: Item | None, earlier: bytes = b"") -> bytes:
+        """Run the caller's update function on the value of `base`, and return the encoded result.
+
+        `earlier` is the result of the preceding call in a batch, which takes the place of `base`. An exception from the
+        function propagates. Raises InvalidRequest if the result cannot be stored.
+        """
+        content = earlier or item_content(base and self.present(base))
+        value = contents.decode(content) if content else copy.deepcopy(self.default)
+        made = self._context.run(self.function, value)
+        if type(made) is CoroutineType:
+            made.close()
+            raise InvalidRequest("update takes a plain function, not an async one: await what it needs before the call")
+        if made is None and isinstance(value, list | dict):
+            before = contents.decode(content) if content else self.default
+            if value != before:  # e.g. `list.append`; None would overwrite the whole value
+                raise InvalidRequest(
+                    "the update function modified the value in place and returned None: return the value"
+                )
+        self.made = self.encode(made)
+        if self.on_applied is not None:
+            self.on_applied(base, earlier)
+        return self.made
+
+    def change(self, base: Item | None, earlier: Sequence[Update] = ()) -> Mutation:
+        """Return a conditional write that stores the update function's result if the key's item is still `base`.
+
+        `earlier` lists the preceding calls of the same batch. If this call has `ttl="keep"`, the write uses the last
+        TTL that those calls set.
+        """
+        check, etag = (CHECK_ABSENT, "") if base is None else (CHECK_ETAG, base.etag)
+        timer = next((call for call in (self, *reversed(earlier)) if not call.keeps_ttl), None)
+        if timer is None and base is not None:
+            return Mutation(self.name, PUT_KEEP_TTL, check, etag, self.made, 0, self.w, MIN_VERSION_EXPIRY)
+        return Mutation(self.name, PUT, check, etag, self.made, (timer or (*earlier, self)[0]).ttl_ms, self.w)
+
+    def expiry_after(self, before_ms: int | None, issued_at_ms: int) -> int:
+        """Return the key's expiry time after this update, in Unix milliseconds; 0 means never.
+
+        `before_ms` is the expiry time before the update, or None if the key did not exist.
+        """
+        if self.keeps_ttl and before_ms is not None:
+            return before_ms
+        return issued_at_ms + self.ttl_ms if self.ttl_ms else 0
+
+    def end(self, outcome: Item | BaseException) -> None:
+        """Complete the call with an item or an exception, unless it has already ended."""
+        if not self.outcome.done():
+            self.outcome.set_result(outcome)
+
+    def fail(self, error: KvError) -> None:
+        """Complete the call with its own copy of an error that is shared by a batch."""
+        own = copy.copy(error)
+        own.__cause__ = error.__cause__
+        if isinstance(own, OutcomeUnknown):
+            own.operation_id = str(self.operation_id)
+        self.end(own)
+
+    def expire(self) -> None:
+        """End the call because its deadline has passed."""
+        if self.operation_id is None:
+            self.end(self.late())
+        else:
+            reason = f"the update of {self.key!r:.80} may or may not be applied"
+            unknown = OutcomeUnknown(f"{reason}: retry with its operation id", str(self.operation_id))
+            unknown.reason = reason
+            self.end(unknown)
+
+    def close(self) -> None:
+        """End the call because its client was closed."""
+        if self.operation_id is None:
+            self.end(NotConnected("the client is closed: connect again"))
+        else:
+            self.expire()
+
+    def lose(self, lost: EtagMismatch) -> None:
+        """Record that the call's write conflicted with another client's."""
+        self.operation_id = None
+        self.lost = lost
+        self.races = self.races + 1
+
+    def late(self) -> DeadlineExceeded:
+        """Build the error for a call that timed out without being applied."""
+        what = f"was changed by other writers {self.races} times" if self.races else "could not be updated"
+        late = DeadlineExceeded(f"{self.key!r:.80} {what} within {self.timeout_s:g} s")
+        late.__cause__ = self.lost
+        return late
+
+    def left_s(self) -> float:
+        """Return the seconds until the call's deadline, at least 1 ms."""
+        return max(0.001, self.deadline_s - self.outcome.get_loop().time())
+
+
+async def run(
+    context: ClientContext,
+    submit: Callable[[Update], Awaitable[Item]],
+    call: Update,
+    operation_id: str | OperationId | None,
+) -> Item:
+    """Run an update and return the resulting item.
+
+    If the update with `operation_id` was already applied, return the key's current item instead.
+    """
+    if operation_id is None:
+        observer = context.hook.observer
+        return await (submit(call) if observer is None else observer.update(submit, call))
+    operation = parse_operation_id(operation_id)
+    try:
+        if operation.part:
+            return await _retry_shared(context, call, operation)
+        is_new = not isinstance(operation_id, str) and context.issued.claim(operation)
+        return await _current_item(call, operation, await _run_named(context, call, operation, is_new=is_new))
+    except OutcomeUnknown as error:
+        if error.operation_id == str(operation):
+            raise
+        raise _unknown(operation, error) from error  # a retry with a derived id could follow another chain
+
+
+async def _retry_shared(context: ClientContext, call: Update, operation: OperationId) -> Item:
+    """Cancel the shared write of `operation`, and run the update again unless that write was applied."""
+    if applied := await cancel_ids(context, call.name, [operation._replace(part=0)], call.w, call.left_s()):
+        return await _current_item(call, operation, applied[1])
+    # The calls of a batch fail together and are retried together, so they would all conflict with each other.
+    # The prefix avoids the key's own lock, which an enclosing `atomically` may hold.
+    turn = context.locks.keys.setdefault(b"\0" + call.name, asyncio.Lock())
+    try:
+        async with asyncio.timeout_at(call.deadline_s):
+            await turn.acquire()
+    except TimeoutError:
+        raise _unknown(operation, call.late()) from None
+    try:
+        return await _rerun(context, call, operation)
+    finally:
+        turn.release()
+
+
+def _rerun_id(context: ClientContext, operation: OperationId) -> OperationId:
+    """Return the first id under which every retry of `operation` writes, once its shared write is cancelled."""
+    # An unknown outcome is usually reported at the write's deadline, so this id needs a later one.
+    longest_ms = int(context.router.table.timeout_s_max * 1000)
+    deadline_ms = operation.deadline_ms + min(RERUN_MS, longest_ms)
+    issued_at_ms = max(operation.issued_at_ms, deadline_ms - longest_ms)
+    return operation.next()._replace(issued_at_ms=issued_at_ms, deadline_ms=deadline_ms, part=0)
+
+
+async def _rerun(context: ClientContext, call: Update, operation: OperationId) -> Item:
+    """Apply an update whose shared write is cancelled, unless another retry of `operation` has done so."""
+    chain = IdChain(context, call.name, _rerun_id(context, operation), call.w, call.deadline_s)
+    base = await _read(call, operation)
+    while context.loop.time() < call.deadline_s:
+        try:
+            call.apply(base)
+        except Exception:
+            # The function may have rejected the result of an earlier retry, such as an account that is now empty.
+            if applied := await chain.cancel():
+                return await _current_item(call, operation, applied[1])
+            raise
+        outcome = await _write(context, call, base, chain.current)
+        if not isinstance(outcome, EtagMismatch):
+            return await _rerun_item(call, operation, base, outcome)
+        base = outcome.current
+        await chain.advance()
+    raise _unknown(operation, call.late())
+
+
+async def _rerun_item(call: Update, operation: OperationId, base: Item | None, version: Version) -> Item:
+    """Return the item with `version` if this call made it from `base`, and otherwise the key's current item."""
+    is_earlier_retry = base is not None and (parse_etag(base.etag) or version) >= version
+    if is_earlier_retry:
+        return await _current_item(call, operation, version)
+    current = await _read(call, operation)
+    if current is not None and parse_etag(current.etag) == version:
+        return current
+    # It is already replaced, so its times are unknown. A program may rely on its own result, such as a ticket number.
+    return Item(call.key, version, call.made, expires_ms=0, created_ms=0)
+
+
+async def _run_named(context: ClientContext, call: Update, operation: OperationId, *, is_new: bool) -> Version:
+    """Apply an update at most once under a caller-supplied operation id, and return the version that it produced.
+
+    `is_new` means that the id is certainly unused. If the id may have been used, an exception from the update function
+    is reported as OutcomeUnknown, because the function may have seen the update's own result. For example, a repeated
+    withdrawal may find the account already empty.
+    """
+    base = await _read(call, operation)
+    name = operation
+    while call.deadline_s > context.loop.time():
+        try:
+            call.apply(base)
+        except Exception as error:
+            if is_new:
+                raise
+            raise _unknown(operation, error) from error
+        outcome = await _write(context, call, base, str(name))
+        if not isinstance(outcome, EtagMismatch):
+            return outcome
+        base = outcome.current
+        name = name.next()
+    raise call.late() if is_new else _unknown(operation, call.late())
+
+
+async def _write(context: ClientContext, call: Update, base: Item | None, name: str) -> Version | EtagMismatch:
+    """Write the function's result under the id `name`. It is a string, because other clients may have sent it."""
+    change = call.change(base)
+    reply, _ = await strong_write.mutate(context, change, call.left_s(), name)
+    if isinstance(reply, Applied):
+        return reply.version
+    lost = results.mismatch(context.seen, call.key, change, reply)
+    call.lose(lost)
+    await asyncio.sleep(runtime.fraction() * RACE_PAUSE_S / call.races)
+    return lost
+
+
+async def _read(call: Update, operation: OperationId) -> Item | None:
+    try:
+        return await call.read(call.r, call.left_s())
+    except KvError as error:
+        raise _unknown(operation, error) from error
+
+
+async def _current_item(call: Update, operation: OperationId, version: Version) -> Item:
+    """Return the key's current item, which may be newer than the `version` that the update produced."""
+    return await _read(call, operation) or Item(call.key, version, content=b"", expires_ms=0, created_ms=0)
+
+
+def _unknown(operation: OperationId, error: Exception) -> OutcomeUnknown:
+    is_retryable = not isinstance(error, OutcomeUnknown) or error.retryable
+    reason = str(error) if isinstance(error, KvError) else f"the function raised {error!r}"
+    text = f"the update {operation} may or may not have been applied: {reason}"
+    return OutcomeUnknown(text, str(operation), retryable=is_retryable)
