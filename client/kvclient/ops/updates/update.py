@@ -73,7 +73,7 @@ class Update:
         loop = asyncio.get_running_loop()
         self.deadline_s = loop.time() + self.timeout_s
         self.outcome: asyncio.Future[Item | BaseException] = loop.create_future()
-        self.since = 0
+        self.requests_before = 0
         """How many requests the client had sent for concurrent `update` calls on this key when this call started.
 
         The reply to any later request is recent enough for this call, which then needs no read of its own.

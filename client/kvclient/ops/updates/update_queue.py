@@ -1,16 +1,16 @@
 """Per-key queues that batch one client's concurrent `update` calls into shared writes.
 
-- Waiting calls *share a write*: their functions are applied in order, each to the previous result, and the last result
-  is written with a compare-and-swap. A hot key therefore costs one round per batch instead of a conflict per call.
+Suppose that a key holds 5, and that three calls each add 1. The queue reads 5, and runs the functions in order, which
+gives 6, 7 and 8. It then writes only 8, with a compare-and-swap, and the calls return 6, 7 and 8. If another client has
+written 20 meanwhile, the conflict returns that item, and the functions run again from 20. A hot key therefore costs one
+round for each batch, instead of a conflict for each call.
+
 - The effect is as if the calls had run serially. An exception ends only its own call, and the last call's `ttl`
   applies. Only the last item has the current ETag (see `version_before`).
-- A function's exception reaches the caller only if the function's input was not stale. That is certain if the batch's
-  write succeeded, or if the key was read after the call started. Otherwise the function runs again.
-- The next batch usually needs no read, because a conflict returns the current item and the result of a write is cached
-  briefly.
-- The client that wins a conflict could starve the others, because it can send its next write before they learn that
-  they lost. After a conflict, a client therefore pauses after each successful write, for about as long as the write
-  took. A client that has seen no conflict pauses only occasionally, to detect contention.
+- The next batch usually needs no read, because the queue briefly caches the key's item.
+- The cached item may be stale, and so may make a function raise an exception. The caller gets that exception only if
+  the batch's write succeeded, or if the key was read after the call started. Otherwise the function runs again.
+- A client pauses between some of its writes, so that it does not starve other clients (see `_yield_to_others`).
 - A shared write is tried until the latest deadline of its calls. A call with an earlier deadline raises OutcomeUnknown
   with its own operation id (see `update`).
 
@@ -61,23 +61,24 @@ class UpdateQueue:
 
     def __init__(self, context: ClientContext) -> None:
         self._context = context
-        self._busy: dict[bytes, _Key] = {}
-        self._idle: dict[bytes, _Key] = {}
+        self._busy: dict[bytes, _KeyQueue] = {}
+        self._idle: dict[bytes, _KeyQueue] = {}
         """The keys that have no pending calls. The key that has been idle longest is evicted first."""
 
     async def take(self, call: Update) -> Item:
         """Queue a call, wait until it has been applied, and return its item or raise its error."""
-        key = self._busy.get(call.name) or self._idle.pop(call.name, None) or _Key(self._context)
-        self._busy[call.name] = key
+        queue = self._busy.get(call.name) or self._idle.pop(call.name, None) or _KeyQueue(self._context)
+        self._busy[call.name] = queue
         timer = self._context.loop.call_at(call.deadline_s + LATE_S, self._expire, call)
         try:
-            key.join(call)
+            queue.join(call)
             outcome = await call.outcome
         finally:
             timer.cancel()
-            if key.leave(call):
+            is_idle = queue.leave(call)
+            if is_idle:
                 del self._busy[call.name]
-                self._idle[call.name] = key
+                self._idle[call.name] = queue
                 if len(self._idle) > IDLE_MAX:
                     del self._idle[next(iter(self._idle))]
         if isinstance(outcome, DeadlineExceeded | OutcomeUnknown):
@@ -89,13 +90,14 @@ class UpdateQueue:
         return outcome
 
     def _expire(self, call: Update) -> None:
-        # its write is still in flight, and the nodes must keep the outcome for a retry with this id
         if call.operation_id is not None:
+            # Its write is in flight, and the caller may retry with this id. A later write of the same series would
+            # tell the nodes to forget the outcome.
             self._context.retire(self._context.series)
         call.expire()
 
 
-class _Key:
+class _KeyQueue:
     """The queued calls for one key, and the task that processes them."""
 
     def __init__(self, context: ClientContext) -> None:
@@ -103,14 +105,17 @@ class _Key:
         self._loop = context.loop
         self._task: asyncio.Task[None] | None = None
         self._calls: dict[Update, None] = {}
+        """An ordered set of all calls whose callers still wait, including the batch that is being written."""
         self._waiting: deque[Update] = deque()
-        self._sent = 0
+        """The calls that are not yet in a batch."""
+        self._requests_sent = 0
         self._base: Item | None = None
         """The key's last known item. Until `_known_until_s`, updates start from it instead of reading the key."""
         self._known_until_s = 0.0
-        self._not_before_s = 0.0
+        self._paused_until_s = 0.0
         self._wins = 0
-        self._wins_max = WINS_MIN
+        """The number of successful writes since the last pause or conflict."""
+        self._wins_before_pause = WINS_MIN
 
     def join(self, call: Update) -> None:
         """Add a call to the queue. Raises Overloaded, or NotConnected if the client is closed."""
@@ -119,7 +124,7 @@ class _Key:
         if self._task is None:
             self._task = self._context.pool.start(self._serve())
         self._calls[call] = None
-        call.since = self._sent
+        call.requests_before = self._requests_sent
         self._waiting.append(call)
 
     def leave(self, call: Update) -> bool:
@@ -132,17 +137,18 @@ class _Key:
             self._task.cancel()  # no caller is left to receive the result
             self._task = None
         if len(item_content(self._base)) > IDLE_BYTES_MAX:
-            self._know(None, for_s=0.0)
+            self._forget_item()
         return True
 
     async def _serve(self) -> None:
+        """Write one batch after another until no call waits, and read the key whenever its item is not known."""
         try:
-            while self._is_needed():
+            while self._has_waiting_calls():
                 now_s = self._loop.time()
-                if now_s < self._not_before_s:
-                    await asyncio.sleep(self._not_before_s - now_s)
-                elif now_s < self._known_until_s and self._context.router.pick(self._waiting[0].name) is not None:
-                    await self._write(self._apply())
+                if now_s < self._paused_until_s:
+                    await asyncio.sleep(self._paused_until_s - now_s)
+                elif self._can_skip_read(now_s):
+                    await self._write(self._apply_batch())
                 else:
                     await self._read(list(self._waiting))
             self._task = None
@@ -152,120 +158,153 @@ class _Key:
                     call.close()
             raise
 
-    def _is_needed(self) -> bool:
+    def _has_waiting_calls(self) -> bool:
         """Drop finished and expired calls from the head of the queue, and return whether any call is waiting."""
         waiting = self._waiting
         while waiting and (waiting[0].outcome.done() or waiting[0].deadline_s <= self._loop.time()):
             waiting.popleft().expire()
         return bool(waiting)
 
-    def _know(self, item: Item | None, *, for_s: float = KNOWN_S) -> None:
+    def _can_skip_read(self, now_s: float) -> bool:
+        """Return whether the cached item is recent, and a node is available for the write."""
+        return now_s < self._known_until_s and self._context.router.pick(self._waiting[0].name) is not None
+
+    def _remember_item(self, item: Item | None) -> None:
+        """Cache the key's item. None means that the key is absent."""
         self._base = item
-        self._known_until_s = self._loop.time() + for_s
+        self._known_until_s = self._loop.time() + KNOWN_S
+
+    def _forget_item(self) -> None:
+        self._base = None
+        self._known_until_s = self._loop.time()
 
     async def _read(self, calls: list[Update]) -> None:
         """Read the key's current item for the waiting updates `calls`. If the read fails, they all get its error."""
         r = max((call.r for call in calls if call.r is not None), default=None)
-        self._sent += 1
+        self._requests_sent += 1
         try:
-            self._know(await calls[0].read(r, max(call.left_s() for call in calls)))
+            timeout_s = max(call.left_s() for call in calls)
+            self._remember_item(await calls[0].read(r, timeout_s))
         except KvError as error:
             for call in calls:
                 call.fail(error)
 
-    def _apply(self) -> list[Update]:
+    def _apply_batch(self) -> list[Update]:
         """Run the waiting calls' functions in order, each on the previous result, and return those calls."""
         until_s = self._loop.time() + APPLYING_S
         content = b""
-        calls: list[Update] = []
-        while self._waiting and (not calls or (self._loop.time() < until_s and self._waiting[0].w == calls[0].w)):
+        batch: list[Update] = []
+        while self._waiting:
+            if batch:
+                is_out_of_time = self._loop.time() >= until_s
+                needs_other_quorum = self._waiting[0].w != batch[0].w
+                if is_out_of_time or needs_other_quorum:
+                    break
             call = self._waiting.popleft()
             if call.outcome.done():
                 continue
-            calls.append(call)
+            batch.append(call)
             call.raised = None
             try:
                 content = call.apply(self._base, content)
             except BaseException as error:  # including SystemExit, which belongs to the caller and not to this task
                 call.raised = error
-        return calls
+        return batch
 
-    async def _write(self, calls: list[Update]) -> None:
+    async def _write(self, batch: list[Update]) -> None:
         """Write the final value of a batch of updates, provided that the key has not changed since it was read."""
-        made = [call for call in calls if call.raised is None]
-        if not made:
-            self._raise(calls)
+        writers = [call for call in batch if call.raised is None]
+        if not writers:
+            self._deliver_exceptions(batch)
             return
-        change = made[-1].change(self._base, made[:-1])
-        self._sent += 1
+        last = writers[-1]
+        change = last.change(self._base, earlier=writers[:-1])
+        self._requests_sent += 1
         began_s = self._loop.time()
         try:
+            timeout_s = max(call.left_s() for call in writers)
             reply, issued_at_ms = await strong_write.mutate(
-                self._context, change, max(call.left_s() for call in made), named=partial(_name, made)
+                self._context, change, timeout_s, named=partial(_assign_ids, writers)
             )
         except KvError as error:
-            if any(map(_has_expired_unsent, made)):
-                self._again(calls)
+            if any(map(_has_expired_unsent, writers)):
+                # Nothing was sent, so the other calls can run again without the expired call's change.
+                self._requeue(batch)
                 return
-            for call in made:
+            for call in writers:
                 call.fail(error)
-            self._again([call for call in calls if call.raised is not None])
+            # A function that raised an exception may have seen a value that was never stored.
+            self._requeue([call for call in batch if call.raised is not None])
             return
         if isinstance(reply, Applied):
-            version = results.version_applied(self._context.seen, made[-1].key, change, reply)
-            self._win(calls, version, issued_at_ms)
+            version = results.version_applied(self._context.seen, last.key, change, reply)
+            self._deliver_results(batch, version, issued_at_ms)
             self._yield_to_others(self._loop.time() - began_s)
         else:
-            self._lose(calls, results.mismatch(self._context.seen, made[-1].key, change, reply))
+            self._retry_after_conflict(batch, results.mismatch(self._context.seen, last.key, change, reply))
 
-    def _raise(self, calls: list[Update]) -> None:
+    def _deliver_exceptions(self, batch: list[Update]) -> None:
         """Pass each call's exception to its caller, after all update functions of a batch have raised exceptions.
 
         A call that started after the key was read is retried instead, because its function may have seen a stale value.
         """
-        for call in calls:
-            if call.since < self._sent and call.raised is not None:
+        maybe_stale: list[Update] = []
+        for call in batch:
+            if call.requests_before == self._requests_sent:
+                maybe_stale.append(call)
+            elif call.raised is not None:
                 call.end(call.raised)
-        self._again([call for call in calls if call.since == self._sent])
+        self._requeue(maybe_stale)
 
-    def _again(self, calls: list[Update]) -> None:
+    def _requeue(self, calls: list[Update]) -> None:
         """Put calls back at the head of the queue, and force a new read."""
         self._waiting.extendleft(reversed(calls))
-        self._know(None, for_s=0.0)
+        self._forget_item()
 
-    def _win(self, calls: list[Update], version: Version, issued_at_ms: int) -> None:
+    def _deliver_results(self, batch: list[Update], version: Version, issued_at_ms: int) -> None:
         """After a successful write, complete each call with its own item or exception."""
-        item: Item | None = None
+        # Expiries follow the order of the calls, because `ttl="keep"` inherits from the previous call.
         expiries: dict[Update, int] = {}
         expires_ms = None if self._base is None else item_expires_ms(self._base)
-        for call in calls:
+        for call in batch:
             if call.raised is None:
-                expires_ms = expiries[call] = call.expiry_after(expires_ms, issued_at_ms)
-        for place, call in enumerate(reversed(calls)):
+                expires_ms = call.expiry_after(expires_ms, issued_at_ms)
+                expiries[call] = expires_ms
+
+        # Only the last result was stored. The others get earlier versions, so that their ETags cannot overwrite it.
+        stored: Item | None = None
+        for later_calls, call in enumerate(reversed(batch)):
             if call.raised is not None:
                 call.end(call.raised)
-                continue
-            own = version if item is None else version_before(version, place)
-            made = Item(call.key, own, call.made, expiries[call], issued_at_ms)
-            call.end(made)
-            item = item or made
-        self._know(item)
+            elif stored is None:
+                stored = Item(call.key, version, call.made, expiries[call], issued_at_ms)
+                call.end(stored)
+            else:
+                earlier_version = version_before(version, later_calls)
+                call.end(Item(call.key, earlier_version, call.made, expiries[call], issued_at_ms))
+        self._remember_item(stored)
 
-    def _lose(self, calls: list[Update], lost: EtagMismatch) -> None:
-        for call in calls:
-            call.lose(lost)
-        self._again(calls)
-        self._know(lost.current)
+    def _retry_after_conflict(self, batch: list[Update], conflict: EtagMismatch) -> None:
+        """Queue a batch again, to start from the item that another client has written."""
+        for call in batch:
+            call.lose(conflict)
+        self._requeue(batch)
+        self._remember_item(conflict.current)
         self._wins = 0
-        self._wins_max = 1
+        self._wins_before_pause = 1
 
     def _yield_to_others(self, took_s: float) -> None:
-        """Count a successful write. After enough writes, schedule a pause so that other clients get a turn."""
+        """Count a successful write. After enough of them, pause for about as long as this one took.
+
+        The winner of a conflict can send its next write before the others learn that they lost, so it could win
+        forever. After a conflict, a client therefore pauses after 1 write, then after 2, 4 and so on up to `WINS_MAX`.
+        A client without conflicts pauses too, first after `WINS_MIN` writes, because it may be such a winner.
+        """
         self._wins += 1
-        if self._wins >= self._wins_max:
-            self._not_before_s = self._loop.time() + took_s * (0.5 + runtime.fraction())
+        if self._wins >= self._wins_before_pause:
+            self._paused_until_s = self._loop.time() + took_s * (0.5 + runtime.fraction())
             self._wins = 0
-            self._wins_max = min(2 * self._wins_max, WINS_MAX)
+            self._wins_before_pause = min(2 * self._wins_before_pause, WINS_MAX)
 
 
 def _has_expired_unsent(call: Update) -> bool:
@@ -273,7 +312,7 @@ def _has_expired_unsent(call: Update) -> bool:
     return call.operation_id is None and call.outcome.done() and not call.outcome.cancelled()
 
 
-def _name(calls: list[Update], operation_id: OperationId) -> None:
+def _assign_ids(calls: list[Update], operation_id: OperationId) -> None:
     """Give each call of a batch the operation id of their shared write, with the call's position as its `part`.
 
     Raises DeadlineExceeded, which prevents the write, if it contains the change of an expired call (R21).

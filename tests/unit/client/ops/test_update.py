@@ -285,7 +285,7 @@ async def test_an_update_that_always_conflicts_ends_as_not_applied(cluster: Any,
         if type(message) is not m.Mutate:
             return None
         if len(cluster.requests(m.Mutate)) == 3:
-            kv._updates._busy[message.name]._not_before_s = math.inf  # the next attempt does not start in time
+            kv._updates._busy[message.name]._paused_until_s = math.inf  # the next attempt does not start in time
         return m.Conflict(message.number, current)
 
     cluster.everywhere(lose)
