@@ -19,7 +19,7 @@ from kvclient.item import Item, TypedItem, item_from_body, merged_item
 from kvclient.operation_ids import OperationId
 from kvclient.ops.requests import eventual_write, strong_write
 from kvclient.ops.requests.context import ClientContext
-from kvclient.ops.requests.mutation import Mutation
+from kvclient.ops.requests.mutation import NO_ETAG, Mutation
 from kvclient.ops.updates.update_queue import UpdateQueue
 from kvclient.options import Concurrency, Consistency, Copies, Options, PutTtl, Seconds, Ttl
 from kvclient.state.session import SessionVersions
@@ -310,7 +310,7 @@ class MergingStore(Store):
         plan = self._defaults.plans.for_write(consistency, concurrency, w, operation_id=operation_id, r=r)
         if plan.strong:
             action, version = (PUT_BESIDE, MIN_VERSION_BESIDE) if read == _NOTHING_READ else (action, 1)
-            change = Mutation(name, action, CHECK_NONE, "", content, ttl_ms, plan.w, version)
+            change = Mutation(name, action, CHECK_NONE, NO_ETAG, content, ttl_ms, plan.w, version)
             reply: Any = (await strong_write.mutate(self._context, change, timeout_s, operation_id))[0]
         else:
             # An add removes nothing, and a strong write cannot say which siblings were read (R224).

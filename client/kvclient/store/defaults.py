@@ -299,5 +299,5 @@ class StoreDefaults:
                 exactly_once=once,
             )
         check, copies = plan_strong_delete(plan, etag, concurrency)
-        change = Mutation(name, DELETE, check, etag_on_wire(etag), content=b"", ttl_ms=0, w=copies)
+        change = Mutation(name, DELETE, check, etag_on_wire(etag), w=copies)
         return StrongKeyWrite(self._context, self._seen, key, change, timeout_s, operation_id)

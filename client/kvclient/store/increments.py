@@ -9,7 +9,7 @@ from kvclient.errors import InvalidRequest
 from kvclient.item import Item, V
 from kvclient.operation_ids import OperationId
 from kvclient.ops.requests import results, strong_write
-from kvclient.ops.requests.mutation import Mutation
+from kvclient.ops.requests.mutation import NO_ETAG, Mutation
 from kvclient.ops.transactions.atomically import note_write
 from kvclient.ops.updates import add
 from kvclient.options import (
@@ -83,7 +83,7 @@ class IncrementCalls(StoreBase[V]):
         ttl_ms = self._defaults.ttl_ms if ttl is None else parse_ttl_ms(ttl)
         check = CHECK_NONE if create else CHECK_PRESENT
         version = add.VERSION if create and max is None else MIN_VERSION_EXPIRY
-        change = Mutation(name, ADD, check, "", operand, ttl_ms, self._defaults.plans.strong_w, version)
+        change = Mutation(name, ADD, check, NO_ETAG, operand, ttl_ms, self._defaults.plans.strong_w, version)
         reply, issued_at_ms = await strong_write.mutate(
             self._context, change, self._defaults.timeout(timeout), operation_id
         )
@@ -145,7 +145,7 @@ class IncrementCalls(StoreBase[V]):
         ttl_ms = self._defaults.ttl_ms if ttl is None else parse_ttl_ms(ttl)
         timeout_s = self._defaults.timeout(timeout)
         strong_w = self._defaults.plans.for_write("strong", None, w).w
-        change = Mutation(name, ADD, CHECK_NONE, "", operand, ttl_ms, strong_w, add.VERSION)
+        change = Mutation(name, ADD, CHECK_NONE, NO_ETAG, operand, ttl_ms, strong_w, add.VERSION)
         reply, issued_at_ms = await strong_write.mutate(self._context, change, timeout_s, operation_id)
         if isinstance(reply, Conflict):
             raise add.make_error(amount, least, results.current_item(self._seen, key, change, reply))

@@ -24,7 +24,6 @@ from kvclient.options import (
 )
 from kvclient.store.base import TOTAL_TIMEOUT_S_MAX, StoreBase
 from kvclient.wire.client_messages import (
-    CHECK_NONE,
     PUT,
 )
 
@@ -84,7 +83,7 @@ class LeaseCalls(StoreBase[V]):
         self._require_values("keep_alive", key)
         ttl_s = parse_ttl_s(ttl, TOTAL_TIMEOUT_S_MAX)
         w = self._defaults.plans.strong_w
-        put = Mutation(name, PUT, CHECK_NONE, "", self._defaults.encode(value), parse_ttl_ms(ttl_s), w)
+        put = Mutation(name, PUT, content=self._defaults.encode(value), ttl_ms=parse_ttl_ms(ttl_s), w=w)
         return keep_alive.hold(self._context, self._seen, key, put, min(ttl_s, self._defaults.timeout_s))
 
     @tasks.context_manager

@@ -406,9 +406,13 @@ class ScanReader:
         if self.shares_limit and limit == self.limit and stream.link.version >= MIN_VERSION_SHARED_LIMIT:
             options |= SCAN_SHARED_LIMIT
         after, before = (self.stop, stream.after) if options & SCAN_REVERSE else (stream.after, self.stop)
-        # A node without a quorum then refuses at once, whereas the strong reads of many keys would have to time out.
-        must_confirm = not self.store or (len(partitions) != 1 and stream.link.health.degraded == NO_QUORUM)
-        epoch = 0 if must_confirm else self._epoch  # R164, R200
+        # A node that gets its own epoch need not confirm the ring with its peers, because the client's quorum of
+        # replies proves the same. That holds only for a scan of keys, not of store names (R164, R200).
+        # A node without a quorum should confirm too. It then refuses at once, whereas the strong reads of many keys
+        # would have to time out.
+        lists_stores = not self.store
+        should_fail_fast = len(partitions) != 1 and stream.link.health.degraded == NO_QUORUM
+        epoch = 0 if lists_stores or should_fail_fast else self._epoch
         message = Scan(0, self.store, self.prefix, partitions, after, limit, options, before, epoch, bitmap)
         return stream.link.send_request(message.for_version(stream.link.version), deadline_s)
 

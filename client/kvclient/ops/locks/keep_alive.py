@@ -123,12 +123,12 @@ class _Heartbeat:
 
     async def _delete(self) -> None:
         """Delete the key, unless another client has written it since the last heartbeat."""
-        change = Mutation(self._put.name, DELETE, CHECK_ETAG, self._etag, content=b"", ttl_ms=0, w=self._put.w)
+        change = Mutation(self._put.name, DELETE, CHECK_ETAG, self._etag, w=self._put.w)
         reply, _ = await strong_write.mutate(self._context, change, self._timeout_s)
         if isinstance(reply, Conflict):
             current = results.current_item(self._seen, self._key, change, reply)
             if current is None or not self._is_in_doubt or item_content(current) != self._put.content:
                 return
-            change = Mutation(change.name, DELETE, CHECK_ETAG, current.etag, content=b"", ttl_ms=0, w=change.w)
+            change = Mutation(change.name, DELETE, CHECK_ETAG, current.etag, w=change.w)
             reply, _ = await strong_write.mutate(self._context, change, self._timeout_s)
         results.version_applied(self._seen, self._key, change, reply)

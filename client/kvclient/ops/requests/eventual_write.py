@@ -31,7 +31,7 @@ from kvclient.net.replies import UNSENT, Late, Reply
 from kvclient.ops.requests import connection_checks, strong_write
 from kvclient.ops.requests.call import EventualWrite, RawWrite, can_get_timestamp, send_write
 from kvclient.ops.requests.context import ClientContext
-from kvclient.ops.requests.mutation import Mutation
+from kvclient.ops.requests.mutation import NO_ETAG, Mutation
 from kvclient.ops.requests.retry import Attempt, Won, left_ms, with_time_left
 from kvclient.ops.requests.write_attempts import WriteAttempts, is_rejected
 from kvclient.wire.client_messages import (
@@ -162,7 +162,7 @@ class _EventualAttempts(WriteAttempts[Request, State]):
     def _as_strong(self, link: NodeConnection) -> RawWrite:
         context = self.context
         message = self.message
-        change = Mutation(message.name, self._action(), CHECK_NONE, "", message.content, message.ttl_ms, message.w)
+        change = Mutation(message.name, self._action(), CHECK_NONE, NO_ETAG, message.content, message.ttl_ms, message.w)
         strong = RawWrite(context, change, self.deadline_s - context.loop.time(), operation_id=None)
         strong.is_converted = True
         if link.is_usable:  # it has just replied, whereas the key's usual node may be silent

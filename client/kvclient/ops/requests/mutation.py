@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Final
 
 from msgspec import msgpack
 
 from kvclient.wire.client_messages import ATOMIC, CHECK_NONE, DELETE, PUT
+
+NO_ETAG: Final = ""
 
 
 class Mutation:
@@ -16,10 +19,10 @@ class Mutation:
         self,
         name: bytes,
         action: int,
-        check: int,
-        etag: str,
-        content: bytes,
-        ttl_ms: int,
+        check: int = CHECK_NONE,
+        etag: str = NO_ETAG,
+        content: bytes = b"",
+        ttl_ms: int = 0,
         w: int = 0,
         feature_version: int = 1,
         parts: Sequence[tuple[bytes, bytes]] = (),

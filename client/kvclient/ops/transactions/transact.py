@@ -67,7 +67,7 @@ class KeySteps:
         """The last step that changes the key, as an unconditional write; None if all steps are checks."""
         for action, _, _, content, ttl_ms in reversed(self.steps):
             if action != KEEP:
-                return Mutation(self.name, action, CHECK_NONE, "", content, ttl_ms)
+                return Mutation(self.name, action, content=content, ttl_ms=ttl_ms)
         return None
 
     @property
@@ -113,21 +113,10 @@ async def run(
     if len(packed) > 1:
         timeout_s = await _fold_own_writes(context, sent, timeout_s)
         version = max(version, MIN_VERSION_ATOMIC)
-        change = Mutation(
-            name,
-            ATOMIC,
-            CHECK_NONE,
-            etag="",
-            content=b"",
-            ttl_ms=0,
-            w=w,
-            feature_version=version,
-            parts=packed,
-            since_s=since_s,
-        )
+        change = Mutation(name, ATOMIC, w=w, feature_version=version, parts=packed, since_s=since_s)
         outcome, issued_at_ms = await strong_write.commit(context, change, timeout_s, operation_id)
     else:
-        change = Mutation(name, TRANSACT, CHECK_NONE, etag="", content=steps, ttl_ms=0, w=w, feature_version=version)
+        change = Mutation(name, TRANSACT, content=steps, w=w, feature_version=version)
         reply, issued_at_ms = await strong_write.mutate(context, change, timeout_s, operation_id)
         outcome = ConflictAt(0, 0, reply.body) if isinstance(reply, Conflict) else Committed(0, [reply.version])
         kept_expiry_ms = 0 if isinstance(reply, Conflict) else reply.kept_expiry_ms()
@@ -165,9 +154,7 @@ def mismatch(seen: SessionVersions, part: KeySteps, body: bytes) -> EtagMismatch
     """Build the error for a key whose encoded value `body` fails a condition of `part`."""
     # With several steps, the reply does not identify the one that failed.
     check, etag = part.steps[0][1:3] if len(part.steps) == 1 else (CHECK_NONE, "")
-    error = results.mismatch(
-        seen, part.key, Mutation(part.name, TRANSACT, check, etag, content=b"", ttl_ms=0), Conflict(0, body)
-    )
+    error = results.mismatch(seen, part.key, Mutation(part.name, TRANSACT, check, etag), Conflict(0, body))
     error.key, error.current = part.label, error.current and part.present(error.current)
     return error
 
@@ -203,17 +190,7 @@ async def read_locked(
     caller first tried to read these keys.
     """
     packed = [(name, _pack([(KEEP, CHECK_NONE, "", b"", 0)])) for name in names]
-    change = Mutation(
-        names[0],
-        ATOMIC,
-        CHECK_NONE,
-        etag="",
-        content=b"",
-        ttl_ms=0,
-        feature_version=MIN_VERSION_LOCKED_READS,
-        parts=packed,
-        since_s=since_s,
-    )
+    change = Mutation(names[0], ATOMIC, feature_version=MIN_VERSION_LOCKED_READS, parts=packed, since_s=since_s)
     try:
         outcome, _ = await strong_write.commit(context, change, timeout_s)
     except KvError:

@@ -58,9 +58,7 @@ class IdChain:
         self._position += 1
         if self._position < _gate_of(self._position):
             return
-        no_op = Mutation(
-            self._name, TRANSACT, CHECK_NONE, etag="", content=_NO_OP, ttl_ms=0, w=0, feature_version=MIN_VERSION_ATOMIC
-        )
+        no_op = Mutation(self._name, TRANSACT, content=_NO_OP, feature_version=MIN_VERSION_ATOMIC)
         reply, _ = await strong_write.mutate(self._context, no_op, self._left_s(), self.current)
         if not isinstance(reply, Applied):
             raise DeadlineExceeded(
@@ -97,7 +95,7 @@ async def cancel_ids(
 
     None means that no write under these ids is ever applied. Raises KvError if that cannot be determined.
     """
-    never = Mutation(name, DELETE, CHECK_ETAG, "?", content=b"", ttl_ms=0, w=w)  # this ETag matches nothing
+    never = Mutation(name, DELETE, CHECK_ETAG, "?", w=w)  # this ETag matches nothing
     outcomes = await each(ids, lambda operation: strong_write.mutate(context, never, timeout_s, str(operation)))
     for operation, outcome in outcomes.items():
         if not isinstance(outcome, KvError) and isinstance(outcome[0], Applied):

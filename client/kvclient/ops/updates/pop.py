@@ -33,7 +33,7 @@ async def take(
         if left_s <= 0:
             late = DeadlineExceeded(f"{item.key!r:.80} could not be popped in time, after {races} conflicts: try again")
             raise context.pool.stalls.explain(late)
-        change = Mutation(name, DELETE, CHECK_ETAG, item.etag, content=b"", ttl_ms=0, w=w)
+        change = Mutation(name, DELETE, CHECK_ETAG, item.etag, w=w)
         reply, _ = await strong_write.mutate(context, change, left_s)
         if isinstance(reply, Applied):
             results.version_applied(seen, item.key, change, reply)

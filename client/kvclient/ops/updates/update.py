@@ -124,7 +124,9 @@ class Update:
         check, etag = (CHECK_ABSENT, "") if base is None else (CHECK_ETAG, base.etag)
         timer = next((call for call in (self, *reversed(earlier)) if not call.keeps_ttl), None)
         if timer is None and base is not None:
-            return Mutation(self.name, PUT_KEEP_TTL, check, etag, self.made, 0, self.w, MIN_VERSION_EXPIRY)
+            return Mutation(
+                self.name, PUT_KEEP_TTL, check, etag, self.made, w=self.w, feature_version=MIN_VERSION_EXPIRY
+            )
         return Mutation(self.name, PUT, check, etag, self.made, (timer or (*earlier, self)[0]).ttl_ms, self.w)
 
     def expiry_after(self, before_ms: int | None, issued_at_ms: int) -> int:

@@ -10,7 +10,6 @@ from kvclient.ops.requests.mutation import Mutation
 from kvclient.ops.updates import pop
 from kvnode.core.paxos import key_state
 from kvnode.core.paxos.key_state import WorkingState
-from kvnode.server.messages import CHECK_NONE
 from scripts.harness.simulator.patching import Patcher
 
 
@@ -35,8 +34,8 @@ def kept_expiry_is_dropped(patch: Patcher) -> None:
 
 
 def pop_deletes_unconditionally(patch: Patcher) -> None:
-    def unconditional(name: bytes, action: int, check: int, etag: str, *rest: Any) -> Mutation:
-        return Mutation(name, action, CHECK_NONE, "", *rest)
+    def unconditional(name: bytes, action: int, check: int, etag: str, w: int) -> Mutation:
+        return Mutation(name, action, w=w)
 
     patch.setattr(pop, "Mutation", unconditional)
 
