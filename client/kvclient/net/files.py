@@ -12,7 +12,6 @@ import json
 import logging
 import os
 import re
-import tomllib
 from contextlib import suppress
 from functools import lru_cache
 from itertools import accumulate
@@ -98,11 +97,17 @@ def parse_toml(text: str) -> dict[str, Any]:
     _check_limits(text)
     text = text.removeprefix("\ufeff")
     with suppress(ValueError):
-        return tomllib.loads(text)
+        return _load_toml(text)
     try:
-        return tomllib.loads(_without_overridden(text))
+        return _load_toml(_without_overridden(text))
     except ValueError as error:
         raise ConfigError(f"not valid TOML: {error}") from error
+
+
+def _load_toml(text: str) -> dict[str, Any]:
+    import tomllib  # it is slow to import, and a client that is given addresses never needs it
+
+    return tomllib.loads(text)
 
 
 def _check_limits(text: str) -> None:
@@ -131,7 +136,7 @@ def _without_overridden(text: str) -> str:
     for number, line in enumerate(outside_strings.split("\n")):
         _check_limits(line)
         try:
-            parsed = tomllib.loads(line)
+            parsed = _load_toml(line)
         except ValueError:
             continue
         if not parsed:
