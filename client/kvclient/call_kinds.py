@@ -1,4 +1,7 @@
-"""Declares each call of a store as a read, a write or both, and says what chooses its quorum (R215)."""
+"""Declares each call of a store: whether it reads or writes, what chooses its quorum (R215), and its shape.
+
+Tracing, the blocking client and the injection of faults follow these declarations.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +28,26 @@ class Quorum(Enum):
     """The call is strong at every level, so the store's W and R do not apply."""
 
 
+class Shape(Enum):
+    """How a call delivers its outcome, which decides where a fault can be injected."""
+
+    SINGLE = auto()
+    """It is awaited, and has one outcome."""
+    BATCH = auto()
+    """It makes a single call for each of its keys."""
+    ITERATOR = auto()
+    """It returns a finite iterator, which raises the errors."""
+    STEPS = auto()
+    """It has several steps, and never gets a fault as a whole. It can report steps to `recording.Observer`."""
+
+
 class CallKind(NamedTuple):
     """The declaration of one call."""
 
     access: Access
     quorum: Quorum
+    shape: Shape = Shape.SINGLE
+    takes_operation_id: bool = False
     has_span: bool = True
     """Whether one tracing span covers the whole call."""
 
@@ -40,13 +58,30 @@ class CallKind(NamedTuple):
 
 
 CALLS: Final = {
-    **dict.fromkeys(("get", "get_many", "exists", "explain"), CallKind(Access.READ, Quorum.LEVEL)),
-    **dict.fromkeys(("scan", "ls", "count"), CallKind(Access.READ, Quorum.LISTING)),
-    **dict.fromkeys(("put", "put_many", "delete", "delete_many", "remove"), CallKind(Access.WRITE, Quorum.LEVEL)),
-    "delete_prefix": CallKind(Access.BOTH, Quorum.LEVEL),
-    **dict.fromkeys(("add", "incr", "touch", "pop", "update"), CallKind(Access.BOTH, Quorum.STRONG)),
-    **dict.fromkeys(("transact", "atomically"), CallKind(Access.BOTH, Quorum.STRONG)),
-    "snapshot": CallKind(Access.READ, Quorum.STRONG),
-    **dict.fromkeys(("get_or_compute", "lock", "keep_alive"), CallKind(Access.BOTH, Quorum.STRONG, has_span=False)),
-    **dict.fromkeys(("watch", "watch_prefix"), CallKind(Access.READ, Quorum.STRONG, has_span=False)),
+    "get": CallKind(Access.READ, Quorum.LEVEL),
+    "get_many": CallKind(Access.READ, Quorum.LEVEL, Shape.BATCH),
+    "exists": CallKind(Access.READ, Quorum.LEVEL),
+    "explain": CallKind(Access.READ, Quorum.LEVEL, Shape.STEPS),
+    "scan": CallKind(Access.READ, Quorum.LISTING, Shape.ITERATOR),
+    "ls": CallKind(Access.READ, Quorum.LISTING, Shape.ITERATOR),
+    "count": CallKind(Access.READ, Quorum.LISTING),
+    "put": CallKind(Access.WRITE, Quorum.LEVEL, takes_operation_id=True),
+    "put_many": CallKind(Access.WRITE, Quorum.LEVEL, Shape.BATCH),
+    "delete": CallKind(Access.WRITE, Quorum.LEVEL, takes_operation_id=True),
+    "delete_many": CallKind(Access.WRITE, Quorum.LEVEL, Shape.BATCH),
+    "remove": CallKind(Access.WRITE, Quorum.LEVEL, takes_operation_id=True),
+    "delete_prefix": CallKind(Access.BOTH, Quorum.LEVEL, Shape.BATCH),
+    "add": CallKind(Access.BOTH, Quorum.STRONG, takes_operation_id=True),
+    "incr": CallKind(Access.BOTH, Quorum.STRONG, takes_operation_id=True),
+    "touch": CallKind(Access.BOTH, Quorum.STRONG, takes_operation_id=True),
+    "pop": CallKind(Access.BOTH, Quorum.STRONG),
+    "update": CallKind(Access.BOTH, Quorum.STRONG, takes_operation_id=True),
+    "transact": CallKind(Access.BOTH, Quorum.STRONG, takes_operation_id=True),
+    "atomically": CallKind(Access.BOTH, Quorum.STRONG, Shape.STEPS),
+    "snapshot": CallKind(Access.READ, Quorum.STRONG, Shape.STEPS),
+    "get_or_compute": CallKind(Access.BOTH, Quorum.STRONG, Shape.STEPS, has_span=False),
+    "lock": CallKind(Access.BOTH, Quorum.STRONG, Shape.STEPS, has_span=False),
+    "keep_alive": CallKind(Access.BOTH, Quorum.STRONG, Shape.STEPS, has_span=False),
+    "watch": CallKind(Access.READ, Quorum.STRONG, Shape.STEPS, has_span=False),
+    "watch_prefix": CallKind(Access.READ, Quorum.STRONG, Shape.STEPS, has_span=False),
 }

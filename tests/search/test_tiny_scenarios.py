@@ -34,7 +34,7 @@ def runner():
 
 def test_the_table_has_every_public_call_on_values() -> None:
     public = {name for name, _ in inspect.getmembers(kvclient.Store, callable) if not name.startswith("_")}
-    assert public - NOT_ON_VALUES.keys() == CALLS.keys()
+    assert public - NOT_ON_VALUES.keys() == CALLS.keys(), "edit scripts/harness/search/calls.py"
 
 
 @pytest.mark.sampled(2)

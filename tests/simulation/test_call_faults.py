@@ -2,12 +2,16 @@
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
+from inspect import signature
 
 import pytest
+from unit.client import every_call
 
 import kvclient
 import kvnode
 from kvclient import DeadlineExceeded, KvError, OutcomeUnknown, Put
+from kvclient.call_kinds import CALLS, Access, CallKind, Quorum, Shape
 from kvnode.config import local
 from kvnode.local import call_faults
 from kvnode.local.fault_log import FaultLog
@@ -332,3 +336,52 @@ def test_a_call_that_the_client_rejects_gets_no_fault(call, error):
                 await call(kv)
 
     assert run(program) == []
+
+
+def test_the_calls_that_take_an_operation_id_are_declared():
+    taking = {name for name in CALLS if "operation_id" in signature(getattr(kvclient.Store, name)).parameters}
+    declared = {name for name, kind in CALLS.items() if kind.takes_operation_id}
+    assert declared == taking, "edit CALLS in kvclient/call_kinds.py"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CALLS)
+def test_every_call_meets_the_faults_of_its_declaration_and_raises_only_the_clients_errors(name):
+    met = set()
+
+    async def scenario(sim):
+        async with kvclient.connect(sim.address, consistency="strong") as kv, sim.chaos(kinds="calls"):
+            for _ in range(8):
+                for key in ("k", "n", "left", "right", every_call.KEYS[0]):
+                    await kvclient.Store.put(kv, key, 0)  # bypasses the injector
+                with suppress(KvError, TimeoutError):
+                    async with asyncio.timeout(1 if name.startswith("watch") else None):
+                        await every_call.CALLS[name](kv)
+        met.update(kinds_of(sim.faults._log.all_injections()))
+
+    config = local(1)
+    sets = replace(config.stores["default"], name="sets", type="set")
+    Simulator(replace(config, stores={**config.stores, "sets": sets}))(scenario, seeds=[0], timeout=3600)
+    if CALLS[name].shape is not Shape.STEPS:
+        assert met >= (OF_WRITES if CALLS[name].writes else {"refusal"})
+
+
+def test_a_declared_write_without_an_operation_id_gets_every_fault_and_cannot_be_repeated(monkeypatch):
+    async def reset(store, key):
+        await store.put(key, 0, consistency="strong")
+
+    monkeypatch.setattr(kvclient.Store, "reset", reset, raising=False)
+    monkeypatch.setitem(CALLS, "reset", CallKind(Access.WRITE, Quorum.STRONG))
+    unknown = []
+
+    async def program(kv):
+        for _ in range(6):
+            try:
+                await kv.reset("n")
+            except OutcomeUnknown as error:
+                unknown.append(error)
+            except KvError:
+                pass
+
+    assert kinds_of(run(program)) == OF_WRITES
+    assert {(error.operation_id, error.retryable) for error in unknown} == {("", False)}

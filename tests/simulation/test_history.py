@@ -36,7 +36,7 @@ async def count_to_ten(sim, kv, other, history):
 
 def test_every_call_of_a_store_is_recorded_or_counted():
     through_the_hook = {"get_many", "put_many", "delete_many", "lock", "atomically", "snapshot", "get_or_compute"}
-    assert set(CALLS) - {"explain"} == {*ONE_KEY, *OTHERS, *through_the_hook}
+    assert set(CALLS) - {"explain"} == {*ONE_KEY, *OTHERS, *through_the_hook}, "edit kvnode/testing/history/calls.py"
 
 
 def test_earlier_and_later_handles_sessions_batches_and_lazy_clients_are_recorded():

@@ -121,7 +121,7 @@ def simulate(scenario, *stores: StoreConfig, nodes: int = 3) -> None:
 
 def test_every_public_call_is_declared_and_tried():
     public = {name for name, _ in inspect.getmembers(kvclient.MergingStore, inspect.isfunction) if name[0] != "_"}
-    assert public == set(CALLS) == {name for name, *_ in USES}
+    assert public == set(CALLS) == {name for name, *_ in USES}, "edit kvclient/call_kinds.py, and USES above"
     for name, need, kinds, _ in USES:
         assert CALLS[name].writes == (need not in ("one", "listing", "majority", "read", "complete"))
         if "value" in kinds and name != "put":

@@ -63,12 +63,12 @@ class CallObserver:
         """Wrap one of the frequent calls. `scripts/bench.py recording` measures this path."""
         real = getattr(store, method)
         begin, end = ONE_KEY[method]
-        second = _SECOND_PARAMETERS.get(method, "")
+        operand_name = list(_PARAMETERS[method])[1]  # such as "value" or "amount"
 
         @wraps(real)
         async def call(*arguments: Any, **options: Any) -> Any:
             key = arguments[0] if arguments else options.get("key")
-            operand = arguments[1] if len(arguments) > 1 else options.get(second)
+            operand = arguments[1] if len(arguments) > 1 else options.get(operand_name)
             pending = _begun(begin, self.recorder, store, method, key, operand, options, callers.origin())
             if pending is None:
                 return await real(*arguments, **options)
@@ -458,7 +458,6 @@ ONE_KEY: Final[dict[str, tuple[Begin, Callable[[Pending, Any], None]]]] = {
     "pop": (_pop, lambda pending, item: pending.end(item, result=item is not None)),
 }
 """For each call that is one operation, the functions that record its beginning and its result."""
-_SECOND_PARAMETERS: Final = {"put": "value", "incr": "amount", "add": "amount", "touch": "ttl"}
 OTHERS: Final[dict[str, Callable[..., Any]]] = {
     **dict.fromkeys(("scan", "ls", "count", "delete_prefix", "watch", "watch_prefix"), _listing),
     "keep_alive": _keep_alive,
@@ -466,4 +465,4 @@ OTHERS: Final[dict[str, Callable[..., Any]]] = {
     "transact": _transact,
 }
 """For each other wrapped method, a function that records its beginning, and returns a function that makes the call."""
-_PARAMETERS: Final = {method: _defaults(method) for method in OTHERS}
+_PARAMETERS: Final = {method: _defaults(method) for method in (*ONE_KEY, *OTHERS)}

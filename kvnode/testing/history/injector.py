@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from kvclient import EtagMismatch, Item, Kv, KvError, Lease, NotConnected, OperationId, OutcomeUnknown, Store, tasks
-from kvclient.internal import CALLS
+from kvclient.call_kinds import CALLS, Shape
 from kvclient.operation_ids import parse_operation_id
 from kvclient.ops.requests import results
 from kvclient.ops.requests.context import ClientContext
@@ -31,7 +31,7 @@ from kvnode.local import call_faults
 from kvnode.local.call_faults import CallFaults
 from kvnode.local.injections import Kind
 from kvnode.testing.history import callers
-from kvnode.testing.history.calls import ONE_KEY, Arguments, CallObserver
+from kvnode.testing.history.calls import Arguments, CallObserver
 from kvnode.testing.history.disturbance import Disturbance, unknown
 from kvnode.testing.history.log import Log
 from kvnode.testing.history.recorder import Recorder
@@ -39,9 +39,6 @@ from kvnode.testing.history.records import Origin
 
 copy_context = callers.context_with_origin
 
-_CALLS: Final = (*ONE_KEY, "update", "transact", "count")
-_BATCHES: Final = ("get_many", "put_many", "delete_many", "delete_prefix")
-_LISTINGS: Final = ("scan", "ls")
 _READ: Final[tuple[Kind, ...]] = ("delay", "refusal")
 _REPEATED_WRITE: Final[tuple[Kind, ...]] = ("delay", "lost request", "lost reply")
 _WRITE: Final[tuple[Kind, ...]] = (*_REPEATED_WRITE, "refusal")
@@ -123,10 +120,11 @@ class Injector:
 
     def wrap(self, store: Store) -> None:
         """Wrap the recorder's methods. From then on, a batch calls them for each of its keys."""
-        for method in (*_CALLS, *_BATCHES):
-            setattr(store, method, self._wrap_call(store, method))
-        for method in _LISTINGS:
-            setattr(store, method, self._wrap_listing(store, method))
+        for method, kind in CALLS.items():
+            if kind.shape in (Shape.SINGLE, Shape.BATCH):
+                setattr(store, method, self._wrap_call(store, method))
+            elif kind.shape is Shape.ITERATOR:
+                setattr(store, method, self._wrap_listing(store, method))
 
     def _faults(self) -> CallFaults | None:
         while len(self.blocks) > 1 and not self.blocks[-1].is_active:
@@ -167,7 +165,7 @@ class Injector:
                     return await run()
             own = _Outer(method, callers.origin()) if outer is None else _Outer(outer.method, outer.origin)
             with _inside(own):
-                if method not in _BATCHES:
+                if CALLS[method].shape is Shape.SINGLE:
                     return await self._call(store, method, own, key, run)
                 keys = len(key) if isinstance(key, Sized) and not isinstance(key, str) else 1
                 own.countdown = faults.rng.randint(1, keys or 1)
@@ -230,8 +228,10 @@ class Injector:
         if method == "update":
             cast(_Outer, _outer.get()).hidden_update = fault, operation_id
             return await run()
-        if method != "pop":
+        if CALLS[method].takes_operation_id:
             return await hide(partial(run, operation_id=operation_id))
+        if method != "pop":  # without an id, the program can neither learn the outcome nor safely repeat the call
+            return await hide(run, error=unknown(None, retryable=False))
         # Only a pop that finds the key writes, and its error has the id of that delete.
         if (item := await store.get(key, consistency="strong", max_age=0, timeout=timeout_s)) is not None:
             with suppress(EtagMismatch):

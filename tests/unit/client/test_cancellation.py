@@ -37,7 +37,7 @@ def retry_after_resets(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_every_public_call_is_covered() -> None:
     public = {name for name, _ in inspect.getmembers(kvclient.Kv, inspect.isfunction) if not name.startswith("_")}
-    assert {name.partition(",")[0] for name in CALLS} == public - NEVER_WAIT
+    assert {name.partition(",")[0] for name in CALLS} == public - NEVER_WAIT, "edit tests/unit/client/every_call.py"
 
 
 def pending(kv: kvclient.Kv) -> list[Any]:
