@@ -90,7 +90,9 @@ def session_ignores_deletes(patch: Patcher) -> None:
     patch.setattr(results, "version_applied", except_deletes)
     patch.setattr(call, "body_version", lambda body: body_version(body) if len(body) > 60 else NO_VERSION)
     patch.setattr(
-        SessionVersions, "record", lambda seen, key, version, *rest: version and record(seen, key, version, *rest)
+        SessionVersions,
+        "record",
+        lambda seen, key, version, is_strong, holder: version and record(seen, key, version, is_strong, holder),
     )
 
 
