@@ -35,9 +35,11 @@ from kvnode.server.coordinator.authorization import Authorizer
 from kvnode.server.coordinator.budget.gate import Budgets
 from kvnode.server.coordinator.eventual import stalled
 from kvnode.server.coordinator.eventual.crdt import CrdtWrites
-from kvnode.server.coordinator.eventual.lww import Eventual, EventualWrite
+from kvnode.server.coordinator.eventual.hinted_writes import HintedWrites
+from kvnode.server.coordinator.eventual.lww import Eventual
 from kvnode.server.coordinator.eventual.reads import EventualReads
 from kvnode.server.coordinator.eventual.turns import is_from_release_0_8
+from kvnode.server.coordinator.eventual.write import EventualWrite
 from kvnode.server.coordinator.explain import Explanations
 from kvnode.server.coordinator.optimistic_reads import OptimisticReads
 from kvnode.server.coordinator.request import LARGE_BYTES, WEIGHED_BYTES, ForwardLink, Request, RequestHandlers
@@ -87,6 +89,7 @@ class Admission:
         rpcs: RpcTable,
         strong: Strong,
         eventual: Eventual,
+        hinted_writes: HintedWrites,
         reads: EventualReads,
         optimistic: OptimisticReads,
         crdts: CrdtWrites,
@@ -111,6 +114,7 @@ class Admission:
         self._strong = strong
         self._contention = strong.contention
         self._eventual = eventual
+        self._hinted_writes = hinted_writes
         self._reads = reads
         self._optimistic = optimistic
         self._unsynced = eventual.unsynced
@@ -455,7 +459,7 @@ class Admission:
         if is_token_counter(name):
             self._write_token_counter(request, placement, message)
         elif not placement.is_local:  # `_forward` found no replica for a write with w="any"
-            self._eventual.keep(write)
+            self._hinted_writes.keep(write)
         elif self._restore_time.is_recent and self._predates_restore(stamp):
             request.reply_unknown(codes.BEFORE_RESTORE)
         elif len(stamp) in (0, STAMP_BYTES):
@@ -510,7 +514,7 @@ class Admission:
 
     def _get_timestamp(self, request: Request, placement: Placement, message: m.GetTimestamp, w: int = 1) -> None:
         write = self._eventual_write(request, placement, message.name, message.timeout_ms, w, message.token)
-        self._eventual.get_timestamp(write)
+        self._eventual.issue_stamp(write)
 
     def _get_quorum_timestamp(self, request: Request, placement: Placement, message: m.GetQuorumTimestamp) -> None:
         request.kind = _KINDS[m.Write]  # a failure ends the write, and must be counted as its failure

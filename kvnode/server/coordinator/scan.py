@@ -225,7 +225,7 @@ class Scans:
 
     def _timestamp(self, name: bytes) -> bytes:
         """Return a timestamp for an eventual write of the key `name`, or empty bytes if none can be issued now."""
-        return self._eventual.timestamp_if_clear(self._view.of(name).prefix + name)
+        return self._eventual.stamp_if_clear(self._view.of(name).prefix + name)
 
     def _count(self, request: Request, scan: m.Scan, attempted: frozenset[bytes]) -> None:
         """Reply with the number of keys that `scan` selects, up to the work limit (R107).

@@ -43,6 +43,7 @@ from kvnode.server.coordinator.client_updates import ClientUpdates
 from kvnode.server.coordinator.contention import Contention
 from kvnode.server.coordinator.eventual.conversion import Conversion
 from kvnode.server.coordinator.eventual.crdt import CrdtWrites
+from kvnode.server.coordinator.eventual.hinted_writes import HintedWrites
 from kvnode.server.coordinator.eventual.lww import Eventual
 from kvnode.server.coordinator.eventual.reads import EventualReads
 from kvnode.server.coordinator.eventual.replication import Replication
@@ -297,7 +298,7 @@ class Node:
         self.replication = replication = Replication(rpcs, acceptor, hints, unsynced, runtime)
         conversion = Conversion(rpcs, registers, strong, commits, self.health, limits.timeout_s)
         self.eventual = eventual = Eventual(
-            rpcs, registers, replication, unsynced, hlc, strong, conversion, recovery, hints, runtime, limits
+            rpcs, registers, replication, unsynced, hlc, strong, conversion, recovery, runtime, limits
         )
         self.reads = EventualReads(rpcs, registers, read_repair, strong, recovery, runtime)
         self.tombstones = Tombstones(acceptor, registers, view, self.generation, clock)
@@ -351,6 +352,7 @@ class Node:
             rpcs=rpcs,
             strong=strong,
             eventual=eventual,
+            hinted_writes=HintedWrites(rpcs, hlc, hints, runtime),
             reads=self.reads,
             optimistic=optimistic,
             crdts=crdts,

@@ -12,7 +12,7 @@ from kvnode.core.model.hlc import HybridClock
 from kvnode.core.model.operation import VALUE, Result
 from kvnode.core.model.version import ballot_timestamp, version_base_ballot, version_timestamp
 from kvnode.core.paxos import proposer, quorum_read, register
-from kvnode.server.coordinator.eventual.lww import Eventual
+from kvnode.server.coordinator.eventual import bases, lww
 from kvnode.server.coordinator.strong.reads import AGAIN, ROUND
 from kvnode.server.coordinator.strong.rounds import Strong
 from scripts.harness.simulator.mutants.conversion import overtaken_write_is_acknowledged
@@ -61,21 +61,21 @@ def eventual_write_builds_on_unchosen_proposal(patch: Patcher) -> None:
             key_state = key_state._replace(committed_ballot=key_state.accepted_ballot, committed=key_state.accepted)
         return new_version(key_state, token, *rest)
 
-    patch.setattr("kvnode.server.coordinator.eventual.lww.new_version", mutated)
+    patch.setattr(lww, "new_version", mutated)
     overtaken_write_is_acknowledged(patch)  # the write would be converted instead
 
 
 def eventual_write_ignores_undecided_proposal(patch: Patcher) -> None:
-    def mutated(eventual: Any, cached: Any, token: Any) -> bool:
+    def mutated(cached: Any, token: Any) -> bool:
         return not is_unconfirmed(token, cached.latest)
 
-    patch.setattr(Eventual, "_is_clear", mutated)
-    patch.setattr(Eventual, "_until_decided", lambda eventual, rpc, write: iter(()))
+    patch.setattr(lww, "is_clear", mutated)
+    patch.setattr(bases.Bases, "_until_decided", lambda self, rpc, write: iter(()))
     overtaken_write_is_acknowledged(patch)  # the write would be converted instead
 
 
 def wait_for_undecided_proposal_is_unbounded(patch: Patcher) -> None:
-    patch.setattr("kvnode.server.coordinator.eventual.lww.undecided_wait_s", lambda limits: 1000.0)
+    patch.setattr(bases, "undecided_wait_s", lambda limits: 1000.0)
 
 
 def client_token_is_not_confirmed(patch: Patcher) -> None:
@@ -83,11 +83,12 @@ def client_token_is_not_confirmed(patch: Patcher) -> None:
         return new_version(key_state, token and NO_BASE_BALLOT + token[BALLOT_BYTES:], *rest)
 
     client_token_is_used_as_base(patch)
-    patch.setattr("kvnode.server.coordinator.eventual.lww.new_version", without_base)
+    patch.setattr(lww, "new_version", without_base)
 
 
 def client_token_is_used_as_base(patch: Patcher) -> None:
-    patch.setattr("kvnode.server.coordinator.eventual.lww.is_unconfirmed", lambda seen, key_state: False)
+    for module in (bases, lww):
+        patch.setattr(module, "is_unconfirmed", lambda seen, key_state: False)
 
 
 def accept_never_reports_unseen_overlay(patch: Patcher) -> None:

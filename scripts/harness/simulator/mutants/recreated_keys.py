@@ -12,7 +12,7 @@ from kvnode.core.paxos import change, register
 from kvnode.core.paxos.register import Register, Verdict
 from kvnode.server.coordinator import optimistic_reads
 from kvnode.server.coordinator.eventual import read_fanout, reads
-from kvnode.server.coordinator.eventual.lww import Eventual
+from kvnode.server.coordinator.eventual.bases import Bases
 from kvnode.server.coordinator.eventual.watches import Watches
 from kvnode.server.replica.register_cache import Registers
 from scripts.harness.simulator.patching import Patcher
@@ -22,8 +22,8 @@ def own_commit_ignores_floor(patch: Patcher) -> None:
     """The coordinator does not notice that its own replica has rejected a commit."""
     patch.setattr("kvnode.server.coordinator.strong.rounds._FLOOR", None)
     purged_base_is_rejected(patch)  # it would also keep the token of a record that is below the floor
-    may_be_base = Eventual._may_be_base  # so would the version that the strong read returned
-    patch.setattr(Eventual, "_may_be_base", lambda self, key, version, _: may_be_base(self, key, version, NO_VERSION))
+    may_be_base = Bases._may_be_base  # so would the version that the strong read returned
+    patch.setattr(Bases, "_may_be_base", lambda self, key, version, _: may_be_base(self, key, version, NO_VERSION))
     commit = Registers.commit
 
     def mutated(self: Any, key: bytes, ballot: Any, record: Any) -> Any:
@@ -37,7 +37,7 @@ def own_commit_ignores_floor(patch: Patcher) -> None:
 
 
 def purged_base_is_rejected(patch: Patcher) -> None:
-    patch.setattr("kvnode.server.coordinator.eventual.lww.is_past", lambda seen, cached: False)
+    patch.setattr("kvnode.server.coordinator.eventual.bases.is_past", lambda seen, cached: False)
 
 
 def absent_key_folds_only_flagged_entries(patch: Patcher) -> None:

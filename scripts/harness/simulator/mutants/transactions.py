@@ -18,7 +18,7 @@ from kvnode.core.txn import coordinator, participant
 from kvnode.core.txn.coordinator import Next, TxnStateMachine
 from kvnode.core.txn.participant import CheckTxnStatus, CommitPrimary, Prewrite, ResolveIntent
 from kvnode.server.coordinator import optimistic_reads
-from kvnode.server.coordinator.eventual import lww, read_fanout, reads
+from kvnode.server.coordinator.eventual import bases, read_fanout, reads
 from kvnode.server.coordinator.strong.key_queue import KeyQueue
 from kvnode.server.coordinator.strong.rounds import Strong
 from kvnode.server.coordinator.txn import two_phase_commit
@@ -281,7 +281,7 @@ def strong_reads_ignore_intents(patch: Patcher) -> None:
 
 
 def eventual_operations_ignore_intents(patch: Patcher) -> None:
-    for module in (eventual_write, lww, optimistic_reads, reads, read_fanout, read_quorum, version_quorum):
+    for module in (eventual_write, bases, optimistic_reads, reads, read_fanout, read_quorum, version_quorum):
         patch.setattr(module, "has_write_intent", lambda key_state: False)
 
 
