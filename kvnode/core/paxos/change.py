@@ -1,9 +1,16 @@
 """The CASPaxos change function: compute a key's next record from its base record and a batch of operations.
 
-The base record is the key's current value, which `proposer` selects. The function merges any eventual write (overlay
-entry) into that record and applies expiry (R63). It then runs the operations in order, and gives each its own version
-and result (R14-R16). It checks each mutation for a duplicate and for a missed deadline (R23-R24). It also determines
-whether the round needs an accept phase before it returns the results (R17).
+The base record is the key's current value, which `proposer` selects. The operations run in order, and each gets its own
+result (R14-R16). For example, a round at ballot 5 finds the key absent:
+
+    operation                result
+    a first-write of "red"   APPLIED, with the first version of ballot 5
+    a first-write of "blue"  CONFLICT, because the key now exists
+    a get                    VALUE, with "red"
+
+`apply` first brings the record up to date: it *folds* in the key's eventual write, and expires an old value (R63).
+`mutate` then decides whether each write may run, or is a duplicate or late (R23-R24). `WorkingState.edit` in
+`key_state` checks a first-write or an ETag, and changes the value.
 
 The function is pure, so a retry at a higher ballot can safely run it again on that ballot's base.
 """
@@ -84,43 +91,46 @@ def apply(
         operations: The batch of reads, mutations and transaction steps.
         now_ms: The coordinator's time after the promises arrived. An operation is late if its deadline has passed
             by either this time or the ballot's time (R24).
-        is_settled: Whether `base` is a tombstone that is ready to be purged. Such a tombstone is never proposed again
-            unchanged, because it would act as a new delete. It would supersede eventual writes at replicas that have
-            already purged it (R38). For the same reason, `entry` does not inherit the tombstone's ballot.
+        is_settled: Whether `base` is a tombstone that is ready to be purged. Other replicas may already have removed
+            it, so the key must behave as if it had never existed (R38).
         is_anchored: Whether all N replicas are known to have accepted `base` (R35).
     """
     key = WorkingState(ballot, base, now_ms)
     key.is_anchored = is_anchored
     if is_settled:
         key.settled_version = key.version
-    if key.is_locked:  # A locked key keeps its value: no fold and no expiry (R54).
+
+    # A transaction relies on the value that it has locked, so neither a fold nor an expiry may change it (R54).
+    if key.is_locked:
         mark("entry-not-folded-under-lock")
         entry = NO_ENTRY
-    elif entry:
-        mark("entry-folded")
-        _fold(key, NO_RECORD if is_settled else base, entry)
-    if key.content and not key.is_locked and 0 < expiry_ms(key.body) <= key.ballot_ms:
-        if content_tag(key.content) in crdt.DELETES:
-            mark("crdt-expired-in-round")
-            key.do(crdt.DELETES[content_tag(key.content)])
-        else:
-            mark("value-expired-in-round")
-            key.follow(TOMBSTONE, 0, key.ballot_ms)
+    else:
+        if entry:
+            mark("entry-folded")
+            # With a settled tombstone's ballot, the entry would outrank later writes at replicas that have purged it.
+            _fold(key, NO_RECORD if is_settled else base, entry)
+        if key.content and 0 < expiry_ms(key.body) <= key.ballot_ms:
+            _expire(key)
     key.dedup_table.expire(key.ballot_ms)
+
     results = [_run(key, operation) for operation in operations]
-    needs_accept = key.must_accept or key.changes > 0 or bool(entry)
+    has_new_value = key.changes > 0 or bool(entry)
+    needs_accept = has_new_value or key.must_accept
+
     if is_settled:
         _hide_settled(results, base)
-    if is_settled and needs_accept and not (key.changes or entry):
-        if all(operation.is_read for operation in operations):
-            mark("settled-tombstone-not-accepted-again")
-            return Change(base, results, False)
-        mark("placeholder-replaces-settled-tombstone")
-        key.body = PURGE_PLACEHOLDER  # The deduplication table needs a record, but the tombstone must not spread.
+        # Proposed again, the tombstone would delete the eventual writes at replicas that have purged it (R38).
+        if needs_accept and not has_new_value:
+            if all(operation.is_read for operation in operations):
+                mark("settled-tombstone-not-accepted-again")
+                return Change(base, results, needs_accept=False)
+            mark("placeholder-replaces-settled-tombstone")
+            key.body = PURGE_PLACEHOLDER  # the outcomes of the writes still need a record
     # The deduplication table needs a record to hold it. This tombstone is not a change (R7), so it supersedes nothing.
     if needs_accept and not key.body:
         key.body = body_pack(ABSENT_VERSION, 0, key.ballot_ms, TOMBSTONE)
-    return Change(Record(key.body, key.dedup_table.encode()) if key.body else NO_RECORD, results, needs_accept)
+    record = Record(key.body, key.dedup_table.encode()) if key.body else NO_RECORD
+    return Change(record, results, needs_accept)
 
 
 def bare_tombstone(ballot: Ballot, base: Record) -> Record:
@@ -152,23 +162,46 @@ def _hide_settled(results: list[Result], tombstone: Record) -> None:
 
 
 def _fold(key: WorkingState, base: Record, entry: Entry) -> None:
+    """Make the eventual write `entry` the key's value (R15)."""
     body = entry_body(entry)
-    key.take(body_pack(version_fold(base.version, body_version(body)), *body_times(body), body_content(body)))
+    version = version_fold(base.version, body_version(body))
+    expires_at_ms, created_at_ms = body_times(body)
+    key.take(body_pack(version, expires_at_ms, created_at_ms, body_content(body)))
+
+
+def _expire(key: WorkingState) -> None:
+    tag = content_tag(key.content)
+    if tag in crdt.DELETES:
+        mark("crdt-expired-in-round")
+        key.do(crdt.DELETES[tag])
+    else:
+        mark("value-expired-in-round")
+        key.follow(TOMBSTONE, expires_at_ms=0, created_at_ms=key.ballot_ms)
 
 
 def _run(key: WorkingState, operation: Operation) -> Result:
+    """Run a step of a transaction, a write, or a read."""
     if operation.part is not None:
         return operation.part.do(key, operation)
-    if operation.is_read:
-        if key.is_locked and not operation.identity:
-            mark("read-finds-lock")
-            return LOCKED
-        if operation.identity == ACCEPT_AGAIN or (operation.identity == ANCHOR and key.body and not key.content):
-            key.must_accept = True  # Also for an absent key; otherwise an abandoned proposal would remain (R65).
-        elif operation.identity == EVICT:
-            evict(key, operation.steps[0].version)
-        return Result(VALUE, body=key.body)
-    return mutate(key, operation)
+    if not operation.is_read:
+        return mutate(key, operation)
+    if operation.identity:
+        _run_internal_read(key, operation)
+    elif key.is_locked:
+        mark("read-finds-lock")
+        return LOCKED
+    return Result(VALUE, body=key.body)
+
+
+def _run_internal_read(key: WorkingState, operation: Operation) -> None:
+    """Do the work of a read with which the node itself recovers, purges or evicts the key."""
+    is_tombstone = bool(key.body) and not key.content
+    if operation.identity == ACCEPT_AGAIN:
+        key.must_accept = True  # also for an absent key, or an abandoned proposal would remain (R65)
+    elif operation.identity == ANCHOR and is_tombstone:
+        key.must_accept = True  # a purge begins when all replicas accept the tombstone at one ballot (R35)
+    elif operation.identity == EVICT:
+        evict(key, operation.steps[0].version)
 
 
 def evict(key: WorkingState, version: Version) -> None:
@@ -186,22 +219,29 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
 
     A transaction's write to its primary key also goes through this function.
     """
-    # This comes first, because the rejection of a late retry would add a row too (R110).
-    if not (operation.may_add_row or key.body or operation.was_proposed):
-        # A final result saves the client its backoff, which would delay a batch's deletes of stored keys. The result
-        # of a retry says nothing about the earlier attempts, so it needs no record (R21).
+    # Full disks have no room for the tombstone of a key that has no row. This check comes first, because the rejection
+    # of a late retry would add a row too (R110).
+    lacks_room = not operation.may_add_row and not key.body
+    if lacks_room and not operation.was_proposed:
+        # A first attempt fails for good, because its client's backoff would delay the deletes that do free space. For
+        # a retry, the result says nothing about the earlier attempts, so it need not be recorded (R21).
         return Result(NOT_APPLIED, code=codes.OVERLOADED, is_final=operation.is_first_try)
+
+    # A write that has run must not run again. A fence only ends earlier runs of a transaction, so it is no result.
     known = key.dedup_table.find(operation.series, operation.sequence)
     if known is not None and known.result != dedup.FENCED:
         return _answer_retry(key, operation, known)
     if key.dedup_table.is_acknowledged(operation.series, operation.sequence):
         mark("operation-already-completed")
         return Result(UNKNOWN, code=codes.ALREADY_COMPLETED)
+
     if key.is_locked:
         mark("mutation-finds-lock")
         return LOCKED
     if key.work_bytes >= STEP_BYTES_MAX and operation.part is None:
         return LOCKED  # More work would block the node, so the operation waits for the next round (R221).
+
+    # The write may run only if the table would still show an earlier attempt, and can record this one (R24).
     if max(key.ballot_ms, key.now_ms) > operation.deadline_ms:
         return _reject_late(key, operation)
     if key.dedup_table.may_have_forgotten(operation.created_at_ms, operation.deadline_ms, key.ballot_ms):
@@ -220,16 +260,23 @@ def mutate(key: WorkingState, operation: Operation) -> Result:
 def _answer_retry(key: WorkingState, operation: Operation, known: dedup.Completed) -> Result:
     """Return the result of an operation whose outcome is already `known`, in the form that its call expects."""
     result = _repeat(key, known)
-    op = operation.steps[0].crdt_op
-    if op is not None and known.result == dedup.ADDED:
-        return Result(APPLIED, _counter_at(key, split_sum(known.version)[1], operation.created_at_ms))
-    if op is not None and result.kind == APPLIED and operation.is_converted:
-        return Result(APPLIED, key.body)
-    if op is not None and result.kind == APPLIED and (op.action != PUT or _is_current(key, result.version)):
-        return Result(APPLIED, merged_version(key, op))
-    if known.result == dedup.APPLIED and operation.steps[0].check == CHECK_STILL_ABSENT:
-        result = Result(APPLIED, filled_version(operation.steps[0], operation.created_at_ms, known.version))
-    return _with_expiry(key, result.payload) if result.kind == APPLIED and _keeps_expiry(operation) else result
+    if result.kind != APPLIED:
+        return result
+    step = operation.steps[0]
+
+    # The table holds neither values nor timestamps, so the rest of the reply is rebuilt from the key and the request.
+    if (crdt_op := step.crdt_op) is not None:
+        if known.result == dedup.ADDED:
+            _, total = split_sum(known.version)
+            return Result(APPLIED, _counter_at(key, total, operation.created_at_ms))
+        # A put must not return the version of a later change, which its client could then overwrite unseen.
+        returns_version = crdt_op.action == PUT and not operation.is_converted
+        if not returns_version or _is_current(key, result.version):
+            return _crdt_result(key, operation, crdt_op)
+    has_filled_missing_key = known.result == dedup.APPLIED and step.check == CHECK_STILL_ABSENT
+    if has_filled_missing_key:
+        result = Result(APPLIED, filled_version(step, operation.created_at_ms, known.version))
+    return _with_expiry(key, result.payload) if _keeps_expiry(operation) else result
 
 
 def _repeat(key: WorkingState, known: Completed) -> Result:
@@ -242,8 +289,8 @@ def _repeat(key: WorkingState, known: Completed) -> Result:
     if known.result == dedup.REFUSED:
         mark("retry-finds-conflict")
         return Result(CONFLICT, body=key.body)
-    is_known = known.result in (dedup.APPLIED, dedup.ADDED)
-    return Result(APPLIED, known.version if is_known else key.reported_version)
+    has_own_version = known.result in (dedup.APPLIED, dedup.ADDED)
+    return Result(APPLIED, known.version if has_own_version else key.reported_version)
 
 
 def _reject_late(key: WorkingState, operation: Operation) -> Result:
@@ -304,18 +351,24 @@ def _counter_at(key: WorkingState, total: int, created_at_ms: int) -> bytes:
 
 
 def _execute(key: WorkingState, operation: Operation) -> Result:
+    """Check a write's preconditions, apply it, and record its outcome."""
     steps = operation.steps
     outcome, version = key.edit(steps, operation.created_at_ms)
     _remember(key, operation, outcome, version)
     if outcome == dedup.REFUSED:
         return Result(CONFLICT, body=key.body)
     if steps[0].crdt_op is not None:
-        # An eventual put returns the whole value, so a converted one must too.
-        return Result(APPLIED, key.body if operation.is_converted else merged_version(key, steps[0].crdt_op))
+        return _crdt_result(key, operation, steps[0].crdt_op)
     if outcome != dedup.UNCHANGED and _keeps_expiry(operation):
         return _with_expiry(key, version)
     # If nothing changed, return the current version, so that the session cannot read an older value (R49).
     return Result(APPLIED, key.reported_version if outcome == dedup.UNCHANGED else version)
+
+
+def _crdt_result(key: WorkingState, operation: Operation, crdt_op: crdt.CrdtOp) -> Result:
+    """Return the result of a CRDT operation: the key's version for a strong put, and otherwise its whole value."""
+    # An eventual put returns the whole value, so a converted one must too.
+    return Result(APPLIED, key.body if operation.is_converted else merged_version(key, crdt_op))
 
 
 def _keeps_expiry(operation: Operation) -> bool:
@@ -332,9 +385,10 @@ def _with_expiry(key: WorkingState, payload: bytes) -> Result:
 
 
 def _is_repeatable_success(operation: Operation, result: int) -> bool:
-    """Return whether a call that changed nothing returns normally, to a caller who has its id (R23).
+    """Return whether a call that changed nothing looks like a success, and its program can repeat it by its id (R23).
 
-    A repeated removal must not remove an element that was added since. A touch also returns normally if it is refused.
+    For example, a program removes an element that a set lacks. If it repeats the call after another has added that
+    element, the element must stay. A refused touch (`keeps_content`) counts too, because it raises no error.
     """
     return operation.has_supplied_id and (result == dedup.UNCHANGED or operation.steps[0].keeps_content)
 
@@ -347,18 +401,27 @@ def _remember(key: WorkingState, operation: Operation, result: int, version: Ver
     - It is a retry. A delayed earlier attempt could otherwise run after the client has received its reply.
     - Its caller supplied the id, and it succeeds or is a touch.
     """
-    is_no_op = result in (dedup.UNCHANGED, dedup.REFUSED)
-    if is_no_op and operation.is_first_try and operation.part is None and not _is_repeatable_success(operation, result):
-        return
+    if result in (dedup.UNCHANGED, dedup.REFUSED):
+        is_in_transaction = operation.part is not None
+        is_retry = not operation.is_first_try
+        if not (is_in_transaction or is_retry or _is_repeatable_success(operation, result)):
+            return
+    elif result == dedup.APPLIED:
+        step = operation.steps[0]
+        if step.keeps_content:
+            # The table has no space for the timestamp of a touch's version, so a retry gets the current version (R109).
+            result = dedup.UNCHANGED
+            version = dedup.NO_VERSION_PADDED
+        elif step.crdt_op is not None and _adds_to_counter(step.crdt_op) and operation.part is None:
+            # A retry must return this add's own sum, so the table stores that in place of the version (R87).
+            total = crdt.counter_sum(key.body)
+            if abs(total) <= INTEGER_MAX:
+                result = dedup.ADDED
+                version = with_sum(dedup.NO_VERSION_PADDED, total)
     key.must_accept = True
-    if operation.steps[0].keeps_content and result == dedup.APPLIED:
-        # The table has no space for the timestamp of a successor version, so a retry gets the current version (R109).
-        result = dedup.UNCHANGED
-        version = dedup.NO_VERSION_PADDED
-    op = operation.steps[0].crdt_op
-    adds_to_counter = op is not None and op.tag == TAG_COUNTER and op.action == ADD and operation.part is None
-    if adds_to_counter and result == dedup.APPLIED and abs(total := crdt.counter_sum(key.body)) <= INTEGER_MAX:
-        result = dedup.ADDED
-        version = with_sum(dedup.NO_VERSION_PADDED, total)
     outcome = dedup.completed(result, operation.created_at_ms, operation.deadline_ms, version)
     key.dedup_table.record(operation.series, operation.first_incomplete, operation.sequence, outcome)
+
+
+def _adds_to_counter(crdt_op: crdt.CrdtOp) -> bool:
+    return crdt_op.tag == TAG_COUNTER and crdt_op.action == ADD
