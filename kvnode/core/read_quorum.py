@@ -8,7 +8,8 @@ To save bandwidth, a replica replies with a *digest*, which has its versions of 
 towards R once the coordinator holds a state that *covers* it, which means that the replica has nothing to add. The
 coordinator's own state usually covers every reply. Otherwise it fetches the state of the replica that is ahead.
 
-For example, with R = 2 and the coordinator a:
+A read whose replicas agree normally ends in `server.coordinator.optimistic_reads`, and never comes here. Once a digest
+differs, `read_fanout` passes the replies to `ReadReplies`. For example, with R = 2 and the coordinator a:
 
     event                        verdict   the coordinator
     on_state(a, version 1)       WAIT

@@ -117,6 +117,29 @@ def quorum_put() -> RecordedWorld:
 
 
 @scenario
+def quorum_get() -> RecordedWorld:
+    world = cluster()
+    default_put(world, b"red")
+    world.note('All replicas hold "red". A client reads with r=2.')
+    assert world.read(KEY, N1, strong=False, r=2) == b"red"
+    return world
+
+
+@scenario
+def read_repair() -> RecordedWorld:
+    world = cluster()
+    default_put(world, b"red")
+    loss = catch(world, m.Entry, target=N2)
+    applied(world, world.write(KEY, b"green", N3, w=2))
+    loss.stop()
+    world.note('n2 holds "red", and has missed the quorum put of "green". A client reads with r=2.')
+    assert world.read(KEY, N1, strong=False, r=2) == b"green"
+    world.note("A default get at n2 now finds the new value.")
+    assert world.read(KEY, N2, strong=False) == b"green"
+    return world
+
+
+@scenario
 def coordinator_crash() -> RecordedWorld:
     world = cluster(b"red")
     world.note('A client puts "green". The accept for n3 and the reply of n2 are lost.')
@@ -163,17 +186,6 @@ def lose_write_to_n3(world: RecordedWorld) -> None:
     loss = catch(world, m.Entry, target=N3)
     default_put(world, b"red")
     loss.stop()
-
-
-@scenario
-def read_repair() -> RecordedWorld:
-    world = cluster()
-    lose_write_to_n3(world)
-    world.note('n3 has missed "red". A client reads with r=3.')
-    assert world.read(KEY, N1, strong=False, r=3) == b"red"
-    world.note("A default get at n3 now finds the value.")
-    assert world.read(KEY, N3, strong=False) == b"red"
-    return world
 
 
 @scenario

@@ -149,6 +149,8 @@ class WorkingState:
     def edit(self, steps: tuple[Edit, ...], created_at_ms: int) -> tuple[int, Version]:
         """Apply all steps of one operation, or none of them. Return a tuple of an outcome code and the new version.
 
+        A first-write (CHECK_ABSENT) needs a key without a value, and an ETag (CHECK_ETAG) a value with that version.
+
         The outcome code is one of these constants from `dedup`:
         - APPLIED: the key has changed.
         - UNCHANGED: the steps changed nothing.

@@ -1,7 +1,11 @@
 """The usual case of a quorum read or a strong read: the other replicas confirm the local copy (R238).
 
-The coordinator takes its own value, and asks other replicas for digests. Once enough of them are equal to its own, it
-returns that value. There is nothing to fetch, choose or repair then, so the read needs only a bitmask of the replies.
+The coordinator takes its own value, and asks other replicas for *digests*, which have their versions but no value. For
+example, with N = 3 and R = 2, it has version 7, and `OptimisticReads.on_digest` receives the first reply:
+
+    version 7        Two replicas agree, so it returns its value. There is nothing to fetch, choose or repair.
+    version 6 or 8   It falls back to `read_fanout`, for which `core.read_quorum` picks the value and the read repairs.
+
 A `Get` and each key of a `GetMany` are read in this way, and those that arrive together share messages (R97).
 
     The read   Asks                                    If a digest differs
