@@ -9,6 +9,8 @@ between two strong writes. Unlike a conversion, a turn can be given up at any ti
 
 Without the hold, a busy key would overtake each new version too. A turn only delays requests, so it cannot apply a
 write twice: the client alone decides whether the version may change.
+
+docs/development/decisions/0017-conversions-and-turns.md explains why both mechanisms exist.
 """
 
 from __future__ import annotations
