@@ -1,20 +1,23 @@
 """Decides which of a program's calls get which fault. `kvnode.testing.history.injector` carries the faults out.
 
 The client hides most faults of nodes, so a program's `except` branches hardly run. These faults disturb the call
-itself, as FoundationDB's client option "buggify" does. Each line of the program goes through three stages:
+itself, as FoundationDB's client option "buggify" does. Each of the program's `sites` goes through three stages:
 
-1. Its first call is only delayed, so that a line that prepares or checks the data once gets no error.
-2. It gets each other fault once, with an undisturbed call between two errors.
+1. The first call of its line is only delayed, so that a line that prepares or checks the data once gets no error.
+2. It gets each other fault once. The lost reply comes first, because a short run may have room for only one.
 3. It gets random faults at a falling rate. Any loop of retries therefore ends, however many calls one attempt has.
+
+A site never gets two errors in a row, and `retries` get none.
 
 The program's processes share this state, or a short process would never get beyond the first stage. They find it in a
 private directory, which they join like a recording:
 
     call-faults   the seed, and the addresses of the cluster
-    lines         a byte that is 1 while the faults last, the number of lines, and a hash table with their states
+    lines         a byte that is 1 while the faults last, the number of rows, and a hash table with the sites' states
+    sites         one line for each site that has made a call
     injections    one line for each fault that a call has met
 
-The table has no lock. In a race between two processes, a line at worst gets a fault twice.
+The table has no lock. In a race between two processes, a site at worst gets a fault twice.
 """
 
 from __future__ import annotations
@@ -34,38 +37,52 @@ from zlib import crc32
 import msgspec
 
 from kvclient.internal import recording, runtime
+from kvnode.local import sites
 from kvnode.local.fault_log import FaultLog
 from kvnode.local.injections import KINDS, Injection, Kind, last_faults
+from kvnode.local.retries import Retries
+from kvnode.local.sites import Site, SiteCall
 
-LINES_MAX: Final = 4096
-"""The size of the table. Further lines share their state with others."""
+ROWS_MAX: Final = 16_384
+"""The size of the table. Further sites share their state with others."""
 INJECTIONS_BYTES_MAX: Final = 16 << 20
 """The size of the list of injections, about 100,000 of them, at which no further call gets a fault."""
-ERRORS_IN_A_ROW_MAX: Final = 2
+FAMILIES_MAX: Final = 8
+"""If the keys of one method begin with more different words, the further ones are probably names."""
 FIRST_SHARE: Final = 0.25
 HALVING_CALLS: Final = 40
-"""The number of a line's calls after which its share of random faults is half of `FIRST_SHARE`."""
+"""The number of a site's calls after which its share of random faults is half of `FIRST_SHARE`."""
 _SETTINGS: Final = "call-faults"
 _INJECTOR: Final = "kvnode.testing.history.injector"
 _PROBES_MAX: Final = 16
 _COUNT: Final = slice(1, 5)
-_ROW: Final = struct.Struct("IIQBB")
+_ROW: Final = struct.Struct("IIQIB??")
 _BITS: Final = {kind: 1 << number for number, kind in enumerate(KINDS)}
+_ERRORS: Final = ("refusal", "lost request", "lost reply")
 _decode: Final = msgspec.json.Decoder(Injection).decode
 
 _opened: Final[dict[Path, CallFaults]] = {}
 
 
-class _Line(NamedTuple):
+class _Row(NamedTuple):
     """A row of the table."""
 
     hashed: int
     number: int
     """Its place in the order of first calls. Unlike its name, this stays the same if the user adds a `print`."""
     calls: int = 0
+    errors: int = 0
     given: int = 0
     """A bit for each kind of fault that it has had."""
-    errors_in_a_row: int = 0
+    has_just_failed: bool = False
+    was_put_back: bool = False
+
+    def after(self, kind: Kind | None) -> _Row:
+        """Return the row after a call with this fault."""
+        given = self.given | (_BITS[kind] if kind else 0)
+        errors = self.errors + (kind in _ERRORS)
+        has_failed = kind not in (None, "delay")
+        return _Row(self.hashed, self.number, self.calls + 1, errors, given, has_failed)
 
 
 class CallFaults:
@@ -87,6 +104,7 @@ class CallFaults:
         """The event loop of a simulated cluster. All simulations have the same addresses."""
         self._injections: list[Injection] = []
         self._read_bytes = 0
+        self._retries = Retries()
 
     @property
     def is_active(self) -> bool:
@@ -97,43 +115,88 @@ class CallFaults:
         """Give no further call a fault, in any process."""
         self._table[0] = 0
 
-    def draw(self, line: str, possible: Collection[Kind]) -> Kind | None:
-        """Count a call of `line`, and return its fault, which is one of `possible`."""
-        offset, (hashed, number, calls, given, errors) = self._find(line)
-        rng = random.Random(f"{self._seed} {number} {calls}")
-        untried = [kind for kind in possible if not given & _BITS[kind]]
-        kind: Kind | None = None
-        if not calls:
-            kind = "delay" if "delay" in possible else None
-        elif untried:
-            kind = None if errors else rng.choice(untried)
-        elif errors < ERRORS_IN_A_ROW_MAX and rng.random() < FIRST_SHARE / (1 + calls / HALVING_CALLS):
-            kind = rng.choice(list(possible))
-        errors = 0 if kind in (None, "delay") else errors + 1
-        self._save(offset, _Line(hashed, number, calls + 1, given | (_BITS[kind] if kind else 0), errors))
+    def family(self, line: str, key: str) -> str:
+        """Return the family of a key of the gateway's or the command line's method `line`."""
+        family = sites.family(key)
+        if family != sites.ANY and not self._row((line, family)).calls:
+            # Whole keys count apart from prefixes, so that "ada" and "bob" leave room for "order*".
+            families = (line, family.endswith(sites.ANY))
+            if self._row(families).calls >= FAMILIES_MAX:
+                return sites.ANY
+            self._count(families)
+            self._count((line, family))
+        return family
+
+    def draw(self, call: SiteCall, possible: Collection[Kind]) -> Kind | None:
+        """Count a call, and return its fault, which is one of `possible`."""
+        row = self._row(call.site)
+        if not row.calls:
+            with suppress(OSError), (self._directory / "sites").open("ab", buffering=0) as file:
+                file.write(msgspec.json.encode((call.site, "lost reply" in possible)) + b"\n")
+            row = self._row(_whole_line(call.site))  # or a helper that many lines call once would get no error
+        kind = self._choose(row, possible, is_retry=self._retries.spares(call))
+        self._count(_whole_line(call.site), kind)
+        if self._count(call.site, kind).has_just_failed:
+            self._retries.expect(call)
         return kind
 
-    def put_back(self, line: str, kind: Kind) -> None:
-        """Keep a fault for the line's next call, because this call has failed by itself."""
-        offset, row = self._find(line)
-        self._save(offset, row._replace(given=row.given & ~_BITS[kind], errors_in_a_row=0))
+    def _choose(self, row: _Row, possible: Collection[Kind], *, is_retry: bool) -> Kind | None:
+        if not row.calls:
+            return "delay" if "delay" in possible else None
+        if is_retry or row.has_just_failed:
+            return None
+        rng = random.Random(f"{self._seed} {row.number} {row.calls}")
+        if untried := [kind for kind in possible if not row.given & _BITS[kind]]:
+            # A site that never writes anything has no reply to lose, and must still get the other faults.
+            return "lost reply" if "lost reply" in untried and not row.was_put_back else rng.choice(untried)
+        share = FIRST_SHARE / (1 + row.calls / HALVING_CALLS)
+        return rng.choice(list(possible)) if rng.random() < share else None
 
-    def _find(self, line: str) -> tuple[int, _Line]:
-        """Return the offset of a line's row, and the row."""
-        hashed = crc32(line.encode(errors="replace")) or 1
+    def put_back(self, call: SiteCall, kind: Kind) -> None:
+        """Keep a fault for the site's next call, because this call has failed by itself."""
+        self._retries.cancel(call)
+        for name in (call.site, _whole_line(call.site)):
+            offset, row = self._find(name)
+            given = row.given & ~_BITS[kind]
+            errors = max(0, row.errors - (kind in _ERRORS))
+            self._save(offset, row._replace(given=given, errors=errors, has_just_failed=False, was_put_back=True))
+
+    def spared(self) -> list[Site]:
+        """Return the sites that have got no error, with those that write first."""
+        writes: dict[Site, bool] = {}
+        for line in (self._directory / "sites").read_bytes().splitlines():
+            with suppress(msgspec.DecodeError):  # a full disk has cut it short
+                site, is_write = msgspec.json.decode(line, type=tuple[Site, bool])
+                writes[site] = is_write
+        return sorted((site for site in writes if not self._row(site).errors), key=lambda site: not writes[site])
+
+    def _row(self, name: object) -> _Row:
+        return self._find(name)[1]
+
+    def _count(self, name: object, kind: Kind | None = None) -> _Row:
+        """Count a call in the row for `name`, and return that row."""
+        offset, row = self._find(name)
+        if not row.calls:
+            row = row._replace(number=int.from_bytes(self._table[_COUNT]) + 1)
+            self._table[_COUNT] = row.number.to_bytes(4)
+        row = row.after(kind)
+        self._save(offset, row)
+        return row
+
+    def _find(self, name: object) -> tuple[int, _Row]:
+        """Return the offset of the row for `name`, and the row."""
+        hashed = crc32(repr(name).encode()) or 1
         probes = 0
         while True:
-            offset = _COUNT.stop + (hashed + probes) % LINES_MAX * _ROW.size
-            row = _Line(*_ROW.unpack_from(self._table, offset))
+            offset = _COUNT.stop + (hashed + probes) % ROWS_MAX * _ROW.size
+            row = _Row(*_ROW.unpack_from(self._table, offset))
             if not row.hashed:
-                number = int.from_bytes(self._table[_COUNT]) + 1
-                self._table[_COUNT] = number.to_bytes(4)
-                return offset, _Line(hashed, number)
+                return offset, _Row(hashed, number=0)
             if row.hashed == hashed or probes == _PROBES_MAX:
                 return offset, row
             probes += 1
 
-    def _save(self, offset: int, row: _Line) -> None:
+    def _save(self, offset: int, row: _Row) -> None:
         self._table[offset : offset + _ROW.size] = _ROW.pack(*row)  # `pack_into` would clear the row first
 
     def note(self, kind: Kind, method: str, site: str, error: str = "") -> None:
@@ -157,6 +220,11 @@ class CallFaults:
         return self._injections
 
 
+def _whole_line(site: Site) -> str:
+    """Return the name of the row that counts a line's calls from all of its callers."""
+    return f"{site.line} {site.method}"
+
+
 def opened(directory: Path) -> CallFaults:
     """Return the faults that all clients of this process share. Raises OSError."""
     return _opened.get(directory) or _opened.setdefault(directory, CallFaults(directory))
@@ -168,8 +236,9 @@ def injecting(log: FaultLog, seed: int, loop: object = None) -> Iterator[CallFau
     directory = Path(tempfile.mkdtemp(prefix="kvnode-faults-")).absolute()
     process = os.getpid()
     (directory / _SETTINGS).write_bytes(msgspec.json.encode((str(seed), log.addresses)))
-    (directory / "lines").write_bytes(b"\1".ljust(_COUNT.stop + LINES_MAX * _ROW.size, b"\0"))
+    (directory / "lines").write_bytes(b"\1".ljust(_COUNT.stop + ROWS_MAX * _ROW.size, b"\0"))
     (directory / "injections").touch()
+    (directory / "sites").touch()
     faults = opened(directory)
     faults.clock_s = log.clock_s
     faults.loop = loop

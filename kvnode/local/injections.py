@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Final, Literal, NamedTuple
 
-from kvnode.util.sanitize import sanitize_line
+from kvnode.local.sites import shown
 
 LAST_MAX: Final = 3
 
@@ -37,10 +35,7 @@ class Injection(NamedTuple):
     @property
     def line(self) -> str:
         """The program's line, relative to the working directory."""
-        site = self.site or "an unknown line"
-        with suppress(OSError):
-            site = site.removeprefix(os.path.join(os.getcwd(), ""))
-        return sanitize_line(site)
+        return shown(self.site or "an unknown line")
 
     def __str__(self) -> str:
         return _TEXTS[self.kind].format(call=f"`{self.method}` at {self.line}", error=self.error)

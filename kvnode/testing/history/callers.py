@@ -11,12 +11,12 @@ import os
 import sys
 import sysconfig
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import lru_cache, partial
 from inspect import CO_COROUTINE
-from itertools import count
+from itertools import count, dropwhile
 from types import FrameType
 from typing import Any, Final
 from weakref import WeakKeyDictionary, ref
@@ -45,12 +45,11 @@ def origin() -> Origin:
     given = inherited.get()
     if given is not None and given.is_lock:
         return given
-    loop = asyncio._get_running_loop()
-    task = None if loop is None else asyncio.current_task(loop)
+    task = _current_task()
     caller = threading.current_thread() if task is None else task
     callers, waiters = _chains.get(caller) or _chain(caller)
-    if request := current_request.name.get():
-        return Origin(callers, request, is_anonymous=True)
+    if request := current_request.served.get():
+        return Origin(callers, request.name, is_anonymous=True)
     frame = sys._getframe(1)
     outer = frame.f_back
     # Usually the program itself has called. In a task, a frame that is no coroutine may be the event loop's.
@@ -71,12 +70,58 @@ def _command() -> str:
     return "kvnode" if context is None else f"kvnode {context.command.name}"
 
 
-def _site_in_task(frame: FrameType, task: asyncio.Task[Any], waiters: list[ref[Any]]) -> str:
+def full_origin() -> Origin:
+    """Return `origin` with its `called_from`, which costs a walk of the whole stack."""
+    found = origin()
+    if found.is_anonymous or found is inherited.get():
+        return found
+    frames = [frame for frame in _stack(sys._getframe(1)) if _source(frame.f_code.co_filename)[0]]
+    outwards = list(dropwhile(lambda frame: _site([frame]) != found.site, frames))
+    # A test runner or a framework is no caller that the user would recognize.
+    own = (frame for frame in _beyond_function(outwards) if not _source(frame.f_code.co_filename)[1])
+    return found._replace(called_from=_site(own))
+
+
+def _stack(frame: FrameType) -> Iterator[FrameType]:
+    """Yield the frames of this thread or task from `frame` outwards, and then those of the tasks that wait for it."""
+    task = _current_task()
+    if task is None:
+        yield from _running(frame, None)
+        return
+    yield from _running_in_task(frame, task)
+    for reference in _chains[task][1]:
+        waiter = reference()
+        if isinstance(waiter, asyncio.TaskGroup):  # its parent runs on, so that line would depend on the timing
+            return
+        if isinstance(waiter, asyncio.Task):
+            yield from _suspended(waiter)
+
+
+def _beyond_function(frames: list[FrameType]) -> list[FrameType]:
+    """Return the callers of the first frame. A lambda or comprehension is part of the function that contains it."""
+    own = 0
+    for number, frame in enumerate(frames):
+        code = frames[own].f_code
+        if code.co_name.startswith("<") and code in frame.f_code.co_consts:
+            own = number
+    return frames[own + 1 :]
+
+
+def _current_task() -> asyncio.Task[Any] | None:
+    loop = asyncio._get_running_loop()
+    return None if loop is None else asyncio.current_task(loop)
+
+
+def _running_in_task(frame: FrameType, task: asyncio.Task[Any]) -> Iterator[FrameType]:
     last = getattr(task.get_coro(), "cr_frame", None)
     frames = _running(frame, last)
     if last is None:  # a compiled coroutine has no frame that would mark the event loop's
-        frames = (frame for frame in frames if frame.f_code.co_flags & CO_COROUTINE)
-    site = _site(frames)
+        return (frame for frame in frames if frame.f_code.co_flags & CO_COROUTINE)
+    return frames
+
+
+def _site_in_task(frame: FrameType, task: asyncio.Task[Any], waiters: list[ref[Any]]) -> str:
+    site = _site(_running_in_task(frame, task))
     for reference in waiters:
         if not site and isinstance(waiter := reference(), asyncio.Task):
             site = _site(_suspended(waiter))
@@ -86,7 +131,7 @@ def _site_in_task(frame: FrameType, task: asyncio.Task[Any], waiters: list[ref[A
 def context_with_origin() -> Context:
     """Return a copy of this context, for a call that another thread is about to take over."""
     context = copy_context()
-    context.run(inherited.set, origin())
+    context.run(inherited.set, full_origin())
     return context
 
 
@@ -144,7 +189,7 @@ def _suspended(task: asyncio.Task[Any]) -> Iterator[FrameType]:
     return reversed(frames)
 
 
-def _site(frames: Iterator[FrameType]) -> str:
+def _site(frames: Iterable[FrameType]) -> str:
     """Return the innermost line of the program, or else that of an installed package, such as a framework."""
     fallback = ""
     for frame in frames:

@@ -21,6 +21,7 @@ from kvclient.ops.requests.context import ClientContext
 from kvclient.recording import Step
 from kvnode.local.call_faults import CallFaults
 from kvnode.local.injections import Kind
+from kvnode.local.sites import SiteCall
 
 DELAY_S: Final = 0.25
 LOST_LOCK_S: Final = 1.0
@@ -54,10 +55,7 @@ class Disturbance:
     faults: CallFaults
     context: ClientContext
     kind: Kind
-    method: str
-    site: str
-    line: str
-    """The name under which the fault was drawn."""
+    call: SiteCall
     lease: Lease | None
 
     @property
@@ -98,15 +96,15 @@ class Disturbance:
 
     def noted(self, error: KvError) -> KvError:
         """Record that the program gets `error`, and return it."""
-        self.faults.note(self.kind, self.method, self.site, type(error).__name__)
+        self.faults.note(self.kind, self.call.site.method, self.call.site.line, type(error).__name__)
         return error
 
     def put_back(self) -> None:
-        """Leave the fault to the line's next call, because this one has written nothing."""
-        self.faults.put_back(self.line, self.kind)
+        """Leave the fault to the site's next call, because this one has written nothing."""
+        self.faults.put_back(self.call, self.kind)
 
     async def _pause(self, timeout_s: float) -> None:
-        self.faults.note(self.kind, self.method, self.site)
+        self.faults.note(self.kind, self.call.site.method, self.call.site.line)
         await self.context.pool.enter_loop()
         longest_s = LOST_LOCK_S if self.kind == "lost lock" else DELAY_S
         await asyncio.sleep(min(longest_s, timeout_s * DELAY_SHARE_MAX) * self.faults.rng.uniform(0.5, 1))

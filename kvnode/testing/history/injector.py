@@ -7,15 +7,15 @@ reply was lost has succeeded. Only the program's own call is disturbed, never th
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence, Sized
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial, wraps
 from inspect import signature
 from pathlib import Path
 from typing import Any, Final, cast
+from weakref import WeakKeyDictionary
 
 from kvclient import EtagMismatch, Item, Kv, KvError, Lease, NotConnected, OperationId, OutcomeUnknown, Store, tasks
 from kvclient.call_kinds import CALLS, Shape
@@ -30,12 +30,14 @@ from kvclient.wire.client_messages import Applied
 from kvnode.local import call_faults
 from kvnode.local.call_faults import CallFaults
 from kvnode.local.injections import Kind
+from kvnode.local.sites import Site, SiteCall
 from kvnode.testing.history import callers
 from kvnode.testing.history.calls import Arguments, CallObserver
 from kvnode.testing.history.disturbance import Disturbance, unknown
 from kvnode.testing.history.log import Log
 from kvnode.testing.history.recorder import Recorder
 from kvnode.testing.history.records import Origin
+from kvnode.util import current_request
 
 copy_context = callers.context_with_origin
 
@@ -43,7 +45,6 @@ _READ: Final[tuple[Kind, ...]] = ("delay", "refusal")
 _REPEATED_WRITE: Final[tuple[Kind, ...]] = ("delay", "lost request", "lost reply")
 _WRITE: Final[tuple[Kind, ...]] = (*_REPEATED_WRITE, "refusal")
 _EXPIRED_S: Final = 0.001
-_AFTER_FIRST_WORD: Final = re.compile(r"[^A-Za-z].*", re.DOTALL)
 
 
 @dataclass
@@ -58,6 +59,15 @@ class _Outer:
     """The fault that hides the outcome of an `update`, and the id for its write."""
 
 
+@dataclass
+class _Request:
+    """A request to the gateway. It counts as one call at each of its sites, and gets at most one fault."""
+
+    sites: set[Site] = field(default_factory=set)
+    has_fault: bool = False
+
+
+_requests: Final[WeakKeyDictionary[current_request.Request, _Request]] = WeakKeyDictionary()
 _outer: Final[ContextVar[_Outer | None]] = ContextVar("the program's call", default=None)
 _leases: Final[dict[Lease, tuple[int, CallFaults]]] = {}
 """The locks of this process, each with the thread or task that holds it."""
@@ -141,13 +151,15 @@ class Injector:
         lease = next((each for each in held if not each.lost), None)
         if lease is not None and "lost reply" in possible:
             possible = (*possible, "lost lock")
-        site = origin.site
-        if origin.is_anonymous and isinstance(key, str):
-            # The line is unknown, but "order-7" and "order-8" probably come from the same, and "stock" from another.
-            site += f" ({_AFTER_FIRST_WORD.sub('*', key.rpartition('||')[2]):.40})"
-        line = f"{site} {method}"
-        kind = faults.draw(line, possible)
-        return kind and Disturbance(faults, self._context, kind, method, site, line, lease)
+        call = _site_call(faults, method, origin, key)
+        served = current_request.served.get()
+        request = _Request() if served is None else _requests.setdefault(served, _Request())
+        if request.has_fault or call.site in request.sites:
+            return None
+        kind = faults.draw(call, possible)
+        request.sites.add(call.site)
+        request.has_fault = kind is not None
+        return kind and Disturbance(faults, self._context, kind, call, lease)
 
     def _wrap_call(self, store: Store, method: str) -> Callable[..., Any]:
         real = getattr(store, method)
@@ -163,7 +175,7 @@ class Injector:
                 outer.countdown -= 1
                 if outer.countdown:
                     return await run()
-            own = _Outer(method, callers.origin()) if outer is None else _Outer(outer.method, outer.origin)
+            own = _Outer(method, callers.full_origin()) if outer is None else _Outer(outer.method, outer.origin)
             with _inside(own):
                 if CALLS[method].shape is Shape.SINGLE:
                     return await self._call(store, method, own, key, run)
@@ -284,7 +296,7 @@ class Injector:
         @wraps(real)
         def call(*arguments: Any, **options: Any) -> Any:
             listing = real(*arguments, **options)  # validates the arguments
-            fault = None if _outer.get() else self.draw(method, callers.origin(), ["refusal"])
+            fault = None if _outer.get() else self.draw(method, callers.full_origin(), ["refusal"])
             return listing if fault is None else _refused(fault)
 
         return call
@@ -294,7 +306,7 @@ class Injector:
         self, name: bytes, hold: AbstractAsyncContextManager[Lease], *, may_fail: bool
     ) -> AsyncIterator[Lease]:
         """Hold a lock, which its holder's writes may lose."""
-        origin = callers.origin()
+        origin = callers.full_origin()
         if may_fail and (fault := self.draw("lock", origin, ["refusal"])):
             raise fault.refusal(needs_quorum=False)
         async with self.inner.lock(name, hold, may_fail=may_fail) as lease:
@@ -307,6 +319,16 @@ class Injector:
     def transaction(self, lease: Lease | None, timeout_s: float) -> TransactionObserver:
         """Disturb an `atomically` or a `snapshot`."""
         return _Transaction(self, self.inner.transaction(lease, timeout_s), lease, timeout_s)
+
+
+def _site_call(faults: CallFaults, method: str, origin: Origin, key: object) -> SiteCall:
+    if isinstance(key, Mapping):  # a transaction
+        key = min(map(str, key), default="")
+    name = key if isinstance(key, str) else ""
+    line = origin.site
+    if origin.is_anonymous and name:
+        line += f" ({faults.family(line, name)})"
+    return SiteCall(Site(line, method, origin.called_from), name, origin.callers)
 
 
 def _is_valid(store: Store, method: str, run: partial[Any]) -> bool:
@@ -350,7 +372,7 @@ class _Transaction:
     def _draw(self, method: str, possible: Sequence[Kind]) -> Disturbance | None:
         if self._lease is not None and self._lease.lost:  # the client reports the loss, whatever else goes wrong
             return None
-        return self._injector.draw(method, callers.origin(), possible)
+        return self._injector.draw(method, callers.full_origin(), possible)
 
     async def read(self, name: bytes, step: Step[bytes]) -> bytes:
         run = partial(self._inner.read, name, step)

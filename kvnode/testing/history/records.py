@@ -43,6 +43,8 @@ class Origin(NamedTuple):
     """Whether the client makes the call to acquire, renew or release a lock."""
     is_anonymous: bool = False
     """Whether the gateway or the command line makes the call, for callers that cannot be told apart."""
+    called_from: str = ""
+    """The line that called the function of `site`. Only `callers.full_origin` looks for it."""
 
 
 class Settings(NamedTuple):
