@@ -80,6 +80,8 @@ async def serve(
     """
 
     def stop() -> None:
+        if settings.ignore_shutdown:
+            return
         if not settings.allow_shutdown:
             raise errors.no_shutdown()
         stopped.set()

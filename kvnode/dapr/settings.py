@@ -78,6 +78,8 @@ class GatewaySettings:
     """The token that callers must send as `dapr-api-token`. "" disables authentication."""
     allow_shutdown: bool = False
     """Whether a request may stop the gateway (`POST /v1.0/shutdown`)."""
+    ignore_shutdown: bool = False
+    """Whether such a request succeeds without any effect, as under `kvnode chaos`."""
     bounds: Bounds = Bounds()
 
 

@@ -30,7 +30,7 @@ def _variables(http_port: int, grpc_port: int) -> dict[str, str]:
         "DAPR_HTTP_PORT": str(http_port),
         "DAPR_GRPC_PORT": str(grpc_port),
         "DAPR_HTTP_ENDPOINT": f"http://{HOST}:{http_port}",
-        "DAPR_GRPC_ENDPOINT": f"{HOST}:{grpc_port}",
+        "DAPR_GRPC_ENDPOINT": f"http://{HOST}:{grpc_port}",  # the .NET SDK requires the scheme
         **{name: HOST for name in _HOST_VARIABLES if name in os.environ},
     }
 
@@ -55,6 +55,7 @@ def running(directory: Path, http_port: int | None, cluster_file: Path | None) -
     free = configuration.load(saved).gateway
     http_port = http_port or free.http_port
     command = [sys.executable, "-P", "-m", "kvnode", "gateway", f"--config={saved}", f"--http-port={http_port}"]
+    command.append("--ignore-shutdown")  # a job may stop its sidecar, but its next run needs this one
     if cluster_file is not None:
         given = configuration.load(cluster_file).gateway
         options = {"--app-id": given.app_id, "--resources-path": given.resources_path}

@@ -59,7 +59,14 @@ def _validate_setting(context: click.Context, parameter: click.Parameter, text: 
     help="Directory of Dapr component files that define additional stores.",
 )
 @click.option("--allow-shutdown", is_flag=True, help="Allow a request to /v1.0/shutdown to stop the gateway.")
-def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **overrides: str | int | None) -> None:
+@click.option("--ignore-shutdown", is_flag=True, hidden=True)
+def gateway(
+    config: Path | None,
+    data_dir: Path | None,
+    allow_shutdown: bool,
+    ignore_shutdown: bool,
+    **overrides: str | int | None,
+) -> None:
     """Serve Dapr's state, lock and configuration APIs over HTTP and gRPC, backed by a cluster.
 
     Programs in any language can use the cluster through the gateway, either with a Dapr SDK (no sidecar is needed) or
@@ -75,7 +82,7 @@ def gateway(config: Path | None, data_dir: Path | None, allow_shutdown: bool, **
     table = replace(table, connections_max=gateway_connections(table.connections_max, len(loaded.nodes)))
     _use_gateway_credentials(loaded)
     loaded = replace(loaded, gateway=table)
-    settings = _settings(loaded, allow_shutdown=allow_shutdown)
+    settings = replace(_settings(loaded, allow_shutdown=allow_shutdown), ignore_shutdown=ignore_shutdown)
 
     import uvloop
 
