@@ -13,7 +13,8 @@ most 1 s). `kvnode lock` passes on HUP, INT, QUIT, TERM, USR1, USR2 and ALRM. It
 after signal N, 127 if the command is not found, and 126 if it cannot be started.
 
 `kvnode chaos` runs its program in the same way, but without a deadline. The program gets SIGTERM before its
-descendants, which it may need for a last check, and its exit code counts.
+descendants, which it may need for a last check, and its exit code counts. A launcher such as `npm start` dies of that
+signal and leaves one child, which is then treated as the program.
 """
 
 from __future__ import annotations
@@ -37,6 +38,8 @@ BLOCKED: Final = (*FORWARDED, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
 LOST: Final = 1
 TERMINATED: Final = 128 + signal.SIGTERM
 """The exit code for a command without a lock that was stopped, unless it has chosen its own."""
+STOPPED: Final = (TERMINATED, 128 + signal.SIGINT)
+"""The exit codes that are no result of a stopped command. Many services handle SIGTERM as they do Ctrl-C."""
 NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
 LINGER_S: Final = 0.5
@@ -170,9 +173,26 @@ def _parents() -> dict[int, int]:
         return {int(process): int(parent) for process, parent in rows if int(process) != ps.pid}
     parents = {}
     for name in filter(str.isdigit, os.listdir("/proc")):
-        with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as stat:  # the process may have ended
-            parents[int(name)] = int(stat.read().rpartition(b")")[2].split()[1])
+        with suppress(OSError, IndexError):  # the process may have ended
+            parents[int(name)] = int(_status(int(name))[1])
     return parents
+
+
+def _children() -> set[int]:
+    return {process for process, parent in _parents().items() if parent == os.getpid()}
+
+
+def _is_zombie(process: int) -> bool:
+    """Return whether a process has ended, but its parent has not collected its exit code. Needs /proc."""
+    with suppress(OSError, IndexError):
+        return _status(process)[0] == b"Z"
+    return False
+
+
+def _status(process: int) -> list[bytes]:
+    """Return the fields of /proc/PID/stat that follow the name: the state, the parent's id, and others."""
+    with open(f"/proc/{process}/stat", "rb") as stat:
+        return stat.read().rpartition(b")")[2].split()
 
 
 class _Watchdog:
@@ -221,17 +241,24 @@ class _Watchdog:
         if code is not None:
             self._wait_until_empty(LINGER_S, self._job.warning_s)
         goes_first = code is None and not self._job.has_lock
+        orphans: set[int] = set()
         if goes_first:
-            self._terminate(process)
+            process, orphans = self._terminate_program(process)
         terminated = tree.send(signal.SIGTERM, spared=process if goes_first else 0)
         self._wait_until_empty(GRACE_S, 0)
         last_code = tree.exit_codes[process]
+        may_have_failed = any(tree.exit_codes[each] not in (0, *STOPPED) for each in orphans)
         survivors = tree.kill()
         # Report last, because a write to stderr can block.
         if code is None and self._job.has_lock:
             _notice(f"lost the lock; terminated {command[0]}")
         elif last_code is None:
             _notice(f"killed {command[0]}, which still ran {2 * GRACE_S:g} s after SIGTERM; its result is unknown")
+        elif may_have_failed:
+            _notice(
+                f"the program's result is unknown, because SIGTERM killed {command[0]}, and a process that it left may"
+                " have failed; run the program directly, or with `exec`"
+            )
         elif code is not None and terminated:
             _notice(f"terminated the processes that {command[0]} left running ({terminated})")
         if survivors:
@@ -241,8 +268,34 @@ class _Watchdog:
             return TERMINATED if last_code is None else last_code
         return LOST if code is None else code
 
+    def _terminate_program(self, process: int) -> tuple[int, set[int]]:
+        """Stop a command, and then the only child of each launcher that dies of the signal.
+
+        Return the last of these processes, and its orphans if none of them can be taken for the program. Of several,
+        one may fail only because another has stopped, as in `service | tee log`.
+        """
+        tree = self._tree
+        descendants = {each for each in tree.members() - _children() if not _is_zombie(each)}
+        tree.exit_codes.update(dict.fromkeys(descendants))
+        while True:
+            self._terminate(process)
+            if tree.exit_codes[process] != TERMINATED:
+                return process, set()
+            if not _IS_LINUX:  # only a subreaper learns the exit codes of orphans
+                return process, descendants & tree.members()
+            reaped = {each for each in descendants if tree.exit_codes[each] is not None}
+            orphans = (descendants & _children()) | reaped
+            descendants -= orphans
+            # A launcher may have passed the signal on to another launcher, as npm does to its shell.
+            orphans = {each for each in orphans if tree.exit_codes[each] != TERMINATED}
+            if len(orphans) != 1:
+                return process, orphans
+            [process] = orphans
+
     def _terminate(self, process: int) -> None:
         """Send SIGTERM to one child, and give it time to end."""
+        if self._tree.exit_codes[process] is not None:
+            return
         with suppress(PermissionError):
             os.kill(process, signal.SIGTERM)
         until_s = now_s() + GRACE_S

@@ -17,8 +17,6 @@ from typing import Final
 from kvnode.tools.admin import watchdog
 
 POLL_S: Final = 0.02
-_INTERRUPTED: Final = 128 + signal.SIGINT
-"""The exit code after Ctrl-C. Many services handle SIGTERM in the same way."""
 
 
 class Program:
@@ -57,8 +55,9 @@ class Program:
         """Send SIGTERM to the command and then to its descendants, and SIGKILL to those that do not end.
 
         Return the command's exit code, or None if these signals have ended it, or it has then ended as by Ctrl-C.
+        If SIGTERM has killed a launcher, its child takes its place.
         """
         os.close(self._alive)
         code = self._watchdog.wait()
         os.close(self._signals)
-        return None if code in (watchdog.TERMINATED, _INTERRUPTED) else code
+        return None if code in watchdog.STOPPED else code
