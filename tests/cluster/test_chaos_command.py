@@ -119,6 +119,9 @@ sys.exit(3 if worker.poll() is None else 4)
 DAPR = """
 import os, urllib.error, urllib.request
 url = os.environ["DAPR_HTTP_ENDPOINT"] + "/v1.0/state/statestore"
+assert os.environ["DAPR_GRPC_ENDPOINT"] == "http://127.0.0.1:" + os.environ["DAPR_GRPC_PORT"]
+urllib.request.urlopen(os.environ["DAPR_HTTP_ENDPOINT"] + "/v1.0/shutdown", b"")
+urllib.request.urlopen(url + "/stock")
 statuses = set()
 for number in range(6):
     body = b'[{"key": "order-%d", "value": 1}]' % number
@@ -138,6 +141,10 @@ def test_a_service_gets_its_signal_after_the_faults_and_before_its_workers_and_i
     assert done.returncode == 6
     assert "the program got SIGTERM at the end of --duration, and then failed, with exit code 3." in done.stderr
     assert "did not test the program's error handling" in done.stderr
+    assert done.stdout.startswith("The program got SIGTERM")
+    for report in (done.stdout, (tmp_path / "kvnode-chaos.html").read_text()):
+        assert "Passed" not in report
+        assert re.search(r"No error was injected into \S*incr\S* at \S+:6\. [^.]*--sweep", report)
 
 
 @pytest.mark.parametrize(
@@ -152,12 +159,36 @@ def test_a_stopped_program_has_an_exit_code_only_if_it_chooses_one(trap, code):
     os.close(stdout)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets the watchdog adopt orphans")
+@pytest.mark.parametrize(
+    ("launcher", "trap", "code", "is_unknown"),
+    [
+        ('sh -c "$0"; true', "exit 3", 3, False),
+        ('sh -c "$0"; true', "exit 0", 0, False),
+        ('sh -c "$0"; true', "-", None, False),
+        ("""sh -c 'sh -c "$0"; true' "$0"; true""", "exit 3", 3, False),
+        ('(sleep 600 &); sh -c "$0"; true', "exit 3", 3, False),
+        ('trap "exit 0" TERM; sh -c "$0" & wait', "exit 3", 0, False),
+        ('sleep 600 & sh -c "$0"; true', "exit 3", None, True),
+    ],
+)
+def test_the_only_child_of_a_killed_launcher_takes_its_place(launcher, trap, code, is_unknown, capfd):
+    ready, stdout = os.pipe()
+    program = Program(["sh", "-c", launcher, f"trap '{trap}' TERM; sleep 600 & echo; wait"], os.environ, -1, stdout)
+    os.read(ready, 1)
+    assert program.stop() == code
+    assert ("result is unknown" in capfd.readouterr().err) == is_unknown
+    os.close(ready)
+    os.close(stdout)
+
+
 def test_a_dapr_program_gets_the_gateways_errors_and_its_failure_names_the_last_faults(tmp_path):
     report = chaos(tmp_path, *CALLS, "--", sys.executable, "-c", DAPR)
     assert report["program"] == [{"exit_code": 3, "runs": 1}]
     assert "the reply to `put` at POST /v1.0/state (order*) was lost" in report["problem"]
     faults = {"delay": 1, "refusal": 1, "lost request": 1, "lost reply": 1}
-    assert report["call_faults"] == [{"line": "POST /v1.0/state (order*)", "call": "put", "faults": faults}]
+    assert report["call_faults"][1:] == [{"line": "POST /v1.0/state (order*)", "call": "put", "faults": faults}]
+    assert report["calls_without_errors"] == [{"line": "GET /v1.0/state (stock)", "call": "get", "called_from": None}]
 
 
 def test_the_variables_of_another_sidecar_stay_with_a_warning(tmp_path, monkeypatch):
@@ -212,7 +243,7 @@ def test_no_process_outlives_the_command(tmp_path, number):
         child = int(process.stdout.readline())
         process.send_signal(number)
         output = process.stdout.read()  # the pipe ends with the last process that has it
-    assert output.startswith("Passed") == (number == signal.SIGINT)
+    assert ("kvnode kept the promise" in output) == (number == signal.SIGINT)
     with pytest.raises(ProcessLookupError):
         os.kill(child, 0)
 

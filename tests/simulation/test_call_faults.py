@@ -1,6 +1,7 @@
 """The faults of `chaos(kinds="calls")`: each is one that a cluster can cause, and correct programs survive them."""
 
 import asyncio
+import re
 from contextlib import suppress
 from dataclasses import replace
 from inspect import signature
@@ -16,6 +17,7 @@ from kvnode.config import local
 from kvnode.local import call_faults
 from kvnode.local.fault_log import FaultLog
 from kvnode.testing.simulated import Simulator
+from kvnode.util import current_request
 
 OF_WRITES = {"delay", "refusal", "lost request", "lost reply"}
 
@@ -292,6 +294,91 @@ def test_a_retry_loop_of_many_calls_makes_progress():
             await kv.get(str(key))
 
     assert "refusal" in kinds_of(run(lambda kv: retried(lambda: read_all(kv))))
+
+
+@pytest.mark.parametrize("start", [lambda call: call, asyncio.gather])
+def test_a_busy_caller_of_a_helper_leaves_faults_for_a_rare_one(start):
+    async def program(kv):
+        for _ in range(30):
+            with suppress(KvError):
+                await start(incr(kv))
+        for _ in range(12):
+            with suppress(KvError):
+                await start(incr(kv))
+
+    kinds = [each.kind for each in run(program)]
+    assert all(kinds.count(kind) >= 2 for kind in OF_WRITES), kinds
+
+
+def test_a_helper_that_each_line_calls_once_gets_errors():
+    async def program(kv):
+        await incr(kv)
+        with pytest.raises(OutcomeUnknown):
+            await incr(kv)
+
+    run(program)
+
+
+async def three_lines(kv, order):
+    await kv.get("user")
+    await kv.put(f"order/{order}", 1)
+    await kv.put(f"index/{order}", 1)
+
+
+async def one_loop(kv, order):
+    for part in range(4):
+        await kv.put(f"order/{order}/{part}", 1)
+
+
+@pytest.mark.parametrize("start", [lambda call: call, asyncio.create_task])
+@pytest.mark.parametrize(("handler", "lines"), [(three_lines, 3), (one_loop, 1)])
+def test_each_line_of_a_handler_gets_errors_but_its_retry_gets_none(handler, lines, start):
+    failures = []
+
+    async def program(kv):
+        for order in range(8):
+            for attempt in (1, 2):
+                with suppress(KvError):
+                    await start(handler(kv, order))
+                    break
+                failures.append(attempt)
+
+    assert len({each.site for each in run(program) if each.error}) == lines
+    assert set(failures) == {1}
+
+
+async def request(kv, keys):
+    """Save keys as the gateway does."""
+    current_request.begin("save")
+    await asyncio.gather(*(kv.put(key, 1) for key in keys), return_exceptions=True)
+
+
+def test_a_request_to_the_gateway_gets_at_most_one_fault():
+    assert len(run(lambda kv: request(kv, ["order-1", "order-2", "order-3", "stock"]))) == 1
+
+
+def test_names_become_one_family_and_leave_room_for_prefixes():
+    async def program(kv):
+        for key in [*(f"jo{letter}" for letter in "abcdefghijklmnop"), "order-1"]:
+            await request(kv, [key])
+
+    injections = run(program)
+    assert kinds_of(each for each in injections if each.site == "save (*)") == OF_WRITES
+    assert injections[-1].site == "save (order*)"
+
+
+def test_the_chart_and_the_table_show_the_injected_errors():
+    async def program(kv):
+        for key in "abcdef":
+            with suppress(KvError):
+                await kv.put(key, 1, consistency="strong")
+
+    with kvnode.History() as history:
+        run(program)
+    page = history.check()._page()
+    totals = [sum(map(int, re.findall(rf"(\d+) {name}[,<]", page))) for name in ("strong", "failed", "unknown")]
+    assert totals == [3, 1, 2]
+    assert "2 OutcomeUnknown" in page
 
 
 def test_a_seed_repeats_its_faults():

@@ -19,6 +19,8 @@ AVAILABILITY_HEIGHT: Final = 120
 LATENCY_HEIGHT: Final = 64
 LATENCY_MS: Final = (1.0, 10_000.0)
 """Lower and upper limits of the logarithmic latency axis."""
+_ERROR_HEIGHT_MIN: Final = 4
+"""Keeps one error visible among a thousand successes."""
 _LABEL_LINES_MAX: Final = 4
 _LINE_HEIGHT: Final = 13
 _CHARACTER_WIDTH: Final = 6.7
@@ -59,6 +61,8 @@ def _bar(number: int, second: Second, step: float, height: int, top: int, step_s
     rectangles = []
     for name, calls in counts:
         tall = calls / top * (height - 12)
+        if calls and name in ("failed", "unknown"):
+            tall = max(tall, _ERROR_HEIGHT_MIN)
         y -= tall
         if calls:
             rectangles.append(

@@ -11,6 +11,7 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from kvnode.local.fault_log import Fault
+from kvnode.local.injections import Injection
 from kvnode.testing.history.merge import Recording
 from kvnode.testing.history.records import Entry
 from kvnode.testing.history.wording import listed
@@ -49,12 +50,31 @@ class Cost:
             f"{self.calls:,}",
             f"{self.unknown_outcomes:,}",
             f"{self.longest_wait_s:.3f} s",
-            ", ".join(f"{count:,} {name}" for name, count in self.errors.most_common()) or "none",
+            _errors_text(self.errors),
         )
 
     def as_json(self) -> dict[str, Any]:
         """Return the fields for `kvnode chaos --json`."""
         return {name: round(value, 6) if isinstance(value, float) else value for name, value in vars(self).items()}
+
+
+def _errors_text(errors: Counter[str]) -> str:
+    return ", ".join(f"{count:,} {name}" for name, count in errors.most_common()) or "none"
+
+
+def injected_rows(injections: Sequence[Injection]) -> list[tuple[str, ...]]:
+    """Return a row with `HEADINGS` for the errors that were injected into the program's calls, if there are any."""
+    errors = Counter(each.error for each in injections if each.error)
+    row = (
+        "injected errors",
+        "-",
+        "-",
+        f"{errors.total():,}",
+        f"{errors['OutcomeUnknown']:,}",
+        "-",
+        _errors_text(errors),
+    )
+    return [row] if errors else []
 
 
 def last_event_ns(recording: Recording, faults: Iterable[Fault]) -> int:

@@ -7,12 +7,14 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from kvnode.local.injections import KINDS, Injection
+from kvnode.local.sites import Site, shown
 from kvnode.testing.checker.timeline import escape
 from kvnode.testing.history import page
 from kvnode.testing.history.wording import counted
 
 TITLE: Final = "Faults at the program's calls"
 PRINTED_MAX: Final = 30
+UNTESTED_MAX: Final = 10
 
 
 def as_json(injections: Sequence[Injection]) -> list[dict[str, Any]]:
@@ -24,6 +26,22 @@ def as_json(injections: Sequence[Injection]) -> list[dict[str, Any]]:
         {"line": line, "call": method, "faults": {kind: counts[kind] for kind in KINDS if counts[kind]}}
         for (line, method), counts in lines.items()
     ]
+
+
+def sites_as_json(sites: Sequence[Site]) -> list[dict[str, Any]]:
+    """Return each site's line, call and calling line."""
+    return [
+        {"line": shown(site.line), "call": site.method, "called_from": shown(site.called_from) or None}
+        for site in sites
+    ]
+
+
+def untested(sites: Sequence[Site]) -> str:
+    """Return the sentences that name the sites without an injected error."""
+    names = [str(site) for site in sites[:UNTESTED_MAX]]
+    if len(sites) > UNTESTED_MAX:
+        names.append(f"and {len(sites) - UNTESTED_MAX:,} more")
+    return f"No error was injected into {', '.join(names)}. To test the error handling of every call, use --sweep."
 
 
 def summary(injections: Sequence[Injection]) -> str:
@@ -54,5 +72,4 @@ def html(injections: Sequence[Injection]) -> Iterator[str]:
             for row in as_json(injections)
         ]
         yield f"<h2>{escape(TITLE)}</h2>"
-        yield "<p>The chart and the table above omit these errors, which no node has caused.</p>"
         yield page.table(("line", "call", *KINDS), rows, range(2, 2 + len(KINDS)))

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
+from kvnode.local.injections import Injection
 from kvnode.testing.checker import report as checker
 from kvnode.testing.checker import timeline
 from kvnode.testing.checker.operation import Operation
@@ -45,7 +46,8 @@ _KEYS: Final = (
 def figures(results: Results) -> tuple[str, str]:
     """Return the SVG charts of the calls' outcomes and of their latency."""
     recording = results.recording
-    end_ns = costs.last_event_ns(recording, results.wording.faults)
+    injected = [each for each in recording.injections if each.error]
+    end_ns = max([costs.last_event_ns(recording, results.wording.faults), *(each.at_ns + 1 for each in injected)])
     step_s = charts.round_step_s((end_ns - recording.zero_ns) / 1e9, COLUMNS_MAX)
     operations = [
         # An error counts where the program got it, also if the outcome is unknown.
@@ -54,7 +56,10 @@ def figures(results: Results) -> tuple[str, str]:
         if not entry.is_extra and (entry.error or entry.status != "fail")
         for call in [call_of(entry, "")]
     ]
-    steps = client_stats.by_second(operations, recording.zero_ns, end_ns, round(step_s * 1e9))
+    step_ns = round(step_s * 1e9)
+    steps = client_stats.by_second(operations, recording.zero_ns, end_ns, step_ns)
+    for each in injected:
+        _count_error(steps[max(0, each.at_ns - recording.zero_ns) // step_ns], each)
     bands = [
         charts.Band(each.began_s or 0, (each.began_s or 0) + each.duration_s, each.fault or "")
         for each in _numbered(results.outages)
@@ -63,16 +68,32 @@ def figures(results: Results) -> tuple[str, str]:
     return outcomes, charts.latency(steps, bands, step_s=step_s, height=90)
 
 
+def _count_error(step: client_stats.Second, injection: Injection) -> None:
+    """Count an injected error as the program saw it. The history has a success if only the reply was lost."""
+    if injection.kind == "refusal":
+        step.failed += 1
+    else:
+        step.unknown += 1
+    if injection.kind == "lost reply":
+        if step.strong:
+            step.strong -= 1
+        elif step.eventual:
+            step.eventual -= 1
+
+
 def _numbered(outages: Sequence[costs.Cost]) -> list[costs.Cost]:
     """Number the outages, so that a band with no room for its name still leads to its row."""
     return [replace(each, fault=f"{number}. {each.fault}") for number, each in enumerate(outages, 1)]
 
 
 def headline(text: str, style: str) -> str:
-    """Return the first sentence of `text` as the headline, and the others as a paragraph with `names` as code."""
-    first, *others = re.split(r"(?<=\.) ", escape(text), maxsplit=1)
-    details = (re.sub(r"`([\w.]+)`", r"<code>\1</code>", f"<p>{each}</p>") for each in others)
-    return f'<p class="headline {style}">{first}</p>{"".join(details)}'
+    """Return the page's first sentence."""
+    return f'<p class="headline {style}">{escape(text)}</p>'
+
+
+def paragraph(text: str) -> str:
+    """Return a paragraph with its `names` as code."""
+    return re.sub(r"`([\w.]+)`", r"<code>\1</code>", f"<p>{escape(text)}</p>")
 
 
 def repetition(seed: int, command: str) -> str:
@@ -87,8 +108,8 @@ def overview(results: Results) -> Iterator[str]:
     yield f'<figure>{outcomes}</figure><p class="faint">{keys}</p>'
     yield f'<figure>{latency}</figure><p class="faint">99th percentile of the latency of successful calls</p>'
     yield "<h2>What each fault cost</h2>"
-    rows = [results.healthy, *_numbered(results.outages)]
-    yield table(costs.HEADINGS, [row.cells() for row in rows], numbers=range(1, 6))
+    rows = [row.cells() for row in (results.healthy, *_numbered(results.outages))]
+    yield table(costs.HEADINGS, rows + costs.injected_rows(results.recording.injections), numbers=range(1, 6))
 
 
 def findings(title: str, found: Sequence[Finding], results: Results) -> Iterator[str]:

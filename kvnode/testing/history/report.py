@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from textwrap import fill
 from typing import Any, Final, Literal
 
+from kvnode.local.sites import Site
 from kvnode.testing.checker import timeline
 from kvnode.testing.checker.timeline import escape
 from kvnode.testing.history import costs, injection_report, page
@@ -37,6 +39,8 @@ class HistoryReport:
 
     def __init__(self, results: Results) -> None:
         self._results = results
+        self._problem = ""
+        self._spared: Sequence[Site] = ()
         self.violations: list[str] = list(map(_description, results.violations))
         """The broken promises. Each is a bug in kvnode, provided that every writer of its key was recorded."""
         self.stale_reads: list[str] = list(map(_description, results.stale_reads))
@@ -112,6 +116,11 @@ class HistoryReport:
             lines += ["", *_columns([costs.HEADINGS, *self._fault_rows()])]
         return "\n".join([*lines, *map(_wrapped, self._sections())])
 
+    def _add_run(self, problem: str, spared: Sequence[Site]) -> None:
+        """Add what only `kvnode chaos` knows: why the run has not passed, and the sites that got no error."""
+        self._problem = problem
+        self._spared = spared
+
     def _refused_reasons(self, allowed: bool | Iterable[str]) -> list[str]:
         """Return the names of this report's reasons that `allowed` does not accept. Raises ValueError."""
         if isinstance(allowed, str):
@@ -147,6 +156,13 @@ class HistoryReport:
         checked = f"Checked {counted(sum(map(len, made)), 'call')} on {counted(len(keys), 'key')}{errors}."
         checked = f"{checked} {injection_report.summary(self._results.recording.injections)}".rstrip()
         anomalies = f"The chosen levels let through {self._anomalies()}."
+        if self._problem:
+            return [
+                *re.split(r"(?<=\.) ", self._problem, maxsplit=1),
+                f"In the recorded calls, {_HEADLINES[self.verdict]}.",
+                checked,
+                anomalies,
+            ]
         if self._has_anomalies and not self.violations:
             return [anomalies, verdict, checked]
         return [verdict, checked, anomalies]
@@ -159,7 +175,7 @@ class HistoryReport:
         rows: list[Sequence[str]] = [row.cells() for row in (self._results.healthy, *printed)]
         if len(printed) < len(outages):
             rows.append([f"and {len(outages) - len(printed):,} more", *[""] * (len(costs.HEADINGS) - 1)])
-        return rows
+        return [*rows, *costs.injected_rows(self._results.recording.injections)]
 
     def _named_reasons(self) -> list[str]:
         return [f"{text} [{each.name}]" for text, each in zip(self.unchecked, self._results.unchecked, strict=True)]
@@ -184,6 +200,8 @@ class HistoryReport:
             if len(shown) < len(texts):
                 yield f"- and {len(texts) - len(shown):,} more"
         yield from injection_report.section(self._results.recording.injections)
+        if self._spared:
+            yield from ("", injection_report.untested(self._spared))
 
     def _as_json(self) -> dict[str, Any]:
         results = self._results
@@ -193,6 +211,7 @@ class HistoryReport:
             "healthy": results.healthy.as_json(),
             "faults": [row.as_json() for row in results.faults],
             "call_faults": injection_report.as_json(results.recording.injections),
+            "calls_without_errors": injection_report.sites_as_json(self._spared),
             "violations": self.violations,
             "stale_reads": self.stale_reads,
             "lost_updates": self.lost_updates,
@@ -201,21 +220,22 @@ class HistoryReport:
             "unchecked": [{"reason": name, "text": text} for name, text in results.unchecked],
         }
 
-    def _page(self, problem: str = "", *, seed: int = 0, command: str = "") -> str:
-        """Return the page. `problem` is why the run has failed, if the history itself does not show that."""
-        return timeline.document("kvnode history", self._html(problem, seed, command), page.STYLE)
+    def _page(self, *, seed: int = 0, command: str = "") -> str:
+        return timeline.document("kvnode history", self._html(seed, command), page.STYLE)
 
-    def _html(self, problem: str, seed: int, command: str) -> Iterator[str]:
+    def _html(self, seed: int, command: str) -> Iterator[str]:
         results = self._results
-        headline, *summary = [*filter(None, [problem]), *self._summary()]
-        is_clean = self and not self._has_anomalies and not problem
+        headline, *summary = self._summary()
+        is_clean = self and not self._has_anomalies and not self._problem
         style = "holds" if is_clean else "violated" if self.violations else "unknown"
         yield page.headline(headline, style)
-        yield f"<p>{escape(' '.join(summary))}</p>"
+        yield page.paragraph(" ".join(summary))
         if command:
             yield page.repetition(seed, command)
         yield from page.overview(results)
         yield from injection_report.html(results.recording.injections)
+        if self._spared:
+            yield page.paragraph(injection_report.untested(self._spared))
         for title, texts in (("Unknown", self.unknown), ("Unchecked", self._named_reasons())):
             if texts:
                 yield f"<h2>{title}</h2><ul>{''.join(f'<li>{escape(text)}' for text in texts)}</ul>"

@@ -22,6 +22,7 @@ from kvnode.local.chaos import CALLS
 from kvnode.local.embedded import LocalCluster
 from kvnode.local.fault_log import FaultLog
 from kvnode.local.injections import Injection, last_faults
+from kvnode.local.sites import Site
 from kvnode.local.statefile import LocalError
 from kvnode.testing.history.history import History
 from kvnode.testing.history.journal import Journal
@@ -68,6 +69,8 @@ class Outcome(NamedTuple):
     """The beginning and the end of the first run that failed."""
     ended_after_signal: bool
     """Whether the exit code came after the SIGTERM that ends the duration."""
+    spared: Sequence[Site] = ()
+    """The sites to which `--faults calls` has given no error."""
 
     @property
     def has_calls(self) -> bool:
@@ -130,10 +133,12 @@ def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: C
                 ticker = Ticker(log, history._log.zero_ns, tell) if plan.shows_faults else None
                 runs = _Runs(plan, interrupted, timer, ticker, journal, log)
                 runs.supervise({**os.environ, **variables, "KVNODE_URL": url}, heal)
+                spared = [] if calls is None else calls.spared()
             names = dict.fromkeys(record.name for _, record in journal.records() if isinstance(record, Entry))
             history._log.is_auditing = True
             asyncio.run(_read_all(url, list(names)))
-    return Outcome(history.check(exempt=plan.exempt), runs.exit_codes, runs.failed_run_ns, runs.ended_after_signal)
+    report = history.check(exempt=plan.exempt)
+    return Outcome(report, runs.exit_codes, runs.failed_run_ns, runs.ended_after_signal, spared)
 
 
 def _start_gateway(cluster: LocalCluster, plan: Plan, stack: ExitStack, tell: Callable[[str], None]) -> dict[str, str]:

@@ -156,6 +156,7 @@ def chaos(
     with --fail-on-anomalies; 9 if the run proved nothing, because no call met a fault or not everything was checked.
     """
     from kvnode.local.embedded import LocalCluster
+    from kvnode.testing.history import injection_report
     from kvnode.testing.history.records import REASON_NAMES
     from kvnode.tools.admin.watchdog import restore_locale
     from kvnode.tools.chaos import run
@@ -193,10 +194,10 @@ def chaos(
         _catch_signals(interrupted, stack)
         outcome = run.run(cluster, plan, interrupted, output.notice)
         code, problem = _exit_code(outcome, allow_unchecked, fail_on_anomalies=fail_on_anomalies)
+        outcome.report._add_run(problem if code in (PROGRAM_FAILED, INCONCLUSIVE) else "", outcome.spared)
         if not outcome.has_calls:
             raise _NothingToReportError
-        headline = problem if code in (PROGRAM_FAILED, INCONCLUSIVE) else ""
-        file.write(outcome.report._page(headline, seed=plan.seed, command=_command_with(plan.seed)).encode())
+        file.write(outcome.report._page(seed=plan.seed, command=_command_with(plan.seed)).encode())
     if as_json:
         output.echo(output.as_json(_as_json(outcome, plan.seed, page, code, problem)))
     elif outcome.has_calls:
@@ -206,9 +207,15 @@ def chaos(
     if outcome.has_calls and not any(each.error for each in outcome.call_faults()):
         remedy = "use --repeat, or a longer --duration" if {CALLS, ALL} & set(kinds) else f"use --faults {ALL}"
         output.notice(f"no call failed, so the run did not test the program's error handling: {remedy}")
+    if as_json and outcome.spared:  # the printed report has this sentence
+        _notice(injection_report.untested(outcome.spared))
     if problem:
-        output.notice(problem[0].lower() + problem[1:].removesuffix("."))
+        _notice(problem)
     sys.exit(code)
+
+
+def _notice(sentence: str) -> None:
+    output.notice(sentence[0].lower() + sentence[1:].removesuffix("."))
 
 
 def _command_with(seed: int) -> str:
