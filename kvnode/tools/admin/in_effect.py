@@ -36,7 +36,7 @@ class InEffect:
     unknown: str = ""
     """Why the nodes have not reported their settings, or "". `config` then has only what they were given."""
     is_ring_changing: bool = False
-    silent: Mapping[str, str] = field(default_factory=dict)
+    silent: Mapping[str, probe.ProbeError] = field(default_factory=dict)
     """The error of each node that should serve, but has not answered."""
 
     def has_users_of(self, config: Config) -> bool:
@@ -93,6 +93,8 @@ async def ask(
     until_s = loop.time() + _SETTLE_S
     silent = dict(earlier.silent) if earlier else {}
     while True:
+        # A refusal costs no time, and a reload may end it, for example by replacing an expired certificate.
+        silent = {name: error for name, error in silent.items() if error.is_timeout}
         asked = [each for each in copy.nodes if each.id in names and each.id not in silent]
         try:
             nodes, errors = await _statuses(copy, asked, timeout_s)
@@ -113,7 +115,7 @@ async def _send(copy: Config, node: NodeConfig, query: m.Message, timeout_s: flo
 
 async def _statuses(
     copy: Config, asked: Sequence[NodeConfig], timeout_s: float
-) -> tuple[list[NodeStatus], dict[str, str]]:
+) -> tuple[list[NodeStatus], dict[str, probe.ProbeError]]:
     """Return the statuses of the nodes that serve, and the error of each node that does not answer."""
     errors = {}
 
@@ -121,7 +123,7 @@ async def _statuses(
         try:
             return (await _send(copy, node, m.Status(1), timeout_s)).message.stats
         except probe.ProbeError as error:
-            errors[node.id] = str(error)
+            errors[node.id] = error
             return {}
 
     nodes = await asyncio.gather(*map(status, asked))

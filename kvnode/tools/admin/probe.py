@@ -50,6 +50,11 @@ class ProbeError(Exception):
         super().__init__(text)
         self.state = state
 
+    @property
+    def is_timeout(self) -> bool:
+        """Whether the request has used up its time, as another one probably would."""
+        return isinstance(self.__cause__, TimeoutError)
+
 
 class Reply(NamedTuple):
     """A node's handshake fields (`welcome`) and its reply to a request (`message`).

@@ -34,6 +34,19 @@ def test_a_command_waits_for_a_frozen_node_only_once(world):
     assert list(after.silent) == ["n2"]
 
 
+def test_a_node_that_refused_the_command_before_a_reload_is_asked_again(world, monkeypatch):
+    async def refuse(*arguments):
+        raise probe.ProbeError("TLS connection failed: certificate has expired")
+
+    world.resume(1)
+    with monkeypatch.context() as expired:
+        expired.setattr(probe, "request", refuse)
+        before = world.run(in_effect.ask(Path()))
+    assert "certificate has expired" in pending_edits.messages(before, None)[-1]
+    after = world.run(in_effect.ask(Path(), settle=True, earlier=before))
+    assert pending_edits.messages(after, None) == []
+
+
 def test_a_frozen_node_is_named_and_the_others_report_the_settings(world):
     effect = world.run(in_effect.ask(Path()))
     assert [node["node"] for node in effect.nodes] == ["n1", "n3"]
