@@ -583,6 +583,19 @@ def test_a_late_conditional_write_is_unfenced_if_it_overwrites_a_later_holder(me
     assert len(history_of(program).check().unfenced_writes) == unfenced
 
 
+def test_a_rejection_that_is_noted_in_a_later_holders_key_is_listed_with_a_remedy():
+    async def program(sim, ada, bob):
+        async with ada.lock("runner", ttl=1):
+            await lose_the_lock(sim)
+            await in_the_background(put_as_holder(bob))
+            await ada.update("report", lambda old: f"{old}, 1 rejected")
+
+    history = history_of(program)
+    [text] = history.check().unfenced_writes
+    assert "or exempt this one" in text
+    history.check(exempt=["default/report"]).assert_passed(allow_anomalies=False)
+
+
 def test_a_late_update_that_begins_first_but_is_applied_after_a_later_holders_write_is_unfenced():
     async def program(sim, ada, bob):
         await bob.put("report", "first")

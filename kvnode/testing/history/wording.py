@@ -88,6 +88,8 @@ class Wording:
         story = f"{self._event(write)}, although {self._event(lease, with_key=True)}, and then lost it"
         faults = self._faults_text([lease.operation, write.operation])
         remedy = "To prevent it, write with transact() or atomically(), and pass lease=."
+        if write.operation.f == "update" or write.operation.etag is not None:
+            remedy += " If this write only notes that its token was rejected, use a key of its own, or exempt this one."
         text = f"{story[0].upper()}{story[1:]}. {faults} {remedy}"
         return Finding(write.operation.key, text, [lease, write], cause=(lease.site, write.site))
 
