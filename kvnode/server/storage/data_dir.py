@@ -36,7 +36,7 @@ from kvclient.net.files import read_json
 from kvnode.server.storage import backends, sectors
 from kvnode.server.storage.database import Backend, LastRun
 from kvnode.server.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
-from kvnode.server.storage.log.records import NOT_RESUMED, Checkpoint, Resumption
+from kvnode.server.storage.log.records import NO_CHECKPOINT, Checkpoint
 from kvnode.util import files, system
 
 IDENTITY_FILE = "identity.json"
@@ -260,14 +260,15 @@ class DataDirectory:
         if read_ring(self.path) != fields:
             _write(self.path, RING_FILE, fields)
 
-    def save_progress(self, checkpoint: Checkpoint, resumed: Resumption) -> None:
+    def save_progress(self, checkpoint: Checkpoint, resumed: Checkpoint) -> None:
         """Durably record in `progress.json` that the database holds all rows up to the log position `checkpoint`.
 
-        It may be called off the event loop, by one thread at a time.
+        `resumed` is the position at which a start has resumed the log since then, if any. The method may be called off
+        the event loop, by one thread at a time.
         """
         fields: dict[str, Any] = dict(zip(_PROGRESS_FIELDS, checkpoint, strict=True))
-        if resumed != NOT_RESUMED:
-            fields["resumed"] = list(resumed)
+        if resumed != NO_CHECKPOINT:
+            fields["resumed"] = resumed.sequence
         _write(self.path, PROGRESS_FILE, {"node_id": self.identity.node_id, **fields})
 
     def mark_clean(self) -> None:
@@ -335,7 +336,7 @@ def _last_run(path: Path, identity: DirectoryIdentity) -> LastRun:
     if progress.get("node_id") != identity.node_id:
         return LastRun(identity.has_rows, identity.clean)
     reached = Checkpoint(*(progress[name] for name in _PROGRESS_FIELDS))
-    resumed = Resumption(*progress.get("resumed", NOT_RESUMED))
+    resumed = reached._replace(sequence=progress["resumed"]) if "resumed" in progress else NO_CHECKPOINT
     return LastRun(identity.has_rows, identity.clean, reached=reached, resumed=resumed)
 
 

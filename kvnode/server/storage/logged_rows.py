@@ -30,7 +30,7 @@ from kvnode.server.storage.database import Database, Recovery
 from kvnode.server.storage.group_commit import Callback, Group, GroupCommitter
 from kvnode.server.storage.log.files import WITNESS
 from kvnode.server.storage.log.pending_rows import Item, PendingRows, overlay
-from kvnode.server.storage.log.records import CHECKPOINT_KEY, NOT_RESUMED, Checkpoint, Resumption, Rows, record_at
+from kvnode.server.storage.log.records import CHECKPOINT_KEY, NO_CHECKPOINT, RESUMED_KEY, Checkpoint, Rows, record_at
 from kvnode.server.storage.log.writer import LogWriter
 from kvnode.server.storage.name_index import NameIndex
 from kvnode.server.storage.row_codec import decode, decode_content, with_checksum
@@ -62,10 +62,10 @@ _BARRIER: Final = "checkpoint"
 """The name of a metadata value that never exists. Removing it forces a group commit without changing anything."""
 
 T = TypeVar("T")
-SaveProgress = Callable[[Checkpoint, Resumption], None]
+SaveProgress = Callable[[Checkpoint, Checkpoint], None]
 """A function that durably saves, in a file outside the database, the log position that the database has reached.
 
-It also saves the start that has resumed the log since then, if any. It blocks, and may be called on any thread.
+Its second argument is where a start has resumed the log since then, if any. It blocks, and may run on any thread.
 """
 
 
@@ -92,13 +92,16 @@ def open_log(recovery: Recovery, database: Database, salt: int, segment_bytes: i
             pending = PendingRows()
             pending.update(recovery.rows)
             _store(database, pending, start, index)
+            log.append({}, sync=True)  # A log without this record has lost its content.
+            save(start, NO_CHECKPOINT)
         else:
+            # The checkpoint stays the same, so it cannot tell these files from older copies. The log, the database and
+            # the progress file therefore each record this start, once the one before has made it durable (R118).
             log.resume(tail.segment, tail.used_bytes)
-            _write_blocking(database, [index.opened(start.cycle)])
-            database.flush()  # A killed process may have left its last checkpoint only in the page cache.
-        log.append({}, True)  # A log without this record has lost its content.
-        # A resumed log keeps its checkpoint, which therefore cannot tell these files from an older copy (R118).
-        save(start, NOT_RESUMED if tail is None else Resumption(tail.position.sequence, database.sequence))
+            log.append({}, sync=True)
+            _write_blocking(database, [index.opened(start.cycle), _item(tail.position, RESUMED_KEY)])
+            database.flush()  # This also syncs a checkpoint that a killed process has left in the page cache.
+            save(start, tail.position)
     except BaseException:
         log.close()
         raise
@@ -121,8 +124,8 @@ def _write_blocking(database: Database, items: list[Item]) -> None:
         time.sleep(_RETRY_S)
 
 
-def _item(checkpoint: Checkpoint) -> Item:
-    return CHECKPOINT_KEY, with_checksum(CHECKPOINT_KEY, checkpoint.encode())
+def _item(position: Checkpoint, key: bytes = CHECKPOINT_KEY) -> Item:
+    return key, with_checksum(key, position.encode())
 
 
 class LoggedRows:
@@ -313,7 +316,7 @@ class LoggedRows:
         pending.update(self._previous.rows | self._current.rows)
         closed = self.log.position._replace(sequence=0)
         _store(self._database, pending, closed, self.index)
-        self._save_progress(closed, NOT_RESUMED)
+        self._save_progress(closed, NO_CHECKPOINT)
         self.log.remove()
 
     # -- Group commits
@@ -404,7 +407,7 @@ class LoggedRows:
         target = self._target
         assert target is not None
         self._database.flush()
-        self._save_progress(target, NOT_RESUMED)
+        self._save_progress(target, NO_CHECKPOINT)
 
     def _end_checkpoint(self) -> None:
         if not self._is_running:

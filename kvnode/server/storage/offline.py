@@ -90,7 +90,7 @@ def read_stopped(directory: Path) -> Iterator[OfflineRows]:
         last = data_dir.last_run(directory)
         with backend.read_stopped(rows, last, damage) as database:
             latest, lost, lost_files = log_recovery.salvage(
-                LogFolder(rows), database.checkpoint, last.reached, last.resumed
+                LogFolder(rows), database.checkpoint, last.reached, max(last.resumed, database.resumed)
             )
             damage.add(*lost_files, rows=lost)
             logged = PendingRows()

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from kvnode.server.storage import name_codec
 from kvnode.server.storage.log.pending_rows import Item
-from kvnode.server.storage.log.records import NO_CHECKPOINT, NOT_RESUMED, Checkpoint, Resumption
+from kvnode.server.storage.log.records import NO_CHECKPOINT, Checkpoint
 
 SECTOR_BYTES = 512
 PHYSICAL_BYTES = 4096
@@ -177,7 +177,7 @@ class SimDisk:
         self.database = SimDatabase(self, {})
         self.progress = NO_CHECKPOINT
         """The checkpoint that is recorded outside the database."""
-        self.resumed = NOT_RESUMED
+        self.resumed = NO_CHECKPOINT
         self.on_write: Callable[[], None] = lambda: None
         """Called after every step that changes the disk."""
         self._files: dict[str, SimFile] = {}
@@ -211,7 +211,7 @@ class SimDisk:
         self._listed = dict(self._files)
         self.on_write()
 
-    def save_progress(self, checkpoint: Checkpoint, resumed: Resumption) -> None:
+    def save_progress(self, checkpoint: Checkpoint, resumed: Checkpoint) -> None:
         """Record a checkpoint, atomically and durably."""
         self.progress = checkpoint
         self.resumed = resumed

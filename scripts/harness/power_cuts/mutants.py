@@ -15,7 +15,6 @@ from kvnode.server.storage.log.pending_rows import PendingRows
 from kvnode.server.storage.log.records import (
     BLOCK_BYTES,
     NO_CHECKPOINT,
-    NOT_RESUMED,
     Checkpoint,
     Rows,
     decode_payload,
@@ -106,7 +105,7 @@ def progress_before_flush() -> Patch:
     flush = LoggedRows._flush
 
     def mutant(rows: LoggedRows) -> None:
-        rows._save_progress(rows._target or NO_CHECKPOINT, NOT_RESUMED)
+        rows._save_progress(rows._target or NO_CHECKPOINT, NO_CHECKPOINT)
         flush(rows)
 
     return patch.object(LoggedRows, "_flush", mutant)
@@ -116,7 +115,7 @@ def blank_log_is_empty() -> Patch:
     """Recovery does not require the record at a recorded checkpoint."""
     search = log_recovery._search
     return patch.object(
-        log_recovery, "_search", lambda folder, files, at, *_: search(folder, files, at, NO_CHECKPOINT, NOT_RESUMED)
+        log_recovery, "_search", lambda folder, files, at, *_: search(folder, files, at, NO_CHECKPOINT, NO_CHECKPOINT)
     )
 
 

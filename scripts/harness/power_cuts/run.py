@@ -28,7 +28,7 @@ from kvnode.server.storage.database import Recovery
 from kvnode.server.storage.errors import DamagedRow
 from kvnode.server.storage.log import recovery as log_recovery
 from kvnode.server.storage.log import writer as log_writer
-from kvnode.server.storage.log.records import BLOCK_BYTES, CHECKPOINT_KEY, Checkpoint, Resumption, Rows
+from kvnode.server.storage.log.records import BLOCK_BYTES, CHECKPOINT_KEY, RESUMED_KEY, Checkpoint, Rows
 from kvnode.server.storage.log.writer import LogWriter
 from kvnode.server.storage.logged_rows import LoggedRows, SaveProgress
 from kvnode.server.storage.row_codec import META_PREFIX, with_checksum
@@ -51,7 +51,10 @@ def start_log(
 ) -> tuple[LogWriter, Recovery]:
     """Recover a simulated disk and open its log, as `DiskEngine.open` does. Raises DamagedRow."""
     checkpoint = Checkpoint.decode(disk.database.get(CHECKPOINT_KEY))
-    rows, tail = log_recovery.recover(disk, checkpoint, disk.progress, "MANIFEST", disk.resumed)
+    resumed = Checkpoint.decode(disk.database.get(RESUMED_KEY), RESUMED_KEY)
+    if resumed.precedes(disk.resumed):
+        raise DamagedRow("the database lacks what the node wrote at its last start")
+    rows, tail = log_recovery.recover(disk, checkpoint, disk.progress, "MANIFEST", resumed)
     recovery = Recovery(disk, checkpoint, rows, tail=tail if may_resume else None)
     return logged_rows.open_log(recovery, disk.database, salt, segment_bytes, save), recovery
 
@@ -230,7 +233,7 @@ class Run:
         return number
 
 
-def _ignore(checkpoint: Checkpoint, resumed: Resumption) -> None:
+def _ignore(checkpoint: Checkpoint, resumed: Checkpoint) -> None:
     pass
 
 

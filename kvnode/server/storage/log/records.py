@@ -39,6 +39,8 @@ A drive's physical sectors are at most this large, so no two records share a sec
 """
 CHECKPOINT_KEY: Final = row_codec.META_PREFIX + b"\xff"
 """The database key of the checkpoint. It sorts after all metadata, so that no scan of any release returns it."""
+RESUMED_KEY: Final = CHECKPOINT_KEY + b"\0"
+"""The database key of the position at which a start last resumed the log. An empty record is synced there (R118)."""
 
 _FAMILY: Final = b"kvw"
 _MAGIC: Final = _FAMILY + b"l"
@@ -81,28 +83,16 @@ class Checkpoint(NamedTuple):
         return row_codec.meta_content(_CHECKPOINT.pack(*self))
 
     @classmethod
-    def decode(cls, row: bytes | None) -> Checkpoint:
-        """Decode the log position stored in the database. Raises DamagedRow.
+    def decode(cls, row: bytes | None, key: bytes = CHECKPOINT_KEY) -> Checkpoint:
+        """Decode the log position that the database stores under `key`. Raises DamagedRow.
 
-        A `row` of None means that the database has never had a log, and gives `NO_CHECKPOINT`.
+        A `row` of None means that the database has no such position, and gives `NO_CHECKPOINT`.
         """
-        return cls(0, 0, 0) if row is None else cls(*_CHECKPOINT.unpack(row_codec.decode_meta(CHECKPOINT_KEY, row)))
+        return cls(0, 0, 0) if row is None else cls(*_CHECKPOINT.unpack(row_codec.decode_meta(key, row)))
 
 
 NO_CHECKPOINT: Final = Checkpoint(0, 0, 0)
 """Placeholder log position for a database that has never had a write-ahead log."""
-
-
-class Resumption(NamedTuple):
-    """What a start that resumed the log has written. An older copy of the files lacks it (R118)."""
-
-    log_sequence: int
-    """The sequence number of the start's empty record."""
-    database_sequence: int
-    """The value of `Database.sequence` after the start's flush."""
-
-
-NOT_RESUMED: Final = Resumption(0, 0)
 
 
 class Record(NamedTuple):

@@ -7,7 +7,8 @@ synced, the log is damaged. Otherwise that record was never durable, and is drop
 
 A completely wiped log has no header left to show the damage, so there is a second check. The node saves each checkpoint
 in a separate file, after it has synced the first record that follows the checkpoint. A start that resumes the log
-saves the number of its own first record there too. A log that lacks either record is damaged or outdated (R118).
+saves the position of its own first record, there and in the database. A log that lacks either record is damaged or
+outdated (R118).
 """
 
 from __future__ import annotations
@@ -18,10 +19,9 @@ from kvnode.server.storage.errors import DamagedRow, StorageError
 from kvnode.server.storage.log.files import NAMES, SEGMENTS, WITNESS, LogFolder
 from kvnode.server.storage.log.records import (
     BLOCK_BYTES,
-    NOT_RESUMED,
+    NO_CHECKPOINT,
     Checkpoint,
     Record,
-    Resumption,
     Rows,
     decode_payload,
     find_records,
@@ -64,15 +64,15 @@ class _Contents:
 
 
 def recover(
-    folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, suspect: str, resumed: Resumption = NOT_RESUMED
+    folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, suspect: str, resumed: Checkpoint = NO_CHECKPOINT
 ) -> tuple[Rows, Tail | None]:
     """Replay the log from the position `checkpoint`, and return each key's latest row and the log's tail.
 
     The tail is None if the log cannot be resumed.
 
     `checkpoint` is the position that the database records now. `reached` is a position that the database is known to
-    have recorded earlier, and `resumed` is a later start. `suspect` is the database's file that error messages blame if
-    that position is lost.
+    have recorded earlier, and `suspect` is the database's file that error messages blame if that position is lost.
+    `resumed` is the position at which a start last resumed the log.
 
     Raises DamagedRow if `checkpoint` is behind `reached`, or if a synced record is missing.
     """
@@ -125,7 +125,7 @@ def _tail(files: dict[str, bytes], contents: _Contents, position: Checkpoint) ->
 
 
 def salvage(
-    folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, resumed: Resumption = NOT_RESUMED
+    folder: LogFolder, checkpoint: Checkpoint, reached: Checkpoint, resumed: Checkpoint = NO_CHECKPOINT
 ) -> tuple[Rows, int, list[str]]:
     """Replay all intact records of a damaged write-ahead log from `checkpoint` on, skipping the others.
 
@@ -167,7 +167,7 @@ def _first_records(files: dict[str, bytes]) -> list[Record]:
 
 
 def _search(
-    folder: LogFolder, files: dict[str, bytes], checkpoint: Checkpoint, reached: Checkpoint, resumed: Resumption
+    folder: LogFolder, files: dict[str, bytes], checkpoint: Checkpoint, reached: Checkpoint, resumed: Checkpoint
 ) -> _Contents:
     contents = _Contents()
     for name, data in files.items():
@@ -189,8 +189,8 @@ def _search(
     is_recorded = checkpoint.cycle == reached.cycle
     if is_recorded or is_lost:
         contents.synced = max(contents.synced, checkpoint.sequence)
-    if is_recorded:
-        _require_start(contents, resumed.log_sequence)
+    if resumed.cycle == checkpoint.cycle:
+        _require_start(contents, resumed.sequence)
     return contents
 
 

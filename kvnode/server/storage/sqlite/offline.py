@@ -26,7 +26,7 @@ from typing import Final
 from kvnode.server.storage import sectors
 from kvnode.server.storage.database import Damage, LastRun, Row, StoppedDatabase
 from kvnode.server.storage.errors import DamagedRow, StorageError
-from kvnode.server.storage.log.records import CHECKPOINT_KEY, NO_CHECKPOINT, Checkpoint
+from kvnode.server.storage.log.records import CHECKPOINT_KEY, NO_CHECKPOINT, RESUMED_KEY, Checkpoint
 from kvnode.server.storage.sqlite import blocks, files
 from kvnode.server.storage.sqlite.blocks import END, PAGE_BYTES, Block
 from kvnode.server.storage.sqlite.reader import Reader
@@ -45,12 +45,14 @@ def read_stopped(path: Path, last: LastRun, damage: Damage) -> Iterator[StoppedD
         reader = _read_if_intact(path, stack) or _read_copy(path, stack, damage)
         salvaged = _Blocks(reader, files.suspects(path))
         checkpoint = NO_CHECKPOINT
+        resumed = NO_CHECKPOINT
         with suppress(DamagedRow):
             rows = dict(salvaged.readable(CHECKPOINT_KEY, END, Damage()))
             checkpoint = Checkpoint.decode(rows.get(CHECKPOINT_KEY))
+            resumed = Checkpoint.decode(rows.get(RESUMED_KEY), RESUMED_KEY)
         if checkpoint.precedes(last.reached):
             damage.add(files.DATABASE, files.JOURNAL, regions=0 if damage else 1)
-        yield StoppedDatabase(checkpoint, salvaged.readable)
+        yield StoppedDatabase(checkpoint, salvaged.readable, resumed)
 
 
 def _read_if_intact(path: Path, stack: ExitStack) -> Reader | None:

@@ -5,7 +5,7 @@ after a power failure, and loses rows otherwise. The check therefore accepts the
 
 - The checksums of all blocks add up to the sum in the head. Otherwise the file is a mixture of several states.
 - It is behind neither the checkpoint nor the start that is saved in `progress.json`.
-- The write-ahead log holds every synced record from that checkpoint on, including the record of that start.
+- The write-ahead log holds every synced record from that checkpoint on, including the record of the last start.
 
 The first test reads the table `ranges`, which is about a hundredth of the file.
 """
@@ -23,7 +23,7 @@ from kvnode.server.storage.database import LastRun, Recovery
 from kvnode.server.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError
 from kvnode.server.storage.log import recovery
 from kvnode.server.storage.log.files import LogFolder
-from kvnode.server.storage.log.records import CHECKPOINT_KEY, Checkpoint
+from kvnode.server.storage.log.records import CHECKPOINT_KEY, RESUMED_KEY, Checkpoint
 from kvnode.server.storage.sqlite import blocks, files
 from kvnode.server.storage.sqlite.reader import Reader
 
@@ -49,13 +49,13 @@ def check_rows(path: Path, limits: Limits, last: LastRun) -> Recovery:
         files.require_unused(path)
         with checked_reader(path) as reader:
             checkpoint = Checkpoint.decode(reader.get(CHECKPOINT_KEY))
-            sequence = reader.head().sequence
+            resumed = Checkpoint.decode(reader.get(RESUMED_KEY), RESUMED_KEY)
         names = f"{path / files.DATABASE} or its journal {path / files.JOURNAL}"  # A lost journal has the same effect.
-        if sequence < last.resumed.database_sequence:
+        if resumed.precedes(last.resumed):
             raise DamagedRow(
                 f"the database lacks what the node wrote at its last start: the file {names} is truncated or outdated"
             )
-        rows, tail = recovery.recover(log, checkpoint, last.reached, names, last.resumed)
+        rows, tail = recovery.recover(log, checkpoint, last.reached, names, resumed)
         return Recovery(log, checkpoint, rows, tail=tail)
     except (OSError, *files.FAILURES) as error:
         raise files.storage_error(error, f"the database in {path} cannot be opened", path) from error

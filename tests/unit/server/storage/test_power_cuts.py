@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[4]
 @pytest.mark.patches
 def test_no_power_cut_loses_an_acknowledged_row_or_prevents_recovery() -> None:
     """R45, R46, R93, R118."""
-    run = Run(1)
+    run = Run(7)
     run.run()
     assert run.counts["segment switches"] > 4
     assert run.counts["waits for a checkpoint"]
@@ -34,7 +34,7 @@ def test_no_power_cut_loses_an_acknowledged_row_or_prevents_recovery() -> None:
 def test_each_mutant_of_the_log_is_caught(name: str) -> None:
     # While a log exists, it also shows that the database is behind.
     crash_share = 0 if name == "no_progress_check" else 0.7
-    run = Run(1, crash_share=1) if name.startswith("resumes_") else Run(2, crash_share, resume_share=0)
+    run = Run(4, crash_share=1) if name.startswith("resumes_") else Run(2, crash_share, resume_share=0)
     with MUTANTS[name](), pytest.raises(Violation):
         run.run()
 

@@ -60,6 +60,17 @@ async def test_files_from_before_a_start_that_followed_a_crash_are_refused(kille
     assert damage or count == ROWS + 1
 
 
+async def test_an_older_progress_file_does_not_hide_an_older_log(killed: Path, engine_name: str) -> None:
+    if engine_name != "sqlite":
+        pytest.skip("a crash at the beginning of a new cycle leaves the same files")
+    directory = await killed_again(killed)
+    put_back(killed, directory, "rows/*.wal")
+    put_back(killed, directory, PROGRESS_FILE)
+    assert_refused(directory, "log is damaged")
+    _, damage = salvaged(directory)
+    assert damage
+
+
 @pytest.mark.parametrize("pattern", [PROGRESS_FILE, f"rows/{WITNESS}"])
 async def test_a_lower_bound_from_before_the_last_start_is_harmless(killed: Path, pattern: str) -> None:
     directory = await killed_again(killed)
