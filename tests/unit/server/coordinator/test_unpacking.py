@@ -18,6 +18,7 @@ ADMISSION, CALL = "kvnode/server/coordinator/admission.py", "client/kvclient/ops
         (ADMISSION, "cast(_MutateFields,", m.Mutate),
         (ADMISSION, "cast(_WriteFields,", m.Write),
         (CALL, "_fields(", m.Write),
+        ("kvnode/server/replica/acceptor.py", "_fields(", m.Accept),
     ],
 )
 def test_the_unpacked_names_are_the_fields_of_the_message_in_order(source, expression, message):
