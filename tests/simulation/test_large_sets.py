@@ -26,13 +26,13 @@ def count_per_iteration(monkeypatch, owner, name):
     """Return a list that gets the number of calls of a function in each event-loop iteration that has any."""
     function, counts = getattr(owner, name), [0]
 
-    def counted(*arguments):
+    def counted(*arguments, **options):
         if arguments[0] == b"":  # a missing key costs nothing
-            return function(*arguments)
+            return function(*arguments, **options)
         if not counts[-1]:
             asyncio.get_running_loop().call_soon(counts.append, 0)
         counts[-1] += 1
-        return function(*arguments)
+        return function(*arguments, **options)
 
     monkeypatch.setattr(owner, name, counted)
     return counts

@@ -200,8 +200,9 @@ class Pending:
                 if wrote is not None and wrote.version != entry.wrote:
                     log.skip(_OTHER_VERSION)
                 return
-            entry.status = "ok"
+            # The clock comes first, because a KeyboardInterrupt in that call must not leave a success without an end.
             entry.ended_ns = log.now_ns()
+            entry.status = "ok"
             entry.result = result
             entry.saw = saw
             if found is not None:

@@ -58,8 +58,8 @@ class Snapshot:
         """Copy the snapshot's remaining keys and rows, so that later writes do not affect it."""
         keys = self._keys[self._at : self._end]
         rows = self._rows
-        self._keys = keys
         self._rows = {key: rows[key] for key in keys}
+        self._keys = keys
         self._at = 0
         self._end = len(keys)
 
