@@ -1,6 +1,6 @@
 """Maps consistency and concurrency onto quorum sizes and version checks, without I/O (R215).
 
-    A call asks for             It is sent as   With N = 3, it needs       A put checks that
+    A call asks for             It is sent as   With N = 3, it needs       The node checks that
     "eventual" (the default)    eventual        the store's W or R
     "quorum"                    eventual        2 replicas
     "strong"                    strong          a Paxos quorum of 2
@@ -9,7 +9,8 @@
     an ETag                     strong          a Paxos quorum of 2        the key has that version
 
 A call's own `w` or `r` replaces the store's, but never lowers what its level needs. `ttl="keep"`, an operation id and
-the reset of a counter depend on the key's state, so they make a write strong too.
+the reset of a counter depend on the key's state, so they make a write strong too. A first-write with an ETag checks
+only that ETag.
 """
 
 from __future__ import annotations

@@ -17,8 +17,8 @@ differs, `read_fanout` passes the replies to `ReadReplies`. For example, with R 
     on_state(b, version 2)       ANSWER    returns version 2, and repairs a
     on_digest(c, version 1)      ANSWER    repairs c
 
-`write_quorum` counts W. If W + R > N, at least one of the R replies has the latest acknowledged write. Sets of nodes
-are bitmasks.
+`server.coordinator.read_repair` sends the repairs, and `write_quorum` counts W. If W + R > N, at least one of the R
+replies has the latest acknowledged write. Sets of nodes are bitmasks.
 """
 
 from __future__ import annotations
@@ -71,7 +71,10 @@ class ReadReplies:
     # -- replies
 
     def on_digest(self, replica: int, digest: bytes) -> None:
-        """Count the reply of the node with index `replica`. Raises ValueError if `digest` is malformed."""
+        """Compare the reply of node `replica` with the held states, and count it if one of them `covers` it.
+
+        Raises ValueError if `digest` is malformed.
+        """
         if any(covers(held, digest, self._is_ordered) for held in self._held):
             self.counted |= 1 << replica
         self._digests[replica] = digest

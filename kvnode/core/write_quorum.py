@@ -1,7 +1,8 @@
 """Counts the acknowledgements of an eventual write towards Dynamo's W quorum (R21, R29).
 
-One `WriteAcks` object counts for a single write, or for a batch of writes to the same replicas. Sets of nodes are
-bitmasks.
+`server.coordinator.eventual.replication` passes each acknowledgement to `WriteAcks.on_stored`, and replies to the
+client once `WriteAcks.won` is true. One object counts for a single write, or for a batch of writes to the same
+replicas. Sets of nodes are bitmasks.
 
 A write needs W durable copies. The coordinator's own copy must be among them, so that the coordinator's next read shows
 the write. That copy is not required in two cases:

@@ -1,8 +1,8 @@
 """The mutable state of one key during a Paxos round, and how an operation's steps change it.
 
-This module evaluates preconditions and computes new versions and contents (R7, R72, R87, R106, R109, R110). An
-operation's steps are applied all or nothing. Deduplication, deadlines and locks are checked by `change` and
-`txn.participant`.
+`WorkingState.edit` checks preconditions, such as a first-write or an ETag, and computes the new version and content
+(R7, R72, R87, R106, R109, R110). An operation's steps are applied all or nothing. Deduplication, deadlines and locks
+are checked by `change` and `txn.participant`.
 """
 
 from __future__ import annotations
