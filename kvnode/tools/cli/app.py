@@ -10,7 +10,6 @@ rejected `add`; 4 rejected, nothing was applied; 5 outcome unknown or partial.
 from __future__ import annotations
 
 import asyncio
-import difflib
 import gc
 import logging
 import os
@@ -29,7 +28,7 @@ from kvnode import __version__, is_compiled
 from kvnode.local import statefile
 from kvnode.local.statefile import LocalError
 from kvnode.tools.admin import error_text, output, target
-from kvnode.tools.cli import apply, bulk, faults, gateway, reads, ring, security, termination, writes
+from kvnode.tools.cli import apply, bulk, faults, gateway, guesses, reads, ring, security, termination, writes
 from kvnode.tools.cli.base import Command
 from kvnode.tools.cli.chaos import chaos
 from kvnode.tools.cli.compact import compact
@@ -83,31 +82,6 @@ SECTIONS = {
     "Learning": ("lab", "help"),
     "Server processes": ("node", "gateway", "component"),
 }
-_SYNONYMS = {
-    "set": "put",
-    "expire": "touch",
-    "getdel": "pop",
-    "start": "up",
-    "run": "up",
-    "serve": "up",
-    "stop": "down",
-    "shutdown": "down",
-    "unpause": "resume",
-    "list": "ls",
-    "keys": "scan",
-    "rm": "delete",
-    "del": "delete",
-    "ttl": "get KEY --json, which shows expires_at",
-    "members": "ring",
-    "ping": "status",
-    "version": "--version",
-}
-"""Maps command names of other stores to their kvnode equivalents, to suggest one for an unknown command.
-
-A suggestion based on spelling alone would offer `get` for `set`.
-"""
-_NODE_COMMANDS = {"up": "restart", "down": "kill"}
-"""For each command that acts on the whole cluster, the one to suggest if a node is named, as in `stop n1`."""
 
 
 class _StdoutClosedError(Exception):
@@ -129,17 +103,8 @@ class _Commands(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Look up a command, and suggest the closest one for an unknown name."""
-        name = args[0]
-        node = "".join(args[1:2])
-        if name in ("log", "logs"):
-            logs_at = statefile.DEFAULT_DATA_DIR / statefile.LOGS
-            raise click.UsageError(f"unknown command {name}; by default, `kvnode up` writes its logs to {logs_at}", ctx)
-        near = [_SYNONYMS[name]] if name in _SYNONYMS else difflib.get_close_matches(name, self.commands, 1)
-        if near and near[0] in _NODE_COMMANDS and node and not node.startswith("-"):
-            problem = f"{name} acts on the whole cluster" if name in self.commands else f"unknown command {name}"
-            raise click.UsageError(f"{problem}; did you mean {_NODE_COMMANDS[near[0]]} {node}?", ctx)
-        if name not in self.commands and near:
-            raise click.UsageError(f"unknown command {name}; did you mean {near[0]}?", ctx)
+        if not ctx.resilient_parsing:
+            guesses.check_command(ctx, args, self.commands)
         return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:

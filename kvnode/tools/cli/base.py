@@ -1,4 +1,4 @@
-"""The base class of all commands: logging options, repeated options, and values that look like options."""
+"""The base class of all commands: logging options, repeated options, and unknown options."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Any
 import click
 
 from kvnode.tools.admin.output import notice, wrapped
+from kvnode.tools.cli import guesses
 from kvnode.util import logs
 
 ARGUMENTS = "kvnode.arguments"
@@ -29,11 +30,6 @@ _SELECTING = {
     "node": ("--restore",),
 }
 """The options that select the data which a command copies. A second value is refused, or the copy would lack a part."""
-_OTHER_STORES_OPTIONS = {
-    ("put", "--nx"): "`kvnode put KEY VALUE --create`",
-    ("get", "--prefix"): "`kvnode scan PREFIX --values`",
-}
-"""For a command and an option that Redis or etcd has for it, the equivalent to suggest."""
 
 
 class Command(click.Command):
@@ -57,21 +53,12 @@ class Command(click.Command):
         ]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the arguments. If an unknown option may be a value that starts with a dash, suggest `--`."""
+        """Parse the arguments, and say what an unknown option may have meant."""
         ctx.meta[ARGUMENTS] = args[:]
         try:
             rest = super().parse_args(ctx, args[:])
         except click.NoSuchOption as error:
-            if meant := _OTHER_STORES_OPTIONS.get((self.name or "", error.option_name)):
-                raise click.UsageError(f"unknown option {error.option_name}; did you mean {meant}?", ctx) from error
-            if error.possibilities or not any(isinstance(param, click.Argument) for param in self.params):
-                raise
-            value = next(arg for arg in args if arg.startswith(error.option_name))
-            raise click.UsageError(
-                f"unknown option {value:.40}; to pass a value that starts with a dash, put it after ` -- ` and all"
-                f" options before that: `{ctx.command_path} ... -- {value:.40}`",
-                ctx,
-            ) from error
+            raise guesses.option_error(ctx, error, args) from error
         if not ctx.resilient_parsing:
             self._check_repeats(ctx, args)
         return rest

@@ -27,6 +27,16 @@ def test_a_value_that_resembles_an_option_gets_a_double_dash_hint(value: str) ->
     assert f"-- {value}`" in refused.value.message
 
 
+@pytest.mark.parametrize(
+    ("typed", "wrong"),
+    [("pause --all", " -- "), ("delete -f k", " -- "), ("up --own", "--owner"), ("clean", "leave")],
+)
+def test_a_guess_gets_no_misleading_hint(typed: str, wrong: str) -> None:
+    with pytest.raises(click.UsageError) as refused:
+        cli.main(typed.split(), standalone_mode=False)
+    assert wrong not in refused.value.format_message()
+
+
 def test_a_mistyped_option_gets_a_suggestion() -> None:
     with pytest.raises(click.NoSuchOption) as refused:
         cli.main(["put", "t", "5", "--etga", "x"], standalone_mode=False)
@@ -129,6 +139,17 @@ def test_every_help_text_fits_80_columns() -> None:
         ("logs n1", ".kvnode/logs"),
         ("ping", "status"),
         ("version", "--version"),
+        ("health", "status"),
+        ("ps", "status"),
+        ("info", "status"),
+        ("clear", "delete --everything"),
+        ("FLUSHALL", "delete --everything"),
+        ("create", "put KEY VALUE --create"),
+        ("GET k", "mean get?"),
+        ("up --port 1", "cluster.toml"),
+        ("scan --prefix x", "scan PREFIX`"),
+        ("delete --match a* --dry-run", "scan --match"),
+        ("kill --all", "kill n1 n2 n3"),
         ("put k v --nx", "--create"),
         ("get --prefix k", "scan PREFIX --values"),
     ],
