@@ -38,6 +38,10 @@ class TransferMeter:
         self._fraction = filled / total if total else 1.0
         self._elapsed_s = now_s - self._began_s
 
+    def finish(self) -> None:
+        """Note that the change has ended, so that no time is left whatever the last reports say."""
+        self._fraction = 1.0
+
     def to_json(self) -> dict[str, float]:
         """Return the totals so far."""
         keys, size_bytes = (sum(each[at] for each in self._received.values()) for at in (0, 1))

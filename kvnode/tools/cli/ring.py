@@ -462,6 +462,7 @@ class ChangeRunner:
         from kvnode.tools.admin import probe
 
         title = f"ring {stats['epoch']}: {stats['what']}"
+        planned = _target_ring(stats)
         done = -1
         is_reported = False
         moved_s = replied_s = reported_s = time.monotonic()
@@ -472,10 +473,11 @@ class ChangeRunner:
             while stats["is_joint"] or stats["waits_for"]:
                 before, done = done, max(done, percent_done(stats))
                 transferred = meter.describe() if stats["is_joint"] else ""
-                advance(done, f"% done; {transferred if transferred and done < 100 else reasons(stats)}")
+                shown = min(done, 99)  # the nodes have more to do once the data is copied
+                advance(shown, f"% done; {transferred if transferred and done < 100 else reasons(stats)}")
                 if transferred and time.monotonic() - reported_s > REPORT_S and not output.is_terminal(sys.stderr):
                     reported_s = time.monotonic()
-                    output.notice(f"ring {stats['epoch']}: {done}% done; {transferred}")
+                    output.notice(f"ring {stats['epoch']}: {shown}% done; {transferred}")
                 moved_s = time.monotonic() if done != before or meter.is_advancing else moved_s
                 if time.monotonic() - moved_s > STUCK_S and not is_reported and not output.is_terminal(sys.stderr):
                     is_reported = True
@@ -488,7 +490,13 @@ class ChangeRunner:
                 except probe.ProbeError:  # the queried node may be the one that is leaving
                     if time.monotonic() - replied_s > NO_REPLY_S:
                         raise
+            # The bar's last state stays on the screen.
+            if _target_ring(stats) == planned:
+                advance(100, "% done")
+            else:
+                advance(shown, "% done; aborted")
         if is_transfer:
+            meter.finish()
             self._extra["transferred"] = meter.to_json()
             if meter.describe() and not self._as_json:
                 output.notice(f"transferred {meter.describe()}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,7 +16,7 @@ import kvclient
 from kvnode import config as configuration
 from kvnode.config import StoreConfig, store_tables
 from kvnode.core.store_record import differences
-from kvnode.tools.admin import consequences
+from kvnode.tools.admin import consequences, output
 from kvnode.tools.cli.apply import ApplyRunner
 from kvnode.tools.cli.options import ClusterOptions
 from kvnode.tools.cli.ring import ChangeRequest
@@ -59,6 +59,13 @@ def test_a_setting_that_was_changed_during_the_confirmation_is_not_undone(world,
     assert apply(file(drafts={"ttl_s": 600}), lambda: apply(file(cache={"bytes_max": 5_000_000}))) == 4
     assert "has changed since the plan was shown: the file would now also change" in capsys.readouterr().err
     assert {"cache", "drafts"} & set(world.hosts[0].node.view.stores) == {"cache"}
+
+
+def test_the_progress_bar_reaches_100_only_with_nothing_left_to_wait_for(world, monkeypatch):
+    shown = []
+    monkeypatch.setattr(output, "progress", lambda *_: nullcontext(lambda *state: shown.append(state)))
+    assert apply(file(2.0)) == 0
+    assert [state for state in shown if state[0] == 100] == shown[-1:] == [(100, "% done")]
 
 
 def test_a_ring_that_was_changed_during_the_confirmation_is_not_undone(world):
