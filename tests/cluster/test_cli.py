@@ -597,7 +597,7 @@ def test_up_with_more_nodes_than_the_file_adds_them(tmp_path: Path, command: Run
     finally:
         command("down", "--config", config)
     done = command("up", "--no-gateway", "--config", config, "--nodes", "1", "--detach")
-    assert "has 2 nodes, not 1: start it without --nodes, then resize it with `kvnode join NODE`" in error_line(done, 1)
+    assert "has 2 nodes, not 1: start it without --nodes, then resize it with `kvnode join NODE" in error_line(done, 1)
 
 
 def test_an_invalid_configuration_is_rejected_with_a_suggestion(tmp_path: Path, command: Run) -> None:

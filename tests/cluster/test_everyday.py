@@ -90,6 +90,7 @@ def test_deleting_a_prefix_asks_on_a_terminal(url: str, monkeypatch: pytest.Monk
         kv.put_many({"a1": 1, "a2": 2, "b": 3})
         declined = run(f"delete --prefix a --address {url}", "n\n")
         assert 'Delete 2 keys with the prefix "a"' in declined.stderr
+        assert "of cluster 'local' at 127.0.0.1:" in declined.stderr
         assert (declined.exit_code, kv.count()) == (1, 3)
         assert '"a\\u202e\\u009b"' in run(f"delete --prefix a\u202e\x9b --address {url}", "n\n").stderr
         assert (run(f"delete --prefix a --address {url}", "y\n").exit_code, kv.count()) == (0, 1)

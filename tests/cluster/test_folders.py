@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -180,5 +182,29 @@ def test_a_cluster_without_a_file_grows_through_init_and_apply(shop: Path) -> No
     must(f"delete k --concurrency first-write --etag={etag} --timeout 30")
     assert 'unknown node "n9"' in must("kill n2 n9", 1)
     assert must("kill n2 n3") == "n2: down\nn3: down\n"
+    dead = configuration.load(plan.DEFAULT_CONFIG).node("n2")
+    nodes = json.loads(must(f"status --json --address localhost:{dead.port}", 1))["nodes"]
+    assert [node["node"] for node in nodes] == ["n2", "n1", "n3"]
     assert "n1: down" in must("kill n2 n1", 1)
     assert must("restart n1 n2 n3").count("serving") == 3
+
+
+def test_up_says_that_the_variable_points_elsewhere(shop: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (port,) = plan.free_ports(1)
+    monkeypatch.setenv("KVNODE_URL", f"kvnode://127.0.0.1:{port}")
+    assert f"KVNODE_URL points to 127.0.0.1:{port}," in must("up -d --no-gateway")
+    assert target.find().data_dir is None
+
+
+def test_a_node_that_the_user_has_started_is_not_started_again(shop: Path) -> None:
+    Path("two.toml").write_text(plan.with_node(configuration.load(plan.DEFAULT_CONFIG.absolute()), "n2", "").to_toml())
+    must("certs --config two.toml")
+    address = up().nodes[0].address
+    command = [sys.executable, "-m", "kvnode", "node", "n2", "--config", "two.toml"]
+    with subprocess.Popen(command) as node:
+        try:
+            assert any("waiting to join" in must("ring") for _ in range(100))
+            assert "n2 has joined" in must(f"join n2 --address {address}")
+            assert [each.id for each in statefile.running(plan.DEFAULT_DATA_DIR).nodes] == ["n1"]
+        finally:
+            node.kill()

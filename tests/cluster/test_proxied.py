@@ -160,4 +160,4 @@ def test_an_invalid_partition_is_rejected(proxied: Any) -> None:
 def test_without_proxies_the_network_cannot_be_cut(shared_cluster: Any) -> None:
     message = shared_cluster.kvnode("partition", "n1")
     assert message.returncode == 1
-    assert "`kvnode up --proxied`" in message.stderr
+    assert "`kvnode up --proxied --" in message.stderr

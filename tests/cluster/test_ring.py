@@ -106,7 +106,7 @@ def test_a_node_that_lost_its_disk_is_rebuilt_from_the_others(filled: Any) -> No
     shutil.rmtree(filled.directory / "n3")
     done = filled.kvnode("restart", "n3")
     assert done.returncode == 1, done.stderr
-    assert "`kvnode replace n3`" in done.stderr
+    assert "`kvnode replace n3 --data-dir" in done.stderr
     assert filled.node("n3").state == "waiting"
     done = filled.kvnode("replace", "n3")
     assert (done.returncode, done.stdout.splitlines()[-1]) == (
@@ -165,7 +165,7 @@ def test_a_join_blocked_by_an_unresponsive_node_can_be_aborted_and_retried(fille
     done = filled.kvnode("leave", "n1")
     assert done.returncode == 4
     assert "in progress (ring 2: n4 joins), and cannot finish while n4 is not responding" in done.stderr
-    assert "`kvnode abort`" in done.stderr
+    assert "`kvnode abort --data-dir" in done.stderr
     assert filled.kvnode("abort").returncode == 0
     assert names(filled) == ["n1", "n2", "n3"]
     filled.kvnode("resume", "n4")

@@ -44,6 +44,7 @@ WHILE_UP = {
 }
 WHILE_DOWN = {"edit": 1, "undo": 2, "up": 3}
 """The weights of the steps."""
+SELECTIONS = ("folder", "KVNODE_URL", "--address")
 
 
 def changes_in(text, after):
@@ -76,6 +77,8 @@ class Machine:
         self.used = {}
         """The settings in effect according to the last command, or nothing while the cluster is down."""
         self.advice = ""
+        self.selections = random.Random(0)
+        """Draws how each command selects the cluster, which must make no difference."""
         self.write()
 
     @property
@@ -92,8 +95,14 @@ class Machine:
         plan.DEFAULT_CONFIG.write_text(replace(self.config, stores={"default": store}).to_toml() + comment)
 
     def run(self, *words):
-        result = CliRunner().invoke(cli, words, catch_exceptions=False)
-        print("$ kvnode", *words, f"\n{result.output}")
+        selection = self.selections.choice(SELECTIONS)
+        host = self.selections.choice(["127.0.0.1", "localhost"])
+        address = f"{host}:{self.selections.choice(self.config.nodes).port}"
+        url = f"kvnode://{address}" if selection == "KVNODE_URL" else None
+        if selection == "--address" and words[0] in ("status", "apply", "replace"):
+            words += ("--address", address)
+        result = CliRunner().invoke(cli, words, env={"KVNODE_URL": url}, catch_exceptions=False)
+        print(f"$ KVNODE_URL={url or ''} kvnode", *words, f"\n{result.output}")
         assert result.exit_code == 0
         return result.output
 
@@ -177,7 +186,7 @@ class Machine:
         asked = self.asked
         if edits := changes_in(self.advice, "edit the file"):
             self.edit(**{key: now for key, (_, now) in edits.items()})
-        (command,) = shlex.split(re.search(r"run `kvnode (.*?)`", self.advice)[1])
+        command, *_ = shlex.split(re.search(r"run `kvnode (.*?)`", self.advice)[1])
         getattr(self, command)()
         assert self.used == asked
 
@@ -201,6 +210,7 @@ def draw_arguments(rng, step):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_each_setting_is_as_asked_or_is_named_with_advice_that_applies_it(machine, seed):
     rng = random.Random(seed)
+    machine.selections.seed(seed)
     for step in ("edit", "up"):
         machine.step(step, **draw_arguments(rng, step))
     for _ in range(STEPS):

@@ -6,10 +6,13 @@ from contextlib import suppress
 from dataclasses import replace
 
 import pytest
+from click.testing import CliRunner
 
 import kvclient
 from kvnode.config import UserConfig
 from kvnode.server.process import fd_limits
+from kvnode.tools.admin import output
+from kvnode.tools.cli.app import cli
 from kvnode.tools.cli.apply import ApplyRunner
 
 pytestmark = pytest.mark.slow
@@ -188,3 +191,29 @@ def test_a_concurrent_change_is_added_to_the_file(site, monkeypatch):
     site.edit(f"{site.kvnode('stores', '--toml')}\n{DRAFTS}")
     site.kvnode("apply")
     assert {"cache", "drafts"} <= set(site["n2"].node.view.stores)
+
+
+@pytest.mark.remedy("has no address of that cluster")
+def test_the_file_of_another_cluster_is_applied_only_on_request(site, monkeypatch):
+    def run(line, code):
+        result = CliRunner().invoke(cli, line, input="y\n", catch_exceptions=False)
+        assert result.exit_code == code, result.output
+        return result.output
+
+    site.up()
+    own = site.config(DRAFTS)
+    site.file.write_text(own.to_toml().replace("port = 740", "port = 750"))
+    monkeypatch.chdir(site.file.parent)
+    monkeypatch.setenv("KVNODE_URL", "kvnode://h1.invalid:7401")
+    assert "warning: KVNODE_URL selects cluster 'site' at h1.invalid:7401" in run("plan", 0)
+    assert "`kvnode apply --config cluster.toml`" in run("apply --yes", 4)
+    assert "--address selects" in run("apply --yes --address h2.invalid:7402", 4)
+    assert "drafts" not in site["n1"].node.view.stores
+    with monkeypatch.context() as patch:
+        patch.setattr(output, "is_terminal", lambda stream: True)
+        assert "Change cluster 'site' at h1.invalid:7401?" in run("apply --allow-other-cluster", 0)
+    assert "drafts" in site["n1"].node.view.stores
+    site.file.write_text(own.to_toml().replace("port = 7401", "port = 7501"))
+    run("apply --unchanged-ok", 0)  # the other members' addresses are enough
+    site.edit(own)
+    site.restart("n1", "n2", "n3")

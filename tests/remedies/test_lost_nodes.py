@@ -68,9 +68,9 @@ def test_two_lost_machines_are_removed(site):
     start(site)
     site.stop("n2", "n3")
     command = site.kvnode("leave", "n2", "--dead", code=REFUSED).split("`")[1]
-    assert command == "kvnode leave n2 --dead --also-dead n3 --accept-data-loss"
+    assert command == f"kvnode leave n2 --dead --also-dead n3 --accept-data-loss --config {site.file}"
     site.kvnode(*command.split()[1:])
-    site.reports("`kvnode leave n3 --dead`")
+    site.reports(f"`kvnode leave n3 --dead --config {site.file}`")
     site.kvnode("leave", "n3", "--dead")
     check_keys(site)
 
@@ -116,7 +116,7 @@ def test_no_change_starts_without_the_nodes_that_it_needs(site):
     site.wait(2)
     site.file.write_text(site.config("[stores.default]\nreplicas = 4", nodes=5, partitions=16).to_toml())
     for command in ("join n6", "leave n1", "replace n1 n6", "apply"):
-        assert "`kvnode replace n2 --also-dead n3 --accept-data-loss`" in site.kvnode(*command.split(), code=REFUSED)
+        assert "`kvnode replace n2 --also-dead n3 --accept-data-loss --" in site.kvnode(*command.split(), code=REFUSED)
     site.file.write_text(site.world.config.to_toml())
     for other, reason in {"n1": "n1 is up", "n9": "there is no node n9", "n3": "use --accept-data-loss"}.items():
         assert reason in site.kvnode("replace", "n2", "n6", "--also-dead", other, code=REFUSED)
@@ -137,7 +137,7 @@ def test_a_second_loss_during_a_replacement_is_repaired(site):
     site.wait(2)
     refusal = site.kvnode("replace", "n3", code=REFUSED)
     assert "cannot finish while n3 is not responding" in refusal
-    assert follow(site, refusal)[0] == "abort"
+    assert follow(site, refusal)[0] == f"abort --config {site.file}"
     check_keys(site)
 
 

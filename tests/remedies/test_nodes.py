@@ -157,7 +157,7 @@ def test_one_node_from_a_snapshot_is_rebuilt(site):
     site.stop("n2")
     site["n2"].restore(snapshot)
     site.start("n2")
-    assert "`kvnode replace`" in site.reports()
+    assert "`kvnode replace --config" in site.reports()
     empty(site, "n2")
     site.wait(1)
     site.kvnode("replace", "n2")

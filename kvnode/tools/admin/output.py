@@ -48,6 +48,7 @@ _WORD = re.compile(r" *(?:`[^`]*`|[^ ])+")
 _UNITS = ((1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"))
 _ESCAPE = "kvnode.escape"
 """The name under which `_escape` is registered as a codec error handler."""
+_complete_advice: Callable[[str], str] = str
 
 
 def _json_escaped(characters: str) -> str:
@@ -137,14 +138,25 @@ def wrapped(text: str, stream: IO[str]) -> str:
     return "\n".join(lines)
 
 
+def complete_advice_with(complete: Callable[[str], str]) -> None:
+    """Set the function behind `advised`. It outlasts the command, whose error is printed afterwards."""
+    global _complete_advice  # noqa: PLW0603
+    _complete_advice = complete
+
+
+def advised(message: str) -> str:
+    """Return `message` with the cluster selected in each command that it suggests, as `line` and `notice` print it."""
+    return _complete_advice(message)
+
+
 def line(text: str) -> None:
     """Print `text` to stdout as one sanitized line, also in a pipe. Use this for text that contains names."""
-    echo(wrapped(sanitize_line(text), sys.stdout))
+    echo(wrapped(sanitize_line(advised(text)), sys.stdout))
 
 
 def notice(message: str) -> None:
     """Print a warning or other notice to stderr as one line, prefixed with "kvnode: "."""
-    echo(wrapped(f"kvnode: {sanitize_line(message)}", sys.stderr), err=True)
+    echo(wrapped(f"kvnode: {sanitize_line(advised(message))}", sys.stderr), err=True)
 
 
 def confirm(question: str, *, abort: bool = False) -> bool:

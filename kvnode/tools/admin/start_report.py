@@ -12,7 +12,7 @@ from typing import Any
 from kvclient import ConfigError
 from kvnode.config import Config
 from kvnode.local import discovery, edits, plan, statefile
-from kvnode.tools.admin import in_effect, output, pending_edits, probe, store_summary
+from kvnode.tools.admin import in_effect, output, pending_edits, probe, store_summary, target
 from kvnode.util.sanitize import sanitize_line
 
 
@@ -50,7 +50,7 @@ class StartReport:
         if not running:
             output.try_echo(f"no node of the cluster in {self.directory} could be started")
             return False
-        warnings = list(self._data_left_behind())
+        warnings = [*self._data_left_behind(), *self._other_selection()]
         if effect is not None:
             warnings += self._print_settings(effect)
         for name, url in reply.get("metrics", {}).items():
@@ -71,8 +71,16 @@ class StartReport:
             changes = edits.of_stores(self._before, self._planned, effect.config) if self._before else []
             stores = {name: asdict(store) for name, store in effect.config.stores.items()}
             warnings = [f"warning: {warning}" for warning in store_summary.quorum_warnings(stores)]
-            output.try_echo(output.paragraphs([*changes, *store_summary.quorum_lines(stores), *warnings]))
+            quorums = map(output.advised, store_summary.quorum_lines(stores))
+            output.try_echo(output.paragraphs([*changes, *quorums, *warnings]))
         return pending_edits.messages(effect, pending_edits.user_file(directory, self._config, self._data_dir))
+
+    def _other_selection(self) -> Iterator[str]:
+        if elsewhere := target.variable_elsewhere(self._planned):
+            yield (
+                f"KVNODE_URL {elsewhere}, and programs and most commands follow it: to use this cluster,"
+                f" unset it, or set it to kvnode://{self._planned.nodes[0].address}"
+            )
 
     def _data_left_behind(self) -> Iterator[str]:
         if not self._is_empty or self._data_dir is not None:

@@ -3,6 +3,9 @@
 The cluster comes from `--address`, `--config`, `--data-dir`, KVNODE_URL or the current directory, in this order.
 Conflicting options are rejected. For a running local cluster, commands use the configuration from its start, because
 `up --nodes 5` can add nodes that the user's own file does not list.
+
+If an address or a URL names the cluster that runs for the current directory, commands also get its files and its
+supervisor, but not its administrator's certificate.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import os
 import shlex
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -20,7 +24,7 @@ from kvclient.net import credentials
 from kvclient.net.credentials import VARIABLES
 from kvnode import config as configuration
 from kvnode.config import Config
-from kvnode.config.cluster import parent_hint
+from kvnode.config.cluster import canonical_address, parent_hint
 from kvnode.local import discovery, plan, saved_config, statefile
 from kvnode.local.statefile import LocalError
 from kvnode.tools.admin import output
@@ -41,7 +45,7 @@ class Target:
     cluster: str = ""
     data_dir: Path | None = None
     config: Config | None = None
-    """The parsed cluster file, if the cluster was found through one."""
+    """The parsed cluster file, if the cluster was found through one or runs for the current directory."""
     options: Mapping[str, Any] = field(default_factory=dict, compare=False)
     """Keyword arguments for `kvclient.connect` that were given in the cluster's URL, except for credentials."""
     source: Path | None = None
@@ -57,6 +61,22 @@ class Target:
         """The addresses as "host:port" strings."""
         return tuple(map(str, self.addresses))
 
+    def with_all_nodes(self) -> Target:
+        """Return the target with the names of the nodes in `config`, and their addresses after the selected ones."""
+        if self.config is None:
+            return self
+        listed = {canonical_address(node.host, node.port): node for node in self.config.nodes}
+        names = {}
+        for address in self.addresses:
+            node = listed.pop(canonical_address(*address), None)
+            names[address] = node.id if node else str(address)
+        names |= {Address(node.host, node.port): node.id for node in listed.values()}
+        return replace(self, addresses=tuple(names), names=tuple(names.values()))
+
+    def describe(self, name: str) -> str:
+        """Return the words that identify the cluster in a question, given the `name` that its nodes report."""
+        return f"cluster {name!r} at {self.addresses[0]}"
+
 
 def find(addresses: tuple[str, ...] = (), config: Path | None = None, data_dir: Path | None = None) -> Target:
     """Return the cluster that these options select. Raises InvalidRequest, ConfigError or LocalError."""
@@ -64,10 +84,10 @@ def find(addresses: tuple[str, ...] = (), config: Path | None = None, data_dir: 
         other = "--config" if config is not None else "--data-dir"
         raise InvalidRequest(f"--address and {other} both select a cluster; use only one of them")
     if (url := selected_url(addresses, config, data_dir)) is not None:
-        return _from_url(url)
+        return _with_own_files(_from_url(url))
     if addresses:
         seeds = parse_seeds([each for listed in addresses for each in listed.split(",")]).addresses
-        return Target(seeds, tuple(str(seed) for seed in seeds))
+        return _with_own_files(Target(seeds, tuple(str(seed) for seed in seeds)))
     path = find_config(config, data_dir)
     found = from_file(path)
     if found.config is not None:
@@ -76,6 +96,41 @@ def find(addresses: tuple[str, ...] = (), config: Path | None = None, data_dir: 
     source = config or (None if data_dir else plan.DEFAULT_CONFIG)
     is_derived = source is not None and source != path and source.is_file() and statefile.is_supervised(path.parent)
     return replace(found, source=source) if is_derived else found
+
+
+def folder_config() -> Config | None:
+    """Return the configuration of the cluster that runs for the current directory, if there is one."""
+    with suppress(ConfigError, LocalError, OSError):  # a broken file here must not keep a command from another cluster
+        directory = find_directory(config=None, data_dir=None)
+        if statefile.is_supervised(directory):
+            return saved_config.load(directory / statefile.CONFIG_FILE)
+    return None
+
+
+def _with_own_files(given: Target) -> Target:
+    """Return `given` with the files of the current directory's running cluster, if it names that cluster."""
+    own = folder_config()
+    if own is None or given.cluster not in ("", own.cluster_name):
+        return given
+    listed = {canonical_address(node.host, node.port) for node in own.nodes}
+    others = [address for address in given.addresses if canonical_address(*address) not in listed]
+    # A URL may still list a local node that has left.
+    if len(others) == len(given.addresses) or not all(configuration.is_loopback(each.host) for each in others):
+        return given
+    source = plan.DEFAULT_CONFIG if plan.DEFAULT_CONFIG.is_file() else None
+    return replace(given, data_dir=own.data_dir, config=own, source=source, file=own.data_dir / statefile.CONFIG_FILE)
+
+
+def variable_elsewhere(config: Config | None) -> str:
+    """Return words such as "points to db1:7401" if KVNODE_URL is set and names no node of `config`, or else ""."""
+    try:
+        url = selected_url(addresses=(), config=None, data_dir=None)
+    except InvalidRequest:
+        return "is not a valid URL"
+    listed = {canonical_address(node.host, node.port) for node in config.nodes} if config else set()
+    if url is None or any(canonical_address(*address) in listed for address in url.addresses):
+        return ""
+    return f"points to {url.addresses[0]}"
 
 
 def load_config(config: Path | None, data_dir: Path | None) -> Config:

@@ -250,7 +250,7 @@ def _fail(message: str, code: int) -> int:
     if logs.is_kept() and not output.is_terminal(sys.stderr):
         logging.getLogger("kvnode").critical("%s", message)
     else:
-        first, *log = f"kvnode: {message}".split("\n")
+        first, *log = f"kvnode: {output.advised(message)}".split("\n")
         output.echo("\n".join([output.wrapped(first, sys.stderr), *log]), err=True)
     return code
 
@@ -450,7 +450,7 @@ def _overrides(
 
 def _log_warning(message: str) -> None:
     # Join the lines, because the message may include a node's log tail.
-    logging.getLogger("kvnode").warning("%s", " ".join(message.split()))
+    logging.getLogger("kvnode").warning("%s", output.advised(" ".join(message.split())))
 
 
 async def _announce(report: StartReport, supervisor: Supervisor, *, is_owned: bool) -> None:

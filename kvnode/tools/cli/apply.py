@@ -21,7 +21,7 @@ from kvnode import config as configuration
 from kvnode.local import statefile
 from kvnode.local.plan import DEFAULT_CONFIG, DEFAULT_DATA_DIR
 from kvnode.local.statefile import LocalError
-from kvnode.tools.admin import output
+from kvnode.tools.admin import addresses, output
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.options import ClusterOptions, json_option, target_options
 from kvnode.tools.cli.ring import QUERY, REFUSED, START_S, ChangeRequest, ChangeRunner, Stats, change_options
@@ -56,6 +56,11 @@ def plan(cluster: ClusterOptions, as_json: bool, unchanged_ok: bool) -> None:
 @command("apply", short_help="Update the store settings and the ring from the cluster file.")
 @change_options
 @unchanged_option
+@click.option(
+    "--allow-other-cluster",
+    is_flag=True,
+    help="Proceed even if the file has no address of the cluster that --address or KVNODE_URL selects.",
+)
 def apply(cluster: ClusterOptions, **flags: bool) -> None:
     """Update the running cluster from the cluster file: the stores and their settings, zones, weights and added nodes.
 
@@ -114,7 +119,14 @@ class ApplyRunner(ChangeRunner):
     """
 
     def __init__(
-        self, cluster: ClusterOptions, file: Path, config: Config, *, unchanged_ok: bool, **flags: bool
+        self,
+        cluster: ClusterOptions,
+        file: Path,
+        config: Config,
+        *,
+        unchanged_ok: bool,
+        allow_other_cluster: bool = False,
+        **flags: bool,
     ) -> None:
         """Prepare to plan or apply the cluster file `file`, whose parsed content is `config`."""
         from kvnode.config import store_tables
@@ -127,6 +139,7 @@ class ApplyRunner(ChangeRunner):
         self._cluster = cluster
         self._config = config
         self._unchanged_ok = unchanged_ok
+        self._allow_other_cluster = allow_other_cluster
         self._tables = store_tables.to_tables(config.stores)
         self._shown: Outcome | None = None
         """The changes of store settings that were previewed to the user, or None if the settings stay as they are."""
@@ -143,6 +156,8 @@ class ApplyRunner(ChangeRunner):
     def apply(self) -> None:
         """Preview the file's store settings and its ring, and apply them."""
         before = self._ask(QUERY)
+        if self._found.config is None:  # the file and the cluster were selected separately
+            self._check_cluster(before)
         if self._supervised:
             self._check_names(before)
         members = {node["name"] for node in before["nodes"]}
@@ -175,12 +190,29 @@ class ApplyRunner(ChangeRunner):
         else:
             self.run(*new_nodes)
 
+    def _check_cluster(self, ring: Stats) -> None:
+        """Exit if the file seems to describe another cluster than the selected one. A dry run only warns."""
+        members = [addresses.split(node["address"]) for node in ring["nodes"]]
+        listed = [(node.host, node.port) for node in self._config.nodes]
+        if self._allow_other_cluster or addresses.overlap(listed, [*self._found.addresses, *members]):
+            return
+        file = self._request.node
+        selector = "--address" if self._cluster.address else "KVNODE_URL"
+        own = shell.command("plan" if self._dry_run else "apply", "--config", file)
+        problem = (
+            f"{selector} selects {self._describe_cluster()}, but {file} has no address of that cluster, and describes"
+            f" {self._config.cluster_name!r} at {self._config.nodes[0].address}. For the file's cluster, run {own}."
+            " For the selected one, use the folder with its own file, or apply this file with --allow-other-cluster"
+        )
+        if not self._dry_run:
+            self._reject({"refused": problem, "is_unchanged": False})
+        output.notice(f"warning: {problem}")
+
     def _check_names(self, ring: Stats) -> None:
         """Exit if the file gives a member another id. That would start a new node on an address in use."""
         from kvnode.tools.admin import pending_edits
 
-        addresses = {node["name"]: node["address"].rpartition(":") for node in ring["nodes"]}
-        members = {name: (host, int(port)) for name, (host, _, port) in addresses.items()}
+        members = {node["name"]: addresses.split(node["address"]) for node in ring["nodes"]}
         if old_names := pending_edits.renamed(self._config.nodes, members):
             self.refusal = pending_edits.describe_renames(old_names)
             self._reject({"refused": self.refusal})
@@ -217,10 +249,8 @@ class ApplyRunner(ChangeRunner):
     # -- consequences
 
     def _warn_of_unlisted(self) -> None:
-        given = {"--config": self._cluster.config, "--data-dir": self._cluster.data_dir}
-        where = [word for option, path in given.items() if path for word in (option, path)]
         for name in self._unlisted:
-            leave = shell.command("leave", name, *where)
+            leave = output.advised(shell.command("leave", name))  # also for --json
             self._warn([f"{name} is not in the file, but remains a member and holds data; remove it with {leave}"])
 
     def _warn_of_quorums(self) -> None:

@@ -11,8 +11,8 @@ from typing import Any
 
 import click
 
-from kvnode.tools.admin.output import notice, wrapped
-from kvnode.tools.cli import guesses
+from kvnode.tools.admin.output import complete_advice_with, notice, wrapped
+from kvnode.tools.cli import guesses, selection
 from kvnode.util import logs
 
 ARGUMENTS = "kvnode.arguments"
@@ -80,7 +80,8 @@ class Command(click.Command):
             notice(f"warning: {name} takes one value, but got {len(values)}; only the last is used")
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Configure logging, then run the command."""
+        """Configure logging and advice, then run the command."""
+        complete_advice_with(partial(selection.complete_advice, ctx))
         level = ctx.params.pop("log_level")
         as_json = ctx.params.pop("log_json")
         if level:

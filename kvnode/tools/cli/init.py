@@ -165,7 +165,8 @@ def _comparison(file: Path, config: Config, existing: Config) -> str:
         return title
     apply = shell.command("apply", *(() if file == plan.DEFAULT_CONFIG else ("--config", file)))
     changes = [f"  {line}" for line in lines]
-    return output.paragraphs([f"{title}, with these changes:", *changes, f"run {apply} while the cluster is up"])
+    advice = output.advised(f"run {apply} while the cluster is up")
+    return output.paragraphs([f"{title}, with these changes:", *changes, advice])
 
 
 def _on_hosts(hosts: list[tuple[str, str]], nodes: int) -> list[NodeConfig]:

@@ -13,6 +13,7 @@ import asyncio
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, NoReturn
@@ -24,7 +25,7 @@ from kvnode import config as configuration
 from kvnode.core.failure_domains import Location, host_name
 from kvnode.local import statefile
 from kvnode.local.statefile import LocalError
-from kvnode.tools.admin import locations, output, survival, target
+from kvnode.tools.admin import addresses, locations, output, survival, target
 from kvnode.tools.admin.advice import START_HINT
 from kvnode.tools.admin.transfer_meter import TransferMeter
 from kvnode.tools.cli.base import command
@@ -133,12 +134,11 @@ def format_ring(stats: Stats) -> str:
         [node["name"], node["state"], node["address"], node["zone"], f"{node['weight']:g}", *node["owns"]]
         for node in stats["nodes"]
     ]
-    lines = [f"{head}; {stats['what']}", output.table(HEADERS, rows, may_transpose=True)]
-    lines += [f"waiting: {reason}" for reason in stats["waits_for"]]
-    lines += _dead_notes(stats)
-    return output.paragraphs(
-        [*lines, *(_candidate_note(name, candidate, stats) for name, candidate in stats["candidates"].items())]
-    )
+    table = output.table(HEADERS, rows, may_transpose=True)
+    notes = [f"waiting: {reason}" for reason in stats["waits_for"]]
+    notes += _dead_notes(stats)
+    notes += [_candidate_note(name, candidate, stats) for name, candidate in stats["candidates"].items()]
+    return output.paragraphs([f"{head}; {stats['what']}", table, *map(output.advised, notes)])
 
 
 def _dead_notes(stats: Stats) -> list[str]:
@@ -274,7 +274,7 @@ class ChangeRunner:
     def __init__(
         self, found: target.Target, request: ChangeRequest, *, dry_run: bool, yes: bool, as_json: bool
     ) -> None:
-        self._found = found
+        self._found = found.with_all_nodes()
         self._request = request
         self._dry_run = dry_run
         self._yes = yes
@@ -366,15 +366,14 @@ class ChangeRunner:
         """Ask the `nodes` of a planned ring where they run, and return a warning if that ring disagrees (R236)."""
         from kvnode.tools.admin import probe
 
-        declared = []
-        addresses = []
-        for node in nodes:
-            host, _, port = node["address"].rpartition(":")
-            declared.append(Location(node["zone"], host_name(host), node["name"]))
-            addresses.append((host, int(port)))
+        listening = [addresses.split(node["address"]) for node in nodes]
+        declared = [
+            Location(node["zone"], host_name(host), node["name"])
+            for node, (host, _) in zip(nodes, listening, strict=True)
+        ]
         if len({each.host for each in declared}) == 1:  # no ring could keep these nodes apart
             return []
-        replies = asyncio.run(probe.statuses(addresses, self._found.cluster, any_state=True))
+        replies = asyncio.run(probe.statuses(listening, self._found.cluster, any_state=True))
         reports = locations.reported([each for each in replies if not isinstance(each, probe.ProbeError)])
         return locations.mismatches(declared, reports)
 
@@ -385,9 +384,14 @@ class ChangeRunner:
         """Return the nodes in the user's cluster file. A new node that is not among them gets a free port."""
         return configuration.load(self._found.source).nodes if self._found.source else ()
 
+    def _describe_cluster(self) -> str:
+        from kvnode.tools.admin import probe
+
+        return self._found.describe(self._found.cluster or asyncio.run(probe.table(self._found.addresses)).cluster)
+
     def _confirm(self) -> None:
         confirms = not self._yes and output.is_terminal(sys.stdin) and output.is_terminal(sys.stderr)
-        if confirms and not output.confirm("Continue?"):
+        if confirms and not output.confirm(f"Change {self._describe_cluster()}?"):
             output.notice("nothing was changed")
             sys.exit(ABORTED)
 
@@ -437,7 +441,10 @@ class ChangeRunner:
 
         assert self._supervised is not None
         children = statefile.running(self._supervised).nodes
-        if self._dry_run and not any(child.id == name and child.is_alive for child in children):
+        is_child = any(child.id == name and child.is_alive for child in children)
+        if not is_child and self._is_running(name):  # the user has started it with `kvnode node`
+            return True
+        if self._dry_run and not is_child:
             report = output.notice if self._as_json else output.line
             report(f"{name} is not running; without --dry-run it would be started here first")
             return False
@@ -456,6 +463,18 @@ class ChangeRunner:
         if state != "serving":
             raise LocalError(f"{name} was started but did not request to join (state: {state}); see its log")
         return True
+
+    def _is_running(self, name: str) -> bool:
+        """Return whether the node `name` answers. The cluster remembers a request to join after its sender has died."""
+        from kvnode.tools.admin import probe
+
+        with suppress(probe.ProbeError):
+            ring = self._ask(QUERY)
+            known = {node["name"]: node for node in ring["nodes"]} | ring["candidates"]
+            if name in known:
+                host, port = addresses.split(known[name]["address"])
+                return asyncio.run(probe.status(host, port, self._found.cluster, any_state=True))["node"] == name
+        return False
 
     def _follow(self, stats: Stats) -> Stats:
         """Show progress until the change has finished and every node has dropped the data that it no longer owns."""

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvclient.wire.status import NodeStatus
+from kvnode.config.cluster import canonical_address
 from kvnode.local import statefile
 from kvnode.tools.admin import output, target
 from kvnode.tools.admin.output import counted, duration, size
@@ -79,7 +80,7 @@ def status(cluster: ClusterOptions, as_json: bool, wide: bool, watch: bool, wait
     out. A degraded node is named with the cause, but still counts as serving. It does not count towards a quorum
     while its disk hangs or is full.
     """
-    found = cluster.target
+    found = _nodes_to_ask(cluster.target)
     deadline_s = time.monotonic() + (wait_s or 0)
     try:
         while True:
@@ -189,7 +190,7 @@ class ClusterStatus:
         columns = (*COLUMNS, *WIDE) if wide else COLUMNS
         rows = [[_cell(node, column) for column in columns] for node in self.nodes]
         lines = [
-            *self._summary,
+            *map(output.advised, self._summary),
             *build_lines(self.nodes),
             *engine_lines(self.nodes),
             output.table([name for name, _ in columns], rows, may_transpose=True),
@@ -399,6 +400,15 @@ def hint_lines(node: NodeStatus) -> list[str]:
 # -- querying the nodes
 
 
+def _nodes_to_ask(found: target.Target) -> target.Target:
+    """Return all known nodes of the cluster, unless the user has asked only about nodes that wait to join it."""
+    whole = found.with_all_nodes()
+    state = _local_state(found)
+    waiting = {node.id for node in state.nodes if node.state == "waiting"} if state else set()
+    selected = whole.names[: len(found.names)]
+    return found if waiting.issuperset(selected) else whole
+
+
 async def fetch_status(found: target.Target) -> ClusterStatus:
     """Query every node, and return the status of the cluster.
 
@@ -410,14 +420,19 @@ async def fetch_status(found: target.Target) -> ClusterStatus:
     nodes = await _query_nodes(found, state)
     table, ring = await asyncio.gather(_table(found, nodes), _ring(found, nodes))
     if table is not None:  # the ring, not the cluster file, defines the membership
-        here = {(name, str(address)) for name, address in zip(table.names, table.addresses, strict=True)}
-        here |= {(node["address"], node["address"]) for node in nodes}  # nodes that are known only by address
-        nodes = [node for node in nodes if probe.serves_clients(node) or (node["node"], node["address"]) in here]
+        members = {(name, canonical_address(*at)) for name, at in zip(table.names, table.addresses, strict=True)}
+        nodes = [
+            node
+            for node, at in zip(nodes, found.addresses, strict=True)
+            if probe.serves_clients(node)
+            or (node["node"], canonical_address(*at)) in members
+            or node["node"] == node["address"]  # it is known only by its address
+        ]
         known = {node["node"] for node in nodes}
         others = [(at, name) for at, name in zip(table.addresses, table.names, strict=True) if name not in known]
         if others:
             addresses, names = zip(*others, strict=True)
-            nodes += await _query_nodes(target.Target(addresses, names, table.cluster), None)
+            nodes += await _query_nodes(target.Target(addresses, names, table.cluster), state)
     if state is None:  # a supervisor knows which nodes are down
         nodes = [_with_peer_reports(node, nodes) for node in nodes]
     edits, differs = _compare_with_file(found, nodes, table, ring, is_local=state is not None)

@@ -28,7 +28,7 @@ from kvnode.tools.cli.options import (
 )
 
 if TYPE_CHECKING:
-    from kvclient import Ttl
+    from kvclient import Kv, Ttl
 
 
 @command(short_help="Store a value.")
@@ -286,10 +286,15 @@ def _note_if_pattern(argument: str, text: str) -> None:
 
 def _confirm(cluster: ClusterOptions, prefix: str, match: str | None) -> None:
     """Ask whether to delete the selected keys, and abort the command unless the user agrees."""
-    keys = cluster.run(lambda kv: kv.store(cluster.store).count(prefix, match=match))
+    from kvclient.internal import Partitions
+
+    async def name_and_count(kv: Kv) -> tuple[str, int]:
+        return Partitions(kv).table.cluster, await kv.store(cluster.store).count(prefix, match=match)
+
+    name, keys = cluster.run(name_and_count)
     which = f" with the prefix {output.as_json(prefix)}" if prefix else ""
     which += f" matching {output.as_json(match)}" if match else ""
-    where = f"store {cluster.store!r} at {cluster.target.address_texts[0]}"
+    where = f"store {cluster.store!r} of {cluster.target.describe(name)}"
     output.confirm(f"Delete {output.counted(keys, 'key')}{which} from {where}?", abort=True)
 
 
