@@ -483,6 +483,7 @@ class ChangeRunner:
         title = f"ring {stats['epoch']}: {stats['what']}"
         planned = _target_ring(stats)
         done = -1
+        shown = 0
         is_reported = False
         moved_s = replied_s = reported_s = time.monotonic()
         meter = TransferMeter(stats["epoch"], moved_s)
