@@ -39,7 +39,7 @@ _GUESSED_COMMANDS = {
 _NODE_COMMANDS = {"up": "restart", "down": "kill"}
 """For each command that acts on the whole cluster, the one to suggest if a node is named, as in `stop n1`."""
 _SIMILARITY_MIN = 0.65
-"""This admits one wrong letter in three. With difflib's default, `clean` would suggest `leave`."""
+"""This admits one wrong letter in three. With difflib's default, `least` would suggest `leave`."""
 
 _PORTS = "set the ports in cluster.toml, which `kvnode init` writes"
 _GUESSED_OPTIONS = {

@@ -29,7 +29,7 @@ def test_a_value_that_resembles_an_option_gets_a_double_dash_hint(value: str) ->
 
 @pytest.mark.parametrize(
     ("typed", "wrong"),
-    [("pause --all", " -- "), ("delete -f k", " -- "), ("up --own", "--owner"), ("clean", "leave")],
+    [("pause --all", " -- "), ("delete -f k", " -- "), ("up --own", "--owner"), ("least", "leave")],
 )
 def test_a_guess_gets_no_misleading_hint(typed: str, wrong: str) -> None:
     with pytest.raises(click.UsageError) as refused:
