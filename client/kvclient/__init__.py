@@ -37,6 +37,9 @@ The client logs to the logger "kvclient": connections and disconnections at INFO
 Warnings go to stderr unless the application configures logging.
 """
 
+import importlib as _importlib
+import typing as _typing
+
 from kvclient import _moved
 from kvclient.client import Connecting, Kv, Session, connect
 from kvclient.content import RawJson
@@ -72,6 +75,17 @@ from kvclient.store import Store
 from kvclient.transaction import Add, Check, Delete, Put
 
 _moved.install()
+
+if _typing.TYPE_CHECKING:  # type checkers must still reject unknown names
+    from kvclient import sync as sync
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import `kvclient.sync` on first use, so that an async program does not load it."""
+        if name != "sync":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return _importlib.import_module("kvclient.sync")
+
 
 __version__ = "0.11.0"
 

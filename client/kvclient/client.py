@@ -15,6 +15,7 @@ from kvclient import recording, runtime
 from kvclient.consistency import READ_QUORUM
 from kvclient.crdt_store import MergedSiblingsStore, MergingStore
 from kvclient.errors import InvalidRequest, NotConnected
+from kvclient.guesses import created_by
 from kvclient.handle import AsyncOnly, StoreHandle, store_name
 from kvclient.health import JOINING, UNREACHABLE, Health, evaluate
 from kvclient.item import Item, item_from_body
@@ -383,6 +384,7 @@ class Session(Store):
         return Store(self._context, self._updates, name, options, self._seen)
 
 
+@created_by('async with kvclient.connect("host:port") as kv')
 class Kv(Session, AsyncOnly):
     """A connected client, which is also the store "default", or the store that its URL names.
 

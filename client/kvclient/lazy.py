@@ -19,6 +19,7 @@ from typing import Any, NoReturn, Self
 from kvclient import tasks
 from kvclient.errors import NotConnected
 from kvclient.first_connection import CLOSED, FirstConnection, Open, limit_s, remaining, wait_for_first_connection
+from kvclient.guesses import GuessedMethods
 from kvclient.handle import AsyncOnly, StoreHandle, store_name
 from kvclient.ops.locks.lock_handle import Lock
 from kvclient.options import store_prefix
@@ -73,7 +74,7 @@ class _Clients:
             await own.close()
 
 
-class LazyStore(StoreHandle):
+class LazyStore(StoreHandle, GuessedMethods):
     """A proxy for a `Store`. The proxy connects at its first call."""
 
     def __init__(self, clients: _Clients, name: str, find: Callable[[Any], Any], timeout: object) -> None:
@@ -109,7 +110,7 @@ class LazyStore(StoreHandle):
         Raises NotConnected before the client has connected.
         """
         if name.startswith("_") or not hasattr(Store, name):
-            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+            return object.__getattribute__(self, name)  # raises the original error again, which may have a hint
         if (kv := self._clients.connected()) is None:
             raise NotConnected(f"{name} is not available before a lazy client has connected: `await kv` first")
         return getattr(self._of(kv), name)

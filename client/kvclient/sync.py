@@ -30,6 +30,7 @@ from kvclient.call_kinds import CALLS
 from kvclient.client import CONNECT_TIMEOUT_S, DEFAULT_STORE, HEALTH_TIMEOUT_S
 from kvclient.errors import InvalidRequest, KvError, NotConnected
 from kvclient.first_connection import limit_s, remaining
+from kvclient.guesses import GuessedMethods, created_by
 from kvclient.handle import Other, StoreHandle, store_name
 from kvclient.health import Health
 from kvclient.item import Item, V
@@ -184,7 +185,7 @@ def _blocking_generic(
     return _blocking(call, direct=direct)
 
 
-class Store(StoreHandle[V]):
+class Store(StoreHandle[V], GuessedMethods):
     """A named keyspace with blocking calls. Get one from `kv.store(name)`; any number of threads may share it.
 
     See `kvclient.Store` for the options and the errors that all calls have in common.
@@ -1086,6 +1087,7 @@ class Session(Store):
         return Store(self._shared, find, store_name(name), default_timeout, is_lazy=self._is_lazy)
 
 
+@created_by('kv = kvclient.sync.connect("host:port")')
 class Kv(Session):
     """A connected blocking client, which is also the store "default", or the store that its URL names.
 

@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 from kvclient.call_kinds import CALLS, Quorum
 from kvclient.consistency import ONE_REPLICA, ReadPlan, plan_listing
 from kvclient.errors import DeadlineExceeded, InvalidRequest
+from kvclient.guesses import GuessedMethods
 from kvclient.handle import StoreHandle
 from kvclient.item import Item, V
 from kvclient.ops.requests.context import ClientContext
@@ -27,7 +28,7 @@ TOTAL_TIMEOUT_S_MAX = 86_400.0
 NOT_PICKLED = "a client cannot be copied or pickled: connect separately in each process"
 
 
-class StoreBase(StoreHandle[V]):
+class StoreBase(StoreHandle[V], GuessedMethods):
     """The part of `Store` that every kind of call builds on."""
 
     def __init__(
