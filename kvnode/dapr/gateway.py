@@ -12,34 +12,24 @@ import contextlib
 import gc
 import logging
 import signal
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-
-import uvicorn
 
 from kvnode.dapr import errors
 from kvnode.dapr.admission import Admission
 from kvnode.dapr.connect import connect_with_retry
 from kvnode.dapr.grpc.service import Runtime, serving
-from kvnode.dapr.http import openapi, pages
+from kvnode.dapr.http import openapi, pages, uvicorn_check
 from kvnode.dapr.http.app import NO_ROUTE, Api
-from kvnode.dapr.http.connection_limits import ConnectionLimiter
 from kvnode.dapr.http.dashboard import Console, Dashboard
 from kvnode.dapr.http.health import QuorumHealth
-from kvnode.dapr.listen import BACKLOG, listen
 from kvnode.dapr.metadata import GatewayMetadata
 from kvnode.dapr.served_stores import ServedStores
 from kvnode.dapr.settings import GatewaySettings
 from kvnode.dapr.state import States
 from kvnode.dapr.tls import ServerCertificate
 from kvnode.util import logs
-
-DRAIN_TIMEOUT_S = 10
-"""Seconds that in-flight requests have to finish at shutdown.
-
-This is enough because a request to the cluster takes at most 5 seconds.
-"""
 
 _log = logging.getLogger("kvnode.dapr")
 
@@ -49,7 +39,7 @@ async def run(settings: GatewaySettings, console: Console | None = None) -> None
 
     Raises:
         AddressError: The gateway cannot listen on one of its addresses.
-        ConfigError: The TLS certificate cannot be used.
+        ConfigError: The TLS certificate or the installed uvicorn cannot be used.
         kvclient.InvalidRequest: A store's settings are out of range.
     """
     stopped = asyncio.Event()
@@ -86,6 +76,9 @@ async def serve(
             raise errors.no_shutdown()
         stopped.set()
 
+    await uvicorn_check.verify()
+    from kvnode.dapr.http.server import serving_http  # the import needs a uvicorn that has passed the check
+
     certificate = ServerCertificate(*settings.tls) if settings.tls else None
     served = ServedStores(settings.stores, settings.app_id)
     settings = replace(settings, stores=served)
@@ -97,7 +90,7 @@ async def serve(
     calls = Runtime(gateway_metadata, stop)
     async with (
         contextlib.AsyncExitStack() as cleanup,
-        _http(api, settings, ConnectionLimiter(admission, certificate), stopped) as (http, http_address),
+        serving_http(api, settings, admission, certificate, stopped) as (http, http_address),
         serving(calls, settings, admission, certificate) as grpc_address,
     ):
         kv = await connect_with_retry(settings.seeds, settings.cluster, stopped)
@@ -115,53 +108,3 @@ async def serve(
             api.end()
             calls.end()
         http.should_exit = True  # Drain HTTP concurrently with gRPC instead of after it.
-
-
-# -- HTTP
-
-
-class _Server(uvicorn.Server):
-    """A uvicorn server that installs no signal handlers, because `run` handles the signals."""
-
-    @contextlib.contextmanager
-    def capture_signals(self) -> Iterator[None]:
-        """Leave the signal handlers unchanged."""
-        yield
-
-
-@contextlib.asynccontextmanager
-async def _http(
-    api: Api, settings: GatewaySettings, limiter: ConnectionLimiter, stopped: asyncio.Event
-) -> AsyncIterator[tuple[uvicorn.Server, str]]:
-    """A context manager that runs the HTTP server, and yields a tuple of the server and its address.
-
-    On exit, it waits for in-flight requests. If the server fails, `stopped` is set, and the server's exception is
-    raised on exit.
-    """
-    sockets = listen(settings.host, settings.http_port, "http_port")
-    server = _Server(
-        uvicorn.Config(
-            api,
-            http=limiter.protocol,  # type: ignore[arg-type]  # uvicorn accepts any protocol factory.
-            ws="none",
-            loop="none",
-            lifespan="off",
-            interface="asgi3",
-            proxy_headers=False,
-            server_header=False,
-            access_log=False,
-            log_config=None,
-            backlog=BACKLOG,
-            timeout_keep_alive=round(settings.bounds.keep_alive_s),
-            timeout_graceful_shutdown=DRAIN_TIMEOUT_S,
-        )
-    )
-    serving = asyncio.get_running_loop().create_task(server.serve(sockets), name="http")
-    serving.add_done_callback(lambda _: stopped.set())
-    host, port = sockets[0].getsockname()[:2]
-    with limiter:
-        try:
-            yield server, f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        finally:
-            server.should_exit = True
-            await serving

@@ -2,7 +2,7 @@
 
 It limits the number of connections (closing an idle one to admit a new one), the size of the request line and headers,
 the time to send a request or to read a response, and the number of pipelined requests. The body size is limited in
-`request`.
+`request`. The base class is not public, so `uvicorn_check` must cover whatever this module needs from it.
 
 A request that exceeds a limit either never reaches the application or reaches it with an incomplete body, and the
 application does nothing before the body is complete. The error response can therefore report "not applied". It is sent
@@ -27,6 +27,7 @@ from uvicorn.server import ServerState
 from kvnode.dapr.admission import Admission
 from kvnode.dapr.errors import RETRY_AFTER_S
 from kvnode.dapr.http.lingering import LingeringSockets
+from kvnode.dapr.http.responses import IS_STREAM
 from kvnode.dapr.tls import ServerCertificate
 
 PIPELINE_MAX = 64
@@ -36,11 +37,6 @@ IDLE_S_MIN = 5.0
 """Seconds that a connection must be idle before the gateway may close it to admit a new one.
 
 HTTP allows a server to close an idle connection at any time.
-"""
-IS_STREAM = "kvnode.is_stream"
-"""The key in an ASGI scope that marks the response as a stream.
-
-At shutdown, the gateway aborts a marked response if the client has stopped reading it.
 """
 _HEADER_EXTRA = 4
 """Bytes that ": " and CRLF add to each header line. They count toward the header limit."""
@@ -79,10 +75,10 @@ class ConnectionLimiter:
         config: uvicorn.Config,
         server_state: ServerState,
         app_state: dict[str, Any],
-        _loop: asyncio.AbstractEventLoop | None = None,
+        **options: Any,
     ) -> asyncio.Protocol:
         """Create the protocol for a new connection. Use it as `uvicorn.Config(http=limiter.protocol)`."""
-        protocol = LimitedProtocol(self, config, server_state, app_state)
+        protocol = LimitedProtocol(self, config, server_state, app_state, **options)
         return self._certificate.wrap(protocol) if self._certificate else protocol
 
     def close_idle_connection(self) -> bool:
@@ -108,9 +104,14 @@ class LimitedProtocol(HttpToolsProtocol):
     """uvicorn's HTTP protocol for one connection, extended with the limits of a `ConnectionLimiter`."""
 
     def __init__(
-        self, limiter: ConnectionLimiter, config: uvicorn.Config, server_state: ServerState, app_state: dict[str, Any]
+        self,
+        limiter: ConnectionLimiter,
+        config: uvicorn.Config,
+        server_state: ServerState,
+        app_state: dict[str, Any],
+        **options: Any,
     ) -> None:
-        super().__init__(config, server_state, app_state)
+        super().__init__(config, server_state, app_state, **options)
         self._limiter = limiter
         self._rejection: tuple[int, str] | None = None
         self._deferred_rejection: tuple[int, str] | None = None

@@ -26,9 +26,9 @@ import kvclient
 from kvclient.internal import Partitions
 from kvnode.dapr import errors
 from kvnode.dapr.admission import Admission
-from kvnode.dapr.http.connection_limits import IS_STREAM
 from kvnode.dapr.http.key_browser import PRIVATE, KeyBrowser, Visibility
 from kvnode.dapr.http.node_events import NodeEvent, node_events
+from kvnode.dapr.http.responses import IS_STREAM
 from kvnode.dapr.settings import GatewaySettings
 
 STATUS_TIMEOUT_S = 1.0

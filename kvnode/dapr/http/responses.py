@@ -16,6 +16,11 @@ from kvnode.dapr.state import Entry
 
 Headers = list[tuple[bytes, bytes]]
 
+IS_STREAM = "kvnode.is_stream"
+"""The key in an ASGI scope that marks the response as a stream.
+
+At shutdown, the gateway aborts a marked response if the client has stopped reading it.
+"""
 _JSON = (b"content-type", b"application/json")
 _BINARY = (b"content-type", b"application/octet-stream")
 _TEXT = (b"content-type", b"text/plain; charset=utf-8")
