@@ -50,6 +50,11 @@ class LocalCluster:
         hold_repair: Leave replicas that miss writes stale until a read repairs them, as `kvnode up --hold-repair` does.
     """
 
+    nodes: tuple[str, ...] = ()
+    """The node names, such as "n1", once the cluster has started."""
+    address: str = ""
+    """The addresses of all nodes, to pass to `kvclient.connect`, once the cluster has started."""
+
     def __init__(
         self,
         nodes: int | None = None,
@@ -123,14 +128,17 @@ class LocalCluster:
             self._fault_log = FaultLog(node.address for node in config.nodes)
         self._fault_log.end_all()
         self._fault_log.writers += [table.last_writes for table in tables]
+        names = tuple(node.id for node in config.nodes)
         self._faults = ProcessFaults(
-            [node.id for node in config.nodes],
+            names,
             partial(statefile.send_request, directory, daemon.START_TIMEOUT_S),
             self._fault_log,
             why_no_proxies="" if is_proxied else f"network faults need a cluster of at most {PROXIED_NODES_MAX} nodes",
         )
         self.directory = directory
-        self.url = "kvnode://" + ",".join(node.address for node in config.nodes)
+        address = ",".join(node.address for node in config.nodes)
+        vars(self).update(nodes=names, address=address)  # a subclass may have read-only properties with these names
+        self.url = f"kvnode://{address}"
         return self.url
 
     def _requested(self, directory: Path) -> Config:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from datetime import timedelta
 from itertools import permutations
 from typing import Literal
 
 from kvclient import InvalidRequest
+from kvclient.units import parse_seconds
 from kvnode.local.fault_log import FaultLog
 from kvnode.local.partition import Pair, Sides, format_sides, links_to_cut, parse_sides
 
@@ -91,21 +93,20 @@ class Faults(ABC):
         self._cut(links)
         self._log.begin("partition", "", f"{'one-way ' if one_way else ''}partition {text}")
 
-    def slow(self, *nodes: str, delay: float) -> None:
+    def slow(self, *nodes: str, delay: float | timedelta | str) -> None:
         """Add latency between the given nodes and all other nodes, replacing any previous delays.
 
         Args:
             *nodes: One or more node names, such as "n1".
-            delay: Seconds to add in each direction, from 0 to 60.
+            delay: Seconds to add in each direction, from 0 to 60; or a `timedelta`, or text such as "200ms".
 
         Raises:
-            ValueError: No node is given, a name is unknown, or `delay` is out of range.
+            ValueError: No node is given, a name is unknown, or `delay` is invalid.
         """
-        if not 0 <= delay <= DELAY_S_MAX:
-            raise ValueError(f"delay must be 0 to {DELAY_S_MAX} seconds, not {delay!r}")
+        delay_s = _delay_s(delay)
         slow = set(self._known(nodes))
-        self._delay({link for link in permutations(self._nodes, 2) if slow.intersection(link)}, delay)
-        self._log.begin("slow", "", f"{','.join(nodes)} slowed by {delay:.3g} s")
+        self._delay({link for link in permutations(self._nodes, 2) if slow.intersection(link)}, delay_s)
+        self._log.begin("slow", "", f"{','.join(nodes)} slowed by {delay_s:.3g} s")
 
     @abstractmethod
     def heal(self) -> None:
@@ -126,7 +127,9 @@ class Faults(ABC):
                 self._log.end(node, "paused")
 
     def _known(self, nodes: Sequence[str]) -> Sequence[str]:
-        unknown = [node for node in nodes if node not in self._nodes]
+        unknown: list[object] = [node for node in nodes if node not in self._nodes]
+        if unknown and isinstance(unknown[0], list | tuple | set | frozenset):
+            raise ValueError(f"each node is an argument of its own: write *{unknown[0]!r} instead of {unknown[0]!r}")
         if unknown or not nodes:
             what = f"there is no node {unknown[0]!r}" if unknown else "name at least one node"
             raise ValueError(f"{what}; the nodes are {', '.join(self._nodes)}")
@@ -146,3 +149,15 @@ class Faults(ABC):
     @abstractmethod
     def _delay(self, links: set[Pair], delay_s: float) -> None:
         """Delay the directed `links` between nodes by `delay_s`, and remove the delay from all other links."""
+
+
+def _delay_s(delay: float | timedelta | str) -> float:
+    """Return a delay in seconds. Raises ValueError if it is malformed or out of range."""
+    if isinstance(delay, timedelta):
+        delay = delay.total_seconds()
+    delay_s = parse_seconds(delay) if isinstance(delay, str) else delay
+    if delay_s is None:
+        raise ValueError(f'delay must be a number of seconds, or text with a unit such as "200ms", not {delay!r}')
+    if not 0 <= delay_s <= DELAY_S_MAX:
+        raise ValueError(f'delay must be 0 to {DELAY_S_MAX} seconds, not {delay!r}; write milliseconds as in "200ms"')
+    return delay_s

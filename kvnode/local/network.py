@@ -103,6 +103,15 @@ class Network:
         """The links that are currently cut."""
         return [pair for pair, link in self.links.items() if link.condition.is_cut]
 
+    @property
+    def delays(self) -> list[dict[str, Any]]:
+        """The links that are currently delayed, each as its "link" and its "delay_ms"."""
+        return [
+            {"link": pair, "delay_ms": round(link.condition.delay_s * 1e3, 6)}
+            for pair, link in self.links.items()
+            if link.condition.delay_s
+        ]
+
     def handle(self, request: Mapping[str, Any]) -> None:
         """Apply a "cut", "slow", "reset" or "heal" control request.
 

@@ -69,10 +69,13 @@ class NetworkPath:
 
     def set(self, condition: Condition) -> None:
         """Change the link's condition, and deliver any buffered data that the new condition allows."""
+        has_changed = condition != self.condition
         self.condition = condition
         (self.uncut.clear if condition.is_cut else self.uncut.set)()
         for stream in tuple(self.streams):
-            stream.pump(flush=condition.is_clear)
+            if has_changed:
+                stream.reschedule()
+            stream.pump()
 
     def delay_s(self) -> float:
         """Return a random delay for the next chunk of data, in seconds."""
@@ -113,14 +116,26 @@ class Stream:
         self.buffered_bytes += len(data)
         self.pump()
 
-    def pump(self, *, flush: bool = False) -> None:
-        """Deliver the buffered data that is due, or all of it with `flush`, and schedule the next delivery."""
+    def reschedule(self) -> None:
+        """Make the buffered data due no later than if it were sent now, so that a former delay holds nothing up."""
+        condition = self._link.condition
+        latest_s = self._loop.time() + condition.delay_s + condition.jitter_s
+        pieces = self._buffer
+        self._buffer = deque()
+        for due_s, piece in pieces:
+            self._buffer.append((min(due_s, latest_s), piece))
+            if condition.bytes_per_s:
+                latest_s += len(piece) / condition.bytes_per_s
+        self._last_due_s = min(self._last_due_s, latest_s)
+
+    def pump(self) -> None:
+        """Deliver the buffered data that is due, and schedule the next delivery."""
         if self._timer is not None:
             self._timer.cancel()
         if self._link.condition.is_cut or not self._sink.is_connected:
             return
         now_s = self._loop.time()
-        while self._buffer and (flush or self._buffer[0][0] <= now_s):
+        while self._buffer and self._buffer[0][0] <= now_s:
             _, data = self._buffer.popleft()
             self.buffered_bytes -= len(data)
             self._deliver(data)

@@ -432,6 +432,7 @@ class Supervisor:
             "last_words": {child.name: child.log_tail() for child in self.children if not child.has_started},
             "page": f"{self.config.gateway.url}/" if self.gateway and self.gateway.pid else "",
             "cuts": self.network.cuts if self.network else [],
+            "delays": self.network.delays if self.network else [],
         }
 
     def _child(self, name: str) -> Child:

@@ -162,7 +162,7 @@ class SimulatedFaults(Faults):
         network = self._world.network
         for link in permutations([*self._nodes, MAIN], 2):
             wire = network.wire(*link)
-            wire.latency_s = network.latency_s
+            wire.set_latency(self._world.loop, network.latency_s)
             wire.is_blocked = False
         for host in self._world.hosts:
             host.disk.repair()
@@ -196,7 +196,7 @@ class SimulatedFaults(Faults):
         self._note(f"slow by {delay_s:.3g} s: {describe(links)}")
         network = self._world.network
         for link in permutations(self._nodes, 2):
-            network.wire(*link).latency_s = network.latency_s + (delay_s if link in links else 0)
+            network.wire(*link).set_latency(self._world.loop, network.latency_s + (delay_s if link in links else 0))
 
 
 class Simulation:

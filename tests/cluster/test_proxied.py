@@ -1,15 +1,19 @@
-"""Network faults between real nodes: `kvnode up --proxied`, `partition` and `heal`."""
+"""Network faults between real nodes: `kvnode up --proxied`, `partition`, `slow` and `heal`."""
 
 from __future__ import annotations
 
 import asyncio
+import json
+import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
+from support import real_clusters
 
-import kvclient
+import kvclient.sync
+import kvnode
 from kvclient.errors import KvError
 from kvnode.local import statefile
 from kvnode.local.statefile import LocalError
@@ -161,3 +165,21 @@ def test_without_proxies_the_network_cannot_be_cut(shared_cluster: Any) -> None:
     message = shared_cluster.kvnode("partition", "n1")
     assert message.returncode == 1
     assert "`kvnode up --proxied --" in message.stderr
+
+
+def test_status_shows_a_delay_until_heal_ends_it() -> None:
+    cluster = kvnode.LocalCluster(nodes=2, w=2)
+
+    def run(*arguments: str) -> Any:
+        return real_clusters.kvnode(*arguments, "--data-dir", str(cluster.directory), cwd=cluster.directory)
+
+    with cluster, kvclient.sync.connect(cluster.address, timeout=20) as kv:
+        assert cluster.nodes == ("n1", "n2")
+        assert "no node 'n3'" in run("slow", "n3", "--delay", "1").stderr
+        assert run("slow", "n1", "--delay", "100ms").stdout.startswith("slowed by 100 ms: n1;")
+        began_s = time.monotonic()
+        kv.put("tea", 1)
+        assert time.monotonic() - began_s > 0.19
+        assert "links slowed by 100 ms: n1 | n2;" in run("status").stdout
+        run("heal")
+        assert json.loads(run("status", "--json").stdout)["delays"] == []

@@ -151,7 +151,6 @@ class SimNetwork:
         target = self._names.get(address, "")
         forward = self.wire(process.name, target)
         back = self.wire(target, process.name)
-        at_s = self._loop.now_s + forward.delay_s(self._rng)
 
         def arrive() -> None:
             if waiter.done() or process.is_dead:
@@ -161,12 +160,12 @@ class SimNetwork:
                 return
             server = self._listeners.get(address)
             if server is None or forward.is_refused:
-                loop.post(process, loop.now_s + back.delay_s(self._rng), refuse, waiter)
+                back.signal(loop, self._rng, process, lambda: refuse(waiter))
             else:
                 self._accept(process, factory, server, waiter)
 
         loop = self._loop
-        loop.post(loop.kernel, at_s, arrive)
+        forward.signal(loop, self._rng, loop.kernel, arrive)
 
     def _accept(self, process: SimProcess, factory: Factory, server: SimServer, waiter: asyncio.Future[Any]) -> None:
         loop = self._loop
@@ -187,7 +186,7 @@ class SimNetwork:
                 waiter.set_result((dialler, dialler.begin(factory)))
 
         loop.post(server.process, 0.0, accepted.begin, server.factory)
-        loop.post(process, loop.now_s + back.delay_s(self._rng), establish)
+        back.signal(loop, self._rng, process, establish)
 
     def _remember(self, flow: Flow, transport: SimTransport) -> None:
         wire = flow.wire

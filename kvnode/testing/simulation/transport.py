@@ -14,6 +14,7 @@ import asyncio
 import errno
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from math import inf, log
 from random import Random
 from typing import Any, cast
@@ -22,7 +23,7 @@ from xxhash import xxh3_64_intdigest
 
 from kvclient.net.tls import make_uri
 from kvnode.testing.simulation.loop import SimLoop
-from kvnode.testing.simulation.processes import SimProcess
+from kvnode.testing.simulation.processes import SimHandle, SimProcess
 
 RETRANSMIT_S = 0.2
 RETRANSMIT_S_MAX = 5.0
@@ -32,12 +33,23 @@ PIECES_MAX = 64
 OnBytes = Callable[[str, str, int, bytes], None]
 
 
+@dataclass(slots=True)
+class _Signal:
+    """A packet of TCP's handshake that is in flight."""
+
+    due_s: float
+    receiver: SimProcess
+    arrive: Callable[[], None]
+    handle: SimHandle
+
+
 class Wire:
     """The one-way link between two hosts, with its latency and faults. Attributes may be changed at any time."""
 
     __slots__ = (
         "_bytes_per_s",
         "_is_blocked",
+        "_signals",
         "flows",
         "is_refused",
         "jitter_s",
@@ -67,6 +79,28 @@ class Wire:
         self.is_refused = False
         """If true, connection attempts are refused, as if no process were listening."""
         self.flows: dict[Flow, None] = {}
+        self._signals: list[_Signal] = []
+
+    def set_latency(self, loop: SimLoop, latency_s: float) -> None:
+        """Change the latency. Unlike an assignment to `latency_s`, a decrease also applies to the packets in flight."""
+        is_shorter = latency_s < self.latency_s
+        self.latency_s = latency_s
+        if not is_shorter:
+            return
+        latest_s = loop.now_s + latency_s
+        for flow in tuple(self.flows):
+            flow.hasten(latest_s)
+        for signal in self._signals:
+            if signal.due_s > latest_s:
+                signal.handle.cancel()
+                signal.due_s = latest_s
+                signal.handle = loop.post(signal.receiver, latest_s, signal.arrive)
+
+    def signal(self, loop: SimLoop, rng: Random, receiver: SimProcess, arrive: Callable[[], None]) -> None:
+        """Send a packet of TCP's handshake. `arrive` runs in the process `receiver` when the packet arrives."""
+        due_s = loop.now_s + self.delay_s(rng)
+        self._signals = [signal for signal in self._signals if signal.due_s > loop.now_s]
+        self._signals.append(_Signal(due_s, receiver, arrive, loop.post(receiver, due_s, arrive)))
 
     @property
     def bytes_per_s(self) -> float:
@@ -182,8 +216,17 @@ class Flow:
         self.queue.append((due_s, reach_s, data))
         self.queued_bytes += size
 
+    def hasten(self, latest_s: float) -> None:
+        """Let everything in flight arrive by `latest_s`, in order and as far as the bandwidth allows."""
+        self.queue = deque((due_s, min(reach_s, latest_s), data) for due_s, reach_s, data in self.queue)
+        self.reschedule()
+        if latest_s < self.reset_s < inf:
+            self.reset_s = latest_s
+            loop = self.sender.loop
+            loop.post(loop.kernel, latest_s, self.on_reset)
+
     def reschedule(self) -> None:
-        """Recompute the arrival times of queued packets after a bandwidth change. A partly sent packet starts over."""
+        """Recompute the arrival times of queued packets on a changed wire. A partly sent packet starts over."""
         due_s = self.sender.loop.now_s
         bytes_per_s = self.wire._bytes_per_s
         pieces, self.queue = self.queue, deque()

@@ -78,7 +78,7 @@ SECTIONS = {
     ),
     "Stores": ("stores", "export", "import", "backup", "restore", "salvage"),
     "Security": ("certs", "token", "reload"),
-    "Fault injection": ("kill", "pause", "resume", "restart", "partition", "heal", "chaos"),
+    "Fault injection": ("kill", "pause", "resume", "restart", "partition", "slow", "heal", "chaos"),
     "Learning": ("lab", "help"),
     "Server processes": ("node", "gateway", "component"),
 }

@@ -1,4 +1,4 @@
-"""Fault injection commands for a local cluster: kill, pause, resume, restart, partition and heal."""
+"""Fault injection commands for a local cluster: kill, pause, resume, restart, partition, slow and heal."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import click
 from kvnode.local import statefile
 from kvnode.tools.admin import output, target
 from kvnode.tools.cli.base import command
-from kvnode.tools.cli.options import config_option, data_dir_option
+from kvnode.tools.cli.options import Duration, config_option, data_dir_option
 
 RESTART_TIMEOUT_S = 700.0
 """Seconds that `kvnode restart` waits for the supervisor to stop a node and start it again.
@@ -86,6 +86,31 @@ def partition(sides: tuple[str, ...], one_way: bool, config: Path | None, data_d
     output.line(f"cut: {describe(map(tuple, reply['cuts'])) or 'nothing'}; undo this with `kvnode heal`")
 
 
+@command(short_help="Delay the messages between nodes.")
+@click.argument("names", metavar="NODE...", nargs=-1, required=True)
+@click.option("--delay", type=Duration(), required=True, help="The delay in each direction, such as 200ms; up to 60s.")
+@config_option
+@data_dir_option
+def slow(names: tuple[str, ...], delay: float, config: Path | None, data_dir: Path | None) -> None:
+    """Delay the messages between these nodes and all others, in a local cluster started with `kvnode up --proxied`.
+
+    Clients still reach every node at full speed. A new delay replaces the previous one, `kvnode status` shows it, and
+    `kvnode heal` removes it.
+    """
+    from kvnode.local.process_faults import ProcessFaults
+
+    directory = target.find_directory(config, data_dir)
+    known = [node.id for node in statefile.running(directory).nodes]
+    if len(known) == 1:
+        raise statefile.LocalError("a single node has no messages to delay; use `kvnode pause`, or a larger cluster")
+    faults = ProcessFaults(known, partial(statefile.send_request, directory, REQUEST_TIMEOUT_S))
+    try:
+        faults.slow(*names, delay=delay)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
+    output.line(f"slowed by {delay * 1000:g} ms: {', '.join(dict.fromkeys(names))}; undo this with `kvnode heal`")
+
+
 @command(short_help="Remove all injected network faults.")
 @config_option
 @data_dir_option
@@ -116,5 +141,6 @@ COMMANDS = (
         RESTART_TIMEOUT_S,
     ),
     partition,
+    slow,
     heal,
 )

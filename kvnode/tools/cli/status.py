@@ -16,7 +16,7 @@ import click
 
 from kvclient.wire.status import NodeStatus
 from kvnode.config.cluster import canonical_address
-from kvnode.local import statefile
+from kvnode.local import partition, statefile
 from kvnode.tools.admin import output, target
 from kvnode.tools.admin.output import counted, duration, size
 from kvnode.tools.cli.base import command
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 WATCH_INTERVAL_S = 1.0
 _WAIT_INTERVAL_S = 0.25
+_SUPERVISOR_TIMEOUT_S = 2.0
 _SLOW_TXN_S = 40.0
 """Replaces `_STUCK_TXN_S` while all keys have a quorum, because recovery then waits for slow coordinators (R211)."""
 _STUCK_TXN_S = 10.0
@@ -116,12 +117,13 @@ class ClusterStatus:
         state: statefile.State | None,
         ring: Stats | None = None,
         edits: Sequence[str] = (),
+        delays: Sequence[Stats] | None = None,
     ) -> None:
         """Diagnose the cluster from the nodes' STATUS replies.
 
         `state` is the supervisor's state file if the cluster is running under `kvnode up` on this machine. `ring` is
         any node's reply to a membership query. `edits` has a message for each edit of the user's cluster file that is
-        not in effect yet.
+        not in effect yet. `delays` lists the links with an injected delay, or is None if they are unknown.
         """
         from kvclient.internal import degraded_nodes
         from kvnode.tools.admin import diagnosis, store_summary, survival
@@ -140,6 +142,8 @@ class ClusterStatus:
         is_rebuilding = bool(ring and ring["is_joint"] and {"joining", "dead"} & set(roles.values()))
         self.is_settled = diagnosis.is_settled(table, nodes) and not is_rebuilding
         self._summary = [*self._problems] or ([diagnosis.healthy_summary(table, nodes)] if table else [])
+        self._delays = delays
+        self._summary += _delay_lines(delays or ())
         self._summary += diagnosis.unprotected_clients(nodes)
         self._survival: dict[str, object] = {}
         if table is not None:
@@ -180,6 +184,8 @@ class ClusterStatus:
             "gateway": value,
         }
         stats["degraded"] = self._degraded
+        if self._delays is not None:
+            stats["delays"] = self._delays
         stats |= self._survival
         if self._ring is not None:
             stats["ring"] = {name: self._ring[name] for name in ("epoch", "is_joint", "what", "waits_for", "differs")}
@@ -438,7 +444,26 @@ async def fetch_status(found: target.Target) -> ClusterStatus:
     edits, differs = _compare_with_file(found, nodes, table, ring, is_local=state is not None)
     if ring is not None:
         ring = {**ring, "differs": differs}
-    return ClusterStatus(table.cluster if table else found.cluster, nodes, table, state, ring, edits)
+    delays = await asyncio.to_thread(_injected_delays, found) if state and state.is_proxied else None
+    return ClusterStatus(table.cluster if table else found.cluster, nodes, table, state, ring, edits, delays)
+
+
+def _injected_delays(found: target.Target) -> Sequence[Stats] | None:
+    """Ask the supervisor which links it delays. Return None if it does not say."""
+    if found.data_dir is None:
+        return None
+    try:
+        return statefile.send_request(found.data_dir, _SUPERVISOR_TIMEOUT_S, do="status").get("delays")
+    except statefile.LocalError:
+        return None
+
+
+def _delay_lines(delays: Sequence[Stats]) -> list[str]:
+    if not delays:
+        return []
+    links = partition.describe(tuple(each["link"]) for each in delays)
+    delay_ms = delays[0]["delay_ms"]  # a new delay replaces all others, so they are equal
+    return [f"links slowed by {delay_ms:g} ms: {links}; undo this with `kvnode heal`"]
 
 
 def _with_peer_reports(node: NodeStatus, nodes: Sequence[NodeStatus]) -> NodeStatus:

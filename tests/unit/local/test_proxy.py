@@ -235,3 +235,22 @@ async def test_a_receiver_that_does_not_read_applies_backpressure() -> None:
         await until(lambda: it.connection.far.is_full)
         assert not it.connection.near._is_reading
         assert await far_reader.readexactly(len(sent)) == sent
+
+
+@pytest.mark.parametrize("former", [Condition(delay_s=3600), Condition(jitter_s=3600), Condition(bytes_per_s=1)])
+@pytest.mark.parametrize("between", [[], [CLEAR], [CUT]], ids=["replaced", "healed", "cut"])
+async def test_a_former_delay_holds_nothing_up(former: Condition, between: list[Condition]) -> None:
+    first = bytes(range(100))
+    async with proxy_setup() as it:
+        (_, writer), (far_reader, _) = await it.connected()
+        it.out.set(former)
+        writer.write(first)
+        await until(lambda: it.connection.near.out.buffered_bytes > 0)
+        for condition in (*between, Condition(delay_s=0.001)):
+            it.out.set(condition)
+        writer.write(b"second")
+        received = asyncio.ensure_future(far_reader.readexactly(106))
+        await asyncio.wait([received], timeout=10)
+        has_arrived = received.done()
+    assert has_arrived
+    assert received.result() == first + b"second"

@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 
 import pytest
 
@@ -13,6 +14,7 @@ import kvclient
 from kvclient.testing import SimulatedFaults, Simulation, Simulator
 from kvnode.config import local
 from kvnode.testing.simulation.loop import SimStuck
+from kvnode.testing.simulation.world import MAIN
 
 simulated = Simulator(local(3))
 Inject = Callable[[SimulatedFaults], None]
@@ -97,6 +99,9 @@ def test_a_scenario_that_never_ends_fails_with_its_seed() -> None:
         (lambda faults: faults.cut_power(), "at least one node"),
         (lambda faults: faults.partition("n1,n2,n3"), "all nodes on one side"),
         (lambda faults: faults.slow("n1", delay=200), "seconds, not 200"),
+        (lambda faults: faults.slow("n1", delay=timedelta(minutes=2)), "seconds, not 120"),
+        (lambda faults: faults.slow("n1", delay="200"), 'a unit such as "200ms"'),
+        (lambda faults: faults.kill(["n1"]), r"write \*\['n1'\] instead"),
     ],
 )
 def test_invalid_fault_arguments_are_rejected(inject: Inject, words: str) -> None:
@@ -127,3 +132,35 @@ def test_simulated_addresses_cannot_resolve_to_a_real_cluster() -> None:
         assert all(".invalid:" in address for address in sim.address.split(","))
 
     simulated(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("heals", [False, True])
+def test_only_the_latest_delay_is_felt(heals: bool) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with kvclient.connect(sim.address, w=3) as kv:
+            sim.faults.slow("n2", delay=20)
+            with pytest.raises(kvclient.KvError):
+                await kv.put("tea", 1, timeout=0.5)
+            if heals:
+                sim.faults.heal()
+            sim.faults.slow("n2", delay="20ms")
+            began = sim.now
+            await kv.put("tea", 2)
+            assert 0.04 <= sim.now - began < 0.5
+
+    simulated(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("after_s", [1, 21], ids=["request", "reply"])
+def test_a_delay_of_the_tcp_handshake_ends_with_heal(after_s: float) -> None:
+    async def scenario(sim: Simulation) -> None:
+        for link in ((MAIN, "n1"), ("n1", MAIN)):
+            sim._world.network.wire(*link).latency_s = 20
+        node = sim._world.config.nodes[0]
+        loop = asyncio.get_running_loop()
+        loop.call_later(after_s, sim.faults.heal)
+        began = sim.now
+        await loop.create_connection(asyncio.Protocol, node.host, node.port)
+        assert sim.now - began == pytest.approx(after_s, abs=0.1)
+
+    Simulator(local(1))(scenario, seeds=1)
