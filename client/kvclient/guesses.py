@@ -7,10 +7,9 @@ guessed name is therefore a descriptor that raises AttributeError. It is hidden 
 
 from __future__ import annotations
 
-from abc import ABCMeta
 from collections.abc import Callable, Iterable
 from functools import wraps
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, Protocol, TypeVar
 
 Class = TypeVar("Class", bound=type[Any])
 
@@ -36,10 +35,10 @@ def _without_guesses(holder: object, names: Iterable[str]) -> list[str]:
     return [name for name in names if name not in _INSTEAD or hasattr(holder, name)]
 
 
-class _HidesGuesses(ABCMeta):
-    """It derives from `ABCMeta`, so that a subclass of a store can also have an abstract base class."""
+class _HidesGuesses(type(Protocol)):  # type: ignore[misc]
+    """A metaclass. Its base lets a subclass of a store also derive from a protocol or an abstract class."""
 
-    __instancecheck__ = type.__instancecheck__  # that of `ABCMeta` is several times slower
+    __instancecheck__ = type.__instancecheck__  # the inherited one runs Python code
 
     def __dir__(cls) -> list[str]:
         return _without_guesses(cls, super().__dir__())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from abc import ABC
-from typing import Any
+from typing import Any, Protocol
 from unittest.mock import Mock
 
 import pytest
@@ -27,7 +27,10 @@ def test_set_points_to_put_and_does_not_exist(cls: type) -> None:
 
 @pytest.mark.parametrize("cls", CLIENTS)
 def test_a_program_can_add_its_own_set(cls: Any) -> None:
-    class Own(cls, ABC):
+    class Cache(Protocol):
+        pass
+
+    class Own(cls, Cache, ABC):
         def __init__(self, address: str) -> None:
             self.set = address
 
