@@ -167,6 +167,7 @@ def test_without_proxies_the_network_cannot_be_cut(shared_cluster: Any) -> None:
     assert "`kvnode up --proxied --" in message.stderr
 
 
+@pytest.mark.remedy("links slowed by")
 def test_status_shows_a_delay_until_heal_ends_it() -> None:
     cluster = kvnode.LocalCluster(nodes=2, w=2)
 
