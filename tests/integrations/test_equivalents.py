@@ -306,6 +306,8 @@ def test_the_caches_touch_is_also_true_for_a_permanent_key(both: Both) -> None:
 
 @rows("ttl")
 def test_a_client_reads_the_expiry_of_a_key_of_the_cache(both: Both) -> None:
+    both.redis.delete("k")
+    both.kv.delete("k")  # only the key of the cache remains
     assert both.original.ttl("k") == seconds_until(both.run(), never=None if both.exists else 0)
 
 
