@@ -98,6 +98,7 @@ def test_the_commands_that_status_names_end_each_local_fault(project):
         project.follow(quote)
 
 
+@pytest.mark.remedy("so its settings are unknown")
 def test_a_rejected_clone_stays_out_while_its_original_is_down_unless_it_is_meant_to_move(project, tmp_path):
     """R188"""
     project.create(2)
@@ -108,6 +109,7 @@ def test_a_rejected_clone_stays_out_while_its_original_is_down_unless_it_is_mean
     clone.create(2)
     clone.edit(nodes=(project.config.nodes[0], clone.config.nodes[1]))
     project.run("pause", "n2")
+    assert "n2 did not answer, so its settings are unknown" in project.run("reload")
     for name in ("certs", "n2"):
         shutil.copytree(project.data / name, clone.data / name)
     project.run("resume", "n2")
