@@ -98,7 +98,6 @@ def test_the_commands_that_status_names_end_each_local_fault(project):
         project.follow(quote)
 
 
-@pytest.mark.remedy("so its settings are unknown")
 def test_a_rejected_clone_stays_out_while_its_original_is_down_unless_it_is_meant_to_move(project, tmp_path):
     """R188"""
     project.create(2)
@@ -109,7 +108,6 @@ def test_a_rejected_clone_stays_out_while_its_original_is_down_unless_it_is_mean
     clone.create(2)
     clone.edit(nodes=(project.config.nodes[0], clone.config.nodes[1]))
     project.run("pause", "n2")
-    assert "n2 did not answer, so its settings are unknown" in project.run("reload")
     for name in ("certs", "n2"):
         shutil.copytree(project.data / name, clone.data / name)
     project.run("resume", "n2")
@@ -405,3 +403,18 @@ def test_a_backup_leads_back_from_a_wrong_date(project, tmp_path):
         assert [kv.get(key).value for key in ("lasting", "expiring")] == [1, 2]
         assert kv.put("lasting", 3, ttl=100).expires_at.timestamp() < time.time() + 3600
         assert new.token > old.token
+
+
+@pytest.mark.remedy("so its settings are unknown")
+def test_status_names_the_frozen_node_that_did_not_answer_a_reload(project):
+    project.create(2)
+    project.up()
+    project.reports("all is well")
+    pid = int((project.data / "n2/lock").read_text().split()[0])
+    os.kill(pid, signal.SIGSTOP)  # after `pause`, the supervisor would know, and the command would not ask
+    try:
+        assert "n2 did not answer, so its settings are unknown" in project.run("reload")
+        assert "n2" in project.run("status", code=1).splitlines()[0]
+    finally:
+        os.kill(pid, signal.SIGCONT)
+    project.reports("all is well")
