@@ -17,7 +17,8 @@ for (const [name, client, rival] of [["HTTP", http, grpc], ["gRPC", grpc, http]]
   assert.equal((await client.lock.lock(store, "invoice", owner, 60)).success, true);
   assert.equal((await rival.lock.lock(store, "invoice", "rival", 60)).success, false);
   assert.equal((await rival.lock.unlock(store, "invoice", "rival")).status, 2); // It belongs to another owner.
-  await http.state.save(store, [{ key: "invoice", value: { paid: true } }]); // The lock has a key of its own.
+  const saved = await http.state.save(store, [{ key: "invoice", value: { paid: true } }]); // The lock has its own key.
+  assert.ifError(saved.error); // Over HTTP, `save` returns its error.
   assert.equal((await client.lock.unlock(store, "invoice", owner)).status, 0);
   console.log(`${name}: locked and unlocked`);
 }

@@ -21,7 +21,14 @@ async function save(client, item) {
   }
 }
 
-// `get` does not return the ETag, but `getBulk` does.
+// So does `delete`.
+async function remove(client, key) {
+  const { error } = (await client.state.delete(store, key, { ...lastWrite })) ?? {};
+  if (error) throw error;
+}
+
+// `get` does not return the ETag, but `getBulk` does. It succeeds even if an item has an error. Such an item has
+// no ETag, so a first-write save of an existing key is refused, and the caller reads again.
 async function read(client, key) {
   const [item] = await client.state.getBulk(store, [key], { parallelism: 1, metadata: { consistency: "strong" } });
   return item;
@@ -31,7 +38,7 @@ async function saveGetDelete(client, name) {
   const key = `order-${name}`;
   assert.equal(await save(client, { key, value: { item: "tea" }, options: lastWrite }), undefined);
   console.log(`${name}: ${key} is`, await client.state.get(store, key, { consistency: lastWrite.consistency }));
-  await client.state.delete(store, key, { ...lastWrite });
+  await remove(client, key);
   const gone = await client.state.get(store, key, { consistency: lastWrite.consistency });
   console.log(`${name}: after the delete it is`, JSON.stringify(gone));
   assert.ok(!gone);
@@ -50,19 +57,19 @@ async function addOne(client, key) {
 
 async function concurrentWriters(client, name) {
   const key = `likes-${name}`;
-  await client.state.delete(store, key, { ...lastWrite });
+  await remove(client, key);
   const writer = async () => {
     for (let round = 0; round < rounds; round++) await addOne(client, key);
   };
   await Promise.all(Array.from({ length: writers }, writer));
-  const likes = Number((await read(client, key)).data);
+  const likes = Number(await client.state.get(store, key, { consistency: lastWrite.consistency }));
   console.log(`${name}: ${writers} writers added ${rounds} each: likes is ${likes}`);
   assert.equal(likes, writers * rounds);
 }
 
 async function createIfAbsent(client, name) {
   const key = `winner-${name}`;
-  await client.state.delete(store, key, { ...lastWrite });
+  await remove(client, key);
   assert.equal(await save(client, { key, value: "ada", options: firstWrite }), undefined);
   const error = await save(client, { key, value: "bob", options: firstWrite });
   console.log(`${name}: the second create failed with:`, String(error));

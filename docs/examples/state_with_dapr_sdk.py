@@ -5,8 +5,8 @@ Start a cluster with `kvnode up`, then run this.
 """
 
 import random
-import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 from dapr.clients import DaprClient
@@ -46,13 +46,8 @@ def add_one(dapr: DaprClient, key: str) -> None:
 
 def concurrent_writers(dapr: DaprClient) -> None:
     dapr.delete_state(STORE, "guests", options=LAST_WRITE)
-    writers = [
-        threading.Thread(target=lambda: [add_one(dapr, "guests") for _ in range(ROUNDS)]) for _ in range(WRITERS)
-    ]
-    for writer in writers:
-        writer.start()
-    for writer in writers:
-        writer.join()
+    with ThreadPoolExecutor(WRITERS) as writers:  # unlike a plain thread, it passes errors on
+        list(writers.map(lambda _: add_one(dapr, "guests"), range(WRITERS * ROUNDS)))
     guests = int(dapr.get_state(STORE, "guests", state_metadata=STRONG).data)
     print(f"{WRITERS} writers added {ROUNDS} each: guests is {guests}")
     assert guests == WRITERS * ROUNDS

@@ -5,10 +5,17 @@ import assert from "node:assert/strict";
 const state = (process.env.DAPR_HTTP_ENDPOINT ?? "http://127.0.0.1:3500") + "/v1.0/state/statestore";
 const [writers, rounds] = [4, 5];
 
+// `fetch` does not throw for an error's status. Only 409, an ETag mismatch, is an ordinary answer.
+async function request(url, options) {
+  const response = await fetch(url, options);
+  if (!response.ok && response.status !== 409) throw new Error(`${response.status}: ${await response.text()}`);
+  return response;
+}
+
 const save = (item) =>
-  fetch(state, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify([item]) });
-const get = (key) => fetch(`${state}/${encodeURIComponent(key)}?consistency=strong`);
-const remove = (key) => fetch(`${state}/${encodeURIComponent(key)}?consistency=strong`, { method: "DELETE" });
+  request(state, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify([item]) });
+const get = (key) => request(`${state}/${encodeURIComponent(key)}?consistency=strong`);
+const remove = (key) => request(`${state}/${encodeURIComponent(key)}?consistency=strong`, { method: "DELETE" });
 
 async function saveGetDelete() {
   await save({ key: "order-5", value: { item: "tea", cents: 1250 }, options: { consistency: "strong" } });
@@ -29,7 +36,6 @@ async function addOne(key) {
     const etag = exists ? { etag: read.headers.get("etag") } : {}; // with no ETag, first-write creates
     const written = await save({ key, value: count + 1, options: { concurrency: "first-write" }, ...etag });
     if (written.ok) return;
-    if (written.status !== 409) throw new Error(`${written.status}: ${await written.text()}`); // 409: ETag mismatch
     await new Promise((resolve) => setTimeout(resolve, Math.random() * 20));
   }
 }

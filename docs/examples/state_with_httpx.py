@@ -15,13 +15,18 @@ STRONG = {"consistency": "strong"}
 WRITERS, ROUNDS = 4, 5
 
 
+async def get(http: httpx.AsyncClient, key: str) -> httpx.Response:
+    """Read a key. An error must not count as a missing key."""
+    return (await http.get(f"{STATE}/{key}", params=STRONG)).raise_for_status()
+
+
 async def save_get_delete(http: httpx.AsyncClient) -> None:
     order = {"key": "order-2", "value": {"item": "tea", "cents": 1250}, "options": STRONG}
     (await http.post(STATE, json=[order])).raise_for_status()
-    found = await http.get(f"{STATE}/order-2", params=STRONG)
+    found = await get(http, "order-2")
     print("order-2 is", found.json(), "with the ETag", found.headers["etag"])
     (await http.delete(f"{STATE}/order-2", params=STRONG)).raise_for_status()
-    gone = await http.get(f"{STATE}/order-2", params=STRONG)
+    gone = await get(http, "order-2")
     print("after the delete the status is", gone.status_code)  # 204: the key does not exist
     assert gone.status_code == 204
 
@@ -29,7 +34,7 @@ async def save_get_delete(http: httpx.AsyncClient) -> None:
 async def add_one(http: httpx.AsyncClient, key: str) -> None:
     """Increment a shared counter with compare-and-swap: write with the ETag that was read, and retry on a mismatch."""
     while True:
-        read = await http.get(f"{STATE}/{key}", params=STRONG)
+        read = await get(http, key)
         count = read.json() if read.status_code == 200 else 0
         etag = {"etag": read.headers["etag"]} if read.status_code == 200 else {}  # with no ETag, first-write creates
         item = {"key": key, "value": count + 1, "options": {"concurrency": "first-write"}, **etag}
@@ -49,7 +54,7 @@ async def concurrent_writers(http: httpx.AsyncClient) -> None:
             await add_one(http, "visitors")
 
     await asyncio.gather(*(writer() for _ in range(WRITERS)))
-    visitors = (await http.get(f"{STATE}/visitors", params=STRONG)).json()
+    visitors = (await get(http, "visitors")).json()
     print(f"{WRITERS} writers added {ROUNDS} each: visitors is {visitors}")
     assert visitors == WRITERS * ROUNDS
 

@@ -7,8 +7,8 @@ Start a cluster with `kvnode up`, then run this.
 import json
 import os
 import random
-import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import requests
 
@@ -20,9 +20,11 @@ def save_get_delete() -> None:
     order = {"key": "order-1", "value": {"item": "tea", "cents": 1250}, "options": {"consistency": "strong"}}
     requests.post(STATE, json=[order]).raise_for_status()
     found = requests.get(f"{STATE}/order-1", params={"consistency": "strong"})
+    found.raise_for_status()
     print("order-1 is", found.json(), "with the ETag", found.headers["ETag"])
     requests.delete(f"{STATE}/order-1", params={"consistency": "strong"}).raise_for_status()
     gone = requests.get(f"{STATE}/order-1", params={"consistency": "strong"})
+    gone.raise_for_status()
     print("after the delete the status is", gone.status_code)  # 204: the key does not exist
     assert gone.status_code == 204
 
@@ -31,6 +33,7 @@ def add_one(key: str) -> None:
     """Increment a shared counter with compare-and-swap: write with the ETag that was read, and retry on a mismatch."""
     while True:
         read = requests.get(f"{STATE}/{key}", params={"consistency": "strong"})
+        read.raise_for_status()  # an error must not count as a missing key
         count = read.json() if read.status_code == 200 else 0
         item = {"key": key, "value": count + 1, "options": {"concurrency": "first-write"}}
         if read.status_code == 200:
@@ -45,12 +48,11 @@ def add_one(key: str) -> None:
 
 def concurrent_writers() -> None:
     requests.delete(f"{STATE}/visits", params={"consistency": "strong"}).raise_for_status()
-    writers = [threading.Thread(target=lambda: [add_one("visits") for _ in range(ROUNDS)]) for _ in range(WRITERS)]
-    for writer in writers:
-        writer.start()
-    for writer in writers:
-        writer.join()
-    visits = requests.get(f"{STATE}/visits", params={"consistency": "strong"}).json()
+    with ThreadPoolExecutor(WRITERS) as writers:  # unlike a plain thread, it passes errors on
+        list(writers.map(add_one, ["visits"] * WRITERS * ROUNDS))
+    total = requests.get(f"{STATE}/visits", params={"consistency": "strong"})
+    total.raise_for_status()
+    visits = total.json()
     print(f"{WRITERS} writers added {ROUNDS} each: visits is {visits}")
     assert visits == WRITERS * ROUNDS
 
@@ -61,7 +63,10 @@ def create_if_absent() -> None:
     for name in ("ada", "bob"):
         item = {"key": "leader", "value": name, "options": {"concurrency": "first-write"}}
         # The gateway also accepts the array wrapped in a JSON string, and options as headers.
-        statuses.append(requests.post(STATE, json=json.dumps([item]), headers={"consistency": "strong"}).status_code)
+        created = requests.post(STATE, json=json.dumps([item]), headers={"consistency": "strong"})
+        if created.status_code != 409:
+            created.raise_for_status()
+        statuses.append(created.status_code)
     print("the first create returned", statuses[0], "and the second", statuses[1])
     assert statuses == [204, 409]
 
