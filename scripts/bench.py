@@ -53,6 +53,7 @@ COMMANDS = {
     "scaling": ("cluster_size", "Measure the overhead that grows with the cluster."),
     "history": ("history_check", "Time the check of a recorded history."),
     "recording": ("history_recording", "Measure a recorded client, and the check of eight processes."),
+    "sweep": ("sweep_overhead", "Measure what a run of `kvnode chaos --sweep` adds to its program."),
     "parts": ("cpu_profile", "Profile the CPU time of puts and gets with perf."),
     "versions": ("two_versions", "Compare two installed versions."),
 }

@@ -34,6 +34,7 @@ from kvclient.operation_ids import BackdatedId
 from kvclient.ops.listings import folders
 from kvclient.ops.listings.all_replicas import AllReplicas
 from kvclient.ops.listings.glob import Glob
+from kvclient.ops.locks.lock import is_lock
 from kvclient.ops.requests.batch import BYTES_IN_FLIGHT_MAX, IN_FLIGHT_MAX, each
 from kvclient.options import MAX_AGE_S_MAX, Options, key_bytes, parse_settings, seconds, store_prefix
 from kvclient.store.prefixes import open_listing, scan_span
@@ -64,7 +65,7 @@ __all__ = [  # noqa: RUF022
     "ClientRequest", "ConnectionPool", "EXPIRED", "Options", "Reply", "UNSENT",
     # Read a clock that tests cannot freeze, or replace the client's clock and randomness in a simulation.
     "runtime",
-    # Reach the clients of a program under test.
-    "recording",
+    # Reach the clients of a program under test, and find the locks that it has left.
+    "is_lock", "recording",
 ]
 # fmt: on

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A program with a deliberate bug, for `kvnode chaos --faults all` to find. Do not copy it.
+"""A program with a deliberate bug, for `kvnode chaos --sweep` to find. Do not copy it.
 
 It repeats a charge after any error. But after `OutcomeUnknown`, the first attempt may have been applied, and the
 customer then pays twice. transfer.py shows a payment that is safe to repeat.
@@ -13,7 +13,7 @@ from typing import Any
 
 import kvclient.sync
 
-ORDERS = 200
+ORDERS = 3
 
 
 def retry(call: Callable[[], Any]) -> Any:
@@ -29,7 +29,6 @@ with kvclient.sync.connect(consistency="strong") as kv:  # KVNODE_URL, or else 1
     account = f"charges/{uuid.uuid4()}"
     for _ in range(ORDERS):
         charges = retry(lambda: kv.incr(account)).value  # the bug: `incr` is not idempotent
-        time.sleep(0.02)
 
 print(ORDERS, "orders were charged", charges, "times")
 sys.exit(charges != ORDERS)

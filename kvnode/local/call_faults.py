@@ -90,7 +90,7 @@ class CallFaults:
 
     def __init__(self, directory: Path) -> None:
         """Open an existing directory. Raises OSError."""
-        self._directory = directory
+        self.directory = directory
         self._seed, self.addresses = msgspec.json.decode(
             (directory / _SETTINGS).read_bytes(), type=tuple[str, set[str]]
         )
@@ -131,7 +131,7 @@ class CallFaults:
         """Count a call, and return its fault, which is one of `possible`."""
         row = self._row(call.site)
         if not row.calls:
-            with suppress(OSError), (self._directory / "sites").open("ab", buffering=0) as file:
+            with suppress(OSError), (self.directory / "sites").open("ab", buffering=0) as file:
                 file.write(msgspec.json.encode((call.site, "lost reply" in possible)) + b"\n")
             row = self._row(_whole_line(call.site))  # or a helper that many lines call once would get no error
         kind = self._choose(row, possible, is_retry=self._retries.spares(call))
@@ -164,7 +164,7 @@ class CallFaults:
     def spared(self) -> list[Site]:
         """Return the sites that have got no error, with those that write first."""
         writes: dict[Site, bool] = {}
-        for line in (self._directory / "sites").read_bytes().splitlines():
+        for line in (self.directory / "sites").read_bytes().splitlines():
             with suppress(msgspec.DecodeError):  # a full disk has cut it short
                 site, is_write = msgspec.json.decode(line, type=tuple[Site, bool])
                 writes[site] = is_write
@@ -202,7 +202,7 @@ class CallFaults:
     def note(self, kind: Kind, method: str, site: str, error: str = "") -> None:
         """Record that a call meets a fault now."""
         injection = Injection(round(self.clock_s() * 1e9), kind, method, site, error)
-        with suppress(OSError), (self._directory / "injections").open("ab", buffering=0) as file:
+        with suppress(OSError), (self.directory / "injections").open("ab", buffering=0) as file:
             file.write(msgspec.json.encode(injection) + b"\n")
             if file.tell() >= INJECTIONS_BYTES_MAX:
                 self.end()
@@ -210,7 +210,7 @@ class CallFaults:
 
     def injections(self) -> list[Injection]:
         """Return the faults that the calls of all processes have met so far."""
-        with suppress(FileNotFoundError), (self._directory / "injections").open("rb") as file:
+        with suppress(FileNotFoundError), (self.directory / "injections").open("rb") as file:
             file.seek(self._read_bytes)
             *lines, unfinished = file.read().split(b"\n")
             self._read_bytes = file.tell() - len(unfinished)
@@ -231,7 +231,7 @@ def opened(directory: Path) -> CallFaults:
 
 
 @contextmanager
-def injecting(log: FaultLog, seed: int, loop: object = None) -> Iterator[CallFaults]:
+def injecting(log: FaultLog, seed: int, loop: object = None, *, injector: str = _INJECTOR) -> Iterator[CallFaults]:
     """Disturb the calls to the cluster of `log`, in this process and in those that the block starts."""
     directory = Path(tempfile.mkdtemp(prefix="kvnode-faults-")).absolute()
     process = os.getpid()
@@ -244,7 +244,7 @@ def injecting(log: FaultLog, seed: int, loop: object = None) -> Iterator[CallFau
     faults.loop = loop
     log.injections.append(faults.injections)
     try:
-        recording.begin(directory, _INJECTOR)
+        recording.begin(directory, injector)
         recording.join_connected(directory)
         yield faults
     except BaseException as error:

@@ -9,7 +9,7 @@ from kvnode.local.sites import shown
 
 LAST_MAX: Final = 3
 
-Kind = Literal["delay", "refusal", "lost request", "lost reply", "lost lock"]
+Kind = Literal["delay", "refusal", "lost request", "lost reply", "lost lock", "crash", "stale read"]
 _TEXTS: Final[dict[Kind | None, str]] = {
     "delay": "{call} was delayed",
     "refusal": "{call} was refused with {error}",
@@ -19,6 +19,7 @@ _TEXTS: Final[dict[Kind | None, str]] = {
     None: "{call} failed with {error}",
 }
 KINDS: Final[tuple[Kind, ...]] = tuple(filter(None, _TEXTS))
+"""The kinds of random fault. Only a sweep injects the others."""
 
 
 class Injection(NamedTuple):

@@ -56,6 +56,7 @@ RUNS = {
     "budgets": ("--nodes 3 --profiles mixed --requests 100", ""),
     "history": ("--calls 100 --keys 2", ""),
     "recording": ("--calls 400 --keys 20 --rounds 1", ""),
+    "sweep": ("--rounds 1", ""),
     "cache": ("--mb 1 --seconds 2", ""),
     "snapshot": ("wait --keys 20 --rounds 1", ""),
     "memory": (f"{LOAD} --memory-keys 50", ""),
@@ -110,7 +111,7 @@ def test_a_brief_run_prints_its_table(command):
     done = subprocess.run(
         [sys.executable, "-c", program, command, *arguments.split()], cwd=ROOT, capture_output=True, text=True
     )
-    may_miss_a_target = command in ("fairness", "budgets", "cache", "steady-state", "recording")
+    may_miss_a_target = command in ("fairness", "budgets", "cache", "steady-state", "recording", "sweep")
     may_miss_a_target &= "Traceback" not in done.stderr
     assert done.returncode in (0, may_miss_a_target), done.stderr
     *_, last = rows = done.stdout.splitlines() or [""]

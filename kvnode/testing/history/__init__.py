@@ -12,5 +12,5 @@
 `history` starts and ends a recording, and `check` runs stages 3 and 4.
 
 For faults at the program's calls, `injector` intercepts a call before stage 1, `disturbance` carries out its fault, and
-`injection_report` lists them.
+`injection_report` lists them. `sweep` extends the injector for `kvnode chaos --sweep`.
 """

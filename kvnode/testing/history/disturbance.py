@@ -28,7 +28,7 @@ LOST_LOCK_S: Final = 1.0
 """The longest delay after the loss of a lock, in which the next holder must take the lock and finish its work."""
 DELAY_SHARE_MAX: Final = 0.25
 """The part of a call's timeout that a delay may take."""
-_CAUSE: Final = "injected by kvnode chaos"
+CAUSE: Final = "injected by kvnode chaos"
 _REFUSALS: Final[dict[type[KvError], str]] = {
     NotConnected: "not connected to any node",
     DeadlineExceeded: "the request timed out",
@@ -40,11 +40,11 @@ T = TypeVar("T")
 
 def unknown(operation_id: str | OperationId | None, *, retryable: bool = True) -> OutcomeUnknown:
     """Return the error for a lost request or reply."""
-    reason = f"the write may or may not be applied ({_CAUSE})"
+    reason = f"the write may or may not be applied ({CAUSE})"
     remedy = "retry with its operation id" if operation_id else "read the key to check"
     error = OutcomeUnknown(f"{reason}: {remedy}", str(operation_id or ""), retryable=retryable)
     error.reason = reason if operation_id else ""
-    error.__cause__ = DeadlineExceeded(f"no node replied in time; {_CAUSE}")
+    error.__cause__ = DeadlineExceeded(f"no node replied in time; {CAUSE}")
     return error
 
 
@@ -92,11 +92,15 @@ class Disturbance:
     def refusal(self, *, needs_quorum: bool) -> KvError:
         """Return one of the errors with which the call can fail before it has any effect."""
         kind = self.faults.rng.choice([each for each in _REFUSALS if needs_quorum or each is not QuorumUnreachable])
-        return self.noted(kind(f"{_REFUSALS[kind]} ({_CAUSE})"))
+        return self.noted(kind(f"{_REFUSALS[kind]} ({CAUSE})"))
+
+    def note(self, error: str = "") -> None:
+        """Record that the fault happens now, with the class of the error that it causes."""
+        self.faults.note(self.kind, self.call.site.method, self.call.site.line, error)
 
     def noted(self, error: KvError) -> KvError:
         """Record that the program gets `error`, and return it."""
-        self.faults.note(self.kind, self.call.site.method, self.call.site.line, type(error).__name__)
+        self.note(type(error).__name__)
         return error
 
     def put_back(self) -> None:
@@ -104,7 +108,7 @@ class Disturbance:
         self.faults.put_back(self.call, self.kind)
 
     async def _pause(self, timeout_s: float) -> None:
-        self.faults.note(self.kind, self.call.site.method, self.call.site.line)
+        self.note()
         await self.context.pool.enter_loop()
         longest_s = LOST_LOCK_S if self.kind == "lost lock" else DELAY_S
         await asyncio.sleep(min(longest_s, timeout_s * DELAY_SHARE_MAX) * self.faults.rng.uniform(0.5, 1))

@@ -76,7 +76,11 @@ os.register_at_fork(after_in_child=_leases.clear)  # the parent renews them, so 
 
 def join(client: Store, directory: Path) -> None:
     """Disturb a client's calls if it belongs to the cluster of the faults in `directory`. `kvclient` calls this."""
-    faults = call_faults.opened(directory)
+    attach(client, call_faults.opened(directory), Injector)
+
+
+def attach(client: Store, faults: CallFaults, kind: type[Injector]) -> None:
+    """Give a client an injector of this kind, if it belongs to the cluster of `faults`."""
     context = client._context
     if not _belongs(context, faults):
         return
@@ -86,7 +90,7 @@ def join(client: Store, directory: Path) -> None:
         return
     if not isinstance(observer, CallObserver):  # it records nothing until a history takes it over
         context.hook.attach(observer := CallObserver(Recorder(context, Log(0))))
-    injector = Injector(context, observer, faults)
+    injector = kind(context, observer, faults)
     context.hook.observer = injector
     for store in context.hook.stores():
         injector.wrap(store)
@@ -113,6 +117,8 @@ def _inside(outer: _Outer) -> Iterator[None]:
 
 class Injector:
     """The `kvclient.recording.Observer` of a client whose calls get faults."""
+
+    disturbance = Disturbance
 
     def __init__(self, context: ClientContext, inner: CallObserver, faults: CallFaults) -> None:
         self._context = context
@@ -159,7 +165,7 @@ class Injector:
         kind = faults.draw(call, possible)
         request.sites.add(call.site)
         request.has_fault = kind is not None
-        return kind and Disturbance(faults, self._context, kind, call, lease)
+        return kind and self.disturbance(faults, self._context, kind, call, lease)
 
     def _wrap_call(self, store: Store, method: str) -> Callable[..., Any]:
         real = getattr(store, method)
@@ -295,11 +301,15 @@ class Injector:
 
         @wraps(real)
         def call(*arguments: Any, **options: Any) -> Any:
-            listing = real(*arguments, **options)  # validates the arguments
-            fault = None if _outer.get() else self.draw(method, callers.full_origin(), ["refusal"])
-            return listing if fault is None else _refused(fault)
+            run = partial(real, *arguments, **options)
+            listing = run()  # validates the arguments
+            return listing if _outer.get() else self._list(store, method, run, listing)
 
         return call
+
+    def _list(self, store: Store, method: str, run: partial[Any], listing: AsyncIterator[Any]) -> AsyncIterator[Any]:
+        fault = self.draw(method, callers.full_origin(), ["refusal"])
+        return listing if fault is None else refused(fault)
 
     @tasks.context_manager
     async def lock(
@@ -354,7 +364,8 @@ def _has_result(call: Update, base: Item | None) -> bool:
     return True
 
 
-async def _refused(fault: Disturbance) -> AsyncIterator[Any]:
+async def refused(fault: Disturbance) -> AsyncIterator[Any]:
+    """Return a listing that fails."""
     raise fault.refusal(needs_quorum=False)
     yield  # type: ignore[unreachable]  # a listing fails when it is iterated
 

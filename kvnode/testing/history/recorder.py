@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final, Self
 
 from kvclient import EtagMismatch, Item, KvError, Lease, OperationRefused, OutcomeUnknown
@@ -34,6 +35,8 @@ class Recorder:
         self._sessions: dict[object, str] = {}
         self._lapses: dict[bytes, int] = {}
         """How often the client has forgotten each key."""
+        self.on_answer: Callable[[Entry, Item | None], None] | None = None
+        """Gets each answered call with the item that it has written, of which the entry has only a short form."""
 
     def session(self, versions: object) -> str:
         """Return a name for the session that has this table of versions."""
@@ -169,12 +172,13 @@ def continue_call(first: Entry, retry: Entry) -> None:
 class Pending:
     """A call that has begun. As a context manager, it records the error of its block, but not a success."""
 
-    __slots__ = ("_entry", "_is_retry", "_log", "_name", "_seen")
+    __slots__ = ("_entry", "_is_retry", "_log", "_name", "_on_answer", "_seen")
 
     def __init__(self, recorder: Recorder, name: bytes, entry: Entry | None, *, is_retry: bool = False) -> None:
         """`entry` is None if the log had no room for the call."""
         self._log = recorder.log
         self._seen = recorder.context.seen
+        self._on_answer = recorder.on_answer
         self._name = name
         self._entry = entry
         self._is_retry = is_retry
@@ -218,6 +222,8 @@ class Pending:
                 entry.is_exact = bool(version)
                 entry.has_expiry |= item_expires_ms(wrote) > 0
             log.save(entry)
+        if self._on_answer is not None:
+            self._on_answer(entry, wrote)
 
     def discard(self, error: str = "") -> None:
         """Record that the call had no effect."""

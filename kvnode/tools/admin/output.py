@@ -24,6 +24,9 @@ from kvnode.util.sanitize import sanitize, sanitize_line
 Row = Sequence[object]
 Rows = Sequence[Row]
 STYLES = {
+    "passed": "green",
+    "unclear": "yellow",
+    "failed": "bold red",
     "serving": "green",
     "yes": "green",
     "current": "green",

@@ -40,6 +40,8 @@ TERMINATED: Final = 128 + signal.SIGTERM
 """The exit code for a command without a lock that was stopped, unless it has chosen its own."""
 STOPPED: Final = (TERMINATED, 128 + signal.SIGINT)
 """The exit codes that are no result of a stopped command. Many services handle SIGTERM as they do Ctrl-C."""
+UNKNOWN: Final = "result is unknown"
+"""Part of each notice about an exit code that cannot be known. No code is free to say that, so a sweep looks for it."""
 NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
 LINGER_S: Final = 0.5
@@ -253,10 +255,10 @@ class _Watchdog:
         if code is None and self._job.has_lock:
             _notice(f"lost the lock; terminated {command[0]}")
         elif last_code is None:
-            _notice(f"killed {command[0]}, which still ran {2 * GRACE_S:g} s after SIGTERM; its result is unknown")
+            _notice(f"killed {command[0]}, which still ran {2 * GRACE_S:g} s after SIGTERM; its {UNKNOWN}")
         elif may_have_failed:
             _notice(
-                f"the program's result is unknown, because SIGTERM killed {command[0]}, and a process that it left may"
+                f"the program's {UNKNOWN}, because SIGTERM killed {command[0]}, and a process that it left may"
                 " have failed; run the program directly, or with `exec`"
             )
         elif code is not None and terminated:

@@ -29,6 +29,7 @@ class Program:
         umask: int,
         stdout: int | None,
         stderr: int | None = None,
+        stdin: int | None = None,
     ) -> None:
         """Start the command."""
         alive_out, self._alive = os.pipe()
@@ -40,7 +41,7 @@ class Program:
             job = watchdog.Job(alive_out, signals_out, inf, 0, sorted(mask), has_lock=False)
             line = [sys.executable, "-I", "-S", watchdog.__file__, json.dumps(job), *command]
             self._watchdog = subprocess.Popen(
-                line, env=environment, close_fds=False, umask=umask, stdout=stdout, stderr=stderr
+                line, env=environment, close_fds=False, umask=umask, stdin=stdin, stdout=stdout, stderr=stderr
             )
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)

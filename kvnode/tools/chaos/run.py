@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 import kvclient
 from kvclient.internal import each
 from kvclient.net import credentials
+from kvnode import __version__
 from kvnode.local import call_faults
 from kvnode.local.chaos import CALLS
 from kvnode.local.embedded import LocalCluster
@@ -101,10 +102,7 @@ class Outcome(NamedTuple):
 
 def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: Callable[[str], None]) -> Outcome:
     """Run the program until it ends, its time is over or `interrupted` is set. Raises LocalError or ConfigError."""
-    for variable in _NOT_INHERITED:
-        os.environ.pop(variable, None)
-    if plan.http_port is not None:
-        gateway.require_free(plan.http_port)
+    prepare(plan)
     with cluster as url:
         try:
             chaos = cluster.chaos(seed=plan.seed, kinds=plan.kinds)
@@ -118,7 +116,7 @@ def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: C
             with ExitStack() as services, ExitStack() as faults:
                 # Unlike the faults of nodes, these cannot wait for the first call, because processes inherit them.
                 calls = services.enter_context(call_faults.injecting(log, plan.seed)) if CALLS in chaos._kinds else None
-                variables = _start_gateway(cluster, plan, services, tell)
+                variables = start_gateway(cluster, plan, services, tell)
                 history._log.zero_ns = log.now_ns()
 
                 def heal() -> None:
@@ -134,14 +132,30 @@ def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: C
                 runs = _Runs(plan, interrupted, timer, ticker, journal, log)
                 runs.supervise({**os.environ, **variables, "KVNODE_URL": url}, heal)
                 spared = [] if calls is None else calls.spared()
-            names = dict.fromkeys(record.name for _, record in journal.records() if isinstance(record, Entry))
-            history._log.is_auditing = True
-            asyncio.run(_read_all(url, list(names)))
+            read_recorded_keys(history, url)
     report = history.check(exempt=plan.exempt)
     return Outcome(report, runs.exit_codes, runs.failed_run_ns, runs.ended_after_signal, spared)
 
 
-def _start_gateway(cluster: LocalCluster, plan: Plan, stack: ExitStack, tell: Callable[[str], None]) -> dict[str, str]:
+def prepare(plan: Plan) -> None:
+    """Keep the settings and ports of other clusters from the program. Raises ConfigError."""
+    for variable in _NOT_INHERITED:
+        os.environ.pop(variable, None)
+    if plan.http_port is not None:
+        gateway.require_free(plan.http_port)
+
+
+def why_no_calls(report: HistoryReport) -> str:
+    """Return the remedy for a program whose calls are not recorded."""
+    recording = report._results.recording
+    if recording.has_unrecorded_client or recording.has_unrecorded_write:
+        return f"install kvnode {__version__} for the program, and no other release of kvclient"
+    if recording.other_clusters:
+        return f"let the program connect to KVNODE_URL instead of {min(recording.other_clusters)}"
+    return "let the program connect to KVNODE_URL, or to the gateway at DAPR_HTTP_PORT"
+
+
+def start_gateway(cluster: LocalCluster, plan: Plan, stack: ExitStack, tell: Callable[[str], None]) -> dict[str, str]:
     """Start the gateway, and return the variables that lead to it."""
     if not plan.needs_gateway:
         return {}
@@ -220,6 +234,13 @@ class _Runs:
         if code and not any(self.exit_codes):
             self.failed_run_ns = began_ns, self.log.now_ns()
         self.exit_codes[code] += 1
+
+
+def read_recorded_keys(history: History, url: str) -> None:
+    """End a history with a read of each key that the program has used."""
+    names = dict.fromkeys(record.name for _, record in history._log.share().records() if isinstance(record, Entry))
+    history._log.is_auditing = True
+    asyncio.run(_read_all(url, list(names)))
 
 
 async def _read_all(url: str, names: Sequence[str]) -> None:

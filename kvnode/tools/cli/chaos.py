@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvnode import __version__
 from kvnode import config as configuration
 from kvnode.local.chaos import ALL, CALLS, KINDS
 from kvnode.local.replication import Replication
@@ -26,10 +25,13 @@ from kvnode.tools.cli.base import ARGUMENTS, command
 from kvnode.tools.cli.init import replication_options
 from kvnode.tools.cli.options import Duration, json_option
 from kvnode.util import destination
+from kvnode.util.sanitize import sanitize_line
 
 if TYPE_CHECKING:
+    from kvnode.local.embedded import LocalCluster
     from kvnode.testing.history.report import HistoryReport
-    from kvnode.tools.chaos.run import Outcome
+    from kvnode.tools.chaos.run import Outcome, Plan
+    from kvnode.tools.chaos.sweep.report import Report, Section
 
 PROGRAM_FAILED, VIOLATED, ANOMALIES, INCONCLUSIVE = 6, 7, 8, 9
 """The exit codes. They follow those that all commands share."""
@@ -48,8 +50,20 @@ def _split(context: click.Context, parameter: click.Parameter, values: tuple[str
     return [name.strip() for value in values for name in value.split(",")]
 
 
-@command(short_help="Test a program under random faults.", context_settings={"allow_interspersed_args": False})
+@command(short_help="Test a program under faults.", context_settings={"allow_interspersed_args": False})
 @click.argument("program", nargs=-1, metavar="[-- PROGRAM [ARGUMENT]...]")
+@click.option(
+    "--sweep",
+    is_flag=True,
+    help="Run the program once for each call site and fault, and name the one that breaks it.",
+)
+@click.option("--keep-going", is_flag=True, help="Continue a sweep after its first failure.")
+@click.option("--only", metavar="RUN", help="Repeat one run of a sweep, by the name in its report.")
+@click.option(
+    "--allow-real-calls",
+    is_flag=True,
+    help="Sweep a program although each run repeats its calls to a real sidecar or another cluster.",
+)
 @click.option(
     "--nodes",
     type=click.IntRange(1, configuration.NODES_MAX),
@@ -85,7 +99,7 @@ def _split(context: click.Context, parameter: click.Parameter, values: tuple[str
     metavar="SECONDS",
     help="Heal the cluster this long after the program's first call, and send the program SIGTERM. Its exit code then"
     " counts, unless it is 130 or 143, or --repeat is given. A program that has made no call by then gets a minute"
-    " more. Default: never, or 30 with --repeat, or 12 without a program.",
+    " more. In a sweep, this limits each run. Default: never, or 30 with --repeat, or 12 without a program.",
 )
 @click.option(
     "--repeat",
@@ -126,6 +140,10 @@ def _split(context: click.Context, parameter: click.Parameter, values: tuple[str
 @json_option
 def chaos(
     program: tuple[str, ...],
+    sweep: bool,
+    keep_going: bool,
+    only: str | None,
+    allow_real_calls: bool,
     nodes: int | None,
     replication: Replication,
     config: Path | None,
@@ -148,19 +166,24 @@ def chaos(
     stale read, lost update or broken guarantee with its line. Without PROGRAM, a small built-in workload runs. Ctrl-C
     ends the run early, and still reports.
 
+    With --sweep, the nodes stay healthy, and each run has empty stores and one fault at one call: an error, a lost
+    lock, a crash or a stale read. Only the temporary cluster is reset, so the program's other effects are repeated.
+
     \b
     Example:
+      kvnode chaos --sweep -- python shop.py
       kvnode chaos --faults all --seed 7 -- python shop.py
 
     The exit code is the first that applies: 7 if kvnode violated a guarantee; 6 if the program failed; 8 for anomalies
     with --fail-on-anomalies; 9 if the run proved nothing, because no call met a fault or not everything was checked.
+    A sweep exits with 9 for an unclear run, a failure without any fault, or no injected fault.
     """
     from kvnode.local.embedded import LocalCluster
-    from kvnode.testing.history import injection_report
     from kvnode.testing.history.records import REASON_NAMES
     from kvnode.tools.admin.watchdog import restore_locale
     from kvnode.tools.chaos import run
 
+    _check_mode(click.get_current_context().params)
     _require_known("--faults", kinds, (*KINDS, CALLS, ALL))
     _require_known("--allow-unchecked", allow_unchecked, REASON_NAMES)
     if duration is not None and not duration > 0:
@@ -188,6 +211,19 @@ def chaos(
         http_port=http_port,
         shows_faults=output.is_terminal(sys.stderr),
     )
+    if sweep:
+        sys.exit(
+            _sweep(
+                cluster,
+                plan,
+                page,
+                only=only,
+                keep_going=keep_going,
+                allow_real_calls=allow_real_calls,
+                fail_on_anomalies=fail_on_anomalies,
+                as_json=as_json,
+            )
+        )
     interrupted = threading.Event()
     with suppress(_NothingToReportError), ExitStack() as stack:
         file = stack.enter_context(destination.writing(page, "chaos"))  # a bad path fails before the run
@@ -198,6 +234,13 @@ def chaos(
         if not outcome.has_calls:
             raise _NothingToReportError
         file.write(outcome.report._page(seed=plan.seed, command=_command_with(plan.seed)).encode())
+    _show(outcome, plan, page, code, problem, as_json=as_json)
+    sys.exit(code)
+
+
+def _show(outcome: Outcome, plan: Plan, page: Path, code: int, problem: str, *, as_json: bool) -> None:
+    from kvnode.testing.history import injection_report
+
     if as_json:
         output.echo(output.as_json(_as_json(outcome, plan.seed, page, code, problem)))
     elif outcome.has_calls:
@@ -205,17 +248,115 @@ def chaos(
     if outcome.has_calls:
         output.notice(f"wrote the report to {page}; --seed {plan.seed} repeats these faults")
     if outcome.has_calls and not any(each.error for each in outcome.call_faults()):
-        remedy = "use --repeat, or a longer --duration" if {CALLS, ALL} & set(kinds) else f"use --faults {ALL}"
+        remedy = (
+            "use --repeat, or a longer --duration" if {CALLS, ALL} & set(plan.kinds or ()) else f"use --faults {ALL}"
+        )
         output.notice(f"no call failed, so the run did not test the program's error handling: {remedy}")
     if as_json and outcome.spared:  # the printed report has this sentence
         _notice(injection_report.untested(outcome.spared))
     if problem:
         _notice(problem)
-    sys.exit(code)
 
 
 def _notice(sentence: str) -> None:
     output.notice(sentence[0].lower() + sentence[1:].removesuffix("."))
+
+
+def _check_mode(given: dict[str, Any]) -> None:
+    """Refuse the options that belong only to a sweep, or only to random faults."""
+    from kvnode.tools.chaos import gateway
+
+    if not given["sweep"]:
+        for name in ("keep_going", "only", "allow_real_calls"):
+            if given[name] not in (None, False):
+                raise click.UsageError(f"--{name.replace('_', '-')} belongs to a sweep: add --sweep")
+        return
+    for option, is_given, reason in (
+        ("--seed", given["seed"] is not None, "it has no random faults"),
+        ("--faults", given["kinds"], "it tries every fault of calls, and none of nodes"),
+        ("--repeat", given["repeat"], "it runs the program once for each fault"),
+        ("--allow-unchecked", given["allow_unchecked"], "unchecked calls never fail it"),
+    ):
+        if is_given:
+            raise click.UsageError(f"a sweep does not take {option}, because {reason}: omit {option} or --sweep")
+    if not given["program"]:
+        raise click.UsageError("a sweep needs a program, as in `kvnode chaos --sweep -- python shop.py`")
+    if (names := gateway.variables_in_use()) and given["http_port"] is None and not given["allow_real_calls"]:
+        raise click.UsageError(
+            f"the program would keep {', '.join(names)}, so each run would repeat its calls to a real sidecar: unset"
+            " that, replace it with --http-port, or pass --allow-real-calls"
+        )
+
+
+def _sweep(
+    cluster: LocalCluster,
+    plan: Plan,
+    page: Path,
+    *,
+    only: str | None,
+    keep_going: bool,
+    allow_real_calls: bool,
+    fail_on_anomalies: bool,
+    as_json: bool,
+) -> int:
+    """Run a sweep, report it, and return the exit code."""
+    from kvnode.tools.chaos.sweep.command import carry_out, show
+    from kvnode.tools.chaos.sweep.page import document
+    from kvnode.tools.chaos.sweep.report import Report, program_name
+    from kvnode.tools.chaos.sweep.runner import started
+
+    output.notice("a sweep runs the program many times, and only the temporary cluster is reset; other effects repeat")
+    report = Report(program_name(plan.command), _command_for_run)
+    interrupted = threading.Event()
+    with suppress(_NothingToReportError), ExitStack() as stack:
+        file = stack.enter_context(destination.writing(page, "chaos"))
+        _catch_signals(interrupted, stack)
+        with started(cluster, plan, interrupted, output.notice, allows_real_calls=allow_real_calls) as runner:
+            carry_out(runner, report, only=only, keep_going=keep_going)
+        code, sections = _sweep_exit_code(report, fail_on_anomalies=fail_on_anomalies)
+        if not report.trials:
+            raise _NothingToReportError
+        file.write(document(report, sections).encode())
+    if as_json:
+        problem = sections[0].sentence if code else None
+        written = str(page) if report.trials else None
+        output.echo(output.as_json({"exit_code": code, "problem": problem, "page": written} | report.as_json()))
+    else:
+        show(report, sections, err=destination.is_stdout(page))
+    if report.trials:
+        output.notice(f"wrote the report to {page}")
+    return code
+
+
+def _sweep_exit_code(report: Report, *, fail_on_anomalies: bool) -> tuple[int, list[Section]]:
+    """Return the exit code, and all findings with its cause first."""
+    from kvnode.tools.chaos.sweep.report import Section
+
+    problems = {
+        VIOLATED: report.violations(),
+        PROGRAM_FAILED: report.failures(),
+        ANOMALIES: report.anomalies() if fail_on_anomalies else [],
+        INCONCLUSIVE: report.doubts(),
+    }
+    code = next((code for code, found in problems.items() if found), 0)
+    sections = [each for found in problems.values() for each in found]
+    passed = Section(f"`{report.program}` passed the sweep. {report.summary()}", result="passed")
+    return code, [*(sections or [passed]), *([] if fail_on_anomalies else report.anomalies())]
+
+
+def _command_for_run(name: str) -> str:
+    """Return this command as it was typed, but for only one run of the sweep."""
+    context = click.get_current_context()
+    typed = context.meta[ARGUMENTS]
+    program = context.params["program"]
+    options = []
+    words = iter(typed[: -len(program)])
+    for word in words:
+        if word == "--only":
+            next(words, None)
+        elif word not in ("--", "--keep-going") and not word.startswith("--only="):
+            options.append(word)
+    return sanitize_line(shlex.join(["kvnode", "chaos", *options, "--only", name, "--", *program]))
 
 
 def _command_with(seed: int) -> str:
@@ -251,6 +392,8 @@ def _catch_signals(interrupted: threading.Event, stack: ExitStack) -> None:
 
 def _exit_code(outcome: Outcome, allow_unchecked: Sequence[str], *, fail_on_anomalies: bool) -> tuple[int, str]:
     """Return the exit code, and a message with its cause."""
+    from kvnode.tools.chaos.run import why_no_calls
+
     report = outcome.report
     runs = outcome.exit_codes
     if report.violations:
@@ -267,7 +410,7 @@ def _exit_code(outcome: Outcome, allow_unchecked: Sequence[str], *, fail_on_anom
         return ANOMALIES, f"The history has {report._anomalies()}."
     reasons = report._refused_reasons(allow_unchecked)
     if not outcome.has_calls:
-        return INCONCLUSIVE, f"The run proved nothing, because no call was recorded: {_why_no_calls(report)}."
+        return INCONCLUSIVE, f"The run proved nothing, because no call was recorded: {why_no_calls(report)}."
     has_injected_error = any(each.error for each in report._results.recording.injections)
     if not has_injected_error and not any(fault.calls for fault in report._results.faults):
         but = " that can make it fail" if report._results.recording.injections else ""
@@ -283,15 +426,6 @@ def _exit_code(outcome: Outcome, allow_unchecked: Sequence[str], *, fail_on_anom
     if reasons:
         return INCONCLUSIVE, f"Not everything was checked: to accept that, pass --allow-unchecked {','.join(reasons)}."
     return 0, ""
-
-
-def _why_no_calls(report: HistoryReport) -> str:
-    recording = report._results.recording
-    if recording.has_unrecorded_client or recording.has_unrecorded_write:
-        return f"install kvnode {__version__} for the program, and no other release of kvclient"
-    if recording.other_clusters:
-        return f"let the program connect to KVNODE_URL instead of {min(recording.other_clusters)}"
-    return "let the program connect to KVNODE_URL, or to the gateway at DAPR_HTTP_PORT"
 
 
 def _as_json(outcome: Outcome, seed: int, page: Path, code: int, problem: str) -> dict[str, Any]:

@@ -1,0 +1,98 @@
+"""A sweep from beginning to end: it runs the trials with a progress display, and prints the report."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Sequence
+
+import click
+
+from kvnode.tools.admin import output
+from kvnode.tools.chaos.run import why_no_calls
+from kvnode.tools.chaos.sweep.report import Report, Section, condition
+from kvnode.tools.chaos.sweep.runner import CutShortError, Runner
+from kvnode.tools.chaos.sweep.trials import Sweep, Trial
+from kvnode.util.sanitize import sanitize_line
+
+_COLOURS = {"passed": "green", "failed": "red", "unclear": "yellow"}
+
+
+def carry_out(runner: Runner, report: Report, *, only: str | None, keep_going: bool) -> None:
+    """Sweep the program, and fill in `report`. Raises ConfigError, LocalError or KvError."""
+    try:
+        output.notice("running the program without faults, to find its calls")
+        sweep = Sweep(runner, runner.plan.command)
+        report.trials = sweep.trials
+        report.first_findings = sweep.findings
+        if sweep.failed_without_fault is None and not sweep.baseline.doubt:
+            _attempt_all(sweep, sweep.chosen(only), keep_going=keep_going)
+        report.obstacle = _obstacle(sweep, runner, report.program)
+    except CutShortError as error:
+        report.obstacle = Section(str(error))
+    report.runs = runner.runs
+
+
+def _attempt_all(sweep: Sweep, trials: Sequence[Trial], *, keep_going: bool) -> None:
+    began_s = time.monotonic()
+    with output.progress("sweeping", len(trials)) as advance:
+        for done, trial in enumerate(trials):
+            advance(done, trial.aim.kind)
+            if not output.is_terminal(sys.stderr):
+                each_s = (time.monotonic() - began_s) / done if done else sweep.baseline.took_s
+                left = output.duration(each_s * (len(trials) - done))
+                output.notice(f"{done + 1:,} of {len(trials):,}, about {left} left: {condition(trial.aim)}")
+            sweep.attempt(trial)
+            advance(done + 1, "")
+            has_failed = trial.verdict.result == "failed" or trial.findings.violations
+            if sweep.failed_without_fault or (has_failed and not keep_going):
+                return
+
+
+def _obstacle(sweep: Sweep, runner: Runner, program: str) -> Section | None:
+    if run := sweep.failed_without_fault:
+        reason = f"It {run.ending}."
+        if runner.runs > 1:
+            reason += " Its first run passed, so it depends on chance, or on files or services that are not reset."
+        return Section(f"`{program}` fails without any fault.", reason, run.output)
+    if sweep.baseline.doubt:
+        return Section(f"The sweep cannot judge `{program}`.", sweep.baseline.doubt, sweep.baseline.output)
+    assert runner.first_report is not None
+    if not any(each.is_injected for each in sweep.trials):
+        remedy = (
+            "let the program make the same calls in each run" if sweep.trials else why_no_calls(runner.first_report)
+        )
+        return Section(f"The sweep proved nothing, because it injected no fault: {remedy}.")
+    recording = runner.first_report._results.recording
+    if recording.has_unrecorded_client or recording.has_unrecorded_write:
+        output.notice(f"one of the program's clients got no faults: {why_no_calls(runner.first_report)}")
+    return None
+
+
+def show(report: Report, sections: Sequence[Section], *, err: bool) -> None:
+    """Print the report. The first of `sections` is its headline."""
+    stream = sys.stderr if err else sys.stdout
+    has_colour = output.is_terminal(stream) and not os.environ.get("NO_COLOR")
+
+    def say(text: str = "", colour: str = "") -> None:
+        text = output.wrapped(sanitize_line(text), stream)
+        output.echo(
+            output.SafeText(click.style(text, fg=colour, bold=True)) if colour and has_colour else text, err=err
+        )
+
+    for section in sections:
+        say(section.sentence, _COLOURS[section.result])
+        if section.reason:
+            say(section.reason + (" Its last lines:" if section.output else ""))
+        for line in section.output:
+            output.echo(f"    {line}", err=err)
+        if section.command:
+            output.echo(f"To repeat this run: {section.command}", err=err)
+        say()
+    if report.trials:
+        if sections[0].result != "passed":  # that headline has the counts
+            say(report.summary())
+        output.echo((output.plain_table if err else output.table)(*report.table()), err=err)
+        for note in report.notes():
+            say(note)

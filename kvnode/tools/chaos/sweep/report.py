@@ -1,0 +1,174 @@
+"""The result of a sweep: its sentences, its table of sites by faults, and its JSON."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final, NamedTuple, get_args
+
+from kvnode.local.injections import Kind
+from kvnode.local.sites import shown
+from kvnode.testing.history.sweep.trace import Aim, SweepSite
+from kvnode.tools.admin.output import counted
+from kvnode.tools.chaos.sweep.runner import Findings
+from kvnode.tools.chaos.sweep.trials import ORDER, Trial
+from kvnode.tools.chaos.sweep.verdict import Result
+
+LEGEND: Final = "A run has stopped if the program gave up or was killed, and then passed on the same data."
+_SCRIPTS: Final = (".py", ".js", ".mjs", ".cjs", ".ts", ".sh", ".rb", ".go", ".php", ".pl", ".java", ".jar")
+_WORST_FIRST: Final = ("failed", "unclear", "not tested", "stopped", "passed")
+_CONDITIONS: Final[dict[Kind, str]] = {
+    "lost reply": "the reply to {call} is lost",
+    "lost request": "the request of {call} is lost",
+    "refusal": "{call} is refused",
+    "stale read": "{call} returns the key's previous state",
+    "crash": "the process crashes before {call}",
+    "lost lock": "the lock is lost before {call}",
+}
+
+
+def condition(aim: Aim) -> str:
+    """Describe a fault, as in "the reply to `incr` at shop.py:26 is lost"."""
+    return _CONDITIONS[aim.kind].format(call=f"the second {aim.site}" if aim.is_second else aim.site)
+
+
+def program_name(command: Sequence[str]) -> str:
+    """Return the script or module that a command runs, or else its first word."""
+    if len(command) > 2 and command[1] == "-m":
+        return shown(command[2])
+    scripts = (word for word in command[:3] if word.endswith(_SCRIPTS) and " " not in word)
+    return shown(Path(next(scripts, command[0])).name)
+
+
+class Section(NamedTuple):
+    """A finding, as the terminal and the page show it."""
+
+    sentence: str
+    reason: str = ""
+    output: Sequence[str] = ()
+    command: str = ""
+    result: Result = "unclear"
+
+
+@dataclass
+class Report:
+    """What a sweep has found."""
+
+    program: str
+    command_for: Callable[[str], str]
+    """Returns the command that repeats the trial with an id."""
+    trials: Sequence[Trial] = ()
+    first_findings: Findings = field(default_factory=Findings)
+    obstacle: Section | None = None
+    """Why the sweep could not do its work."""
+    runs: int = 0
+
+    def failures(self) -> list[Section]:
+        """Return the trials that the program has failed."""
+        return self._judged("failed", "`{program}` fails if {condition}.")
+
+    def doubts(self) -> list[Section]:
+        """Return what has kept the sweep from a verdict."""
+        unclear = self._judged("unclear", "It is unclear whether `{program}` fails if {condition}.")
+        return [*filter(None, [self.obstacle]), *unclear]
+
+    def _judged(self, result: Result, sentence: str) -> list[Section]:
+        return [
+            Section(
+                sentence.format(program=self.program, condition=condition(each.aim)),
+                each.verdict.reason,
+                each.output,
+                self.command_for(each.id),
+                result,
+            )
+            for each in self.trials
+            if each.verdict.result == result
+        ]
+
+    def violations(self) -> list[Section]:
+        """Return the runs in which kvnode has broken a promise."""
+        return [
+            Section(
+                f"The calls violate a guarantee of kvnode {when}.",
+                found.violations[0],
+                command=command,
+                result="failed",
+            )
+            for when, found, command in self._findings()
+            if found.violations
+        ]
+
+    def anomalies(self) -> list[Section]:
+        """Return the first run with a stale read, a lost update or an unfenced write that was not injected."""
+        return [
+            Section(f"The history has anomalies {when}.", " ".join(found.anomalies), command=command)
+            for when, found, command in self._findings()
+            if found.anomalies
+        ][:1]
+
+    def _findings(self) -> Iterator[tuple[str, Findings, str]]:
+        yield "without any fault", self.first_findings, ""
+        for each in self.trials:
+            yield f"if {condition(each.aim)}", each.findings, self.command_for(each.id)
+
+    def summary(self) -> str:
+        """Count the results, as in "9 faults at 2 sites: 7 passed, 2 not tested"."""
+        counts = Counter(each.verdict.result for each in self.trials)
+        parts = (f"{counts[each]:,} {each}" for each in get_args(Result) if counts[each] or each == "not tested")
+        return f"{counted(len(self.trials), 'fault')} at {counted(len(self._by_site()), 'site')}: {', '.join(parts)}."
+
+    def notes(self) -> list[str]:
+        """Return the lines below the table."""
+        reasons = Counter(each.verdict.reason for each in self.trials if each.verdict.result == "not tested")
+        notes = [f"Not tested ({count:,}): {reason}" for reason, count in reasons.items()]
+        return [LEGEND, *notes] if any(each.verdict.result == "stopped" for each in self.trials) else notes
+
+    def _by_site(self) -> dict[SweepSite, list[Trial]]:
+        sites = defaultdict(list)
+        for each in self.trials:
+            sites[each.aim.site].append(each)
+        return sites
+
+    def table(self) -> tuple[list[str], list[list[str]]]:
+        """Return the headings and rows. A site's two crashes share a cell, which has the worse result."""
+        kinds = [kind for kind in ORDER if any(each.aim.kind == kind for each in self.trials)]
+        rows = []
+        for site, trials in self._by_site().items():
+            cells = ([each.verdict.result for each in trials if each.aim.kind == kind] for kind in kinds)
+            rows.append([str(site), *(min(results, key=_WORST_FIRST.index, default="-") for results in cells)])
+        return ["site", *kinds], rows
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the fields of `--json` that docs/development/formats.md describes."""
+        counts = Counter(each.verdict.result for each in self.trials)
+        sites = [
+            {
+                "line": shown(site.line),
+                "call": site.method,
+                "called_from": shown(site.called_from) or None,
+                "test": site.test or None,
+                "faults": list(map(self._trial_as_json, trials)),
+            }
+            for site, trials in self._by_site().items()
+        ]
+        return {
+            "runs": self.runs,
+            "results": {result: counts[result] for result in get_args(Result)},
+            "sites": sites,
+            "output": list(self.obstacle.output) if self.obstacle else [],
+            "violations": [f"{each.sentence} {each.reason}" for each in self.violations()],
+            "anomalies": [f"{each.sentence} {each.reason}" for each in self.anomalies()],
+        }
+
+    def _trial_as_json(self, trial: Trial) -> dict[str, Any]:
+        return {
+            "fault": trial.aim.kind,
+            "at_call": 2 if trial.aim.is_second else 1,
+            "result": trial.verdict.result,
+            "reason": trial.verdict.reason or None,
+            "output": trial.output if trial.verdict.result in ("failed", "unclear") else [],
+            "command": self.command_for(trial.id),
+            "duration_s": round(trial.took_s, 3),
+        }

@@ -1,0 +1,201 @@
+"""Carries out the runs of a sweep. They share one cluster and one gateway, but each has its own history and trace."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field
+from math import inf
+from pathlib import Path
+from typing import IO, Final
+
+from kvclient import sync
+from kvclient.internal import recording
+from kvnode.local import call_faults
+from kvnode.local.embedded import LocalCluster
+from kvnode.local.statefile import LocalError
+from kvnode.testing.history.history import History
+from kvnode.testing.history.report import HistoryReport
+from kvnode.testing.history.sweep import injector
+from kvnode.testing.history.sweep.trace import CURRENT, HOLD_S_MAX, Aim, Answer, Call, Trace
+from kvnode.tools.admin import watchdog
+from kvnode.tools.chaos import run as random_run
+from kvnode.tools.chaos.program import POLL_S, Program
+from kvnode.tools.chaos.run import FINAL_READS_S, Plan
+from kvnode.tools.chaos.sweep import streams
+from kvnode.tools.chaos.sweep.stores import Stores
+from kvnode.tools.chaos.sweep.verdict import Run, lock_names
+from kvnode.tools.chaos.timer import OVERTIME_S
+
+BACKOFF_S: Final = 35.0
+SLOWDOWN: Final = 4
+"""A run hangs if, after its fault, it takes `BACKOFF_S` and this many times as long as the whole first run."""
+LOCK_WAIT_S_MAX: Final = 120.0
+"""The further time for a program that may be waiting for a lock to expire."""
+OVERRIDE: Final = "--allow-real-calls"
+
+
+class CutShortError(Exception):
+    """The sweep cannot go on. The message is a sentence with the reason."""
+
+
+@dataclass
+class Findings:
+    """What the histories of some runs have shown."""
+
+    violations: list[str] = field(default_factory=list)
+    anomalies: list[str] = field(default_factory=list)
+
+    def add(self, report: HistoryReport) -> None:
+        """Keep the first findings of each kind, because later runs mostly repeat them."""
+        self.violations = self.violations or report.violations[:1]
+        if report._has_anomalies and not self.anomalies:
+            self.anomalies = [*report.stale_reads[:1], *report.lost_updates[:1], *report.unfenced_writes[:1]]
+
+
+@dataclass
+class Runner:
+    """Runs the program with one fault, or with none."""
+
+    cluster: LocalCluster
+    plan: Plan
+    stores: Stores
+    directory: Path
+    variables: Mapping[str, str]
+    stdin_copy: IO[bytes]
+    interrupted: threading.Event
+    tell: Callable[[str], None]
+    allows_real_calls: bool
+    baseline: Run | None = None
+    first_report: HistoryReport | None = None
+    runs: int = 0
+
+    def run(self, aim: Aim | None, findings: Findings, *, after: Run | None = None) -> Run:
+        """Run on empty stores, or on the data that the run `after` has left.
+
+        Raises CutShortError, or LocalError or KvError if the temporary cluster fails.
+        """
+        if after is None:
+            self.stores.empty()
+        else:
+            self.stores.expire_locks(lock_names(after.calls(), self.baseline or after))
+        self.runs += 1
+        with History(calls_max=self.plan.calls_max) as history:
+            journal = history._log.share()
+            journal.claim(self.cluster.faults._log.addresses)
+            lines = {call.site.line for call in self.baseline.calls()} if self.baseline else set()
+            run = self._execute(_begin(self.directory, Trace.create(journal.directory, aim, lines)))
+            random_run.read_recorded_keys(history, self.cluster.url)
+        report = history.check(exempt=self.plan.exempt)
+        findings.add(report)
+        self.stores.drop_waiters({hold.name for hold in report._results.recording.holds})
+        if self.first_report is None:
+            self.first_report = report
+            self._refuse_other_clusters(report)
+        return run
+
+    def _refuse_other_clusters(self, report: HistoryReport) -> None:
+        if (others := report._results.recording.other_clusters) and not self.allows_real_calls:
+            raise CutShortError(
+                f"The sweep stopped, because the program calls another cluster, at {min(others)}. Those calls get no"
+                f" faults, and each run would repeat them: let it connect to KVNODE_URL, or pass {OVERRIDE}."
+            )
+
+    def _execute(self, trace: Trace) -> Run:
+        # A buffered stdout would be out of order with stderr, and would be lost in a crash.
+        environment = {"PYTHONUNBUFFERED": "1", **os.environ, **self.variables, "KVNODE_URL": self.cluster.url}
+        environment[recording.VARIABLE] += f"{os.pathsep}{self.directory}"
+        environment.pop("PYTEST_CURRENT_TEST", None)  # a test that runs the sweep is not one of the program's
+        began_s = time.monotonic()
+        with tempfile.TemporaryFile("a+b", buffering=0) as output, closing(streams.Input(self.stdin_copy)) as stdin:
+            plan = self.plan
+            program = Program(plan.command, environment, plan.umask, output.fileno(), output.fileno(), stdin.descriptor)
+            try:
+                for _ in self._polls(trace):
+                    if program.exit_code() is not None or self.interrupted.is_set():
+                        break
+                    stdin.feed()
+                    streams.trim(output)
+                run = Run(trace.aim, (), program.exit_code(), took_s=time.monotonic() - began_s)
+            finally:
+                trace.disarm()  # the program may check its data when it gets the signal
+                after_signal = program.stop()
+            run.output = streams.last_lines(output)
+        if self.interrupted.is_set():  # Ctrl-C also reaches the program, whose reaction to it is no failure
+            raise CutShortError("The sweep was interrupted.")
+        run.events = [each for each in trace.events() if not isinstance(each, Answer)]
+        if run.exit_code is None and plan.duration_s < inf:
+            run.exit_code = after_signal or 0
+            run.got_signal = True
+            if after_signal is None and any(watchdog.UNKNOWN in line for line in run.output):
+                run.doubt = "Its result after SIGTERM is unknown: let it exit when it gets that signal."
+        if trace.is_full and run.exit_code is not None:
+            run.doubt = "It makes more calls than a sweep can trace: give it less work."
+        return run
+
+    def _polls(self, trace: Trace) -> Iterator[None]:
+        """Yield at short intervals, until the run's time is over."""
+        if self.plan.duration_s < inf:
+            yield from _until(lambda: bool(trace.events()), self.plan.duration_s + OVERTIME_S)
+            yield from _during(self.plan.duration_s)
+            if trace.aim is not None and trace.aim.quiet_s:
+                yield from _during(HOLD_S_MAX)
+        elif self.baseline is None:
+            yield from _during(BACKOFF_S)
+            self.tell("the run without faults has not ended yet; if the program is a service, give it a --duration")
+            yield from _during(inf)
+        else:
+            limit_s = BACKOFF_S + SLOWDOWN * self.baseline.took_s
+            if trace.aim is not None:
+                yield from _until(lambda: not trace.is_due, limit_s)
+            yield from _during(limit_s)
+            calls = [each for each in trace.events() if isinstance(each, Call)]
+            locked_s = self.stores.locked_s(lock_names(calls, self.baseline))
+            if 0 < locked_s <= LOCK_WAIT_S_MAX:
+                yield from _during(locked_s + limit_s)
+
+
+def _during(limit_s: float) -> Iterator[None]:
+    return _until(lambda: False, limit_s)
+
+
+def _until(is_done: Callable[[], bool], limit_s: float) -> Iterator[None]:
+    until_s = time.monotonic() + limit_s
+    while time.monotonic() < until_s and not is_done():
+        yield
+        time.sleep(POLL_S)
+
+
+def _begin(directory: Path, trace: Trace) -> Trace:
+    (directory / CURRENT).unlink(missing_ok=True)
+    (directory / CURRENT).symlink_to(trace.directory)
+    return trace
+
+
+@contextmanager
+def started(
+    cluster: LocalCluster,
+    plan: Plan,
+    interrupted: threading.Event,
+    tell: Callable[[str], None],
+    *,
+    allows_real_calls: bool,
+) -> Iterator[Runner]:
+    """Start the cluster and the gateway. Raises LocalError or ConfigError."""
+    random_run.prepare(plan)
+    with cluster as url, ExitStack() as stack:
+        directory = stack.enter_context(
+            call_faults.injecting(cluster.faults._log, seed=0, injector=injector.__name__)
+        ).directory
+        _begin(directory, Trace.create(directory, aim=None))  # the gateway connects before the first run
+        variables = random_run.start_gateway(cluster, plan, stack, tell)
+        if not variables and not allows_real_calls:
+            raise LocalError(f"each run would repeat the real calls to Dapr's API: to accept that, pass {OVERRIDE}")
+        recording.end(directory)  # this process's own calls must get no faults
+        stores = Stores(stack.enter_context(sync.connect(url, timeout=FINAL_READS_S, connect_timeout=FINAL_READS_S)))
+        stdin_copy = stack.enter_context(tempfile.TemporaryFile())
+        yield Runner(cluster, plan, stores, directory, variables, stdin_copy, interrupted, tell, allows_real_calls)

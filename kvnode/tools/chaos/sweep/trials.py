@@ -1,0 +1,147 @@
+"""Chooses the runs of a sweep, and takes each fault to its verdict.
+
+A *trial* is one fault at one site, and usually takes one run. A program that has stopped runs again on the same data.
+Before a failure is reported, a control run must pass without the fault, because files and other services are not reset.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from hashlib import sha256
+from itertools import pairwise
+from pathlib import Path
+from typing import Final
+
+from kvclient import ConfigError
+from kvnode.local.injections import Kind
+from kvnode.testing.history.sweep.trace import HOLD_S_MAX, Aim, Delivery, Hit
+from kvnode.tools.chaos.sweep.runner import Findings, Runner
+from kvnode.tools.chaos.sweep.verdict import Run, Verdict, judge
+
+ORDER: Final[tuple[Kind, ...]] = ("lost reply", "refusal", "stale read", "crash", "lost lock", "lost request")
+"""The faults that find the most bugs come first."""
+QUIET_S_MIN: Final = 1.0
+_TEST_COMMAND: Final = re.compile(r"pytest|unittest|jest|vitest|mocha|rspec|(--)?test")
+_NOT_RUN: Final = Verdict("not tested", "The sweep ended earlier. --keep-going continues after a failure.")
+_NOT_IN_BASELINE: Final = Verdict("not tested", "The run without faults made no such call.")
+_RUNS_ONCE: Final = Verdict(
+    "not tested", "The program stopped, but it cannot run twice on its data even without faults."
+)
+
+
+@dataclass
+class Trial:
+    """One fault at one site."""
+
+    aim: Aim
+    verdict: Verdict = _NOT_RUN
+    is_injected: bool = False
+    output: list[str] = field(default_factory=list)
+    findings: Findings = field(default_factory=Findings)
+    took_s: float = 0
+
+    @property
+    def id(self) -> str:
+        """The name for `--only`. Unlike a number, it does not depend on the order of concurrent calls."""
+        return sha256(f"{self.aim.site} {self.aim.kind} {self.aim.is_second}".encode()).hexdigest()[:8]
+
+
+def aims_of(run: Run) -> list[Aim]:
+    """Return the faults that the calls of a run could have had, in the order of their first calls."""
+    counts = Counter((call.site, kind) for call in run.calls() for kind in call.possible)
+    aims = []
+    for (site, kind), count in counts.items():
+        aims.append(Aim(site, kind))
+        if kind == "crash" and count > 1:
+            aims.append(Aim(site, kind, is_second=True))
+    return aims
+
+
+class Sweep:
+    """The trials of one program. Whatever runs the program raises the errors of `Runner.run`."""
+
+    def __init__(self, runner: Runner, command: Sequence[str]) -> None:
+        """Run the program without faults, to find its calls."""
+        self._runner = runner
+        self.findings = Findings()
+        """What the history of the first run shows."""
+        self.baseline = runner.baseline = runner.run(None, self.findings)
+        if self.baseline.exit_code == 0 and any(not call.process for call in self.baseline.calls()):
+            # Only a second run shows which of the gateway's keys are random.
+            self.baseline = runner.baseline = runner.run(None, self.findings)
+        self.trials = list(map(Trial, aims_of(self.baseline)))
+        self.failed_without_fault = self.baseline if self.baseline.exit_code != 0 else None
+        words = (Path(word).name for argument in command for word in argument.split()[:3])
+        self._is_suite = any(map(_TEST_COMMAND.fullmatch, words)) or any(each.aim.site.test for each in self.trials)
+
+    def chosen(self, only: str | None) -> list[Trial]:
+        """Return the trials to run, in order. Raises ConfigError."""
+        trials = [each for each in self.trials if only in (None, each.id)]
+        if only is not None and not trials:
+            raise ConfigError(
+                f"the program has no run {only!r:.80}, perhaps because its lines have moved: sweep it without --only"
+            )
+        for each in self.trials:
+            if only not in (None, each.id):
+                each.verdict = Verdict("not tested", "--only has chosen another run.")
+        return sorted(trials, key=lambda each: ORDER.index(each.aim.kind))
+
+    def attempt(self, trial: Trial) -> None:
+        """Give a trial its verdict."""
+        began_s = time.monotonic()
+        run, verdict = self._judged(trial, trial.aim)
+        if verdict.is_ambiguous:
+            run, verdict = self._resolved(trial, run, verdict)
+        if verdict.result == "stopped":
+            again = self._runner.run(None, trial.findings, after=run)
+            self._add_new_sites(again)
+            if again.doubt:
+                verdict = Verdict("unclear", again.doubt)
+            elif again.exit_code != 0:
+                failed = Verdict("failed", f"It stopped. Started again on the same data, it {again.ending}.")
+                verdict = failed if self._can_run_twice else _RUNS_ONCE
+                run = again
+        if verdict.result in ("failed", "unclear") and self._control().exit_code != 0:
+            verdict = Verdict("not tested", "The program then also failed without a fault.")
+        trial.verdict = verdict
+        trial.output = run.output
+        trial.took_s = time.monotonic() - began_s
+
+    def _judged(self, trial: Trial, aim: Aim) -> tuple[Run, Verdict]:
+        run = self._runner.run(aim, trial.findings)
+        trial.is_injected |= run.first(Hit) is not None
+        self._add_new_sites(run)
+        return run, judge(run, self.baseline, is_suite=self._is_suite)
+
+    def _resolved(self, trial: Trial, run: Run, verdict: Verdict) -> tuple[Run, Verdict]:
+        """Repeat an ambiguous run with its error held back, for longer than the program pauses between calls."""
+        pauses_s = (later.at_s - earlier.at_s for earlier, later in pairwise(self.baseline.calls()))
+        quiet_s = min(QUIET_S_MIN + max(pauses_s, default=0), HOLD_S_MAX / 2)
+        held, second = self._judged(trial, trial.aim._replace(quiet_s=quiet_s))
+        if held.exit_code != 0:
+            return held, second
+        # A program that gives up after this error would have done so again.
+        if held.first(Delivery):
+            return run, verdict
+        return run, Verdict("unclear", f"It {run.ending}, but a second run did not meet the fault.")
+
+    def _control(self) -> Run:
+        run = self._runner.run(None, Findings())
+        if run.exit_code != 0:
+            self.failed_without_fault = run
+        return run
+
+    @cached_property
+    def _can_run_twice(self) -> bool:
+        first = self._control()
+        return first.exit_code == 0 and self._runner.run(None, Findings(), after=first).exit_code == 0
+
+    def _add_new_sites(self, run: Run) -> None:
+        """List the calls that only a fault leads to. Testing them would take two faults in one run."""
+        known = {each.aim.site for each in self.trials}
+        self.trials += [Trial(aim, _NOT_IN_BASELINE) for aim in aims_of(run) if aim.site not in known]

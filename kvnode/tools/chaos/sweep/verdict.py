@@ -1,0 +1,182 @@
+"""Judges one run by its trace and its exit code, without I/O. The program's output plays no part.
+
+A program may give up after an error, so a run that does not exit with 0 has not always failed:
+
+    incr (reply lost), exit 1                    stopped: the operator would start it again
+    incr (reply lost), delete the lock, exit 1   stopped: it has only cleaned up
+    incr (reply lost), incr, get, exit 1         failed: it went on, and its own check has found the damage
+
+With several callers, a later call may come from a worker that knows nothing of the error. Such a run is *ambiguous*.
+It is repeated with the error held back until the other callers are quiet, so that what follows is a reaction to it.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final, Literal, NamedTuple, TypeVar
+
+from kvnode.testing.history.sweep.trace import Aim, Call, Delivery, Event, Hit, SweepSite, Uncaught
+
+Result = Literal["passed", "stopped", "failed", "unclear", "not tested"]
+E = TypeVar("E")
+_KILLED: Final = 128 + signal.SIGKILL
+
+
+@dataclass
+class Run:
+    """One execution of the program."""
+
+    aim: Aim | None
+    events: Sequence[Event]
+    exit_code: int | None
+    """None if it has hung. A service that our signal has ended has 0."""
+    took_s: float = 0
+    output: list[str] = field(default_factory=list)
+    got_signal: bool = False
+    """Whether it ran until the end of its duration."""
+    doubt: str = ""
+    """Why the exit code or the trace cannot be trusted."""
+
+    def first(self, kind: type[E]) -> E | None:
+        """Return the first event of a kind."""
+        return next((each for each in self.events if isinstance(each, kind)), None)
+
+    def calls(self, after: Event | None = None) -> list[Call]:
+        """Return all calls, or those that began after an event."""
+        first = 0 if after is None else self.events.index(after)
+        return [each for each in self.events[first:] if isinstance(each, Call)]
+
+    @property
+    def ending(self) -> str:
+        """How it has ended, as a predicate."""
+        if self.exit_code is None:
+            return f"still ran after {self.took_s:.0f} s"
+        return f"exited with code {self.exit_code}{' after SIGTERM' if self.got_signal else ''}"
+
+
+class Verdict(NamedTuple):
+    """The result of a run, with a sentence that explains it."""
+
+    result: Result
+    reason: str = ""
+    is_ambiguous: bool = False
+
+
+def lock_names(calls: Sequence[Call], baseline: Run) -> set[str]:
+    """Return the keys that `calls` use like locks: without faults, a key that their site creates is deleted again."""
+    creators: dict[str, SweepSite] = {}
+    sites: set[SweepSite] = set()
+    for call in baseline.calls():
+        if call.is_create:
+            creators[call.name] = call.site
+        elif call.is_delete and call.name in creators:
+            sites.add(creators[call.name])
+    return {call.name for call in calls if call.is_create and call.site in sites}
+
+
+def judge(run: Run, baseline: Run, *, is_suite: bool = False) -> Verdict:
+    """Judge a run with a fault. `baseline` had none, and `is_suite` says that the program runs independent tests."""
+    hit = run.first(Hit)
+    if run.doubt:
+        return Verdict("unclear", run.doubt)
+    if run.exit_code == 0:
+        return Verdict("passed") if hit else Verdict("not tested", "No call of its run could get the fault.")
+    if hit is None or run.aim is None:
+        return Verdict("unclear", f"It {run.ending} without having met the fault.")
+    is_crash = run.aim.kind == "crash"
+    if is_crash and run.exit_code in (None, _KILLED):
+        return Verdict("stopped")
+    if run.exit_code is None:
+        return Verdict("failed", f"It hangs: it {run.ending}.")
+    if run.aim.kind == "stale read":
+        return Verdict("failed", f"It {run.ending}. The read's level allows it to miss another client's last write.")
+    uncaught = run.first(Uncaught)
+    if uncaught and uncaught.is_injected:
+        return Verdict("stopped")
+    if uncaught or (run.got_signal and not is_crash):
+        return _went_on(run)
+    if delivery := run.first(Delivery):
+        return _after_delivery(run, baseline, hit.call, delivery, is_suite=is_suite)
+    if run.aim.kind != "lost lock":
+        return Verdict("failed", f"The reply was successful, but had the error for one of its items. It {run.ending}.")
+    if _further_work(run, baseline, hit.call, after=hit):
+        return _went_on(run)
+    return Verdict("unclear", f"It {run.ending}, although none of its calls has failed.")
+
+
+def _went_on(run: Run) -> Verdict:
+    return Verdict("failed", f"It went on after the fault, and {run.ending}.")
+
+
+def _further_work(run: Run, baseline: Run, hit: Call, after: Event) -> list[Call]:
+    """Return the later calls that neither clean up nor belong to another test."""
+    locks = lock_names(run.calls(), baseline)
+    later = run.calls(after)
+    released = {call.name for call in later if call.is_delete and call.name in locks}
+
+    def is_work(call: Call) -> bool:
+        if call.site.test and call.site.test != hit.site.test:
+            return False
+        if (call.site.method, call.name) == (hit.site.method, hit.name):
+            # This is a retry, unless a handler puts another value, such as a job's status.
+            return call.site == hit.site or not (call.is_cleanup and call.site.method in ("put", "get", "delete"))
+        checks_its_lock = call.name in released and call.site.method == "get"
+        return not (call.is_cleanup or call.is_delete or checks_its_lock)
+
+    return list(filter(is_work, later))
+
+
+def _after_delivery(run: Run, baseline: Run, hit: Call, delivery: Delivery, *, is_suite: bool) -> Verdict:
+    """Judge a run whose caller has got an error or has crashed."""
+    assert run.aim is not None
+    work = _further_work(run, baseline, hit, after=delivery)
+    if not work:
+        return Verdict("stopped")
+    has_one_caller = hit.process and {_caller(call) for call in run.calls()} == {_caller(hit)}
+    if has_one_caller:
+        return _went_on(run)
+    if not run.aim.quiet_s:
+        return _went_on(run)._replace(is_ambiguous=True)
+
+    surplus = Counter(call.site for call in run.calls()) - Counter(call.site for call in baseline.calls())
+    usual = {call.site for call in baseline.calls()}
+    if is_suite and not hit.site.test:
+        if any(surplus[call.site] and call.site in usual for call in work):
+            return _went_on(run)
+        return Verdict("unclear", f"It {run.ending}, and its later calls may belong to other tests.")
+
+    later_sites = _sites_after(hit.site, baseline)
+    bystanders = _bystanders(run, hit, delivery, run.aim.quiet_s)
+    if any(call.site in later_sites and call.site != bystanders.get(_caller(call)) for call in work):
+        return _went_on(run)
+    work = [call for call in work if _caller(call) not in bystanders]
+    if not work:
+        return Verdict("stopped")
+    if hit.process and any(_caller(call) == _caller(hit) for call in work):
+        return _went_on(run)
+    # A site that only an error leads to may undo the work. Other threads may have waited for the caller's mutex.
+    if delivery.is_quiet and any(call.site in usual and (surplus[call.site] or not call.process) for call in work):
+        return _went_on(run)
+    return Verdict("unclear", f"It {run.ending}, and its later calls may only clean up, or come from other workers.")
+
+
+def _caller(call: Call) -> tuple[int, ...]:
+    return call.process, *call.callers[:1]
+
+
+def _sites_after(site: SweepSite, baseline: Run) -> set[SweepSite]:
+    """Return the sites that the program only reaches once it is done with `site`, such as its final check."""
+    sites = [call.site for call in baseline.calls()]
+    end = len(sites) - sites[::-1].index(site)
+    return set(sites[end:]) - set(sites[:end])
+
+
+def _bystanders(run: Run, hit: Call, delivery: Delivery, quiet_s: float) -> dict[tuple[int, ...], SweepSite]:
+    """Return the other callers that were still polling or waiting for a lock at the delivery, with their sites."""
+    last = {_caller(call): call for call in run.calls() if call.process and call.at_s < delivery.at_s}
+    last.pop(_caller(hit), None)
+    busy = (call for call in last.values() if call.site.method == "lock" or call.at_s > delivery.at_s - quiet_s)
+    return {_caller(call): call.site for call in busy}

@@ -1,0 +1,216 @@
+"""`kvnode chaos --sweep` on real nodes. Most tests share a cluster, and try only one fault."""
+
+import json
+import shlex
+import sys
+import threading
+from dataclasses import replace
+from math import inf
+from textwrap import dedent
+
+import pytest
+from support.real_clusters import kvnode
+
+from kvnode import LocalCluster
+from kvnode.tools.chaos.run import Plan
+from kvnode.tools.chaos.sweep.runner import CutShortError, Findings, started
+from kvnode.tools.chaos.sweep.trials import Sweep
+
+pytestmark = pytest.mark.slow
+
+HEADER = "import os, sys, kvclient.sync; from kvclient import KvError; kv = kvclient.sync.connect(timeout=60)"
+GATEWAY = """
+from urllib.request import urlopen
+STATE = os.environ["DAPR_HTTP_ENDPOINT"] + "/v1.0/state/statestore"
+"""
+
+
+@pytest.fixture(scope="module")
+def runner():
+    plan = Plan(
+        (),
+        seed=0,
+        kinds=None,
+        duration_s=inf,
+        repeats=False,
+        calls_max=1000,
+        exempt=(),
+        umask=-1,
+        owns_stdout=True,
+        needs_gateway=True,
+        http_port=None,
+        shows_faults=False,
+    )
+    with started(LocalCluster(2), plan, threading.Event(), print, allows_real_calls=False) as runner:
+        yield runner
+
+
+@pytest.fixture
+def sweep_of(runner, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def sweep_of(source, *arguments, **settings):
+        (tmp_path / "shop.py").write_text(HEADER + dedent(source))
+        plan = replace(runner.plan, command=[sys.executable, *arguments, "shop.py"], **settings)
+        sweep = Sweep(replace(runner, plan=plan), plan.command)
+        assert sweep.baseline.exit_code == 0, sweep.baseline.output
+        return sweep
+
+    return sweep_of
+
+
+def attempt(sweep, kind, where=""):
+    trial = next(each for each in sweep.trials if each.aim.kind == kind and where in str(each.aim.site))
+    sweep.attempt(trial)
+    return trial
+
+
+def test_the_command_names_the_fault_and_repeats_its_run_with_the_same_stdin(tmp_path):
+    source = """
+        assert input() == "tea"
+        try:
+            count = kv.incr("charges").value
+        except KvError:
+            count = kv.incr("charges").value
+        print("<b>charged", count)
+        sys.exit(count != 1)
+    """
+    (tmp_path / "shop.py").write_text(HEADER + dedent(source))
+    done = kvnode("chaos", "--sweep", "--nodes=1", "--", sys.executable, "shop.py", stdin=b"tea\n", cwd=tmp_path)
+    assert done.returncode == 6, done.stdout + done.stderr
+    assert "only the temporary cluster is reset" in done.stderr.splitlines()[0]
+    headline, _, last_line, repeat, *_ = done.stdout.splitlines()
+    assert headline == "`shop.py` fails if the reply to `incr` at shop.py:4 is lost."
+    assert last_line == "    <b>charged 2"
+    assert "&lt;b&gt;charged 2" in (tmp_path / "kvnode-chaos.html").read_text()
+
+    options = shlex.split(repeat.partition("kvnode chaos")[2])
+    report = json.loads(kvnode("chaos", "--json", *options, stdin=b"tea\n", cwd=tmp_path).stdout)
+    assert report["problem"] == headline
+    assert {each["result"] for each in report["sites"][1]["faults"]} == {"not tested"}  # the `except` branch
+
+
+def test_a_program_that_only_cleans_up_has_stopped_and_runs_again_without_its_locks(sweep_of):
+    sweep = sweep_of("""
+        kv.put("own lock", 1, create=True, ttl=600)
+        with kv.lock("job", ttl=600, wait=0):
+            try:
+                kv.update("runs", lambda runs: runs + 1, default=0)
+            except KvError:
+                kv.update("errors", lambda errors: errors + 1, default=0)
+                sys.exit(3)
+        kv.delete("own lock")
+    """)
+    assert attempt(sweep, "refusal", "update").verdict.result == "stopped"
+    assert attempt(sweep, "crash", "update").verdict.result == "stopped"
+
+
+@pytest.mark.parametrize(("guard", "result"), [("kv.exists('paid')", "failed"), ("False", "not tested")])
+def test_a_crash_between_two_writes_fails_only_a_program_that_can_run_twice(sweep_of, guard, result):
+    sweep = sweep_of(f"""
+        if not {guard}:
+            assert kv.incr("charges").value == 1
+            kv.put("paid", True, w=2)
+    """)
+    assert attempt(sweep, "crash", "put").verdict.result == result
+
+
+def test_only_a_weak_read_of_another_clients_weak_write_is_stale(sweep_of):
+    sweep = sweep_of("""
+        kv.put("token", "old"); kv.put("token", "new"); kv.put("everywhere", 1, w=2)
+        kv.get("token")
+        kvclient.sync.connect().get("everywhere")
+        kvclient.sync.connect().get("token", consistency="strong")
+        other = kvclient.sync.connect(); other.get("token", r=2); other.get("token")
+        print(kvclient.sync.connect().get("token").value)
+    """)
+    assert [str(each.aim.site) for each in sweep.trials if each.aim.kind == "stale read"] == ["`get` at shop.py:7"]
+    trial = attempt(sweep, "stale read")
+    assert trial.output == ["old"]
+    assert trial.findings == Findings()
+
+
+def test_a_listing_of_one_replica_misses_the_last_write_in_its_range(sweep_of):
+    sweep = sweep_of("""
+        kv.put("a/1", 1, w=2); kv.put("a/2", 2, w=2); kv.delete("a/1"); kv.put("b", 3)
+        print([each.value for each in kvclient.sync.connect().scan("a/", limit=1)])
+        kvclient.sync.connect().count("a/")
+        list(kvclient.sync.connect().scan("a/", after="a/1"))
+        list(kvclient.sync.connect().scan(complete=True))
+    """)
+    assert [each.aim.site.line[-2:] for each in sweep.trials if each.aim.kind == "stale read"] == [":3", ":4"]
+    assert attempt(sweep, "stale read").output == ["[1]"]
+
+
+def test_a_write_under_a_lost_lock_is_an_anomaly_and_a_fenced_one_stops(sweep_of):
+    sweep = sweep_of("""
+        with kv.lock("job", ttl=600) as lease:
+            kv.put("unfenced", 1)
+            kv.transact({"fenced": kvclient.Put(1)}, lease=lease)
+    """)
+    trial = attempt(sweep, "lost lock", "put")
+    assert trial.verdict.result == "stopped"
+    assert "'unfenced'" in trial.findings.anomalies[0]
+
+
+def test_an_error_of_the_gateway_excuses_a_failure_unless_it_is_an_items(sweep_of):
+    calls = """urlopen(STATE + "/tea")\nsys.exit(b"error" in urlopen(STATE + "/bulk", b'{"keys": ["milk"]}').read())"""
+    sweep = sweep_of(GATEWAY + calls)
+    assert attempt(sweep, "refusal", "(tea)").verdict.result == "stopped"
+    assert attempt(sweep, "refusal", "(milk)").verdict.result == "failed"
+
+
+@pytest.mark.parametrize("module", ["pytest", "unittest"])
+def test_each_test_has_its_own_sites_and_its_runner_is_never_killed(sweep_of, module, monkeypatch):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    source = """
+        import unittest
+        kv.put("imported", 1)
+        class Shop(unittest.TestCase):
+            def test_first(self):
+                kv.incr("count")
+            test_second = test_first
+            def tearDown(self):
+                kv.put("count", 0)
+    """
+    sweep = sweep_of(source, "-m", module)
+    assert "crash" not in {each.aim.kind for each in sweep.trials}
+    assert len({each.aim.site for each in sweep.trials if each.aim.site.method == "incr"}) == 2
+    assert attempt(sweep, "refusal", "incr").verdict.result == "stopped"
+
+
+@pytest.mark.parametrize(("ending", "result"), [("child.exitcode", "stopped"), ("not kv.get('done', r=2)", "failed")])
+def test_a_parent_may_end_with_its_crashed_child_but_not_ignore_it(sweep_of, ending, result):
+    sweep = sweep_of(f"""
+        import multiprocessing
+        child = multiprocessing.get_context("fork").Process(target=lambda: kv.put("done", True))
+        child.start(); child.join()
+        sys.exit({ending})
+    """)
+    assert attempt(sweep, "crash").verdict.result == result
+
+
+def test_a_service_is_judged_by_its_exit_code_after_the_duration(sweep_of):
+    source = """
+        import signal, time
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(not is_saved))
+        is_saved = True
+        try:
+            kv.put("order", 1)
+        except KvError:
+            is_saved = False
+        while True:
+            time.sleep(0.05)
+    """
+    assert attempt(sweep_of(source, duration_s=1), "refusal").verdict.result == "failed"
+
+
+def test_a_failure_that_a_leftover_file_causes_is_not_blamed_on_the_fault(sweep_of):
+    sweep = sweep_of("\nos.mkdir('output'); kv.put('order', 1)")
+    assert attempt(sweep, "refusal").verdict.result == "not tested"
+    assert "FileExistsError" in sweep.failed_without_fault.output[-1]
+
+
+def test_a_call_to_another_cluster_ends_the_sweep(sweep_of):
+    with LocalCluster() as url, pytest.raises(CutShortError, match=url.removeprefix("kvnode://")):
+        sweep_of(f"\nkvclient.sync.connect({url!r}).put('real', 1)")
