@@ -25,7 +25,7 @@ from kvnode.tools.cli.base import ARGUMENTS, command
 from kvnode.tools.cli.init import replication_options
 from kvnode.tools.cli.options import Duration, json_option
 from kvnode.util import destination
-from kvnode.util.sanitize import sanitize_line
+from kvnode.util.sanitize import sanitize
 
 if TYPE_CHECKING:
     from kvnode.local.embedded import LocalCluster
@@ -356,7 +356,7 @@ def _command_for_run(name: str) -> str:
             next(words, None)
         elif word not in ("--", "--keep-going") and not word.startswith("--only="):
             options.append(word)
-    return sanitize_line(shlex.join(["kvnode", "chaos", *options, "--only", name, "--", *program]))
+    return sanitize(shlex.join(["kvnode", "chaos", *options, "--only", name, "--", *program]))
 
 
 def _command_with(seed: int) -> str:

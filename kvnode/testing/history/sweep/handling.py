@@ -66,9 +66,11 @@ def report_uncaught(trace: Trace) -> None:
 
 def _report(trace: Trace, *, is_direct: bool) -> None:
     error = getattr(sys, "last_value", None)
+    is_bug = isinstance(error, _BUGS)
     if is_injected(error):
-        trace.add(Uncaught(is_injected=True))
-    elif is_direct and isinstance(error, _BUGS):
+        if not is_bug:  # a handler may have retried, and then failed its check
+            trace.add(Uncaught(is_injected=True))
+    elif is_direct and is_bug:
         trace.add(Uncaught(is_injected=False))
 
 

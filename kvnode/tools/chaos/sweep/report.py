@@ -132,7 +132,7 @@ class Report:
         return sites
 
     def table(self) -> tuple[list[str], list[list[str]]]:
-        """Return the headings and rows. A site's two crashes share a cell, which has the worse result."""
+        """Return the headings and rows. A site's first and second call share a cell, which has the worse result."""
         kinds = [kind for kind in ORDER if any(each.aim.kind == kind for each in self.trials)]
         rows = []
         for site, trials in self._by_site().items():

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 import time
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -19,7 +18,7 @@ from typing import Final
 
 from kvclient import ConfigError
 from kvnode.local.injections import Kind
-from kvnode.testing.history.sweep.trace import HOLD_S_MAX, Aim, Delivery, Hit
+from kvnode.testing.history.sweep.trace import HOLD_S_MAX, Aim, Call, Delivery, Hit
 from kvnode.tools.chaos.sweep.runner import Findings, Runner
 from kvnode.tools.chaos.sweep.verdict import Run, Verdict, judge
 
@@ -53,13 +52,21 @@ class Trial:
 
 def aims_of(run: Run) -> list[Aim]:
     """Return the faults that the calls of a run could have had, in the order of their first calls."""
-    counts = Counter((call.site, kind) for call in run.calls() for kind in call.possible)
-    aims = []
-    for (site, kind), count in counts.items():
-        aims.append(Aim(site, kind))
-        if kind == "crash" and count > 1:
-            aims.append(Aim(site, kind, is_second=True))
-    return aims
+    aims: dict[Aim, None] = {}
+    for call in run.calls():
+        for kind in call.possible:
+            is_second = Aim(call.site, kind) in aims and _deserves_second_run(call, kind)
+            aims[Aim(call.site, kind, is_second)] = None
+    return list(aims)
+
+
+def _deserves_second_run(call: Call, kind: Kind) -> bool:
+    """Return whether a fault is often harmless at a site's first call, which finds the stores empty."""
+    if kind == "refusal":  # a program that takes a failed read for a missing key is right the first time
+        return "lost reply" not in call.possible
+    if kind == "lost reply":  # at the gateway, the save that prepares a key shares its site with those that change it
+        return not call.process
+    return kind == "crash"
 
 
 class Sweep:

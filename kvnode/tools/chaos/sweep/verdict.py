@@ -87,16 +87,32 @@ def judge(run: Run, baseline: Run, *, is_suite: bool = False) -> Verdict:
     if hit is None or run.aim is None:
         return Verdict("unclear", f"It {run.ending} without having met the fault.")
     is_crash = run.aim.kind == "crash"
-    if is_crash and run.exit_code in (None, _KILLED):
+    if is_crash and run.exit_code in (None, _KILLED) and not _has_stuck_replacement(run, hit):
         return Verdict("stopped")
     if run.exit_code is None:
         return Verdict("failed", f"It hangs: it {run.ending}.")
     if run.aim.kind == "stale read":
         return Verdict("failed", f"It {run.ending}. The read's level allows it to miss another client's last write.")
-    uncaught = run.first(Uncaught)
-    if uncaught and uncaught.is_injected:
-        return Verdict("stopped")
-    if uncaught or (run.got_signal and not is_crash):
+    return _after_error(run, baseline, hit, is_suite=is_suite)
+
+
+def _has_stuck_replacement(run: Run, crash: Hit) -> bool:
+    """Return whether a process that began after the crash has kept calling for most of a run that hangs."""
+    earlier = {call.process for call in run.calls() if call.at_s <= crash.call.at_s}
+    times_s = [call.at_s for call in run.calls(after=crash) if call.process not in earlier]
+    return run.exit_code is None and bool(times_s) and times_s[-1] - times_s[0] > run.took_s / 2
+
+
+def _after_error(run: Run, baseline: Run, hit: Hit, *, is_suite: bool) -> Verdict:
+    """Judge a run that has exited with an error, after a fault that may excuse it."""
+    assert run.aim is not None
+    if uncaught := run.first(Uncaught):
+        if not uncaught.is_injected:
+            return _went_on(run)
+        # If only a child has died of the error, its parent may have gone on.
+        if all(call.site.test != hit.call.site.test for call in _further_work(run, baseline, hit.call, after=uncaught)):
+            return Verdict("stopped")
+    elif run.got_signal and run.aim.kind != "crash":
         return _went_on(run)
     if delivery := run.first(Delivery):
         return _after_delivery(run, baseline, hit.call, delivery, is_suite=is_suite)

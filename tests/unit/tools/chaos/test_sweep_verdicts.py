@@ -29,6 +29,11 @@ CASES = {
     "it goes on": (verdict(call("get")), "failed"),
     "a pool raises the error later": (verdict(call("incr"), Uncaught(is_injected=True)), "stopped"),
     "it swallows the error and asserts": (verdict(Uncaught(is_injected=False)), "failed"),
+    "the parent of its dead child checks": (verdict(Uncaught(is_injected=True), call("get", process=8)), "failed"),
+    "the child's replacement spins": (
+        verdict(call("lock", process=8), call("lock", process=8, at_s=50), kind="crash", exit_code=None),
+        "failed",
+    ),
     "it hangs": (verdict(exit_code=None), "failed"),
     "it hangs with its child": (verdict(kind="crash", exit_code=None), "stopped"),
     "it gives up after a stale read": (verdict(kind="stale read"), "failed"),
@@ -54,9 +59,14 @@ def test_a_call_of_another_thread_asks_for_a_run_with_the_error_held_back():
     assert not verdict(call("incr"), quiet_s=0).is_ambiguous
 
 
-def test_a_site_crashes_before_its_first_and_its_second_write():
-    run = Run(None, [call("put", possible=("crash",))] * 3, exit_code=0)
-    assert [aim.is_second for aim in aims_of(run)] == [False, True]
+def test_only_faults_that_need_earlier_data_also_go_to_a_sites_second_call():
+    calls = [
+        call("incr", possible=("refusal", "lost reply", "crash")),
+        call("get", possible=("refusal",)),
+        call("put", possible=("refusal", "lost reply"), process=0),
+    ]
+    seconds = [(aim.site.method, aim.kind) for aim in aims_of(Run(None, calls * 3, exit_code=0)) if aim.is_second]
+    assert seconds == [("incr", "crash"), ("get", "refusal"), ("put", "lost reply")]
 
 
 @pytest.mark.parametrize(
