@@ -193,16 +193,19 @@ def test_a_parent_may_end_with_its_crashed_child_but_not_ignore_it(sweep_of, end
 def test_a_service_is_judged_by_its_exit_code_after_the_duration(sweep_of):
     source = """
         import signal, time
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit(not is_saved))
-        is_saved = True
+        signals = []
+        signal.signal(signal.SIGTERM, lambda *_: signals.append(1))
         try:
             kv.put("order", 1)
         except KvError:
-            is_saved = False
-        while True:
+            pass
+        while not signals:
             time.sleep(0.05)
+        sys.exit(not kv.exists("order"))
     """
-    assert attempt(sweep_of(source, duration_s=1), "refusal").verdict.result == "failed"
+    sweep = sweep_of(source, duration_s=0.2)
+    assert attempt(sweep, "refusal").verdict.result == "failed"
+    assert "after SIGTERM" in sweep.trials[-1].verdict.reason
 
 
 def test_a_failure_that_a_leftover_file_causes_is_not_blamed_on_the_fault(sweep_of):

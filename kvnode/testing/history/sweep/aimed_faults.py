@@ -83,10 +83,11 @@ class AimedFaults(CallFaults):
             name=given.name,
             process=0 if is_anonymous else os.getpid(),
             callers=call.callers,
-            possible=tuple(kinds) if self.trace.is_armed else (),
+            possible=tuple(kinds),
             is_cleanup=test.is_teardown or handling.stack().is_handling or call.site.line.startswith(_UNLOCKS),
             is_delete=given.is_delete,
             is_create=given.is_create,
+            is_late=not self.trace.is_armed,
         )
         kind = self.trace.draw(traced)
         if kind is not None:

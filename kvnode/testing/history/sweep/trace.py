@@ -70,6 +70,8 @@ class Call(Struct, array_like=True, tag=True):
     """Whether the caller is handling the injected error, tearing a test down, or unlocking."""
     is_delete: bool = False
     is_create: bool = False
+    is_late: bool = False
+    """Whether the faults have ended, as they do before a service gets SIGTERM."""
 
 
 class Hit(Struct, array_like=True, tag=True):
@@ -151,7 +153,7 @@ class Trace:
         """Add a call, and return the run's fault if this call gets it."""
         self.add(call)
         aim = self.aim
-        if aim is None or call.site != aim.site or aim.kind not in call.possible or self._take("skip"):
+        if aim is None or call.is_late or call.site != aim.site or aim.kind not in call.possible or self._take("skip"):
             return None
         return aim.kind if self._take("due") else None
 

@@ -28,6 +28,7 @@ QUIET_S_MIN: Final = 1.0
 _TEST_COMMAND: Final = re.compile(r"pytest|unittest|jest|vitest|mocha|rspec|(--)?test")
 _NOT_RUN: Final = Verdict("not tested", "The sweep ended earlier. --keep-going continues after a failure.")
 _NOT_IN_BASELINE: Final = Verdict("not tested", "The run without faults made no such call.")
+_LATE: Final = Verdict("not tested", "The call comes after SIGTERM, when the faults have ended.")
 _RUNS_ONCE: Final = Verdict(
     "not tested", "The program stopped, but it cannot run twice on its data even without faults."
 )
@@ -50,10 +51,10 @@ class Trial:
         return sha256(f"{self.aim.site} {self.aim.kind} {self.aim.is_second}".encode()).hexdigest()[:8]
 
 
-def aims_of(run: Run) -> list[Aim]:
+def aims_of(calls: Sequence[Call]) -> list[Aim]:
     """Return the faults that the calls of a run could have had, in the order of their first calls."""
     aims: dict[Aim, None] = {}
-    for call in run.calls():
+    for call in calls:
         for kind in call.possible:
             is_second = Aim(call.site, kind) in aims and _deserves_second_run(call, kind)
             aims[Aim(call.site, kind, is_second)] = None
@@ -81,14 +82,15 @@ class Sweep:
         if self.baseline.exit_code == 0 and any(not call.process for call in self.baseline.calls()):
             # Only a second run shows which of the gateway's keys are random.
             self.baseline = runner.baseline = runner.run(None, self.findings)
-        self.trials = list(map(Trial, aims_of(self.baseline)))
+        self.trials = list(map(Trial, aims_of([call for call in self.baseline.calls() if not call.is_late])))
+        self._add_new_sites(self.baseline, _LATE)
         self.failed_without_fault = self.baseline if self.baseline.exit_code != 0 else None
         words = (Path(word).name for argument in command for word in argument.split()[:3])
         self._is_suite = any(map(_TEST_COMMAND.fullmatch, words)) or any(each.aim.site.test for each in self.trials)
 
     def chosen(self, only: str | None) -> list[Trial]:
         """Return the trials to run, in order. Raises ConfigError."""
-        trials = [each for each in self.trials if only in (None, each.id)]
+        trials = [each for each in self.trials if only in (None, each.id) and each.verdict is _NOT_RUN]
         if only is not None and not trials:
             raise ConfigError(
                 f"the program has no run {only!r:.80}, perhaps because its lines have moved: sweep it without --only"
@@ -148,7 +150,7 @@ class Sweep:
         first = self._control()
         return first.exit_code == 0 and self._runner.run(None, Findings(), after=first).exit_code == 0
 
-    def _add_new_sites(self, run: Run) -> None:
-        """List the calls that only a fault leads to. Testing them would take two faults in one run."""
+    def _add_new_sites(self, run: Run, verdict: Verdict = _NOT_IN_BASELINE) -> None:
+        """List the sites that get no run. Most follow only a fault, so testing them would take two in one run."""
         known = {each.aim.site for each in self.trials}
-        self.trials += [Trial(aim, _NOT_IN_BASELINE) for aim in aims_of(run) if aim.site not in known]
+        self.trials += [Trial(aim, verdict) for aim in aims_of(run.calls()) if aim.site not in known]

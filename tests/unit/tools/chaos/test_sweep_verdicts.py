@@ -65,7 +65,7 @@ def test_only_faults_that_need_earlier_data_also_go_to_a_sites_second_call():
         call("get", possible=("refusal",)),
         call("put", possible=("refusal", "lost reply"), process=0),
     ]
-    seconds = [(aim.site.method, aim.kind) for aim in aims_of(Run(None, calls * 3, exit_code=0)) if aim.is_second]
+    seconds = [(aim.site.method, aim.kind) for aim in aims_of(calls * 3) if aim.is_second]
     assert seconds == [("incr", "crash"), ("get", "refusal"), ("put", "lost reply")]
 
 
