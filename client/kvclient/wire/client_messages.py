@@ -38,7 +38,7 @@ Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Each version a
 - 6 (release 0.3), 7 (0.4), 8 (0.5), 9 (0.6), 10 (0.7) and 11 (0.8): see the `MIN_VERSION_*` constants.
 - 12 (0.9): nodes refuse convertible requests.
 - 13 (0.10): nodes give a turn to a write that cannot be converted.
-- 14 (0.11): the settings that are declared with `since=14`.
+- 14 (0.11): no new messages.
 """
 
 MIN_VERSION_MEMBERSHIP: Final = 3
