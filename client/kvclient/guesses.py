@@ -1,15 +1,13 @@
 """Errors that tell a user what to write instead of `kv.set(...)` or `Kv("host:port")`.
 
-A `__getattr__` would keep CPython from specializing any attribute access on a store, and so slow every call. Each
-guessed name is therefore a descriptor that raises AttributeError. It is hidden from `dir`, and thus from completion,
-`help` and mocks. Type checkers see none of this, so they still reject the guesses.
+Type checkers see none of this, so they still reject the guesses.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import wraps
-from typing import Any, Final, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 Class = TypeVar("Class", bound=type[Any])
 
@@ -22,37 +20,22 @@ _INSTEAD: Final = {
 }
 
 
-class _Guess:
-    def __init__(self, name: str) -> None:
-        self._name = name
+class GuessedMethods:
+    """A base class of stores, whose error for a method of Redis's clients names the equivalent.
 
-    def __get__(self, instance: object, owner: type) -> NoReturn:
-        text = f"{owner.__name__!r} object has no attribute {self._name!r}: use `{_INSTEAD[self._name]}`"
-        raise AttributeError(text, name=self._name, obj=None)  # with the object, Python adds "Did you mean: 'get'?"
+    A descriptor for each name would hide the methods of a program's mixin, and mocks and protocols would find it.
+    """
 
+    def _missing_attribute(self, name: str) -> Any:
+        if inherited := getattr(super(), "__getattr__", None):  # from another base of a program's subclass
+            return inherited(name)
+        if name not in _INSTEAD:
+            return object.__getattribute__(self, name)  # raises the original error again, which may be a property's
+        text = f"{type(self).__name__!r} object has no attribute {name!r}: use `{_INSTEAD[name]}`"
+        raise AttributeError(text, name=name, obj=None)  # with the object, Python adds "Did you mean: 'get'?"
 
-def _without_guesses(holder: object, names: Iterable[str]) -> list[str]:
-    return [name for name in names if name not in _INSTEAD or hasattr(holder, name)]
-
-
-class _HidesGuesses(type(Protocol)):  # type: ignore[misc]
-    """A metaclass. Its base lets a subclass of a store also derive from a protocol or an abstract class."""
-
-    __instancecheck__ = type.__instancecheck__  # the inherited one runs Python code
-
-    def __dir__(cls) -> list[str]:
-        return _without_guesses(cls, super().__dir__())
-
-
-class GuessedMethods(metaclass=_HidesGuesses):
-    """A base class of stores, whose error for a method of Redis's clients names the equivalent."""
-
-    def __dir__(self) -> list[str]:
-        return _without_guesses(self, super().__dir__())
-
-
-for _name in _INSTEAD:
-    setattr(GuessedMethods, _name, _Guess(_name))
+    if not TYPE_CHECKING:
+        __getattr__ = _missing_attribute
 
 
 def created_by(statement: str) -> Callable[[Class], Class]:

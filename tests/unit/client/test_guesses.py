@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from abc import ABC
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 from unittest.mock import Mock
 
 import pytest
@@ -39,8 +39,30 @@ def test_a_program_can_add_its_own_set(cls: Any) -> None:
 
 
 @pytest.mark.parametrize("cls", CLIENTS)
-def test_no_attribute_hook_slows_the_calls(cls: type) -> None:
-    assert not hasattr(cls, "__getattr__")
+def test_a_later_base_class_keeps_its_metaclass_and_its_attributes(cls: Any) -> None:
+    class Meta(type):
+        pass
+
+    class Mixin(metaclass=Meta):
+        set = "own"
+
+        def __getattr__(self, name: str) -> str:
+            return name
+
+    class Own(cls, Mixin):
+        pass
+
+    kv = object.__new__(Own)
+    assert (kv.set, kv.mget, kv.other) == ("own", "mget", "other")
+
+
+@pytest.mark.parametrize("cls", CLIENTS)
+def test_a_client_does_not_pass_for_one_of_redis(cls: type) -> None:
+    @runtime_checkable
+    class Redis(Protocol):
+        def set(self) -> None: ...
+
+    assert not isinstance(object.__new__(cls), Redis)
 
 
 @pytest.mark.parametrize("cls", CLIENTS)
