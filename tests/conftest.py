@@ -20,7 +20,6 @@ from hypothesis import is_hypothesis_test, settings
 from support import fast_tier, leftover_clients, skips
 
 from kvnode import is_compiled
-from kvnode.tools.admin import output
 from scripts.harness.simulator import marks
 from scripts.harness.simulator.compiled import ORACLE_IS_OPTIONAL
 
@@ -190,9 +189,3 @@ def _outside_samples(items: list[pytest.Item], cases_max: int | None) -> set[pyt
         for at, item in enumerate(cases)
         if at * size // len(cases) == (at - 1) * size // len(cases)
     }
-
-
-@pytest.fixture(autouse=True)
-def _plain_advice() -> None:
-    """Forget the cluster of a command that an earlier test has run in this process."""
-    output.complete_advice_with(str)

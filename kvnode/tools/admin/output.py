@@ -51,7 +51,8 @@ _WORD = re.compile(r" *(?:`[^`]*`|[^ ])+")
 _UNITS = ((1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"))
 _ESCAPE = "kvnode.escape"
 """The name under which `_escape` is registered as a codec error handler."""
-_complete_advice: Callable[[str], str] = str
+_advisers: list[Callable[[str], str]] = []
+"""The functions given to `advising`, of which the last applies."""
 
 
 def _json_escaped(characters: str) -> str:
@@ -141,15 +142,24 @@ def wrapped(text: str, stream: IO[str]) -> str:
     return "\n".join(lines)
 
 
-def complete_advice_with(complete: Callable[[str], str]) -> None:
-    """Set the function behind `advised`. It outlasts the command, whose error is printed afterwards."""
-    global _complete_advice  # noqa: PLW0603
-    _complete_advice = complete
+@contextmanager
+def advising(complete: Callable[[str], str] = str) -> Iterator[None]:
+    """Make `complete` the function behind `advised`, until the outermost of these blocks ends.
+
+    An outer block thus keeps the function of a command while it prints that command's error.
+    """
+    is_outermost = not _advisers
+    _advisers.append(complete)
+    try:
+        yield
+    finally:
+        if is_outermost:
+            _advisers.clear()
 
 
 def advised(message: str) -> str:
     """Return `message` with the cluster selected in each command that it suggests, as `line` and `notice` print it."""
-    return _complete_advice(message)
+    return _advisers[-1](message) if _advisers else message
 
 
 def line(text: str) -> None:

@@ -178,7 +178,7 @@ def main() -> NoReturn:
     gc.freeze()  # collecting the imported modules at exit would take a seventh of a short command's time
     umask = os.umask(files.UMASK)  # `kvnode lock` restores it for its command
     output.configure_streams()
-    with termination.on_sigterm():
+    with termination.on_sigterm(), output.advising():
         try:
             code = cli.main(prog_name="kvnode", standalone_mode=False, obj=umask)
         except BaseException as error:

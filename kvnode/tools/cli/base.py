@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from kvnode.tools.admin.output import complete_advice_with, notice, wrapped
+from kvnode.tools.admin.output import advising, notice, wrapped
 from kvnode.tools.cli import guesses, selection
 from kvnode.util import logs
 
@@ -81,7 +81,7 @@ class Command(click.Command):
 
     def invoke(self, ctx: click.Context) -> Any:
         """Configure logging and advice, then run the command."""
-        complete_advice_with(partial(selection.complete_advice, ctx))
+        ctx.with_resource(advising(partial(selection.complete_advice, ctx)))
         level = ctx.params.pop("log_level")
         as_json = ctx.params.pop("log_json")
         if level:

@@ -2,7 +2,7 @@
 
 After `kvnode status --config team.toml`, the advice `kvnode join n4` is printed as `kvnode join n4 --config team.toml`.
 The options are added to the finished text, because the nodes write advice too, and cannot know how they were selected.
-Values, tables and JSON stay as they are.
+Values, tables, JSON and the quoted parts of a message, such as keys, stay as they are.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ from kvnode.local import plan
 from kvnode.local.statefile import LocalError
 from kvnode.tools.admin import target
 
-_SUGGESTION = re.compile(r"`kvnode (?P<name>[a-z]+)(?P<rest>(?: [^`]*)?)`")
+_QUOTED = r"""(?<![\w`])b?(?P<quote>['"])(?:(?:\\.|[^\\\n])*?(?P=quote)|.{79})"""
+"""Matches a string of Python or JSON. Messages cut a long one after 80 characters, so it may lack its closing quote."""
+_SUGGESTION = re.compile(rf"{_QUOTED}|`kvnode (?P<name>[a-z]+)(?P<rest>(?: [^`]*)?)`")
 _IS_COMPLETE = re.compile(r" --(config|data-dir|address|help)\b| -- ")
 _ONLY_MENTIONED = ("lock", "partition", "export", "restore")
 """Messages name these commands as the origin of something, or for use on another cluster."""
@@ -36,6 +38,8 @@ def complete_advice(context: click.Context, text: str) -> str:
         return text
 
     def completed(found: re.Match[str]) -> str:
+        if found["quote"]:
+            return found[0]
         suggested = group.commands.get(found["name"])
         is_exempt = found["name"] in _ONLY_MENTIONED or _IS_COMPLETE.search(found["rest"])
         if suggested and _takes(suggested, "data_dir") and not is_exempt:

@@ -6,8 +6,10 @@ import shlex
 
 import click
 import pytest
+from click.testing import CliRunner
 
 from kvnode.local import plan
+from kvnode.tools.admin import output
 from kvnode.tools.cli.app import cli
 from kvnode.tools.cli.selection import complete_advice
 
@@ -38,3 +40,16 @@ def test_advice_gets_the_options_that_it_needs(tmp_path, monkeypatch, url, typed
     name, *words = shlex.split(typed)
     context = cli.commands[name].make_context(name, words, click.Context(cli))
     assert complete_advice(context, f"run `kvnode {suggested}`") == f"run `kvnode {suggested}{added}`"
+
+
+@pytest.mark.parametrize("key", ["`kvnode status`", "it's `kvnode status`", "'\" `kvnode status`" + " long" * 20])
+@pytest.mark.parametrize("quote", [repr, output.as_json, "{!r:.80}".format, lambda key: repr(key.encode())])
+def test_a_key_that_looks_like_advice_is_unchanged(key, quote):
+    context = cli.commands["status"].make_context("status", ["--config", "a"], click.Context(cli))
+    fact = f"the nodes' copies of {quote(key)} differ"
+    assert complete_advice(context, f"{fact}: run `kvnode repair`") == f"{fact}: run `kvnode repair --config a`"
+
+
+def test_the_selection_ends_with_its_command(tmp_path):
+    assert CliRunner().invoke(cli, ["status", "--data-dir", str(tmp_path)]).exit_code == 1
+    assert output.advised("`kvnode status`") == "`kvnode status`"
