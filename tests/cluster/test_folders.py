@@ -208,3 +208,23 @@ def test_a_node_that_the_user_has_started_is_not_started_again(shop: Path) -> No
             assert [each.id for each in statefile.running(plan.DEFAULT_DATA_DIR).nodes] == ["n1"]
         finally:
             node.kill()
+
+
+def test_a_denied_join_starts_no_node(shop: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (port,) = plan.free_ports(1)
+    plan.DEFAULT_CONFIG.write_text(
+        f'nodes = [{{ id = "n1", host = "127.0.0.1", port = {port} }}]\n'
+        'cluster.name = "shop"\n'
+        "stores.default.replicas = 1\n"
+        'security.clients = "users"\n'
+        'users.admin.may = [{ do = "admin" }]\n'
+        'users.reader.may = [{ do = "read", store = "default" }]\n'
+    )
+    must("certs")
+    join = f"join n2 --address {up().nodes[0].address}"
+    monkeypatch.setenv("KVNODE_CA", ".kvnode/certs/ca.pem")
+    assert "requires authentication" in must(join, 1)
+    monkeypatch.setenv("KVNODE_CERT", ".kvnode/certs/reader.pem")
+    monkeypatch.setenv("KVNODE_KEY", ".kvnode/certs/reader.key")
+    assert "may not do this" in must(join, 4)
+    assert [each.id for each in statefile.running(plan.DEFAULT_DATA_DIR).nodes] == ["n1"]

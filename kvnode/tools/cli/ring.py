@@ -288,6 +288,8 @@ class ChangeRunner:
 
         `starts` names the nodes whose processes a local cluster must start first.
         """
+        if starts and self._supervised:
+            self._check_permission()
         are_running = [self._start(name) for name in starts] if self._supervised else []
         if not all(are_running):
             self._show_without_nodes(starts)
@@ -431,6 +433,16 @@ class ChangeRunner:
             output.echo(output.as_json({**stats, **self._extra}))
         output.notice(f"rejected: {stats['refused']}")
         sys.exit(REFUSED)
+
+    def _check_permission(self) -> None:
+        """Raise if the cluster denies the change to this user. The supervisor starts a node without asking that."""
+        from kvnode.tools.admin import probe
+
+        try:
+            self._ask(self._request, m.CHANGE_DRY_RUN)  # a refusal is expected, because the new node is not running
+        except probe.ProbeError as error:
+            if error.state != "down" and not error.is_timeout:
+                raise
 
     def _start(self, name: str) -> bool:
         """In a local cluster, start the node `name` if necessary, and wait until it asks to join.
