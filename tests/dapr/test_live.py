@@ -347,7 +347,9 @@ async def test_keys_can_be_found_edited_and_deleted_by_their_etags(page: Page, p
         await page.get_by_role("button", name="Reload").click()
         await expect(value).to_have_value('"concurrent"')
         page.once("dialog", lambda dialog: asyncio.ensure_future(dialog.accept()))
-        await page.get_by_role("button", name="Delete").click()
+        async with page.expect_event("dialog") as asked:
+            await page.get_by_role("button", name="Delete").click()
+        assert re.search(r"of the cluster \S+ at \S+:\d+\?$", (await asked.value).message)
         await expect(rows).to_have_count(1)
         assert await kv.get(name) is None
 

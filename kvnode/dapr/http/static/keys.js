@@ -267,5 +267,6 @@ $("editor").onsubmit = (event) => {
   change("PUT", { kind: isJson() ? "json" : "text", ttl }, body, opened.etag ? "Saved." : "Created.");
 };
 $("delete").onclick = () => {
-  if (confirm(escaped(`Delete ${opened.key} from the store ${opened.store}?`))) change("DELETE", {}, null, "Deleted.");
+  const where = `the store ${opened.store} of the cluster ${$("cluster").textContent} at ${location.host}`;
+  if (confirm(escaped(`Delete ${opened.key} from ${where}?`))) change("DELETE", {}, null, "Deleted.");
 };
