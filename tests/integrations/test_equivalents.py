@@ -154,6 +154,13 @@ def test_a_call_has_the_effect_and_the_reply_of_its_command(both: Both, row: str
         both.assert_same()
 
 
+@rows("MGET")
+def test_batches_replace_the_expiry_as_mset_does(both: Both) -> None:
+    assert [text(item) for item in both.kv.get_many(["k", "b"]).values()] == both.redis.mget("k", "b")
+    both.redis.mset({"k": 7})
+    both.kv.put_many({"k": 7})
+
+
 @rows("SET k v NX")
 def test_create_raises_where_nx_refuses(both: Both) -> None:
     with nullcontext() if both.redis.set("k", 7, nx=True) else pytest.raises(EtagMismatch):
@@ -188,6 +195,8 @@ def test_scan_matches_the_same_keys(both: Both) -> None:
         both.redis.set(key, 1, ex=both.ttl)
         both.kv.put(key, 1, ttl=both.ttl)
     assert [item.key for item in both.run()] == sorted(both.redis.scan_iter("user:*:cart"))
+    for pattern in ("user:?:*", "user:[0-9]*", "user:[^1]*", r"user\:1*"):
+        assert [item.key for item in both.kv.scan(match=pattern)] == sorted(both.redis.keys(pattern))
 
 
 @rows("{tag}")
@@ -262,6 +271,9 @@ def test_a_lock_excludes_others_until_it_is_released(both: Both, row: str) -> No
             assert not original.lock("job").acquire(blocking=False)
             with pytest.raises(LockNotAcquired), both.kv.lock("job", ttl=10, wait=0):
                 pass
+        for lock in (original.lock("job", timeout=60), both.run(k="job", key="job")):
+            assert lock.acquire()
+            lock.release()
 
 
 @rows("WAIT 1")
@@ -283,6 +295,14 @@ def test_a_watch_starts_with_the_current_state(both: Both) -> None:
         both.kv.incr("k")
         assert events.get_message(timeout=WAIT_S)["data"] == "incrby"
         assert text(next(watch)) == both.redis.get("k")
+
+
+@rows("Keyspace notifications")
+def test_a_prefix_watch_starts_with_the_current_state(both: Both) -> None:
+    both.redis.incr("k")
+    both.kv.incr("k")
+    key, item = next(both.run(1, p="k"))
+    assert text(item) == both.redis.get(key) is not None
 
 
 @rows("expire")
