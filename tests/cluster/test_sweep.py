@@ -120,7 +120,7 @@ def test_only_a_weak_read_of_another_clients_weak_write_is_stale(sweep_of):
         kv.put("token", "old"); kv.put("token", "new"); kv.put("everywhere", 1, w=2)
         kv.get("token")
         kvclient.sync.connect().get("everywhere")
-        kvclient.sync.connect().get("token", consistency="strong")
+        kv.put("checked", 1); kvclient.sync.connect().get("checked", consistency="strong")
         other = kvclient.sync.connect(); other.get("token", r=2); other.get("token")
         print(kvclient.sync.connect().get("token").value)
     """)
@@ -128,6 +128,18 @@ def test_only_a_weak_read_of_another_clients_weak_write_is_stale(sweep_of):
     trial = attempt(sweep, "stale read")
     assert trial.output == ["old"]
     assert trial.findings == Findings()
+
+
+def test_no_read_misses_what_a_strong_call_has_left_on_a_quorum(sweep_of):
+    sweep = sweep_of("""
+        other = kvclient.sync.connect(timeout=60)
+        kv.put("a", 1); kv.touch("a", 600); other.get("a")
+        kv.put("b", 1); kv.get("b", consistency="strong"); other.get("b")
+        kv.put("c", 1); kv.update("c", str, operation_id=kv.new_operation_id()); other.get("c")
+        kv.put("d", 1); kv.delete_prefix("d", consistency="strong"); other.get("d")
+        kv.put("e", 1); kv.get("e"); other.get("e")
+    """)
+    assert [str(each.aim.site) for each in sweep.trials if each.aim.kind == "stale read"] == ["`get` at shop.py:7"]
 
 
 def test_a_listing_of_one_replica_misses_the_last_write_in_its_range(sweep_of):
@@ -206,6 +218,32 @@ def test_a_service_is_judged_by_its_exit_code_after_the_duration(sweep_of):
     sweep = sweep_of(source, duration_s=0.2)
     assert attempt(sweep, "refusal").verdict.result == "failed"
     assert "after SIGTERM" in sweep.trials[-1].verdict.reason
+
+
+def test_an_exit_handler_only_cleans_up(sweep_of):
+    sweep = sweep_of("""
+        import atexit
+        atexit.register(lambda: kv.put("status", "offline"))
+        try:
+            kv.incr("orders")
+        except KvError:
+            sys.exit(1)
+    """)
+    assert attempt(sweep, "refusal", "incr").verdict.result == "stopped"
+
+
+def test_a_job_that_the_duration_cuts_off_has_not_passed(sweep_of):
+    sweep = sweep_of("""
+        import signal
+        try:
+            kv.put("order", 1)
+        except KvError:
+            signal.pause()
+    """)
+    # Only this run has the short limit, so that the first one ends by itself on any machine.
+    runner = replace(sweep._runner, plan=replace(sweep._runner.plan, duration_s=0.1))
+    run = runner.run(sweep.trials[0].aim._replace(kind="refusal"), Findings())
+    assert "longer --duration" in run.doubt
 
 
 def test_a_failure_that_a_leftover_file_causes_is_not_blamed_on_the_fault(sweep_of):

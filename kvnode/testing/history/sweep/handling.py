@@ -39,8 +39,10 @@ inherited: Final[ContextVar[Stack | None]] = ContextVar("the stack of the progra
 def stack() -> Stack:
     """Describe the call that begins now."""
     error = sys.exception()
-    is_handling = isinstance(error, CancelledError) or is_injected(error)
-    return inherited.get() or Stack(is_handling, threading.current_thread() is threading.main_thread())
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    is_exit_handler = is_main_thread and not threading.main_thread().is_alive()
+    is_handling = is_exit_handler or isinstance(error, CancelledError) or is_injected(error)
+    return inherited.get() or Stack(is_handling, is_main_thread)
 
 
 def copy_context() -> Context:

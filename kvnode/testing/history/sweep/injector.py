@@ -103,9 +103,11 @@ class SweepInjector(Injector):
         async def call(*arguments: Any, **options: Any) -> Any:
             self._follow()
             key = arguments[0] if arguments else options.get("key")
-            return await self.step(
-                partial(disturbed, *arguments, **options), self._details(store, method, key, options)
-            )
+            given = self._details(store, method, key, options)
+            result = await self.step(partial(disturbed, *arguments, **options), given)
+            if method == "update" and options.get("operation_id") is not None and store.type == "value":
+                self._aimed.trace.add(stale_reads.answer_of_update(store, result, given.w))
+            return result
 
         return call
 

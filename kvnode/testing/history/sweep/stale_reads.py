@@ -29,13 +29,23 @@ _UNKNOWN: Final = b"", 0, 0
 
 def answer_of(entry: Entry, client: str, item: Item | None, w: int) -> Answer:
     """Describe a call that has ended. It has written `item`, and its own arguments have asked for `w` replicas."""
+    quorum = entry.settings.q2 if entry.mode == "strong" else 0
     if not entry.wrote or entry.f in _READS:
-        return Answer(entry.name, client)
-    copies = max(w, entry.copies or 0, entry.settings.q2 if entry.mode == "strong" else 0)
+        return Answer(entry.name, client, copies=quorum)
+    copies = max(w, entry.copies or 0, quorum)
     answer = Answer(entry.name, client, entry.wrote, copies)
     if entry.f not in _DELETES:
         answer.item = _UNKNOWN if item is None else (item_content(item), *item._times())
     return answer
+
+
+def answer_of_update(store: Store, item: Item, w: int) -> Answer:
+    """Describe an `update` with an operation id, whose result no history records."""
+    name = f"{store.name}\0{item.key}"
+    copies = max(w, store._defaults.settings.q2)
+    return Answer(
+        name, store._context.pool.client_id, bytes(item.version), copies, (item_content(item), *item._times())
+    )
 
 
 def _item_of(key: str, write: Answer) -> Item | None:
@@ -138,4 +148,6 @@ class KeyStates:
             key = self._keys[answer.name] = _Key(key.last, answer)
         elif key.previous.wrote < answer.wrote < key.last.wrote:  # concurrent writes report in any order
             key.previous = answer
+        elif not answer.wrote:  # a strong call leaves what it has found on a quorum
+            key.last.copies = max(key.last.copies, answer.copies)
         key.informed.add(answer.client)

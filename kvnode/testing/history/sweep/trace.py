@@ -103,7 +103,7 @@ class Answer(Struct, array_like=True, tag=True):
     wrote: bytes = b""
     """The version that it has written, if any."""
     copies: int = 0
-    """The number of replicas that certainly have that write."""
+    """The number of replicas that certainly have that write, or else the state that the call has found."""
     item: tuple[bytes, int, int] | None = None
     """Its content and its times of expiry and creation, or None for a delete."""
 

@@ -36,6 +36,8 @@ SLOWDOWN: Final = 4
 """A run hangs if, after its fault, it takes `BACKOFF_S` and this many times as long as the whole first run."""
 LOCK_WAIT_S_MAX: Final = 120.0
 """The further time for a program that may be waiting for a lock to expire."""
+POLL_S_MAX: Final = 1.0
+"""The most that one poll takes from a run's time. Ctrl-Z suspends the program too, which then does not hang."""
 OVERRIDE: Final = "--allow-real-calls"
 
 
@@ -129,13 +131,22 @@ class Runner:
             raise CutShortError("The sweep was interrupted.")
         run.events = [each for each in trace.events() if not isinstance(each, Answer)]
         if run.exit_code is None and plan.duration_s < inf:
-            run.exit_code = after_signal or 0
-            run.got_signal = True
-            if after_signal is None and any(watchdog.UNKNOWN in line for line in run.output):
-                run.doubt = "Its result after SIGTERM is unknown: let it exit when it gets that signal."
+            self._note_signal(run, after_signal)
         if trace.is_full and run.exit_code is not None:
             run.doubt = "It makes more calls than a sweep can trace: give it less work."
         return run
+
+    def _note_signal(self, run: Run, exit_code: int | None) -> None:
+        """Complete a run that has lasted for its whole duration. `exit_code` is None if our signal has ended it."""
+        is_unfinished = exit_code is None and self.baseline is not None and not self.baseline.got_signal
+        if is_unfinished and run.aim is not None and run.aim.kind == "crash":
+            return  # it hangs with its crashed child
+        run.exit_code = exit_code or 0
+        run.got_signal = True
+        if is_unfinished:
+            run.doubt = "Unlike its first run, it did not end by itself: give it a longer --duration, or none."
+        elif exit_code is None and any(watchdog.UNKNOWN in line for line in run.output):
+            run.doubt = "Its result after SIGTERM is unknown: let it exit when it gets that signal."
 
     def _polls(self, trace: Trace) -> Iterator[None]:
         """Yield at short intervals, until the run's time is over."""
@@ -164,10 +175,13 @@ def _during(limit_s: float) -> Iterator[None]:
 
 
 def _until(is_done: Callable[[], bool], limit_s: float) -> Iterator[None]:
-    until_s = time.monotonic() + limit_s
-    while time.monotonic() < until_s and not is_done():
+    polled_s = time.monotonic()
+    while limit_s > 0 and not is_done():
         yield
         time.sleep(POLL_S)
+        now_s = time.monotonic()
+        limit_s -= min(now_s - polled_s, POLL_S_MAX)
+        polled_s = now_s
 
 
 def _begin(directory: Path, trace: Trace) -> Trace:

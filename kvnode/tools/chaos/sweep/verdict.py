@@ -110,7 +110,8 @@ def _after_error(run: Run, baseline: Run, hit: Hit, *, is_suite: bool) -> Verdic
         if not uncaught.is_injected:
             return _went_on(run)
         # If only a child has died of the error, its parent may have gone on.
-        if all(call.site.test != hit.call.site.test for call in _further_work(run, baseline, hit.call, after=uncaught)):
+        work = _further_work(run, baseline, hit.call, after=uncaught)
+        if all(call.process == hit.call.process or call.site.test != hit.call.site.test for call in work):
             return Verdict("stopped")
     elif run.got_signal and run.aim.kind != "crash":
         return _went_on(run)

@@ -1,9 +1,13 @@
 """How a sweep judges a trace, and which options it refuses."""
 
+from itertools import chain, count
+from types import SimpleNamespace
+
 import pytest
 from click.testing import CliRunner
 
 from kvnode.testing.history.sweep.trace import Aim, Call, Delivery, Hit, SweepSite, Uncaught
+from kvnode.tools.chaos.sweep import runner
 from kvnode.tools.chaos.sweep.trials import aims_of
 from kvnode.tools.chaos.sweep.verdict import Run, judge
 from kvnode.tools.cli.chaos import chaos
@@ -28,6 +32,7 @@ CASES = {
     "its handler retries": (verdict(call("incr", is_cleanup=True)), "failed"),
     "it goes on": (verdict(call("get")), "failed"),
     "a pool raises the error later": (verdict(call("incr"), Uncaught(is_injected=True)), "stopped"),
+    "a daemon thread outlives it": (verdict(Uncaught(is_injected=True), call("get", thread=2)), "stopped"),
     "it swallows the error and asserts": (verdict(Uncaught(is_injected=False)), "failed"),
     "the parent of its dead child checks": (verdict(Uncaught(is_injected=True), call("get", process=8)), "failed"),
     "the child's replacement spins": (
@@ -57,6 +62,13 @@ def test_a_run_is_judged_by_what_follows_its_fault(case):
 def test_a_call_of_another_thread_asks_for_a_run_with_the_error_held_back():
     assert verdict(call("incr", thread=2), quiet_s=0).is_ambiguous
     assert not verdict(call("incr"), quiet_s=0).is_ambiguous
+
+
+@pytest.mark.patches
+def test_a_suspended_sweep_does_not_use_up_the_time_of_its_run(monkeypatch):
+    times_s = chain([0, 1], count(3600))
+    monkeypatch.setattr(runner, "time", SimpleNamespace(monotonic=lambda: next(times_s), sleep=lambda _: None))
+    assert len(list(runner._during(35))) == 35
 
 
 def test_only_faults_that_need_earlier_data_also_go_to_a_sites_second_call():
