@@ -11,6 +11,7 @@ from textwrap import dedent
 import pytest
 from support.real_clusters import kvnode
 
+import kvclient.sync
 from kvnode import LocalCluster
 from kvnode.tools.chaos.run import Plan
 from kvnode.tools.chaos.sweep.runner import CutShortError, Findings, started
@@ -255,3 +256,12 @@ def test_a_failure_that_a_leftover_file_causes_is_not_blamed_on_the_fault(sweep_
 def test_a_call_to_another_cluster_ends_the_sweep(sweep_of):
     with LocalCluster() as url, pytest.raises(CutShortError, match=url.removeprefix("kvnode://")):
         sweep_of(f"\nkvclient.sync.connect({url!r}).put('real', 1)")
+
+
+def test_a_sweep_leaves_the_earlier_clients_of_its_own_process_alone(runner):
+    plan = replace(runner.plan, needs_gateway=False)
+    with (
+        kvclient.sync.connect(runner.cluster.url, timeout=60) as kv,
+        started(LocalCluster(1), plan, threading.Event(), print, allows_real_calls=True),
+    ):
+        assert kv.put("tea", 3).value == 3

@@ -26,6 +26,7 @@ from kvnode.testing.history.recorder import CRDTS
 from kvnode.testing.history.records import Entry
 from kvnode.testing.history.sweep import handling, stale_reads
 from kvnode.testing.history.sweep.aimed_faults import AimedFaults, Details, details
+from kvnode.testing.history.sweep.trace import CURRENT
 
 copy_context = handling.copy_context
 
@@ -37,7 +38,8 @@ T = TypeVar("T")
 
 def join(client: Store, directory: Path) -> None:
     """Let a client of the temporary cluster take part in the sweep of `directory`. `kvclient` calls this."""
-    attach(client, _opened(directory, os.getpid()), SweepInjector)
+    if (directory / CURRENT).is_symlink():  # a client from before the first run belongs to the sweep's own process
+        attach(client, _opened(directory, os.getpid()), SweepInjector)
 
 
 @cache
