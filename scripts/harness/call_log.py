@@ -4,16 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final, Literal, TextIO
+from typing import Any, Final, Literal, NamedTuple, TextIO
 
 from kvclient import EtagMismatch, Item, KvError, OperationRefused
 from kvnode.testing.checker.history import Recorder
 from kvnode.testing.checker.operation import Function, Mode, Operation, Value
-from scripts.harness.checkers.outages import Failure
 
 Level = Literal["default", "once", "any", "two", "all", "quorum", "session", "strong"]
 """The level of a call. "once" means without retries; "any", "two" and "all" give W or R."""
 _MODES: Final[dict[Level, Mode]] = {"quorum": "quorum", "strong": "strong"}
+
+
+class Failure(NamedTuple):
+    """A call that raised an error other than a failed condition."""
+
+    operation: Operation
+    level: str
+    ended_s: float
+    error: KvError
+
+    def __str__(self) -> str:
+        return f"{self.operation} ({self.error})"
 
 
 class CallLog(Recorder):

@@ -14,7 +14,7 @@ import kvclient
 from kvclient import Kv
 from kvnode.testing.checker.operation import Operation, Value
 from kvnode.tools.admin import probe
-from scripts.harness.call_log import CallLog
+from scripts.harness.call_log import CallLog, Failure
 from scripts.harness.chaos import membership
 from scripts.harness.chaos.cluster import ChaosCluster, LocalError, LostDisk, NodeExit
 from scripts.harness.chaos.convergence import CONVERGE_S, Convergence, wait_for_convergence
@@ -25,7 +25,6 @@ from scripts.harness.chaos.probes import Probe
 from scripts.harness.chaos.repair_stats import RepairCounts, RepairTracker
 from scripts.harness.chaos.schedule import Plan
 from scripts.harness.chaos.workload import FailedOperation, FailedRead, Load
-from scripts.harness.checkers.outages import Failure
 
 Log = Callable[[str], None]
 AFTER_FAULTS: Final = "after the last fault"

@@ -18,6 +18,7 @@ from kvclient.ops.requests.read_check import STRONG_READ_S
 from kvnode.testing.checker.operation import Operation, Value
 from kvnode.testing.checker.report import Finding
 from kvnode.testing.checker.rules import ExtraRule
+from scripts.harness.call_log import Failure
 
 BOUND_S: Final = 10.0
 """The time for which the default level may miss a write that a reachable, current replica holds (R185)."""
@@ -46,18 +47,6 @@ class Outage(NamedTuple):
     ended_s: float
     recovered_s: float
     """The time by which connections are open again and hints are delivered."""
-
-
-class Failure(NamedTuple):
-    """A call that raised an error other than a failed condition."""
-
-    operation: Operation
-    level: str
-    ended_s: float
-    error: KvError
-
-    def __str__(self) -> str:
-        return f"{self.operation} ({self.error})"
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,8 @@ from unit.checkers.histories import at, broken_rule
 
 from kvclient import InvalidRequest, KvError, StoreFull
 from kvnode.testing.checker.rules import Setup
-from scripts.harness.checkers.outages import Conditions, Failure, Kind, Outage
+from scripts.harness.call_log import Failure
+from scripts.harness.checkers.outages import Conditions, Kind, Outage
 
 HEALTHY = Conditions()
 FINAL = at(100, "strong read", saw=1, is_final=True)
