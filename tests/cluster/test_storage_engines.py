@@ -88,11 +88,12 @@ def test_the_printed_steps_move_a_local_cluster_to_a_python_without_rocksdb(tmp_
             ["sh", "-c", line], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
         )
 
-    cluster = planned(tmp_path / "my data", 1, "auto")
+    folder = "my data" + 10 * " and more"  # the steps then exceed the length at which other errors are shortened
+    cluster = planned(tmp_path / folder, 1, "auto")
     with daemon.cluster(cluster.config):
         fill(cluster)
     try:
-        refused = run("kvnode up --detach --data-dir 'my data'", new_python)
+        refused = run(f"kvnode up --detach --data-dir '{folder}'", new_python)
         assert "uses RocksDB" in refused.stderr
         untracked = run("git init -q && git status --porcelain").stdout
         assert "sitecustomize.py" in untracked

@@ -242,11 +242,19 @@ def _client_exit_code(error: KvError) -> int:
     return REFUSED if error.outcome == "not applied" else UNKNOWN
 
 
-def _fail(message: str, code: int) -> int:
-    # A message may quote an argument or a setting of any length. Keep both ends, which have the cause and the remedy.
+def _abridged(message: str) -> str:
+    """Shorten a message that quotes a long argument or setting. Both ends stay, with the cause and the remedy."""
+    lists_commands = re.search(r"^ +kvnode ", message, re.MULTILINE)
+    if lists_commands:  # the user copies them, so a cut could drop a step or change a path
+        return message
     message = re.sub(r"(\S{200})\S{200,}(\S{100})", r"\1...\2", message)
     if len(message) > _MESSAGE_CHARS_MAX:
         message = f"{message[: _MESSAGE_CHARS_MAX // 2]} ... {message[-_MESSAGE_CHARS_MAX // 2 :]}"
+    return message
+
+
+def _fail(message: str, code: int) -> int:
+    message = _abridged(message)
     if logs.is_kept() and not output.is_terminal(sys.stderr):
         logging.getLogger("kvnode").critical("%s", message)
     else:
