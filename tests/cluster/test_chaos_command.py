@@ -159,7 +159,7 @@ def test_a_stopped_program_has_an_exit_code_only_if_it_chooses_one(trap, code):
     os.close(stdout)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets the watchdog adopt orphans")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can let the watchdog adopt orphans")
 @pytest.mark.parametrize(
     ("launcher", "trap", "code", "is_unknown"),
     [

@@ -24,7 +24,7 @@ EXPECTED = {
         r"needs Pyright on the PATH",
         r"needs KVNODE_BENCHMARKS=all",
     ],
-    "they do not apply": [r"the operation has no input that could be invalid"],
+    "they do not apply": [r"the operation has no input that could be invalid", r"only SQLite resumes its log"],
     "they need another user, system or file system": [
         r"only root can give files away",
         r"root may write anywhere",

@@ -61,8 +61,8 @@ async def test_files_from_before_a_start_that_followed_a_crash_are_refused(kille
 
 
 async def test_an_older_progress_file_does_not_hide_an_older_log(killed: Path, engine_name: str) -> None:
-    if engine_name != "sqlite":
-        pytest.skip("a crash at the beginning of a new cycle leaves the same files")
+    if engine_name != "sqlite":  # a crash at the beginning of a new cycle leaves the same files
+        pytest.skip("only SQLite resumes its log")
     directory = await killed_again(killed)
     put_back(killed, directory, "rows/*.wal")
     put_back(killed, directory, PROGRESS_FILE)
