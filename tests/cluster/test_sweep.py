@@ -49,6 +49,7 @@ def runner():
 @pytest.fixture
 def sweep_of(runner, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("PYTHONSAFEPATH", raising=False)  # unittest imports from the current directory
 
     def sweep_of(source, *arguments, **settings):
         (tmp_path / "shop.py").write_text(HEADER + dedent(source))
