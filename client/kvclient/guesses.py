@@ -23,7 +23,8 @@ _INSTEAD: Final = {
 class GuessedMethods:
     """A base class of stores, whose error for a method of Redis's clients names the equivalent.
 
-    A descriptor for each name would hide the methods of a program's mixin, and mocks and protocols would find it.
+    `__getattr__` makes each access to a store's attributes slower. A descriptor for each name would not, but it would
+    hide the methods of a program's mixin, and mocks and protocols would find it.
     """
 
     def _missing_attribute(self, name: str) -> Any:
