@@ -119,10 +119,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Let a test and its fixtures simulate without the oracle, if CI also runs the test with it."""
+    """Let a test and its fixtures simulate without the oracle, if CI also runs the test with it.
+
+    The variable is set for every test, because a script that an earlier test ran in this process may have changed it.
+    """
     with pytest.MonkeyPatch.context() as patch:
-        for name, value in ORACLE_IS_OPTIONAL.items() if item.get_closest_marker("both_builds") else ():
-            patch.setenv(name, value)
+        for name, value in ORACLE_IS_OPTIONAL.items():
+            patch.setenv(name, value if item.get_closest_marker("both_builds") else "required")
         return (yield)
 
 
