@@ -5,38 +5,61 @@ Type checkers see none of this, so they still reject the guesses.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from types import MappingProxyType
+from typing import Any, TypeVar
 
 Class = TypeVar("Class", bound=type[Any])
 
-_INSTEAD: Final = {
-    "set": "put(key, value)",
-    "setex": "put(key, value, ttl=seconds)",
-    "setnx": "put(key, value, create=True)",
-    "mget": "get_many(keys)",
-    "mset": "put_many(items)",
-}
+
+class _Guess:
+    """A descriptor for a method that stores lack. It raises an AttributeError that names the equivalent."""
+
+    def __init__(self, instead: str) -> None:
+        self._instead = instead
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, instance: Any, owner: type) -> Any:
+        later_bases = super(_Guesses, owner if instance is None else instance)
+        with suppress(AttributeError):
+            return getattr(later_bases, self._name)  # a program's mixin may have the method
+        text = f"{owner.__name__!r} object has no attribute {self._name!r}: use `{self._instead}`"
+        raise AttributeError(text, name=self._name, obj=None)  # with the object, Python adds "Did you mean: 'get'?"
 
 
-class GuessedMethods:
+class _Unlisted(type):
+    """A metaclass that hides a class's attributes from `dir`, mocks and run-time protocols, which read `__dict__`."""
+
+    @property  # type: ignore[misc]
+    def __dict__(cls) -> Mapping[str, Any]:  # type: ignore[override]
+        return MappingProxyType({})
+
+
+class _Guesses(metaclass=_Unlisted):
+    set = _Guess("put(key, value)")
+    setex = _Guess("put(key, value, ttl=seconds)")
+    setnx = _Guess("put(key, value, create=True)")
+    mget = _Guess("get_many(keys)")
+    mset = _Guess("put_many(items)")
+
+
+class _Placeholder:
+    """A base class to be replaced, because Python cannot replace the base `object`."""
+
+
+class GuessedMethods(_Placeholder):
     """A base class of stores, whose error for a method of Redis's clients names the equivalent.
 
-    `__getattr__` makes each access to a store's attributes slower. A descriptor for each name would not, but it would
-    hide the methods of a program's mixin, and mocks and protocols would find it.
+    A `__getattr__` would be simpler, but it disables CPython 3.11's fast attribute access, and so slows every call.
     """
 
-    def _missing_attribute(self, name: str) -> Any:
-        if inherited := getattr(super(), "__getattr__", None):  # from another base of a program's subclass
-            return inherited(name)
-        if name not in _INSTEAD:
-            return object.__getattribute__(self, name)  # raises the original error again, which may be a property's
-        text = f"{type(self).__name__!r} object has no attribute {name!r}: use `{_INSTEAD[name]}`"
-        raise AttributeError(text, name=name, obj=None)  # with the object, Python adds "Did you mean: 'get'?"
 
-    if not TYPE_CHECKING:
-        __getattr__ = _missing_attribute
+# A base in the class statement would pass on its metaclass, which would conflict with that of a program's mixin.
+GuessedMethods.__bases__ = (_Guesses,)
 
 
 def created_by(statement: str) -> Callable[[Class], Class]:

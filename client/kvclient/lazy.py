@@ -110,7 +110,7 @@ class LazyStore(StoreHandle, GuessedMethods):
         Raises NotConnected before the client has connected.
         """
         if name.startswith("_") or not hasattr(Store, name):
-            return self._missing_attribute(name)
+            return object.__getattribute__(self, name)  # raises the original error again, which may have a hint
         if (kv := self._clients.connected()) is None:
             raise NotConnected(f"{name} is not available before a lazy client has connected: `await kv` first")
         return getattr(self._of(kv), name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import subprocess
 import sys
 from abc import ABC
@@ -23,6 +24,13 @@ def test_set_points_to_put_and_does_not_exist(cls: type) -> None:
         kv.set("tea", 1)
     assert "set" not in {*dir(kv), *dir(cls)}
     assert not hasattr(Mock(spec=cls), "set")
+    assert inspect.getattr_static(kv, "set", None) is None
+
+
+@pytest.mark.parametrize("cls", CLIENTS)
+def test_a_client_has_no_hook_that_slows_attribute_access(cls: type) -> None:
+    assert not hasattr(cls, "__getattr__")
+    assert cls.__getattribute__ is object.__getattribute__
 
 
 @pytest.mark.parametrize("cls", CLIENTS)
@@ -54,6 +62,7 @@ def test_a_later_base_class_keeps_its_metaclass_and_its_attributes(cls: Any) -> 
 
     kv = object.__new__(Own)
     assert (kv.set, kv.mget, kv.other) == ("own", "mget", "other")
+    assert Own.set == "own"
 
 
 @pytest.mark.parametrize("cls", CLIENTS)
