@@ -7,6 +7,7 @@ import tracemalloc
 from collections import Counter
 from dataclasses import replace
 from functools import partial
+from itertools import permutations
 from typing import NamedTuple
 
 import pytest
@@ -232,6 +233,12 @@ def test_a_replica_that_returns_during_a_membership_change_loads_few_rows_at_onc
 @pytest.mark.slow
 def test_eviction_loads_few_rows_at_once():
     async def scenario(kv):
+        # Each round outlasts the delay of its predecessor's commit notification. Faster rounds would share one frame
+        # of commits, whose rows a replica may load beyond its limit (R192).
+        for source, target in permutations(world.hosts, 2):
+            wire = world.network.wire(source.name, target.name)
+            wire.latency_s = LIMITS.commit_delay_s
+            wire.jitter_s = 0.0
         for host in world.hosts:
             host.config = replace(host.config, stores={"default": StoreConfig(bytes_max=10_000, when_full="evict")})
         world.hosts[0].node.reload(world.hosts[0].config)
@@ -314,6 +321,7 @@ def test_large_rows_displace_enough_small_ones():
     ("mutant", "scenario"),
     [
         (large_rows.window_is_always_open, test_touches_load_few_rows_at_once),
+        (large_rows.eviction_is_not_paced, test_eviction_loads_few_rows_at_once),
         (large_rows.peers_never_wait, test_a_replica_that_lags_behind_the_quorum_loads_few_rows_at_once),
         (
             large_rows.peers_never_wait,

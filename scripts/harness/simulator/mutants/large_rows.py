@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from kvnode.core.paxos import change
+from kvnode.server.coordinator.budget.eviction import Evictor
 from kvnode.server.coordinator.strong.row_window import RowWindow
 from kvnode.server.net import connection
 from kvnode.server.net.connection import SocketLink
+from kvnode.server.replica.load_meter import LoadMeter
 from kvnode.server.replica.register_cache import Registers
 from scripts.harness.simulator.patching import Patcher
 
@@ -13,6 +15,22 @@ from scripts.harness.simulator.patching import Patcher
 def window_is_always_open(patch: Patcher) -> None:
     """Start the rounds of all large rows together."""
     patch.setattr(RowWindow, "enter", lambda self, key, size_bytes: True)
+
+
+def eviction_is_not_paced(patch: Patcher) -> None:
+    """Load the rows of all keys to evict in one pass."""
+    evict = Evictor.evict
+
+    def unpaced(self: Evictor) -> bool:
+        self._running_bytes_max = 1 << 60
+        meter = self._registers.loads
+        self._registers.loads = LoadMeter(1 << 60, self._registers.when_written)
+        try:
+            return evict(self)
+        finally:
+            self._registers.loads = meter
+
+    patch.setattr(Evictor, "evict", unpaced)
 
 
 def peers_never_wait(patch: Patcher) -> None:
