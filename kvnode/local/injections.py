@@ -43,7 +43,7 @@ class Injection(NamedTuple):
 
 
 def last_faults(injections: Iterable[Injection]) -> str:
-    """Return a sentence with the last different faults, or nothing. It names delays only if there is nothing else."""
+    """Return a message with the last different faults, or nothing. It names delays only if there is nothing else."""
     latest_first = sorted(injections, key=lambda each: each.at_ns)[::-1]
     harmful = [each for each in latest_first if each.kind != "delay"] or latest_first
     texts: dict[object, str] = {}

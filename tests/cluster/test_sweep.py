@@ -204,7 +204,7 @@ def test_a_parent_may_end_with_its_crashed_child_but_not_ignore_it(sweep_of, end
     assert attempt(sweep, "crash").verdict.result == result
 
 
-def test_a_service_is_judged_by_its_exit_code_after_the_duration(sweep_of):
+def test_a_service_is_classified_by_its_exit_code_after_the_duration(sweep_of):
     source = """
         import signal, time
         signals = []

@@ -37,7 +37,7 @@ def sites_as_json(sites: Sequence[Site]) -> list[dict[str, Any]]:
 
 
 def untested(sites: Sequence[Site]) -> str:
-    """Return the sentences that name the sites without an injected error."""
+    """Return the message that names the sites without an injected error."""
     names = [str(site) for site in sites[:UNTESTED_MAX]]
     if len(sites) > UNTESTED_MAX:
         names.append(f"and {len(sites) - UNTESTED_MAX:,} more")
@@ -45,7 +45,7 @@ def untested(sites: Sequence[Site]) -> str:
 
 
 def summary(injections: Sequence[Injection]) -> str:
-    """Return a sentence with the number of injected errors, or nothing."""
+    """Return a message with the number of injected errors, or nothing."""
     errors = sum(bool(each.error) for each in injections)
     return f"The program also got {counted(errors, 'injected error')}." if errors else ""
 

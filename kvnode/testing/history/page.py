@@ -87,7 +87,7 @@ def _numbered(outages: Sequence[costs.Cost]) -> list[costs.Cost]:
 
 
 def headline(text: str, style: str) -> str:
-    """Return the page's first sentence."""
+    """Return the page's headline."""
     return f'<p class="headline {style}">{escape(text)}</p>'
 
 

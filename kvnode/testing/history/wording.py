@@ -36,7 +36,7 @@ def listed(texts: Sequence[str], separator: str = ", ", most: int = NAMED_MAX) -
 
 
 def repeats(group: Sequence[Finding]) -> str:
-    """Return a sentence on the findings of a group after its first, or nothing."""
+    """Return a message on the findings of a group after its first, or nothing."""
     keys = list(dict.fromkeys(finding.key for finding in group[1:]))
     return f"The same lines have {len(group) - 1:,} more, on {listed(keys)}." if keys else ""
 

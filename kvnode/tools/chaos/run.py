@@ -93,7 +93,7 @@ class Outcome(NamedTuple):
         return [*recording.injections, *errors]
 
     def last_faults(self) -> str:
-        """Return a sentence with the last faults before the program's first failure, or nothing."""
+        """Return a message with the last faults before the program's first failure, or nothing."""
         began_ns, ended_ns = self.failed_run_ns
         before = [each for each in self.call_faults() if each.at_ns <= ended_ns]
         # With --repeat, a run may only have found what an earlier one has broken.

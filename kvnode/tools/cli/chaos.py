@@ -252,14 +252,14 @@ def _show(outcome: Outcome, plan: Plan, page: Path, code: int, problem: str, *, 
             "use --repeat, or a longer --duration" if {CALLS, ALL} & set(plan.kinds or ()) else f"use --faults {ALL}"
         )
         output.notice(f"no call failed, so the run did not test the program's error handling: {remedy}")
-    if as_json and outcome.spared:  # the printed report has this sentence
+    if as_json and outcome.spared:  # the printed report has this message
         _notice(injection_report.untested(outcome.spared))
     if problem:
         _notice(problem)
 
 
-def _notice(sentence: str) -> None:
-    output.notice(sentence[0].lower() + sentence[1:].removesuffix("."))
+def _notice(message: str) -> None:
+    output.notice(message[0].lower() + message[1:].removesuffix("."))
 
 
 def _check_mode(given: dict[str, Any]) -> None:
@@ -318,7 +318,7 @@ def _sweep(
             raise _NothingToReportError
         file.write(document(report, sections).encode())
     if as_json:
-        problem = sections[0].sentence if code else None
+        problem = sections[0].headline if code else None
         written = str(page) if report.trials else None
         output.echo(output.as_json({"exit_code": code, "problem": problem, "page": written} | report.as_json()))
     else:

@@ -57,7 +57,7 @@ def _obstacle(sweep: Sweep, runner: Runner, program: str) -> Section | None:
             reason += " Its first run passed, so it depends on chance, or on files or services that are not reset."
         return Section(f"`{program}` fails without any fault.", reason, run.output)
     if sweep.baseline.doubt:
-        return Section(f"The sweep cannot judge `{program}`.", sweep.baseline.doubt, sweep.baseline.output)
+        return Section(f"The sweep cannot test `{program}`.", sweep.baseline.doubt, sweep.baseline.output)
     assert runner.first_report is not None
     if not any(each.is_injected for each in sweep.trials):
         remedy = (
@@ -82,7 +82,7 @@ def show(report: Report, sections: Sequence[Section], *, err: bool) -> None:
         )
 
     for section in sections:
-        say(section.sentence, _COLOURS[section.result])
+        say(section.headline, _COLOURS[section.result])
         if section.reason:
             say(section.reason + (" Its last lines:" if section.output else ""))
         for line in section.output:

@@ -1,4 +1,4 @@
-"""The result of a sweep: its sentences, its table of sites by faults, and its JSON."""
+"""The result of a sweep: its findings, its table of sites by faults, and its JSON."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def program_name(command: Sequence[str]) -> str:
 class Section(NamedTuple):
     """A finding, as the terminal and the page show it."""
 
-    sentence: str
+    headline: str
     reason: str = ""
     output: Sequence[str] = ()
     command: str = ""
@@ -67,17 +67,17 @@ class Report:
 
     def failures(self) -> list[Section]:
         """Return the trials that the program has failed."""
-        return self._judged("failed", "`{program}` fails if {condition}.")
+        return self._sections("failed", "`{program}` fails if {condition}.")
 
     def doubts(self) -> list[Section]:
         """Return what has kept the sweep from a verdict."""
-        unclear = self._judged("unclear", "It is unclear whether `{program}` fails if {condition}.")
+        unclear = self._sections("unclear", "It is unclear whether `{program}` fails if {condition}.")
         return [*filter(None, [self.obstacle]), *unclear]
 
-    def _judged(self, result: Result, sentence: str) -> list[Section]:
+    def _sections(self, result: Result, headline: str) -> list[Section]:
         return [
             Section(
-                sentence.format(program=self.program, condition=condition(each.aim)),
+                headline.format(program=self.program, condition=condition(each.aim)),
                 each.verdict.reason,
                 each.output,
                 self.command_for(each.id),
@@ -158,8 +158,8 @@ class Report:
             "results": {result: counts[result] for result in get_args(Result)},
             "sites": sites,
             "output": list(self.obstacle.output) if self.obstacle else [],
-            "violations": [f"{each.sentence} {each.reason}" for each in self.violations()],
-            "anomalies": [f"{each.sentence} {each.reason}" for each in self.anomalies()],
+            "violations": [f"{each.headline} {each.reason}" for each in self.violations()],
+            "anomalies": [f"{each.headline} {each.reason}" for each in self.anomalies()],
         }
 
     def _trial_as_json(self, trial: Trial) -> dict[str, Any]:

@@ -42,7 +42,7 @@ OVERRIDE: Final = "--allow-real-calls"
 
 
 class CutShortError(Exception):
-    """The sweep cannot go on. The message is a sentence with the reason."""
+    """The sweep cannot go on. The message gives the reason, and is printed as it is."""
 
 
 @dataclass

@@ -20,7 +20,7 @@ from kvclient import ConfigError
 from kvnode.local.injections import Kind
 from kvnode.testing.history.sweep.trace import HOLD_S_MAX, Aim, Call, Delivery, Hit
 from kvnode.tools.chaos.sweep.runner import Findings, Runner
-from kvnode.tools.chaos.sweep.verdict import Run, Verdict, judge
+from kvnode.tools.chaos.sweep.verdict import Run, Verdict, classify
 
 ORDER: Final[tuple[Kind, ...]] = ("lost reply", "refusal", "stale read", "crash", "lost lock", "lost request")
 """The faults that find the most bugs come first."""
@@ -103,7 +103,7 @@ class Sweep:
     def attempt(self, trial: Trial) -> None:
         """Give a trial its verdict."""
         began_s = time.monotonic()
-        run, verdict = self._judged(trial, trial.aim)
+        run, verdict = self._run_and_classify(trial, trial.aim)
         if verdict.is_ambiguous:
             run, verdict = self._resolved(trial, run, verdict)
         if verdict.result == "stopped":
@@ -121,17 +121,17 @@ class Sweep:
         trial.output = run.output
         trial.took_s = time.monotonic() - began_s
 
-    def _judged(self, trial: Trial, aim: Aim) -> tuple[Run, Verdict]:
+    def _run_and_classify(self, trial: Trial, aim: Aim) -> tuple[Run, Verdict]:
         run = self._runner.run(aim, trial.findings)
         trial.is_injected |= run.first(Hit) is not None
         self._add_new_sites(run)
-        return run, judge(run, self.baseline, is_suite=self._is_suite)
+        return run, classify(run, self.baseline, is_suite=self._is_suite)
 
     def _resolved(self, trial: Trial, run: Run, verdict: Verdict) -> tuple[Run, Verdict]:
         """Repeat an ambiguous run with its error held back, for longer than the program pauses between calls."""
         pauses_s = (later.at_s - earlier.at_s for earlier, later in pairwise(self.baseline.calls()))
         quiet_s = min(QUIET_S_MIN + max(pauses_s, default=0), HOLD_S_MAX / 2)
-        held, second = self._judged(trial, trial.aim._replace(quiet_s=quiet_s))
+        held, second = self._run_and_classify(trial, trial.aim._replace(quiet_s=quiet_s))
         if held.exit_code != 0:
             return held, second
         # A program that gives up after this error would have done so again.

@@ -1,4 +1,4 @@
-"""Judges one run by its trace and its exit code, without I/O. The program's output plays no part.
+"""Classifies one run by its trace and its exit code, without I/O. The program's output plays no part.
 
 A program may give up after an error, so a run that does not exit with 0 has not always failed:
 
@@ -58,7 +58,7 @@ class Run:
 
 
 class Verdict(NamedTuple):
-    """The result of a run, with a sentence that explains it."""
+    """The result of a run, with its explanation."""
 
     result: Result
     reason: str = ""
@@ -77,8 +77,8 @@ def lock_names(calls: Sequence[Call], baseline: Run) -> set[str]:
     return {call.name for call in calls if call.is_create and call.site in sites}
 
 
-def judge(run: Run, baseline: Run, *, is_suite: bool = False) -> Verdict:
-    """Judge a run with a fault. `baseline` had none, and `is_suite` says that the program runs independent tests."""
+def classify(run: Run, baseline: Run, *, is_suite: bool = False) -> Verdict:
+    """Classify a run with a fault. `baseline` had none, and `is_suite` says that the program runs independent tests."""
     hit = run.first(Hit)
     if run.doubt:
         return Verdict("unclear", run.doubt)
@@ -104,7 +104,7 @@ def _has_stuck_replacement(run: Run, crash: Hit) -> bool:
 
 
 def _after_error(run: Run, baseline: Run, hit: Hit, *, is_suite: bool) -> Verdict:
-    """Judge a run that has exited with an error, after a fault that may excuse it."""
+    """Classify a run that has exited with an error, after a fault that may excuse it."""
     assert run.aim is not None
     if uncaught := run.first(Uncaught):
         if not uncaught.is_injected:
@@ -147,7 +147,7 @@ def _further_work(run: Run, baseline: Run, hit: Call, after: Event) -> list[Call
 
 
 def _after_delivery(run: Run, baseline: Run, hit: Call, delivery: Delivery, *, is_suite: bool) -> Verdict:
-    """Judge a run whose caller has got an error or has crashed."""
+    """Classify a run whose caller has got an error or has crashed."""
     assert run.aim is not None
     work = _further_work(run, baseline, hit, after=delivery)
     if not work:

@@ -1,4 +1,4 @@
-"""How a sweep judges a trace, and which options it refuses."""
+"""How a sweep classifies a trace, and which options it refuses."""
 
 from itertools import chain, count
 from types import SimpleNamespace
@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from kvnode.testing.history.sweep.trace import Aim, Call, Delivery, Hit, SweepSite, Uncaught
 from kvnode.tools.chaos.sweep import runner
 from kvnode.tools.chaos.sweep.trials import aims_of
-from kvnode.tools.chaos.sweep.verdict import Run, judge
+from kvnode.tools.chaos.sweep.verdict import Run, classify
 from kvnode.tools.cli.chaos import chaos
 
 
@@ -18,11 +18,11 @@ def call(method, *, thread=1, process=7, at_s=20, **fields):
 
 
 def verdict(*later, kind="refusal", exit_code=1, process=7, earlier=(), quiet_s=1, is_quiet=True, is_suite=False):
-    """Judge a program that locks, increments twice and checks, and whose first increment has met the fault."""
+    """Classify a program that locks, increments twice and checks, and whose first increment has met the fault."""
     hit = call("incr", process=process, at_s=0)
     baseline = Run(None, [call("lock"), hit, hit, call("get")], exit_code=0)
     events = [hit, Hit(hit), *earlier, Delivery(10, is_quiet), *later]
-    return judge(Run(Aim(hit.site, kind, quiet_s=quiet_s), events, exit_code), baseline, is_suite=is_suite)
+    return classify(Run(Aim(hit.site, kind, quiet_s=quiet_s), events, exit_code), baseline, is_suite=is_suite)
 
 
 CASES = {
@@ -54,7 +54,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_a_run_is_judged_by_what_follows_its_fault(case):
+def test_a_run_is_classified_by_what_follows_its_fault(case):
     found, expected = CASES[case]
     assert found.result == expected
 
