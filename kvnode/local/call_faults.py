@@ -57,6 +57,7 @@ _INJECTOR: Final = "kvnode.testing.history.injector"
 _PROBES_MAX: Final = 16
 _COUNT: Final = slice(1, 5)
 _ROW: Final = struct.Struct("IIQIB??")
+_TABLE_BYTES: Final = _COUNT.stop + ROWS_MAX * _ROW.size
 _BITS: Final = {kind: 1 << number for number, kind in enumerate(KINDS)}
 _ERRORS: Final = ("refusal", "lost request", "lost reply")
 _decode: Final = msgspec.json.Decoder(Injection).decode
@@ -89,13 +90,15 @@ class CallFaults:
     """The faults of one `chaos` block, as any process sees them."""
 
     def __init__(self, directory: Path) -> None:
-        """Open an existing directory. Raises OSError."""
+        """Open an existing directory. Raises OSError, or ValueError if its table has another layout."""
         self.directory = directory
         self._seed, self.addresses = msgspec.json.decode(
             (directory / _SETTINGS).read_bytes(), type=tuple[str, set[str]]
         )
         with (directory / "lines").open("r+b") as file:
             self._table = mmap.mmap(file.fileno(), 0)
+        if len(self._table) != _TABLE_BYTES:
+            raise ValueError("another release of kvnode injects the faults")
         self.rng = random.Random(f"{self._seed} {(directory / 'injections').stat().st_size}")
         """For the details of a fault. A later run of the program gets other numbers."""
         self.clock_s: Callable[[], float] = runtime.monotonic_s
@@ -226,7 +229,7 @@ def _whole_line(site: Site) -> str:
 
 
 def opened(directory: Path) -> CallFaults:
-    """Return the faults that all clients of this process share. Raises OSError."""
+    """Return the faults that all clients of this process share. Raises OSError or ValueError."""
     return _opened.get(directory) or _opened.setdefault(directory, CallFaults(directory))
 
 
@@ -236,7 +239,7 @@ def injecting(log: FaultLog, seed: int, loop: object = None, *, injector: str = 
     directory = Path(tempfile.mkdtemp(prefix="kvnode-faults-")).absolute()
     process = os.getpid()
     (directory / _SETTINGS).write_bytes(msgspec.json.encode((str(seed), log.addresses)))
-    (directory / "lines").write_bytes(b"\1".ljust(_COUNT.stop + ROWS_MAX * _ROW.size, b"\0"))
+    (directory / "lines").write_bytes(b"\1".ljust(_TABLE_BYTES, b"\0"))
     (directory / "injections").touch()
     (directory / "sites").touch()
     faults = opened(directory)

@@ -347,6 +347,72 @@ def test_each_line_of_a_handler_gets_errors_but_its_retry_gets_none(handler, lin
     assert set(failures) == {1}
 
 
+async def after_a_retried_loop(kv):
+    for key in "ab":
+        await retried(lambda key=key: kv.put(key, 1))
+    for _ in range(3):
+        await retried(lambda: kv.incr("n"))
+
+
+async def after_an_ignored_error(kv):
+    for key in "ab":
+        with suppress(KvError):
+            await kv.get(key)
+    for _ in range(3):
+        await retried(lambda: kv.incr("n"))
+
+
+async def in_an_except_branch(kv):
+    for order in range(12):
+        try:
+            await kv.put(f"order/{order}", 1)
+        except KvError:
+            await retried(lambda: kv.incr("refunds"))
+
+
+async def after_calls_that_each_task_retries_singly(kv):
+    async def place(order):
+        await retried(lambda: kv.get("user"))
+        await retried(lambda: kv.put(f"order/{order}", 1))
+        await retried(lambda: kv.put(f"index/{order}", 1))
+        await retried(lambda: kv.put(f"mail/{order}", 1))
+        await retried(lambda: kv.put(f"log/{order}", 1))
+        await retried(lambda: kv.incr("n"))
+
+    await asyncio.gather(*map(place, range(10)))
+
+
+@pytest.mark.parametrize(
+    "program",
+    [after_a_retried_loop, after_an_ignored_error, in_an_except_branch, after_calls_that_each_task_retries_singly],
+)
+def test_a_call_that_follows_an_error_but_is_no_retry_gets_errors(program):
+    assert "lost reply" in kinds_of(each for each in run(program) if each.method == "incr")
+
+
+@pytest.mark.parametrize(("tasks", "orders"), [(1, 8), (8, 1)])
+def test_a_second_attempt_in_an_except_branch_gets_no_error(tasks, orders):
+    async def program(kv):
+        await asyncio.gather(*(place(kv, first=task * orders) for task in range(tasks)))
+
+    async def place(kv, first):
+        for order in range(first, first + orders):
+            try:
+                await three_lines(kv, order)
+            except KvError:
+                await three_lines(kv, order)
+
+    assert "lost reply" in kinds_of(run(program))
+
+
+def test_a_program_does_not_join_the_faults_of_a_release_with_another_table():
+    with call_faults.injecting(FaultLog([]), seed=0) as faults:
+        (faults.directory / "lines").unlink()
+        (faults.directory / "lines").write_bytes(bytes(73_733))  # the size in release 0.10
+        with pytest.raises(ValueError, match="another release"):
+            call_faults.CallFaults(faults.directory)
+
+
 async def request(kv, keys):
     """Save keys as the gateway does."""
     current_request.begin("save")
