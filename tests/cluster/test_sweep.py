@@ -222,6 +222,31 @@ def test_a_service_is_classified_by_its_exit_code_after_the_duration(sweep_of):
     assert "after SIGTERM" in sweep.trials[-1].verdict.reason
 
 
+def test_the_last_lines_of_a_traceback_omit_the_frames_of_kvnode(sweep_of):
+    sweep = sweep_of("""
+        import traceback
+        try:
+            kv.put("order", 1)
+        except KvError:
+            traceback.print_exc()
+            sys.exit(1)
+    """)
+    *frames, error = attempt(sweep, "lost reply").output
+    assert "shop.py" in [line for line in frames if "File" in line][-1]
+    assert "OutcomeUnknown" in error
+
+
+def test_the_script_that_starts_a_test_runner_is_no_caller(sweep_of):
+    sweep = sweep_of("""
+        import unittest
+        class Shop(unittest.TestCase):
+            def test_order(self):
+                kv.put("order", 1)
+        unittest.main()
+    """)
+    assert {each.aim.site.called_from for each in sweep.trials} == {""}
+
+
 def test_an_exit_handler_only_cleans_up(sweep_of):
     sweep = sweep_of("""
         import atexit

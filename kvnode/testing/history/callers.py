@@ -11,12 +11,12 @@ import os
 import sys
 import sysconfig
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import lru_cache, partial
 from inspect import CO_COROUTINE
-from itertools import count, dropwhile
+from itertools import count, dropwhile, takewhile
 from types import FrameType
 from typing import Any, Final
 from weakref import WeakKeyDictionary, ref
@@ -75,7 +75,9 @@ def full_origin() -> Origin:
     found = origin()
     if found.is_anonymous or found is inherited.get():
         return found
-    frames = [frame for frame in _stack(sys._getframe(1)) if _source(frame.f_code.co_filename)[0]]
+    # Beyond a suite there is only the script that has started the tests, such as Django's manage.py.
+    stack = takewhile(lambda frame: frame.f_globals.get("__name__") != "unittest.suite", _stack(sys._getframe(1)))
+    frames = [frame for frame in stack if _source(frame.f_code.co_filename)[0]]
     outwards = list(dropwhile(lambda frame: _site([frame]) != found.site, frames))
     # A test runner or a framework is no caller that the user would recognize.
     own = (frame for frame in _beyond_function(outwards) if not _source(frame.f_code.co_filename)[1])
@@ -128,10 +130,10 @@ def _site_in_task(frame: FrameType, task: asyncio.Task[Any], waiters: list[ref[A
     return site
 
 
-def context_with_origin() -> Context:
+def context_with_origin(find: Callable[[], Origin] = full_origin) -> Context:
     """Return a copy of this context, for a call that another thread is about to take over."""
     context = copy_context()
-    context.run(inherited.set, full_origin())
+    context.run(inherited.set, find())
     return context
 
 

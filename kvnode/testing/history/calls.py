@@ -48,7 +48,7 @@ class CallObserver:
     def __init__(self, recorder: Recorder) -> None:
         self.recorder = recorder
 
-    copy_context = staticmethod(callers.context_with_origin)
+    copy_context = staticmethod(partial(callers.context_with_origin, callers.origin))  # only faults need the full one
 
     def instrument(self, store: Store) -> None:
         """Replace the public methods of `store`."""

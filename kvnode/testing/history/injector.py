@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence, Sized
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from functools import partial, wraps
 from inspect import signature
@@ -125,7 +125,7 @@ class Injector:
         self.inner = inner
         self.blocks = [faults]
         """The faults of each `chaos` block that the client is in, of which the innermost counts."""
-        self.copy_context = inner.copy_context
+        self.copy_context: Callable[[], Context] = copy_context
         self.batch = inner.batch
         self.computation = inner.computation
 

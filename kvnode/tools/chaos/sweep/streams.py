@@ -16,6 +16,10 @@ OUTPUT_BYTES_MAX: Final = 16 << 20
 """The size at which all but the end of the output is dropped."""
 _CHUNK_BYTES: Final = 1 << 16
 _COLOUR: Final = re.compile(r"\x1b\[[0-9;]*m")
+_OWN_FRAME: Final = re.compile(
+    r'^  File "(?:.*/)?(?:kvclient|kvnode/testing)/[\w/]+\.py", line \d+, in .*\n(?:    .*\n)*', re.MULTILINE
+)
+"""A frame of the client or the injector in a traceback. These alone would fill `LINES_MAX`."""
 
 
 class Input:
@@ -73,6 +77,7 @@ def trim(output: IO[bytes]) -> None:
 
 
 def last_lines(output: IO[bytes]) -> list[str]:
-    """Return the last lines that are not blank, as safe text."""
-    lines = _COLOUR.sub("", _tail(output).decode(errors="replace")).expandtabs().splitlines()
+    """Return the last lines that are not blank, as safe text, and without kvnode's part of a traceback."""
+    text = _COLOUR.sub("", _tail(output).decode(errors="replace"))
+    lines = _OWN_FRAME.sub("", text).expandtabs().splitlines()
     return [sanitize_line(line[:LINE_CHARS_MAX]) for line in lines if line.strip()][-LINES_MAX:]
