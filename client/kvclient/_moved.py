@@ -65,6 +65,9 @@ MOVED = {
 }
 """The current path for each old one. Both are relative to `kvclient`."""
 
+_PICKLED = {"Entry": "kvclient.ops.folders", "KeyChange": "kvclient.ops.watch_prefix"}
+"""The classes whose pickles keep the old path, so that a program's older workers can load them during a deployment."""
+
 
 def install() -> None:
     """Register each moved module, which must be loaded, under its old name: for `import`, and as an attribute."""
@@ -74,3 +77,9 @@ def install() -> None:
         sys.modules[old_name] = module
         package, _, attribute = old_name.rpartition(".")
         setattr(sys.modules[package], attribute, module)
+    for class_name, old_name in _PICKLED.items():
+        cls = getattr(sys.modules[old_name], class_name)
+        line = vars(cls).get("__firstlineno__")
+        cls.__module__ = old_name
+        if line is not None:  # from Python 3.13 on, that assignment removes it, but `inspect.getsource` needs it
+            cls.__firstlineno__ = line

@@ -1,5 +1,6 @@
 """Everything that a release made public still exists (docs/reference/compatibility.md). `surface.py` records it."""
 
+import inspect
 import pickle
 from importlib import import_module
 
@@ -89,3 +90,17 @@ def test_objects_pickled_by_a_release_load(file):
 )
 def test_moved_client_modules_keep_their_old_import_paths(module, name):
     assert getattr(import_module(f"kvclient.{module}"), name) is getattr(kvclient, name)
+
+
+@pytest.mark.parametrize(
+    ("value", "module"),
+    [
+        (kvclient.Entry("a/", is_folder=True), b"kvclient.ops.folders"),
+        (kvclient.KeyChange("a", None), b"kvclient.ops.watch_prefix"),
+    ],
+)
+def test_a_pickle_names_a_module_that_earlier_releases_have(value, module):
+    pickled = pickle.dumps(value)
+    assert module in pickled
+    assert type(pickle.loads(pickled)) is type(value)
+    assert inspect.getsource(type(value)).startswith("class ")
