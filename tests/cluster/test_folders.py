@@ -222,9 +222,21 @@ def test_a_denied_join_starts_no_node(shop: Path, monkeypatch: pytest.MonkeyPatc
     )
     must("certs")
     join = f"join n2 --address {up().nodes[0].address}"
+    listed = plan.with_node(configuration.load(plan.DEFAULT_CONFIG.absolute()), "n2", "")
+    plan.DEFAULT_CONFIG.write_text(listed.to_toml())
     monkeypatch.setenv("KVNODE_CA", ".kvnode/certs/ca.pem")
     assert "requires authentication" in must(join, 1)
     monkeypatch.setenv("KVNODE_CERT", ".kvnode/certs/reader.pem")
     monkeypatch.setenv("KVNODE_KEY", ".kvnode/certs/reader.key")
     assert "may not do this" in must(join, 4)
     assert [each.id for each in statefile.running(plan.DEFAULT_DATA_DIR).nodes] == ["n1"]
+
+
+def test_a_join_by_address_starts_only_a_node_that_the_folder_lists(shop: Path) -> None:
+    join = f"join n2 --address {up().nodes[0].address}"
+    assert "select the cluster with --config cluster.toml" in must(join, 4)
+    assert [each.id for each in statefile.running(plan.DEFAULT_DATA_DIR).nodes] == ["n1"]
+    assert "would be started" in must("join n2 --dry-run --config cluster.toml")
+    listed = plan.with_node(configuration.load(plan.DEFAULT_CONFIG.absolute()), "n2", "")
+    plan.DEFAULT_CONFIG.write_text(listed.to_toml())
+    assert "n2 has joined" in must(join)

@@ -55,6 +55,8 @@ class Target:
     """
     file: Path | None = None
     """The path from which `config` was read."""
+    is_recognized: bool = False
+    """Whether an address or a URL has selected the cluster that runs for the current directory."""
 
     @property
     def address_texts(self) -> tuple[str, ...]:
@@ -72,6 +74,12 @@ class Target:
             names[address] = node.id if node else str(address)
         names |= {Address(node.host, node.port): node.id for node in listed.values()}
         return replace(self, addresses=tuple(names), names=tuple(names.values()))
+
+    def starting_at(self, index: int) -> Target:
+        """Return the target with the nodes before `index` moved to the end, so that they are asked last."""
+        addresses = self.addresses[index:] + self.addresses[:index]
+        names = self.names[index:] + self.names[:index]
+        return replace(self, addresses=addresses, names=names)
 
     def describe(self, name: str) -> str:
         """Return the words that identify the cluster in a question, given the `name` that its nodes report."""
@@ -118,7 +126,8 @@ def _with_own_files(given: Target) -> Target:
     if len(others) == len(given.addresses) or not all(configuration.is_loopback(each.host) for each in others):
         return given
     source = plan.DEFAULT_CONFIG if plan.DEFAULT_CONFIG.is_file() else None
-    return replace(given, data_dir=own.data_dir, config=own, source=source, file=own.data_dir / statefile.CONFIG_FILE)
+    file = own.data_dir / statefile.CONFIG_FILE
+    return replace(given, data_dir=own.data_dir, config=own, source=source, file=file, is_recognized=True)
 
 
 def variable_elsewhere(config: Config | None) -> str:

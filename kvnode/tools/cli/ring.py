@@ -10,6 +10,7 @@ Exit codes: 0 done; 1 aborted; 4 rejected.
 from __future__ import annotations
 
 import asyncio
+import shlex
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -96,6 +97,19 @@ def send_change(found: target.Target, request: ChangeRequest, extra: int = 0) ->
         if error.state == "down" and all(configuration.is_loopback(address.host) for address in found.addresses):
             raise probe.ProbeError(f"{error}; {START_HINT}", error.state) from error
         raise
+
+
+def _silent_nodes_last(found: target.Target) -> target.Target:
+    """Return `found` with a node that answers in front. Each request of a change would wait for a frozen one."""
+    from kvnode.tools.admin import probe
+
+    if len(found.addresses) == 1:
+        return found
+    for index, (host, port) in enumerate(found.addresses):
+        with suppress(probe.ProbeError):
+            asyncio.run(probe.welcome(host, port, found.cluster))
+            return found.starting_at(index)
+    return found
 
 
 # -- commands
@@ -274,7 +288,7 @@ class ChangeRunner:
     def __init__(
         self, found: target.Target, request: ChangeRequest, *, dry_run: bool, yes: bool, as_json: bool
     ) -> None:
-        self._found = found.with_all_nodes()
+        self._found = _silent_nodes_last(found.with_all_nodes())
         self._request = request
         self._dry_run = dry_run
         self._yes = yes
@@ -456,6 +470,14 @@ class ChangeRunner:
         is_child = any(child.id == name and child.is_alive for child in children)
         if not is_child and self._is_running(name):  # the user has started it with `kvnode node`
             return True
+        if not is_child and not self._may_start(name):
+            source = self._found.source
+            option = ["--config", str(source)] if source else ["--data-dir", str(self._supervised)]
+            output.notice(
+                f"{name} was not started, because the cluster file does not list it; to start it on a free port,"
+                f" select the cluster with {shlex.join(option)}"
+            )
+            return True  # the cluster rejects the change until the node asks to join
         if self._dry_run and not is_child:
             report = output.notice if self._as_json else output.line
             report(f"{name} is not running; without --dry-run it would be started here first")
@@ -475,6 +497,17 @@ class ChangeRunner:
         if state != "serving":
             raise LocalError(f"{name} was started but did not request to join (state: {state}); see its log")
         return True
+
+    def _may_start(self, name: str) -> bool:
+        """Return whether the supervisor may start `name`. After a selection by address, the folder must list it.
+
+        A script may start a node from another file, and repeat the change until that node is up. A node with a free
+        port, started here, would take its place.
+        """
+        config = self._found.config
+        if config is None or not self._found.is_recognized:
+            return True
+        return any(node.id == name for node in (*config.nodes, *self._listed_nodes()))
 
     def _is_running(self, name: str) -> bool:
         """Return whether the node `name` answers. The cluster remembers a request to join after its sender has died."""

@@ -16,7 +16,7 @@ import kvclient
 from kvnode import config as configuration
 from kvnode.config import StoreConfig, store_tables
 from kvnode.core.store_record import differences
-from kvnode.tools.admin import consequences, output
+from kvnode.tools.admin import consequences, output, probe
 from kvnode.tools.cli.apply import ApplyRunner
 from kvnode.tools.cli.options import ClusterOptions
 from kvnode.tools.cli.ring import ChangeRequest
@@ -212,3 +212,10 @@ def test_the_settings_in_effect_get_a_warning_only_when_the_ring_changes(world, 
     time.sleep(1)
     assert apply(file(2.0), dry_run=True, as_json=True) == 0
     assert stale_read_warnings(capsys) == ["store 'a'"]
+
+
+def test_a_command_waits_only_once_for_a_frozen_node(world):
+    world.pause(0)
+    began_s = world.loop.time()
+    assert apply(file(2.0), dry_run=True) == 0
+    assert world.loop.time() - began_s < probe.CHANGE_TIMEOUT_S
