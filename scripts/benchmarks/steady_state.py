@@ -1,6 +1,6 @@
 """Check that a cluster levels off under ever-new expiring keys, as sessions and rate limiters write them.
 
-Writers put new keys with a TTL of 5 s as fast as the cluster accepts them, in a store with the shortest `gc_grace`.
+Writers put new keys with a TTL as fast as the cluster accepts them, in a store with the shortest `gc_grace`.
 Beside them, another client reads 200 fixed keys a second, and passes 20 jobs a second through a queue. The run is
 divided into up to 90 samples. The disk and the memory are those of the largest node, and the latency is that of
 the other client.
@@ -8,6 +8,10 @@ the other client.
 The run fails if that client had an error, or if a measure rises over the last third: a least-squares line must then
 gain more than 5% of the mean, and more than twice its standard error, which allows for the sawtooth of compactions.
 A run of less than ten minutes is still warming up.
+
+With --rate-of, it measures only the rate of one writer with batches of 100, on each named store in turn. The first
+fifth of the run is not counted, so `--seconds 300` gives the rate of minutes two to five. Every store has three
+replicas, and acknowledges a write once two have synced it.
 """
 
 from __future__ import annotations
@@ -28,13 +32,12 @@ import uvloop
 import kvclient
 from kvclient import Kv, KvError
 from kvnode.config import StoreConfig
-from scripts.benchmarks import load, steady_state_chart
+from scripts.benchmarks import load, other_stores, steady_state_chart, sustained_rate
 from scripts.benchmarks.cluster import BenchCluster, running
-from scripts.benchmarks.command import Report, number, options, path, saved
+from scripts.benchmarks.command import Report, UsageError, number, options, path, saved, some_of
 from scripts.benchmarks.common import machine, progress, quantile_ms
 
-TTL_S = 5
-GRACE_S = 60
+STORE = StoreConfig("default", replicas=3, gc_grace_s=60)
 SAMPLES = 90
 READS_PER_S = 200
 JOBS_PER_S = 20
@@ -47,6 +50,8 @@ _FIXED_KEYS = list(load.key_names(100))
 OPTIONS = options(
     "concurrency value-bytes",
     seconds=number(1800.0, "length of the run", least=0.5),
+    ttl=number(5, "seconds after which a key expires, or 0 for never", least=0),
+    rate_of=some_of(sustained_rate.STORES) | {"default": ()},
     chart=path("write an SVG chart"),
     beside=saved("the --json output of another release, to show in the chart"),
 )
@@ -65,7 +70,8 @@ def trend(values: Sequence[float]) -> tuple[float, bool]:
 class _Workload:
     """The calls of the benchmark, and their results since the last sample."""
 
-    def __init__(self, value_bytes: int) -> None:
+    def __init__(self, value_bytes: int, ttl_s: int | None) -> None:
+        self._ttl_s = ttl_s
         self.value = random.randbytes(value_bytes)
         self.written = self.rejected = 0
         self.others = load.OpenLoop(KvError, tick_s=0.002)
@@ -76,7 +82,7 @@ class _Workload:
         """Write expiring keys until the run is over."""
         while not self.is_over:
             try:
-                await kv.put(f"session/{random.getrandbits(64):016x}", self.value, ttl=TTL_S)
+                await kv.put(sustained_rate.new_key(), self.value, ttl=self._ttl_s)
                 self.written += 1
             except KvError:
                 self.rejected += 1
@@ -119,7 +125,7 @@ async def _sample(cluster: BenchCluster, kv: Kv, workload: _Workload, seconds: f
 
 async def measure(arguments: argparse.Namespace, cluster: BenchCluster) -> list[dict[str, float]]:
     """Return the samples of one run."""
-    workload = _Workload(arguments.value_bytes)
+    workload = _Workload(arguments.value_bytes, arguments.ttl or None)
     samples: list[dict[str, float]] = []
     async with cluster.connect() as writer, cluster.connect() as other, asyncio.TaskGroup() as group:
         await other.put_many(dict.fromkeys(_FIXED_KEYS, workload.value), raise_errors=True)
@@ -135,9 +141,29 @@ async def measure(arguments: argparse.Namespace, cluster: BenchCluster) -> list[
     return samples
 
 
+def _compare_rates(arguments: argparse.Namespace) -> Report:
+    if arguments.chart or arguments.beside:
+        raise UsageError("--rate-of draws no chart; leave out --chart and --beside")
+    if "redis" in arguments.rate_of and (missing := other_stores.PEERS["redis"].missing()):
+        raise UsageError(missing)
+    stores = {}
+    rows = []
+    for name in arguments.rate_of:
+        rates, rejected = uvloop.run(
+            sustained_rate.measure(name, STORE, arguments.ttl or None, arguments.value_bytes, arguments.seconds)
+        )
+        sustained = statistics.fmean(rates[1:])
+        stores[name] = {"keys_per_s": sustained, "periods": rates, "rejected": rejected}
+        rows.append((name, f"{sustained:,.0f}", " ".join(f"{rate:,.0f}" for rate in rates), f"{rejected:,}"))
+    document = {"version": kvclient.__version__, "machine": machine(), "ttl_s": arguments.ttl, "stores": stores}
+    return Report(document, ("store", "sustained keys/s", "in each fifth", "rejected"), rows)
+
+
 def run(arguments: argparse.Namespace) -> Report:
     """Run the benchmark."""
-    with running(3, StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)) as cluster:
+    if arguments.rate_of:
+        return _compare_rates(arguments)
+    with running(3, STORE) as cluster:
         samples = uvloop.run(measure(arguments, cluster))
     last_third, rows = {}, []
     for name in ("writes_per_s", *MUST_NOT_RISE):

@@ -119,6 +119,20 @@ def test_a_brief_run_prints_its_table(command):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("store", "ttl"), [("sqlite", "0"), ("sqlite", "2"), ("redis", "2")])
+def test_a_brief_run_measures_the_sustained_rate(store, ttl):
+    if store == "redis":
+        pytest.importorskip("redis", reason="needs .ci/requirements.lock")
+        if not shutil.which("redis-server"):
+            pytest.skip("needs redis-server")
+    report = steady_state.run(bench.parse(["steady-state", "--rate-of", store, "--ttl", ttl, "--seconds", "0.5"]))
+    figures = report.document["stores"][store]
+    assert figures["keys_per_s"] == pytest.approx(sum(figures["periods"][1:]) / 4)
+    assert figures["keys_per_s"] > 0
+    assert figures["rejected"] == 0
+
+
+@pytest.mark.slow
 def test_a_brief_run_measures_every_call_on_many_keys():
     shorten = "many_keys.WORKLOADS.update({k: v._replace(rest_s=0) for k, v in many_keys.WORKLOADS.items()})"
     program = PROGRAM.format(module="many_keys", statements=shorten)
