@@ -51,6 +51,8 @@ Each delete in the range allows the walker to read `_ROWS_PER_DELETE` more rows.
 deletes to form a run that scans would skip.
 """
 _GATHER_S: Final = 2.0
+_SCATTERED_S: Final = 60.0
+"""How long a partition's deletes are gathered after a search that could not cover them with its allowance of rows."""
 _FIRST_S: Final = 2.0
 _ALL: Final = 1 << 40
 _END: Final = b"\xff\xff"
@@ -115,6 +117,10 @@ class _Walk:
         known.rows = min(known.rows + rows, _ALL)
         if not is_listed and known.rows >= _ROWS_MIN:
             insort(self._order, (known.due_s, prefix))
+
+    def postpone(self, prefix: bytes, until_s: float) -> None:
+        """Make the ranges that are added to a partition from now on wait until `until_s`."""
+        self._earliest_s[prefix] = until_s
 
     def due(self, now_s: float) -> _Range | None:
         """Return the key range that the background scan should read now, or None if it should wait."""
@@ -206,6 +212,9 @@ class RowWalker:
             walk.current = None
             if walk is self._whole:
                 walk.add(b"", _END, now_s + self._pause_s * (0.9 + 0.2 * self._rng.random()), _ALL)
+            elif not is_end:
+                # The deletes are scattered, as those of sessions are. Each search would read the same first rows.
+                walk.postpone(due.start[:2], now_s + _SCATTERED_S)
         work = self._deliver(walk.listeners, rows, now_s) if walk.listeners else deleted
         if not is_idle and work < _YIELD_MIN * len(rows):
             walk.rests_until_s = now_s + REST_S * cost / ROWS

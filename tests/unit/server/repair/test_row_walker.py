@@ -165,6 +165,18 @@ def test_the_next_range_is_found_without_a_search_of_all_partitions(monkeypatch:
     assert 0 < len(accesses) < 64 * 256
 
 
+@pytest.mark.parametrize("is_scattered", [False, True])
+def test_only_scattered_deletes_postpone_the_next_search_for_runs(is_scattered: bool) -> None:
+    bench = Bench(400, partitions=1).after_first_walk()
+    bench.delete(bench.keys[:200:20] if is_scattered else bench.keys[:10])
+    bench.run(3.0)
+    bench.delete(bench.keys[300:])
+    bench.run(3.0)
+    assert (bench.keys[300] in bench.in_gaps()) is not is_scattered
+    bench.run(60.0)
+    assert bench.in_gaps()[-100:] == bench.keys[300:]
+
+
 def test_a_partition_is_not_read_again_at_once() -> None:
     bench = Bench(3).after_first_walk()
     for _ in range(round(1.5 * INTERVAL_S)):
