@@ -59,7 +59,12 @@ _QUIET_S: Final = 1.0
 _RETRY_S: Final = 10.0
 """Average delay before a purge is retried after it could not proceed, for example because a replica was down."""
 _GATHER_S: Final = 0.25
-"""The granularity of tombstones' due times. They are rounded up so that purges share messages and disk syncs (R149)."""
+"""The granularity of due times. They are rounded up so that keys share their messages and disk syncs (R149)."""
+_REVISIT_S_MAX: Final = 30.0
+"""Tombstones that wait on disk are read again after half of `gc_grace` at the earliest, or else after this time.
+
+In a stream of deletes, some tombstone is always about to be due, and each walk reads all the others too.
+"""
 _LATE_S: Final = 1.0
 """A step that starts this long after it was due shows that the purge is behind."""
 _BATCH_ROUNDS: Final = 64
@@ -213,7 +218,8 @@ class Purge:
     @property
     def _is_full(self) -> bool:
         """Whether due keys must wait on disk. Tombstones that are paused do not keep the row walk from the values."""
-        has_many_tombstones = len(self._due) >= max(1, self._keys_max // 2) and not self._defers_tombstones
+        # The walk stops short of the queue's limit, or each new tombstone would be dropped and need another walk.
+        has_many_tombstones = len(self._due) >= max(1, 3 * self._keys_max // 8) and not self._defers_tombstones
         return has_many_tombstones or self._room < min(ROWS, self._keys_max // 4)
 
     @property
@@ -369,7 +375,7 @@ class Purge:
             if not due or due[0][0] > now_s or must_wait:
                 break
             is_late = due[0][0] < now_s - _LATE_S or self._is_full
-            self._check(heapq.heappop(due)[1], may_purge=may_purge, is_late=is_late)
+            self._check(heapq.heappop(due)[1], may_purge=may_purge, is_late=is_late, is_value=is_value)
             checked += 1
             if self._registers.loads.is_full:  # more large rows would delay the group commit (R192)
                 break
@@ -378,7 +384,7 @@ class Purge:
         rounds = max(self._running / _BATCH_ROUNDS, min(1.0, self._running_bytes / self._running_bytes_max))
         pace.batches = (rounds + self._steps.running / _BATCH_ATTEMPTS) / batches
 
-    def _check(self, key: bytes, *, may_purge: bool, is_late: bool) -> None:
+    def _check(self, key: bytes, *, may_purge: bool, is_late: bool, is_value: bool) -> None:
         """Start the next step of a key that is due, or else postpone or forget the key."""
         placement = self._view.of_key(key)
         if not may_coordinate(self._view, placement):  # the key's new primary purges it
@@ -393,6 +399,8 @@ class Purge:
             and not _may_be_last_copy(placement, self._registers.known(key))
         )
         is_purgeable = may_purge and missing < 0 and not is_left_to_primary
+        if is_purgeable and not is_value:
+            self._registers.get(key)  # caches the row, which the local replica would otherwise read a second time
         if is_purgeable or _holds_value(self._registers.known(key)):  # it may have been overwritten
             running = self._running + self._steps.running
             self._begin(key, placement)
@@ -415,29 +423,28 @@ class Purge:
         missing = placement.members & ~self._peers.responsive
         return (missing & -missing).bit_length() - 1
 
-    def _wait(self, key: bytes, due_s: float) -> None:
-        heapq.heappush(self._due, (ceil(due_s / _GATHER_S) * _GATHER_S, key))
-
     def _schedule(self, key: bytes, wait_s: float, *, holds_value: bool) -> None:
         """Schedule the next check of `key` in `wait_s` seconds.
 
         If the wait is long or too many keys are tracked, the key is dropped from memory. A background scan of the rows
         then finds it again.
         """
-        due_s = self._clock.monotonic_s() + wait_s
+        now_s = self._clock.monotonic_s()
         wait_ms = wait_s * 1000
-        queued = len(self._due_values if holds_value else self._due)
+        queue = self._due_values if holds_value else self._due
+        queued = len(queue)
         if wait_s > _QUIET_S:  # keys that only wait must leave room for those that are due
             is_kept = wait_ms <= max(_SOON_MS, self._scan_pause_ms) and queued < self._keys_max // 4
         else:
             is_kept = len(self._known) <= self._keys_max and (holds_value or queued < self._keys_max // 2)
-        if not is_kept:
-            self._forget(key)
-            self._leave(key, due_s)
-        elif holds_value:
-            heapq.heappush(self._due_values, (due_s, key))
-        else:
-            self._wait(key, due_s)
+        if is_kept:
+            heapq.heappush(queue, (ceil((now_s + wait_s) / _GATHER_S) * _GATHER_S, key))
+            return
+        is_urgent = holds_value or wait_s <= _QUIET_S or not self._engine.writable
+        if not is_urgent:
+            wait_s = max(wait_s, min(_REVISIT_S_MAX, self._view.grace_ms(key) / 2000))
+        self._forget(key)
+        self._leave(key, now_s + wait_s)
 
     def _wait_ms(self, key: bytes, wait_ms: int, *, holds_value: bool = False) -> None:
         """Check `key` again after about `wait_ms`, and record that it is not waiting for any replica."""
@@ -508,7 +515,8 @@ class Purge:
     def _run_round(self, key: bytes, placement: Placement, identity: int, size_bytes: int) -> None:
         self._running += 1
         self._running_bytes += size_bytes
-        on_round = partial(self._on_round, key, placement, size_bytes, self._registers.known(key).committed_ballot)
+        before = self._registers.get(key).latest.committed_ballot  # the round needs the row in the cache anyway
+        on_round = partial(self._on_round, key, placement, size_bytes, before)
         if not self._strong.resolve(key, placement, identity, on_round):
             mark("purge-finds-key-busy")
             self._running -= 1

@@ -26,6 +26,7 @@ from kvnode.core.model.version import ballot_make, ballot_ms
 from kvnode.server import messages as m
 from kvnode.server.cluster.repair_budget import BYTES_PER_S
 from kvnode.server.repair import proposal_resolver
+from kvnode.server.repair.purge import Purge
 
 STEPS = [m.PURGE_ANCHOR, m.PURGE_SETTLE, m.PURGE_REMOVE]
 
@@ -175,7 +176,7 @@ def test_competing_primaries_purge_safely() -> None:
             purge = world.hosts[index].node.background.purge
             if world.row_key("k") not in purge._known:
                 purge._known.add(world.row_key("k"))
-                purge._wait(world.row_key("k"), world.scheduler.now_s)
+                purge._schedule(world.row_key("k"), 0.0, holds_value=False)
         world.run(10.0)
         assert world.read("k", c) is None
         world.invariants()
@@ -352,6 +353,36 @@ def test_row_walker_finds_keys_that_overflow_the_purge_queue() -> None:
     world.run(6 * GRACE_S)
     assert sum(tombstones(world, index)["overflowed"] for index in range(3)) > 0
     assert all(absent_everywhere(world, f"k{number}") for number in range(40))
+
+
+@pytest.mark.slow
+def test_values_that_expire_one_after_another_share_their_syncs() -> None:
+    world = World(1, store=StoreConfig("default", replicas=1))
+    for number in range(100):
+        world.put(f"k{number}", b"v", 0, ttl_ms=3000 + 20 * number)  # their outcomes keep the purge from going on
+    world.run(2.5)
+    engine = world.hosts[0].engine
+    before = engine.syncs
+    world.run(3.0)
+    assert all(world.register(0, f"k{number}").latest.committed.is_tombstone for number in range(100))
+    assert 0 < engine.syncs - before <= 25
+
+
+@pytest.mark.slow
+@pytest.mark.patches
+def test_a_stream_of_tombstones_on_disk_is_read_only_a_few_times(monkeypatch: pytest.MonkeyPatch) -> None:
+    reads = []
+    on_row = Purge.on_row
+    monkeypatch.setattr(Purge, "on_row", lambda self, key, state: reads.append(key) or on_row(self, key, state))
+    world = World(1, store=StoreConfig("default", replicas=1, gc_grace_s=60), limits=Limits(purge_keys_max=64))
+    names = (str(number)[::-1] for number in range(100_000))
+    in_one_partition = (name for name in names if world.row_key(name)[:2] == world.row_key("k")[:2])
+    for _ in range(150):
+        world.write(next(in_one_partition), None)
+        world.run(1.4)
+    world.run(100.0)
+    assert tombstones(world, 0)["purged"] == 150
+    assert 0 < len(reads) < 3 * 150
 
 
 @pytest.mark.slow
