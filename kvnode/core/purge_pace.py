@@ -33,6 +33,9 @@ _TIME_SHARE: Final = 1 / 8
 _REST_S_MAX: Final = 1.5
 """Less than `_BEHIND_S`, so that a late purge stays behind while it rests."""
 _SAVED_S_MAX: Final = 0.05
+_PRESSURE_S: Final = 20.0
+"""The time constant of the moving average behind `slows_writers`. It spans the pauses between two row walks."""
+_PRESSURE_REPORTED: Final = 0.2
 
 
 class Credit:
@@ -70,6 +73,8 @@ class PurgePace:
         self._deficit_max = STEPS_PER_KEY * keys_max
         self._now_s = self._behind_until_s = self._excused_until_s = now_s
         self._rest_s = -_SAVED_S_MAX
+        self._pressure = 0.0
+        """The recent share of the time at the second level of the pace. The third level sets it to 1."""
 
     def advance(self, now_s: float) -> None:
         """Account for the time since the last call."""
@@ -79,6 +84,11 @@ class PurgePace:
             self._deficit = max(0.0, self._deficit - self._deficit_max * elapsed_s / _DECAY_S)
         rest_s = self._rest_s + elapsed_s * (self.batches / _TIME_SHARE - 1.0)
         self._rest_s = min(_REST_S_MAX, max(-_SAVED_S_MAX, rest_s))
+        if self.admits(0):
+            pressure = 1.0 if self._may_hold and self.has_deficit else 0.0
+            self._pressure += (pressure - self._pressure) * min(1.0, elapsed_s / _PRESSURE_S)
+        else:
+            self._pressure = 1.0
 
     def on_new_key(self) -> None:
         """Count a key that a write has given to the purge while it is behind."""
@@ -109,7 +119,18 @@ class PurgePace:
         """Whether the purge has used up its share of the time."""
         return self._rest_s > 0.0 and not self.has_deficit
 
+    @property
+    def slows_writers(self) -> bool:
+        """Whether writers have recently been held, or have often had to share the node with a purge that cannot rest.
+
+        The second case matters because a writer that awaits each reply slows down before the deficit reaches its limit.
+        """
+        return self._pressure >= _PRESSURE_REPORTED
+
+    @property
+    def _may_hold(self) -> bool:
+        return self.is_behind and self._now_s >= self._excused_until_s
+
     def admits(self, keys: int) -> bool:
         """Return whether another write may start after `keys` keys that are not counted yet."""
-        may_hold = self.is_behind and self._now_s >= self._excused_until_s
-        return not may_hold or self._deficit + STEPS_PER_KEY * keys < self._deficit_max
+        return not self._may_hold or self._deficit + STEPS_PER_KEY * keys < self._deficit_max

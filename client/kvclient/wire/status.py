@@ -189,6 +189,8 @@ class TombstoneStatus(TypedDict, total=False):
     blocked: int
     waits_for: dict[str, int]
     overflowed: int
+    slows_writers: bool
+    """Whether keys have recently expired or been deleted faster than this node purged them. Absent before 0.11."""
 
 
 class TransactionStatus(TypedDict, total=False):

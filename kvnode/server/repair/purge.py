@@ -575,4 +575,5 @@ class Purge:
             "blocked": len(self._blocked),
             "waits_for": waits_for,
             "overflowed": self.overflowed,
+            "slows_writers": self._pace.slows_writers,
         }

@@ -509,6 +509,16 @@ def unprotected_clients(nodes: Sequence[NodeStatus]) -> Iterator[str]:
         )
 
 
+def slow_purge(nodes: Sequence[NodeStatus]) -> Iterator[str]:
+    """Yield a notice if the purge slows writers. It is not among the `problems`, because backpressure is no fault."""
+    if names := [str(node["node"]) for node in nodes if node.get("tombstones", {}).get("slows_writers")]:
+        where = ", ".join(names) if len(names) <= _NAMED_MAX else counted(len(names), "node")
+        yield (
+            f"writers wait for the purge of expired and deleted keys on {where}: create fewer such keys, or reuse keys"
+            " before they expire; if you have lowered purge_keys_max, restore its default"
+        )
+
+
 def _old_clients(nodes: Sequence[NodeStatus]) -> Iterator[str]:
     if addresses := sorted({address for node in nodes for address in node.get("clients_without_tags", ())}):
         yield (

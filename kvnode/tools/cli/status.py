@@ -143,6 +143,7 @@ class ClusterStatus:
         self.is_settled = diagnosis.is_settled(table, nodes) and not is_rebuilding
         self._summary = [*self._problems] or ([diagnosis.healthy_summary(table, nodes)] if table else [])
         self._delays = delays
+        self._summary += diagnosis.slow_purge(nodes)
         self._summary += _delay_lines(delays or ())
         self._summary += diagnosis.unprotected_clients(nodes)
         self._survival: dict[str, object] = {}

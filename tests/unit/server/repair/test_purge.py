@@ -93,6 +93,7 @@ def test_live_key_is_not_purged() -> None:
         "blocked": 0,
         "waits_for": {},
         "overflowed": 0,
+        "slows_writers": False,
     }
 
 

@@ -35,6 +35,31 @@ def test_a_late_purge_rests_unless_writers_are_ahead(new_keys: int, share: float
     assert worked == pytest.approx(share, abs=0.01)
 
 
+@pytest.mark.parametrize(
+    ("new_keys", "seconds", "is_excused", "is_reported"),
+    [
+        pytest.param(KEYS_MAX, 1, False, True, id="held writers"),
+        pytest.param(1, 20, False, True, id="a lasting deficit below the limit"),
+        pytest.param(1, 2, False, False, id="a brief deficit"),
+        pytest.param(0, 20, False, False, id="a mass expiry without writers"),
+        pytest.param(KEYS_MAX, 20, True, False, id="a missing replica"),
+    ],
+)
+def test_the_pace_reports_that_it_slows_writers(
+    new_keys: int, seconds: int, is_excused: bool, is_reported: bool
+) -> None:
+    pace = PurgePace(KEYS_MAX, 0.0)
+    for second in range(seconds):
+        fall_behind(pace, new_keys, float(second))
+        if is_excused:
+            pace.excuse()
+    pace.advance(float(seconds))
+    assert pace.slows_writers is is_reported
+    for second in range(40):
+        pace.advance(float(seconds + second))
+    assert not pace.slows_writers
+
+
 def closed_gate(**store: object) -> tuple[World, int]:
     """Return a world in which the primary of "k" holds writers, and that node. The key "lease" has a TTL."""
     limits = Limits(purge_keys_max=KEYS_MAX, requests_in_flight_max=32, outbox_bytes_max=1 << 20)

@@ -53,6 +53,20 @@ def problems(nodes: list[dict[str, Any]], made: Table | None = None, *, is_local
     return diagnosis.problems(made or table(len(nodes)), nodes, is_local=is_local)
 
 
+@pytest.mark.parametrize("states", [{}, {"n3": "down"}])
+def test_a_slow_purge_adds_a_notice_and_changes_no_verdict(states: dict[str, str]) -> None:
+    nodes = cluster(**states)
+    nodes[1]["tombstones"] = {"waiting": 9000}  # as release 0.10 reports it
+    before = ClusterStatus("c", nodes, table(), None)
+    nodes[0]["tombstones"] = {"slows_writers": True}
+    after = ClusterStatus("c", nodes, table(), None)
+    assert "purge" not in before.text(wide=False)
+    assert "writers wait for the purge of expired and deleted keys on n1:" in after.text(wide=False)
+    assert after.text(wide=False).splitlines()[0] == before.text(wide=False).splitlines()[0]
+    assert (after.is_up, after.is_settled) == (before.is_up, before.is_settled)
+    assert json.loads(after.as_json())["problems"] == json.loads(before.as_json())["problems"]
+
+
 def test_a_healthy_cluster_reports_its_fault_tolerance() -> None:
     assert problems(cluster()) == []
     assert (
