@@ -65,6 +65,8 @@ _REVISIT_S_MAX: Final = 30.0
 
 In a stream of deletes, some tombstone is always about to be due, and each walk reads all the others too.
 """
+_SMALL_QUEUE_KEYS: Final = 6144
+"""The row walk may fill a queue of up to this many tombstones completely, because its size limits the purge's rate."""
 _LATE_S: Final = 1.0
 """A step that starts this long after it was due shows that the purge is behind."""
 _BATCH_ROUNDS: Final = 64
@@ -219,7 +221,8 @@ class Purge:
     def _is_full(self) -> bool:
         """Whether due keys must wait on disk. Tombstones that are paused do not keep the row walk from the values."""
         # The walk stops short of the queue's limit, or each new tombstone would be dropped and need another walk.
-        has_many_tombstones = len(self._due) >= max(1, 3 * self._keys_max // 8) and not self._defers_tombstones
+        walked_max = max(1, 3 * self._keys_max // 8, min(self._keys_max // 2, _SMALL_QUEUE_KEYS))
+        has_many_tombstones = len(self._due) >= walked_max and not self._defers_tombstones
         return has_many_tombstones or self._room < min(ROWS, self._keys_max // 4)
 
     @property
