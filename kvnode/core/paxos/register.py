@@ -587,13 +587,33 @@ def make_digest(state: KeyState, floor: Ballot) -> bytes:
     if state.overlay:
         flags |= _OVERLAY | entry_flags(state.overlay) << _ENTRY_SHIFT
         digest.write(entry_version(state.overlay))
-    if floor and not flags & (_ACCEPTED | _COMMITTED):
-        flags |= _FLOOR
-        digest.write(floor)
     if has_write_intent(state):
         flags |= _LOCKED
     digest[0] = flags
+    return digest_with_floor(digest.getvalue(), floor)
+
+
+def digest_with_floor(encoded: bytes, floor: Ballot) -> bytes:
+    """Add the purge floor to a digest that has none. Only a key without a Paxos record reports it (R36)."""
+    if not floor or encoded[0] & (_ACCEPTED | _COMMITTED):
+        return encoded
+    digest = BytesWriter()
+    digest.write(encoded)
+    digest.write(floor)
+    digest[0] = encoded[0] | _FLOOR
     return digest.getvalue()
+
+
+def digests_differ_only_in_floor(local: bytes, other: bytes) -> bool:
+    """Return whether two encoded digests show the same state of a key, whatever their purge floors."""
+    if not other or local[0] | _FLOOR != other[0] | _FLOOR:
+        return False
+    end = _floor_at(local)
+    return end == _floor_at(other) and local[1:end] == other[1:end]
+
+
+def _floor_at(encoded: bytes) -> int:
+    return len(encoded) - (BALLOT_BYTES if encoded[0] & _FLOOR else 0)
 
 
 def digests_agree(local: bytes, other: bytes) -> bool:

@@ -26,7 +26,13 @@ from kvnode.core.model.dedup import has_write_intent
 from kvnode.core.model.operation import read_operation
 from kvnode.core.model.record import expiry_ms
 from kvnode.core.paxos.quorum_read import Evidence, FastRead
-from kvnode.core.paxos.register import Digest, digest_greatest, digests_agree, exposed_body
+from kvnode.core.paxos.register import (
+    Digest,
+    digest_greatest,
+    digests_agree,
+    digests_differ_only_in_floor,
+    exposed_body,
+)
 from kvnode.core.read_quorum import covers
 from kvnode.server import messages as m
 from kvnode.server.cluster.batching import Item, KeyRpc
@@ -203,6 +209,8 @@ class OptimisticReads:
             return True
         if read.is_strong:
             return self._proves_current(read, index, digest)
+        if digests_differ_only_in_floor(read.digest, digest):  # another key of the partition has been purged
+            return True
         # One lagging replica must not make the client repeat a whole `GetMany` key by key.
         if read.is_optional and covers(read.digest, digest, not placement.is_crdt):
             self._answer_if_quorum(read, read.replied | 1 << index)

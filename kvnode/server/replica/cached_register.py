@@ -27,12 +27,23 @@ For a large state, it can be cheaper to write only a change than to rewrite the 
 class CachedRegister(Register):
     """A key's Paxos state in the replica's cache, with the fields that eviction and write-back need."""
 
-    __slots__ = ("dirty_s", "is_dirty", "is_listed", "is_used", "key", "needs_recovery", "size_bytes")
+    __slots__ = (
+        "dirty_s",
+        "is_dirty",
+        "is_listed",
+        "is_on_probation",
+        "is_used",
+        "key",
+        "needs_recovery",
+        "size_bytes",
+    )
 
     def __init__(self, key: bytes, key_state: KeyState, promised: Ballot, floor: Ballot) -> None:
         Register.__init__(self, key_state, promised, floor)
         self.key = key
         self.is_used = False
+        self.is_on_probation = False
+        """True while the key is in `Probation` instead of the cache's eviction order."""
         self.is_dirty = False
         """True while the register has a commit that has not been written to disk."""
         self.is_listed = False

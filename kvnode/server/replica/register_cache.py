@@ -15,6 +15,9 @@ neither:
 
 Bulk repair bypasses the cache for keys that are new to this node (R142). Their state is kept aside as *arriving* until
 it is durable, and a lookup in that time moves it into the cache.
+
+Once the cache is nearly full, a small row that another node reads enters it only on `Probation`. Unless this node then
+uses the key too, it keeps only the digest, in a `DigestCache` of up to a quarter of `register_bytes_max` (R251).
 """
 
 from __future__ import annotations
@@ -32,12 +35,14 @@ from kvnode.config import Limits
 from kvnode.core.marks import mark
 from kvnode.core.model.dedup import has_txn_state
 from kvnode.core.model.record import EMPTY_KEY_STATE, NO_ENTRY, Entry, KeyState, Record
-from kvnode.core.paxos.register import Register, Verdict, make_digest
+from kvnode.core.paxos.register import Register, Verdict, digest_with_floor, make_digest
 from kvnode.server.messages import MessageError
 from kvnode.server.replica.cached_register import MISSED, CachedRegister, memory_bytes
 from kvnode.server.replica.deltas import Deltas
+from kvnode.server.replica.digest_cache import DigestCache
 from kvnode.server.replica.gaps import Gaps
 from kvnode.server.replica.load_meter import COUNTED_BYTES_MIN, LoadMeter, load_bytes_max
+from kvnode.server.replica.probation import Probation
 from kvnode.server.replica.purge_floors import load_floors, save_floor
 from kvnode.server.replica.removals import Removals
 from kvnode.server.replica.row_scans import RowScans
@@ -57,11 +62,8 @@ _EVICT_STEPS_MAX: Final = 8
 The limit keeps a request from scanning the whole cache. As a result, the cache may briefly exceed its size limits.
 After a large row has entered, more entries are examined, in proportion to its size.
 """
-_ADMIT_EVERY: Final = 8
-"""A full cache admits only one in this many of the uncached keys that other nodes read.
-
-A key that is read often still enters the cache soon, and a key that is read once rarely evicts another.
-"""
+_NEARLY_FULL: Final = 0.875
+"""From this part of either limit on, the cache counts as full. Eviction keeps it just below the limit itself."""
 _UNWRITTEN_MAX: Final = 16_384
 """Maximum number of commits that are only in memory. A shutdown has to write one row for each."""
 _UNWRITTEN_LARGE_MAX: Final = 512
@@ -138,7 +140,9 @@ class Registers:
         self._clock_order: deque[bytes] = deque()
         """The cached keys in the order in which eviction examines them. Dropped keys are removed lazily."""
         self._dropped = 0
-        self._passed_over = 0
+        self._unwritten_drops = 0
+        self._probation = Probation(limits)
+        self._digests = DigestCache(limits.register_bytes_max // 4)
         self._total_bytes = 0
         self._unexamined_bytes = 0
         """How many bytes of cache entries the next eviction may examine to make room for large rows."""
@@ -247,7 +251,7 @@ class Registers:
                 if at and self.loads.is_full:
                     return at
                 if self.is_row_key(key) and (row := self._stored(key)) is not EMPTY_KEY_STATE:
-                    self._admit(CachedRegister(key, row, self._base_promise(key), self._floor(key)))
+                    self._admit_row(key, row)
         return len(keys)
 
     def _load(self, key: bytes) -> CachedRegister:
@@ -260,7 +264,10 @@ class Registers:
             register.promised = self._base_promise(key)
             register.floor = self._floor(key)
             return self._admit(register)
-        return self._admit(CachedRegister(key, self._stored(key), self._base_promise(key), self._floor(key)))
+        return self._admit_row(key, self._stored(key))
+
+    def _admit_row(self, key: bytes, row: KeyState) -> CachedRegister:
+        return self._admit(CachedRegister(key, row, self._base_promise(key), self._floor(key)))
 
     def _base_promise(self, key: bytes) -> Ballot:
         """Return the minimum promise for `key` when it is loaded from disk.
@@ -275,6 +282,7 @@ class Registers:
 
     def _admit(self, register: CachedRegister) -> CachedRegister:
         key = register.key
+        self._digests.forget(key)
         # A peer may still hold a write of this key that this node has missed (R113).
         if self.awaited:
             register.needs_recovery = MISSED
@@ -313,7 +321,7 @@ class Registers:
             return None
         row = None if self._vacant_first <= key <= self._vacant_last else self._read(key)
         if row is not None:
-            self._admit(CachedRegister(key, row, self._base_promise(key), self._floor(key)))  # the caller needs it next
+            self._admit_row(key, row)  # the caller needs it next
             return None
         return CachedRegister(key, EMPTY_KEY_STATE, NO_BALLOT, self._floor(key))
 
@@ -327,6 +335,7 @@ class Registers:
         register.pins = 1
         register.size_bytes = memory_bytes(key_state)
         self._arriving[key] = register
+        self._digests.forget(key)
         if self.gaps.count:
             self.gaps.on_put(key, key_state)
         self._groups.put(key, key_state, sync=True, callback=_Arrival(self._arriving, register))
@@ -417,12 +426,42 @@ class Registers:
 
         Raises DamagedRow, or MessageError for an invalid key.
         """
-        # If every key that a peer reads once were admitted, it would evict a key that is in use.
-        if len(self._cache) >= self._registers_max and key not in self._cache and self.is_row_key(key):
-            self._passed_over = (self._passed_over + 1) % _ADMIT_EVERY
-            if self._passed_over and key not in self._arriving:
-                return make_digest(self._stored(key), self.floors.get(key[:2], NO_BALLOT))
-        return self.digest(self.get(key))
+        digest = self._digests.get(key)
+        if digest is not None:
+            return digest_with_floor(digest, self._floor(key))
+        register = self.peek(key)
+        if register is None:
+            if self._unwritten_drops and self.is_row_key(key):  # the disk may still return a dropped row
+                return make_digest(self._stored(key), self._floor(key))
+            register = self._load_for_peer(key)
+        elif register.size_bytes >= COUNTED_BYTES_MIN:  # a small row is left to make way for its digest
+            register.is_used = True
+        return self.digest(register)
+
+    def _load_for_peer(self, key: bytes) -> CachedRegister:
+        register = self._load(key)
+        if register.size_bytes < COUNTED_BYTES_MIN and self._is_nearly_full():
+            self._clock_order.pop()  # `_load` has just appended the key
+            self._probation.add(register)
+            while self._probation.is_overfull:
+                for oldest in self._probation.oldest():
+                    self._end_probation(oldest)
+        return register
+
+    def _is_nearly_full(self) -> bool:
+        if len(self._cache) >= _NEARLY_FULL * self._registers_max:
+            return True
+        return self._total_bytes + self._digests.size_bytes >= _NEARLY_FULL * self._register_bytes_max
+
+    def _end_probation(self, register: CachedRegister) -> None:
+        """Keep the register if this node has used it, and otherwise only its digest."""
+        self._probation.remove(register)
+        if register.pins or register.is_used or register.is_dirty:
+            self._clock_order.append(register.key)
+        else:
+            self._forget(register.key, register)
+            digest = make_digest(register.durable, NO_BALLOT) if register.floor else self.digest(register)
+            self._digests.add(register.key, digest)
 
     def on_put(self, register: CachedRegister) -> None:
         """Update the cache when a write of the register's row starts.
@@ -430,6 +469,8 @@ class Registers:
         The register is pinned against eviction and is no longer dirty, and its size is recalculated.
         """
         register.pins += 1
+        if register.is_on_probation:
+            self._end_probation(register)
         if self.deltas.held:
             self.deltas.supersede(register.key)
         if self.gaps.count:
@@ -504,20 +545,27 @@ class Registers:
         if register is not None:
             self._total_bytes -= register.size_bytes
             self._unlist(register)
+            if register.is_on_probation:
+                self._probation.remove(register)
             self._dropped += 1
             # Without evictions, nothing else would take the dropped keys out of the eviction order.
             if self._dropped > len(self._cache):
-                self._clock_order = deque(self._cache)
+                self._clock_order = deque([each.key for each in self._cache.values() if not each.is_on_probation])
                 self._dropped = 0
         if self._arriving:
             self._arriving.pop(key, None)
         self.undecided.forget(key)
         self.deltas.supersede(key)
         self.gaps.exclude(key)  # scans must not skip a kept write
+        self._digests.forget(key)
+        self._unwritten_drops += 1
         if kept:
-            self._engine.put(key, EMPTY_KEY_STATE._replace(overlay=kept), sync=False, callback=None)
+            self._engine.put(key, EMPTY_KEY_STATE._replace(overlay=kept), sync=False, callback=self._on_drop_written)
         else:
-            self._engine.remove(key, sync=False, callback=None)
+            self._engine.remove(key, sync=False, callback=self._on_drop_written)
+
+    def _on_drop_written(self) -> None:
+        self._unwritten_drops -= 1
 
     def remove(self, register: CachedRegister, callback: Callable[[], None]) -> None:
         """Remove the row of a purged key, and call `callback` once that is durable.
@@ -611,13 +659,14 @@ class Registers:
         steps = 0
         left_bytes = min(self._unexamined_bytes, self._register_bytes_max)
         self._unexamined_bytes = 0
+        bytes_max = self._register_bytes_max - self._digests.size_bytes
         while steps < _EVICT_STEPS_MAX or left_bytes > 0:
             steps += 1
-            if not cache or (len(cache) < self._registers_max and self._total_bytes <= self._register_bytes_max):
+            if (len(cache) < self._registers_max and self._total_bytes <= bytes_max) or not self._clock_order:
                 return
             key = self._clock_order.popleft()
             register = cache.get(key)
-            if register is None:
+            if register is None or register.is_on_probation:  # the key was dropped, and perhaps loaded again
                 continue
             left_bytes -= register.size_bytes
             # A pinned or dirty register has state that the disk lacks, so it could not be loaded again.
@@ -629,6 +678,7 @@ class Registers:
                     self._write_oldest(self._dirty, _WRITTEN_TOGETHER, _BYTES_TOGETHER)
             else:
                 self._forget(key, register)
+                self._digests.on_register_evicted()
 
     def _forget(self, key: bytes, register: CachedRegister) -> None:
         del self._cache[key]

@@ -3,12 +3,27 @@
 from __future__ import annotations
 
 import pytest
-from support.fixed_schedules import SENDING_S, catch, finished, put, read_local, settle, watch, write
+from support.fixed_schedules import (
+    SENDING_S,
+    Case,
+    both_ways,
+    catch,
+    claim,
+    finished,
+    put,
+    read_local,
+    settle,
+    watch,
+    write,
+)
 from support.world import Call, World, name_of
 
 from kvnode.config import StoreConfig
+from kvnode.core.marks import mark_counts
+from kvnode.core.model.version import ballot_make
 from kvnode.server import messages as m
 from kvnode.server.coordinator.eventual.read_fanout import LATE_REPLY_S
+from scripts.harness.simulator.mutants.digests import any_digest_with_the_same_fields_confirms
 
 STRONG, QUORUM = (1, 0), (0, 2)
 both_levels = pytest.mark.parametrize("level", [STRONG, QUORUM], ids=["strong", "quorum"])
@@ -82,6 +97,29 @@ def test_a_coordinator_that_is_behind_returns_the_newer_value(level) -> None:
     world = with_value()
     missed_put(world)
     assert finished(world, get(world, level), 0.5).value == b"new"
+
+
+def a_quorum_read_follows_two_eventual_puts() -> None:
+    world = World(3, is_repair_held=True)
+    write(world, b"old", 1, w=3)
+    missed_eventual_put(world)
+    claim(finished(world, get(world, QUORUM), 0.5).value == b"new", "a quorum read is stale")
+
+
+test_rule_holds, test_mutant_breaks_it = both_ways(
+    [Case("R238", a_quorum_read_follows_two_eventual_puts, any_digest_with_the_same_fields_confirms)]
+)
+
+
+def test_a_digest_with_another_purge_floor_confirms_a_quorum_read() -> None:
+    world = World(3)
+    write(world, b"value", 1, w=3)
+    for index in (1, 2):
+        register = world.register(index, "k")
+        register.floor, register.digest = ballot_make(index, 1, 1, 1), b""
+    before = mark_counts()
+    assert finished(world, get(world, QUORUM), 0.5).value == b"value"
+    assert "optimistic-read-falls-back" not in mark_counts() - before
 
 
 def test_a_strong_read_does_not_wait_for_an_earlier_read_of_its_key() -> None:

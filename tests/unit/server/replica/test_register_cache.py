@@ -48,7 +48,7 @@ def test_a_tiny_cache_loses_nothing() -> None:
     world.invariants()
 
 
-def test_a_full_cache_gives_peers_the_same_digests_and_admits_one_in_eight_of_their_keys() -> None:
+def test_a_full_cache_gives_peers_the_same_digests_and_keeps_only_their_latest_keys() -> None:
     world = small(4)
     for key in KEYS:
         put(world, key.encode(), 0, key)
@@ -61,15 +61,9 @@ def test_a_full_cache_gives_peers_the_same_digests_and_admits_one_in_eight_of_th
     assert len(rows) == len(KEYS)
     assert not any(map(registers.peek, rows))
     cold = [*rows, b"\0\0default\0absent"]
-    digests, admitted = [], 0
-    for key in cold:
-        digests.append(registers.digest_for_peer(key))
-        admitted += registers.peek(key) is not None
-    assert 0 < admitted <= len(cold) // 8 + 1
+    digests = [registers.digest_for_peer(key) for key in cold]
+    assert not any(map(registers.peek, cold[:-2]))
     assert digests == [registers.digest(registers.get(key)) for key in cold]
-    for _ in range(8):
-        registers.digest_for_peer(cold[0])
-    assert registers.peek(cold[0]) is not None
 
 
 def test_a_tiny_cache_stays_within_its_byte_limit() -> None:

@@ -1,0 +1,49 @@
+"""The cached keys that only other nodes have read so far, like the small queue of the S3-FIFO cache (R251).
+
+A replica cannot tell a quorum get from the version query that precedes a quorum put. It therefore keeps the register
+for a short time, so that the put does not read the row again. A register that is still unused after that time is
+replaced with its digest.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+from kvnode.config import Limits
+from kvnode.server.replica.cached_register import CachedRegister
+
+_COUNT_MAX: Final = 1024
+_PART: Final = 16
+"""Registers on probation take at most one in this many bytes of the cache, and this part of them leaves at once."""
+
+
+class Probation:
+    """A bounded first-in, first-out queue of registers. A register must be removed before its size changes."""
+
+    def __init__(self, limits: Limits) -> None:
+        self._count_max = min(_COUNT_MAX, limits.registers_max // 2)
+        self._bytes_max = limits.register_bytes_max // _PART
+        self._registers: dict[bytes, CachedRegister] = {}
+        self._size_bytes = 0
+
+    @property
+    def is_overfull(self) -> bool:
+        """Whether the caller must remove the `oldest` registers."""
+        return len(self._registers) > self._count_max or self._size_bytes > self._bytes_max
+
+    def oldest(self) -> list[CachedRegister]:
+        """Return some of the oldest registers."""
+        return list(islice(self._registers.values(), 1 + len(self._registers) // _PART))
+
+    def add(self, register: CachedRegister) -> None:
+        """Put a register on probation."""
+        register.is_on_probation = True
+        self._registers[register.key] = register
+        self._size_bytes += register.size_bytes
+
+    def remove(self, register: CachedRegister) -> None:
+        """End a register's probation."""
+        register.is_on_probation = False
+        del self._registers[register.key]
+        self._size_bytes -= register.size_bytes
