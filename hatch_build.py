@@ -49,6 +49,7 @@ COMPILED = (
     "client/kvclient/net/send_queue.py",
     "client/kvclient/net/threads.py",
     "client/kvclient/net/zone_router.py",
+    "client/kvclient/ops/listings/agreement.py",
     "client/kvclient/ops/listings/own_writes.py",
     "client/kvclient/ops/listings/scan_reader.py",
     "client/kvclient/ops/requests/batch.py",
@@ -82,6 +83,7 @@ COMPILED = (
     "kvnode/server/storage/log/writer.py",
     "kvnode/server/storage/logged_rows.py",
     "kvnode/server/storage/name_codec.py",
+    "kvnode/server/storage/name_listing.py",
     "kvnode/server/storage/log/pending_rows.py",
     "kvnode/server/storage/row_codec.py",
 )

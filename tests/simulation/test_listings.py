@@ -154,7 +154,7 @@ async def test_any_range_is_listed_alike_under_faults_and_a_transfer(world, kv):
             host = rng.choice([host for host in world.hosts if host.is_serving])
             prefix, after, before = (rng.choice(("", "", rng.choice(names)[:size])) for size in (1, 3, 3))
             options = m.SCAN_VALUES | rng.choice((0, m.SCAN_MARKS)) | rng.choice((0, m.SCAN_REVERSE))
-            options |= m.SCAN_SHARED_LIMIT * (step % 2)
+            options |= m.SCAN_SHARED_LIMIT * (step % 2) | m.SCAN_HEADERS * (step % 3 == 0)
             partitions = rng.sample(range(16), rng.choice((1, rng.randint(2, 16))))
             scan = m.Scan(0, "default", prefix, partitions, after, rng.choice((1, 5, 1000)), options, before)
             assert not index_check.difference(host.engine, host.node.registers, scan)

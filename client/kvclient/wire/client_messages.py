@@ -38,7 +38,7 @@ Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Each version a
 - 6 (release 0.3), 7 (0.4), 8 (0.5), 9 (0.6), 10 (0.7) and 11 (0.8): see the `MIN_VERSION_*` constants.
 - 12 (0.9): nodes refuse convertible requests.
 - 13 (0.10): nodes give a turn to a write that cannot be converted.
-- 14 (0.11): no new messages.
+- 14 (0.11): SCAN_CONFIRMING.
 """
 
 MIN_VERSION_MEMBERSHIP: Final = 3
@@ -84,6 +84,8 @@ MIN_VERSION_BITMAPS: Final = 9
 """First version in which nodes accept `Scan.bitmap` (R200)."""
 MIN_VERSION_SHARED_LIMIT: Final = 10
 """First version in which nodes honour SCAN_SHARED_LIMIT (R200)."""
+MIN_VERSION_CONFIRMING: Final = 14
+"""First version in which nodes honour SCAN_CONFIRMING (R253)."""
 MIN_VERSION_ANY_STORED_SIZE: Final = 11
 """First version in which clients receive stored values above the current `value_bytes_max` (R232)."""
 MIN_VERSION_OFFERS: Final = 11
@@ -301,6 +303,11 @@ UNDECIDED_MARK: Final = b"\xff" * 16
 """The bytes that precede a value in a scan's result if the key has a write still in progress.
 
 An encoded value starts with a ballot, and no ballot is this high, so the mark is unambiguous.
+"""
+SCAN_CONFIRMING: Final = 8192
+"""Scan option, with SCAN_HEADERS: the headers confirm another node's values (R253).
+
+The rows that the node has to load count towards the size of its page, so that it does not read far ahead of the values.
 """
 SCAN_COUNT: Final = 128
 """Scan option: count the keys instead of listing them, and reply with `Counted` (R107).

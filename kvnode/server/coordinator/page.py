@@ -3,7 +3,8 @@
 There are two ways to find the rows, which list the same keys:
 
 - The name index gives the keys in order, and each row is looked up (R198). This is abandoned if most of those keys are
-  deleted or in other partitions, or if they are many and all in one partition.
+  deleted or in other partitions, or if they are many and all in one partition. A scan without values skips the lookup
+  if the index holds the row's header (R252).
 - Otherwise a k-way merge reads the partitions, and records runs of tombstones (R96). Reading a partition costs a disk
   seek, so a cheaper test first skips those that have no row in the range.
 
@@ -23,7 +24,7 @@ from kvclient.wire.values import body_without_payload
 from kvnode.core.marks import mark
 from kvnode.core.merkle import FRAMING_BYTES
 from kvnode.core.model.crdt import dated
-from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState
+from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, expiry_ms
 from kvnode.server import messages as m
 from kvnode.server.replica.live_rows import RUN_MIN, LiveRows
 from kvnode.server.replica.load_meter import COUNTED_BYTES_MIN
@@ -71,6 +72,8 @@ class PageReader:
         self._with_marks = bool(options & m.SCAN_MARKS)
         self._with_sizes = bool(options & m.SCAN_SIZES)
         self._with_headers = bool(options & m.SCAN_HEADERS)
+        self._needs_payloads = self._with_values and (self._with_sizes or not self._with_headers)
+        self._is_confirming = bool(options & m.SCAN_CONFIRMING)
         self._reverse = bool(options & m.SCAN_REVERSE)
         self._store: bytes = scan.store.encode() + b"\0"
         self.rows: list[tuple[str, bytes]] = []
@@ -115,7 +118,8 @@ class PageReader:
             if allowance + 4 * _ROW_COST * len(self.rows) < 0:
                 self._expects_removals = examined >= RUN_MIN + 2 * len(self.rows)
                 return None
-            found = self._scans.keys_by_name(start, end, self._reverse, count)
+            headers: dict[bytes, bytes] | None = None if self._needs_payloads else {}
+            found = self._scans.keys_by_name(start, end, self._reverse, count, headers)
             if found is None:
                 self._expects_removals = True
                 return None
@@ -124,7 +128,7 @@ class PageReader:
                 return None
             wanted = rows_within(bitmap, keys)
             for key in wanted:
-                if more := self._add(key, EMPTY_KEY_STATE):
+                if more := self._add(key, EMPTY_KEY_STATE, headers.get(key, b"") if headers else b""):
                     return more
             allowance -= len(keys) + _ROW_COST * len(wanted)
             count = min(2 * count, _NAMES_MAX)
@@ -221,7 +225,7 @@ class PageReader:
         for row_key, stored in found:
             if self._heads_bytes >= HEADS_BYTES_MAX and self._pauses_at(row_key, stored):
                 return m.MORE_AFTER_CURSOR
-            if stored is not None and (more := self._add(row_key, stored)):
+            if stored is not None and (more := self._add(row_key, stored, b"")):
                 return more
         return m.NO_MORE
 
@@ -230,26 +234,34 @@ class PageReader:
         is_between_keys = row_key[2:] != self._store + self._reached if self._reached else stored is None
         return self._may_pause and is_between_keys and self._scans.unwritten() is not None
 
-    def _add(self, row_key: bytes, stored: KeyState) -> int:
-        """Examine the next row, and look it up if `stored` is empty. Return 0, or the code of a page that is full."""
+    def _add(self, row_key: bytes, stored: KeyState, header: bytes) -> int:
+        """Add the next key, whose `stored` row and `header` may be empty. Return 0, or the code of a full page."""
         if len(self.rows) == self._limit or self._size_bytes > _PAGE_BYTES:
             return m.MORE
         key = row_key[2 + len(self._store) :]
         if self._steps >= STEPS and key != self._reached:  # a key can have two rows after a change of `hash_tags`
             return m.MORE_AFTER_CURSOR
-        if stored is EMPTY_KEY_STATE:
-            stored = self._registers.durable(row_key)
-        self._steps += 1 + held_bytes(stored) // _STEP_BYTES
+        self._steps += 1
         self._reached = key
-        if self._scans.needs_recovery(row_key, stored):
-            self.unrecovered.append(row_key)
-        body = self._body(row_key, stored)
+        if header and self._scans.is_as_stored(row_key):
+            body = None if 0 < expiry_ms(header) <= self._now_ms else header
+        else:
+            body = self._examine(row_key, stored)
         if body is not None:
             if not self._with_values:
                 body = b""
             self.rows.append((key.decode(), body))
             self._size_bytes += len(key) + len(body)
         return 0
+
+    def _examine(self, row_key: bytes, stored: KeyState) -> bytes | None:
+        """Return the key's `_body`. Its row is looked up if `stored` is empty."""
+        if stored is EMPTY_KEY_STATE:
+            stored = self._registers.durable(row_key)
+        self._steps += held_bytes(stored) // _STEP_BYTES
+        if self._scans.needs_recovery(row_key, stored):
+            self.unrecovered.append(row_key)
+        return self._body(row_key, stored)
 
     def _body(self, row_key: bytes, stored: KeyState) -> bytes | None:
         """Return the key's value, metadata or size, whichever the scan requests, or None to omit the key.
@@ -265,7 +277,10 @@ class PageReader:
         if body and self._with_sizes:
             body = (len(row_key) + len(body) - FRAMING_BYTES).to_bytes(4, "big")
         elif body and self._with_headers:
-            body = body_without_payload(body)
+            header = body_without_payload(body)
+            if self._is_confirming:
+                self._size_bytes += len(body) - len(header)
+            body = header
         else:
             body = dated(body)
         if is_undecided:

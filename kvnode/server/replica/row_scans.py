@@ -11,9 +11,9 @@ from contextlib import closing
 from operator import itemgetter
 from typing import Final
 
-from kvclient.wire.values import EMPTY_CRDT, body_expires_ms, body_is_absent, body_tag
+from kvclient.wire.values import EMPTY_CRDT, body_is_absent, body_tag
 from kvnode.core.model.dedup import has_write_intent
-from kvnode.core.model.record import EMPTY_KEY_STATE, ENTRY_BODY_AT, KeyState
+from kvnode.core.model.record import EMPTY_KEY_STATE, ENTRY_BODY_AT, KeyState, expiry_ms
 from kvnode.core.paxos.register import visible_body
 from kvnode.server.replica.cached_register import CachedRegister
 from kvnode.server.replica.deltas import Deltas
@@ -85,6 +85,15 @@ class RowScans:
         register = self._cache.get(key)
         return bool(stored.accepted_ballot if register is None else register.needs_recovery)
 
+    def is_as_stored(self, key: bytes) -> bool:
+        """Return whether a key's row on disk is durable, and is all that this node knows of the key (R252)."""
+        register = self._cache.get(key)
+        if register is not None and (register.pins or register.is_dirty or register.needs_recovery):
+            return False
+        if self._arriving and key in self._arriving:
+            return False
+        return not self._deltas.held or key not in self._deltas.held
+
     def may_hide(self, key: bytes, stored: KeyState) -> bool:
         """Return whether a key may have an acknowledged write that this replica does not show to readers (R71).
 
@@ -104,7 +113,7 @@ class RowScans:
         """
         register = self._cache.get(key)
         body = visible_body(stored if register is None else register.durable)
-        if body_is_absent(body) or 0 < body_expires_ms(body) <= now_ms:
+        if body_is_absent(body) or 0 < expiry_ms(body) <= now_ms:
             return b""
         return body
 
@@ -124,14 +133,16 @@ class RowScans:
         return _with(scan, sorted(keys, reverse=reverse), reverse) if keys else scan
 
     def keys_by_name(
-        self, start: bytes, end: bytes, reverse: bool, count: int
+        self, start: bytes, end: bytes, reverse: bool, count: int, headers: dict[bytes, bytes] | None = None
     ) -> tuple[list[bytes], bytes, bytes] | None:
         """Return the next row keys of all partitions with start <= name < end, and the remaining range (R198).
 
         A name is a row key without its partition. Fewer than `count` keys come from the disk, and keys without a row
         are added as in `rows`. Return None if the name index cannot answer.
+
+        `headers` receives some of the rows' headers, each of which counts only if its key `is_as_stored`.
         """
-        keys = self._engine.keys_by_name(start, end, reverse, count)
+        keys = self._engine.keys_by_name(start, end, reverse, count, headers)
         if keys is None:
             return None
         rest_start = rest_end = end

@@ -130,11 +130,15 @@ class Engine(Protocol):
         Close the generator if you do not exhaust it. Raises DamagedRow if a row is corrupt.
         """
 
-    def keys_by_name(self, start: bytes, end: bytes, reverse: bool, count: int) -> list[bytes] | None:
+    def keys_by_name(
+        self, start: bytes, end: bytes, reverse: bool, count: int, headers: dict[bytes, bytes] | None = None
+    ) -> list[bytes] | None:
         """Return the first `count` row keys of all partitions with start <= name < end, by name or in reverse (R198).
 
         A name is a row key without its partition. The keys of recently removed rows may be included. The result is None
         if the name index is being built, meets many removed keys, or cannot answer with bounded work.
+
+        `headers` receives, by row key, the `value_header` of each of those rows for which the index has it (R252).
         """
 
     def may_have_rows(self, start: bytes, end: bytes) -> bool:

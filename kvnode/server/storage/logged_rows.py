@@ -33,6 +33,7 @@ from kvnode.server.storage.log.pending_rows import Item, PendingRows, overlay
 from kvnode.server.storage.log.records import CHECKPOINT_KEY, NO_CHECKPOINT, RESUMED_KEY, Checkpoint, Rows, record_at
 from kvnode.server.storage.log.writer import LogWriter
 from kvnode.server.storage.name_index import NameIndex
+from kvnode.server.storage.name_listing import NameListing
 from kvnode.server.storage.row_codec import decode, decode_content, with_checksum
 from kvnode.server.storage.snapshot import FrozenRows
 from kvnode.server.storage.worker import Worker
@@ -248,25 +249,26 @@ class LoggedRows:
             if newer is not None:
                 current.release(newer)
 
-    def keys_by_name(self, start: bytes, end: bytes, reverse: bool, count: int) -> list[bytes] | None:
+    def keys_by_name(
+        self, start: bytes, end: bytes, reverse: bool, count: int, headers: dict[bytes, bytes] | None = None
+    ) -> list[bytes] | None:
         """Return the first `count` row keys with start <= name < end, as `Engine.keys_by_name` does."""
         if not self.index.is_complete:
             return None
         start = name_codec.bound(start)
         end = name_codec.bound(end)
-        found = self._database.first_keys(start, end, reverse, count)
-        if found is None:
+        stored_headers: list[bytes] = []
+        entries = self._database.first_keys(start, end, reverse, count, None if headers is None else stored_headers)
+        if entries is None:
             return None
-        has_pending = False
+        listing = NameListing(entries, reverse, count, headers, stored_headers)
         for pending in (self._previous, self._current):
-            newer = pending.first_entries(start, end, reverse, count) if pending.rows else []
-            if newer is None:
+            logged = pending.first_entries(start, end, reverse, count) if pending.rows else []
+            if logged is None:
                 return None
-            if newer:
-                found = sorted(dict.fromkeys(found + newer), reverse=reverse)[:count]
-                has_pending = True
-        keys = name_codec.row_keys(found)
-        return None if has_pending and self._are_mostly_removed(keys) else keys
+            listing.add_logged(logged, pending.rows)
+        keys = listing.keys()
+        return None if listing.removals >= _REMOVED_MIN and self._are_mostly_removed(keys) else keys
 
     def _are_mostly_removed(self, keys: list[bytes]) -> bool:
         removed = 0

@@ -19,6 +19,7 @@ from kvnode.core.model.record import KeyState
 from kvnode.server.storage import name_codec, row_codec, row_delta
 from kvnode.server.storage.engine import Footprint
 from kvnode.server.storage.group_commit import Callback, Group, GroupCommitter
+from kvnode.server.storage.name_listing import NameListing
 from kvnode.server.storage.snapshot import Snapshot
 
 
@@ -33,13 +34,17 @@ class MemoryDisk:
         self.unsynced: list[dict[bytes, bytes | None]] = []
         """For each group written since the last sync, the previous rows by key. None means that there was no row."""
         self._entries: list[bytes] = []
+        self.headers: dict[bytes, bytes] = {}
+        """The value of each entry. Values of any size have a header here, so that tests reach them (R252)."""
         self._indexed: list[bytes] | None = None
         """The list `keys` if `_entries` follows it. A caller that replaces that list thereby discards the index."""
 
     def entries(self) -> list[bytes]:
         """Return the sorted entries of the name index, which is built on first use."""
         if self._indexed is not self.keys:
-            self._entries = sorted(name_codec.entries(self.keys))
+            intact = [(key, row_codec.intact_or_empty(key, self.rows[key])) for key in self.keys]
+            self.headers, _ = name_codec.changes(intact, 0)
+            self._entries = list(self.headers)
             self._indexed = self.keys
         return self._entries
 
@@ -63,18 +68,26 @@ class MemoryDisk:
         self.unsynced.clear()
 
     def _set(self, key: bytes, row: bytes | None) -> None:
-        entries = name_codec.entries([key]) if self._indexed is self.keys else []
+        if self._indexed is self.keys:
+            self._index(key, row)
         if row is None:
             if self.rows.pop(key, None) is not None:
                 self.keys.pop(bisect_left(self.keys, key))
-                for entry in entries:
-                    self._entries.pop(bisect_left(self._entries, entry))
             return
         if key not in self.rows:
             insort(self.keys, key)
-            for entry in entries:
-                insort(self._entries, entry)
         self.rows[key] = row
+
+    def _index(self, key: bytes, row: bytes | None) -> None:
+        # A simulated power failure can put a damaged row back.
+        written, removed = name_codec.changes([(key, row and row_codec.intact_or_empty(key, row))], 0)
+        for entry, header in written.items():
+            if entry not in self.headers:
+                insort(self._entries, entry)
+            self.headers[entry] = header
+        for entry in removed:
+            if self.headers.pop(entry, None) is not None:
+                self._entries.pop(bisect_left(self._entries, entry))
 
 
 class MemoryEngine:
@@ -128,13 +141,16 @@ class MemoryEngine:
         rows = self._snapshot(start, min(end, row_codec.META_PREFIX))
         return ((key, row_codec.decode(key, row)) for key, row in (reversed(rows) if reverse else rows))
 
-    def keys_by_name(self, start: bytes, end: bytes, reverse: bool, count: int) -> list[bytes] | None:
+    def keys_by_name(
+        self, start: bytes, end: bytes, reverse: bool, count: int, headers: dict[bytes, bytes] | None = None
+    ) -> list[bytes] | None:
         """Return the first `count` row keys with start <= name < end, by name or in reverse."""
         if not self.has_index:
             return None
         entries = self.disk.entries()
         found = entries[bisect_left(entries, name_codec.bound(start)) : bisect_left(entries, name_codec.bound(end))]
-        return name_codec.row_keys((found[::-1] if reverse else found)[:count])
+        found = (found[::-1] if reverse else found)[:count]
+        return NameListing(found, reverse, count, headers, [self.disk.headers[entry] for entry in found]).keys()
 
     def may_have_rows(self, start: bytes, end: bytes) -> bool:
         """Return whether there is a row with start <= key < end."""

@@ -1,18 +1,21 @@
-"""The keys of the name index, which orders a node's rows by name instead of by partition (R198).
+"""The entries of the name index, which orders a node's rows by name instead of by partition (R198).
 
-A *name* is a row key without its partition: a store, a zero byte and a key. An *entry* is a database key with an empty
-value:
+A *name* is a row key without its partition: a store, a zero byte and a key. An *entry* is a database key, whose value
+is empty or holds the header of the row's value (R252):
 
     entry    ff ff fe | name, with 00 ff for each zero byte | 00 | partition 2
+    header   version 44 | expires_at 8 | created_at 8 | tag 1
 
 The escape keeps a name before all longer ones that start with it. The partition is part of the entry, because a name
-can have rows in two partitions after a change of `hash_tags`. Earlier releases never read keys with this prefix.
+can have rows in two partitions after a change of `hash_tags`. Releases up to 0.5 never read keys with this prefix.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Final
+
+from kvnode.server.storage.row_codec import value_header
 
 PREFIX: Final = b"\xff\xff\xfe"
 END: Final = b"\xff\xff\xfe\xff"
@@ -33,16 +36,34 @@ def entries(keys: Iterable[bytes]) -> list[bytes]:
 
 def row_keys(found: list[bytes]) -> list[bytes]:
     """Return the row keys of the entries `found`."""
-    return [entry[-2:] + entry[3:-3].replace(b"\0\xff", b"\0") for entry in found]
+    return [row_key(entry) for entry in found]
 
 
-def changes(items: Iterable[tuple[bytes, bytes | None]]) -> tuple[list[bytes], list[bytes]]:
-    """Return the entries to add and to remove together with the rows `items`, in which None removes a row.
+def row_key(entry: bytes) -> bytes:
+    """Return the row key of an entry."""
+    return entry[-2:] + entry[3:-3].replace(b"\0\xff", b"\0")
 
-    No key may be both written and removed. The added entries are sorted, because RocksDB then inserts them faster.
+
+def changes(
+    items: Iterable[tuple[bytes, bytes | None]], headers_from_bytes: int | None
+) -> tuple[dict[bytes, bytes], list[bytes]]:
+    """Return the entries to write, with their values, and those to remove together with the rows `items`.
+
+    None removes a row, and no key may be both written and removed. `headers_from_bytes` is that of the database.
+    The written entries are sorted, because RocksDB then inserts them faster.
     """
-    written: list[bytes] = []
+    keys: list[bytes] = []
+    rows: list[bytes] = []
     removed: list[bytes] = []
     for key, row in items:
-        (removed if row is None else written).append(key)
-    return sorted(entries(written)), entries(removed)
+        if row is None:
+            removed.append(key)
+        elif key[0] != 0xFF:
+            keys.append(key)
+            rows.append(row)
+    unsorted = entries(keys)
+    written = dict.fromkeys(sorted(unsorted), b"")
+    if headers_from_bytes is not None:
+        for at, row in enumerate(rows):
+            written[unsorted[at]] = value_header(row, headers_from_bytes)
+    return written, entries(removed)

@@ -88,14 +88,16 @@ class NameIndex:
 
     def _missing(self) -> tuple[list[Item], bytes]:
         """Return the entries of the next rows, and the new cursor."""
-        keys: list[bytes] = []
+        rows: list[Item] = []
         size_bytes = 0
         with closing(self._database.scan(self._cursor, name_codec.ROWS_END)) as scan:
             for key, row in islice(scan, STEP_ROWS):
-                keys.append(key)
+                # A damaged row gets no header, so a scan reads the row and reports it (R46).
+                rows.append((key, row_codec.intact_or_empty(key, row or b"")))
                 if (size_bytes := size_bytes + len(row or b"")) >= _STEP_BYTES:
                     break
-        return [(entry, b"") for entry in name_codec.entries(keys)], keys[-1] + b"\0" if keys else _BUILT
+        entries, _ = name_codec.changes(rows, self._database.headers_from_bytes)
+        return list(entries.items()), rows[-1][0] + b"\0" if rows else _BUILT
 
 
 def _state(cycle: int, sequence: int, cursor: bytes) -> Item:

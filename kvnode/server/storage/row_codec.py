@@ -25,8 +25,9 @@ from typing import Final, NoReturn
 from crc32c import crc32c
 from librt.strings import BytesWriter
 
-from kvclient.wire.values import BALLOT_BYTES, Ballot
-from kvnode.core.model.record import NO_ENTRY, NO_RECORD, Entry, KeyState, Record
+from kvclient.wire.values import BALLOT_BYTES, BODY_HEADER_BYTES, TAG_JSON, VERSION_BYTES, Ballot
+from kvnode.core.model.dedup import ENTRY_BYTES
+from kvnode.core.model.record import ENTRY_BODY_AT, NO_ENTRY, NO_RECORD, Entry, KeyState, Record
 from kvnode.core.model.unsigned import read_u32, write_u32
 from kvnode.server.storage.errors import DamagedRow
 
@@ -91,6 +92,11 @@ def has_checksum(key: bytes, row: bytes) -> bool:
         return end >= 0 and _checksum(key, row[:end]) == read_u32(row, end)
     # Two CRCs are equal exactly if they are equal after the same further bytes, so the row needs no copy.
     return _checksum(key, row) == _crc32c(row[end:], read_u32(row, end))
+
+
+def intact_or_empty(key: bytes, row: bytes) -> bytes:
+    """Return `row` if it ends in the correct checksum, and otherwise empty bytes."""
+    return row if has_checksum(key, row) else b""
 
 
 def content(state: KeyState) -> bytes:
@@ -164,6 +170,44 @@ def decode_content(key: bytes, row: bytes, end: int) -> KeyState:
     anchored_ms = _ANCHOR.unpack_from(row, anchor_at)[0] if flags & _ANCHORED else 0
     is_settled = flags & _SETTLED != 0
     return KeyState(promised, accepted_ballot, accepted, committed_ballot, committed, overlay, is_settled, anchored_ms)
+
+
+def value_header(row: bytes, payload_bytes_min: int) -> bytes:
+    """Return the version, times and tag of the visible value in `row`, which ends in its checksum (R252).
+
+    The result is empty if the value has fewer than `payload_bytes_min` bytes, or if a scan needs more of the row: for a
+    proposal, a transaction, a tombstone or a CRDT.
+    """
+    if len(row) < _ROW_BYTES_MIN + BODY_HEADER_BYTES + payload_bytes_min:
+        return b""
+    start, end = _find_value(row, len(row) - _CRC_BYTES)
+    payload_at = start + BODY_HEADER_BYTES + 1
+    return row[start:payload_at] if end - payload_at >= payload_bytes_min else b""
+
+
+def _find_value(row: bytes, end: int) -> tuple[int, int]:
+    """Return where the body for `value_header` is in `row[:end]`, or an empty range. This decodes only the lengths."""
+    flags = row[1]
+    if row[0] != ROW_FORMAT or flags & ~(_PROMISED | _COMMITTED):  # The other flags mark a proposal or a tombstone.
+        return 0, 0
+    committed_bytes = read_u32(row, 10)
+    committed_dedup = read_u32(row, 14)
+    overlay_bytes = read_u32(row, 18)
+    start = _HEAD_BYTES + (BALLOT_BYTES if flags & _PROMISED else 0) + (BALLOT_BYTES if flags & _COMMITTED else 0)
+    stop = start + committed_bytes
+    overlay_at = stop + committed_dedup
+    has_transaction = committed_dedup % ENTRY_BYTES != 0
+    if has_transaction or overlay_at + overlay_bytes != end:
+        return 0, 0
+    if overlay_at < end:
+        body_at = overlay_at + ENTRY_BODY_AT
+        is_superseded = start < stop and row[body_at : body_at + VERSION_BYTES] <= row[start : start + VERSION_BYTES]
+        if is_superseded:
+            return 0, 0
+        start = body_at
+        stop = end
+    tag_at = start + BODY_HEADER_BYTES
+    return (start, stop) if tag_at < stop and row[tag_at] <= TAG_JSON else (0, 0)
 
 
 def _record(row: bytes, at: int, body_bytes: int, end: int) -> Record:

@@ -102,6 +102,8 @@ _SEQUENCE = b"\xff\xff\xff sequence"
 class SimDatabase:
     """A database with the interface of `Database`."""
 
+    headers_from_bytes = 0
+
     def __init__(self, disk: SimDisk, rows: dict[bytes, bytes]) -> None:
         self._disk = disk
         self.rows, self._flushed = rows, dict(rows)
@@ -115,9 +117,14 @@ class SimDatabase:
         """The number of keys that were ever written or removed."""
         return int(self.rows.get(_SEQUENCE, 0))
 
-    def first_keys(self, start: bytes, end: bytes, reverse: bool, count: int) -> list[bytes]:
-        """Return the first keys of a range."""
-        return [key for key, _ in self.scan(start, end, reverse)][:count]
+    def first_keys(
+        self, start: bytes, end: bytes, reverse: bool, count: int, headers: list[bytes] | None = None
+    ) -> list[bytes]:
+        """Return the first keys of a range, and append their values to `headers`."""
+        keys = [key for key, _ in self.scan(start, end, reverse)][:count]
+        if headers is not None:
+            headers += [self.rows[key] for key in keys]
+        return keys
 
     def get(self, key: bytes) -> bytes | None:
         """Return a row."""
@@ -132,8 +139,8 @@ class SimDatabase:
         if self.is_stalled:
             return False
         self._unflushed.append(batch := list(items))
-        added, removed = name_codec.changes(batch if has_index else [])
-        batch += [(entry, b"") for entry in added] + [(entry, None) for entry in removed]
+        added, removed = name_codec.changes(batch if has_index else [], self.headers_from_bytes)
+        batch += [*added.items(), *dict.fromkeys(removed).items()]
         batch.append((_SEQUENCE, b"%d" % (self.sequence + len(batch))))
         _apply(self.rows, batch)
         self._disk.on_write()

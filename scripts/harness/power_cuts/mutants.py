@@ -24,6 +24,7 @@ from kvnode.server.storage.log.records import (
 from kvnode.server.storage.log.writer import LogWriter
 from kvnode.server.storage.logged_rows import LoggedRows
 from kvnode.server.storage.name_index import NameIndex
+from kvnode.server.storage.name_listing import NameListing
 from scripts.harness.power_cuts.disk import SimDisk, SimFile
 
 Patch = AbstractContextManager[Any]
@@ -144,7 +145,12 @@ def index_survives_rollback() -> Patch:
 def index_keeps_removed_rows() -> Patch:
     """The removal of a row leaves its entry in the name index."""
     changes = name_codec.changes
-    return patch.object(name_codec, "changes", lambda items: (changes(items)[0], []))
+    return patch.object(name_codec, "changes", lambda *arguments: (changes(*arguments)[0], []))
+
+
+def header_hides_logged_row() -> Patch:
+    """A listing by name gives the header from the database, although the log has a newer row."""
+    return patch.object(NameListing, "_discard_header", lambda listing, key: None)
 
 
 def index_omits_logged_rows() -> Patch:
@@ -215,6 +221,7 @@ MUTANTS: dict[str, Callable[[], Patch]] = {
         index_survives_rollback,
         index_keeps_removed_rows,
         index_omits_logged_rows,
+        header_hides_logged_row,
         resumes_before_torn_records,
         resumes_without_checkpoint,
         resumes_after_failed_sync,

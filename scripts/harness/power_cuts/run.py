@@ -7,7 +7,7 @@ In runs with such starts, one more copy fails a sync, is recovered, and then los
 
 Every recovery must succeed, and find the state after some whole number of updates. That number must include every
 update that was acknowledged as synced and, if only the process was killed, every acknowledged update. A name index
-that counts as complete must match the rows.
+that counts as complete must match the rows, and so must its headers (R252).
 
 Other copies are damaged: the database goes back to an earlier flush, or the log loses its content, or goes back to
 before the last start. Their recovery must either be refused or find every acknowledged update. Some processes record
@@ -23,6 +23,8 @@ from functools import partial
 from typing import Any
 from unittest.mock import patch
 
+from kvclient.wire.values import BODY_HEADER_BYTES
+from kvnode.core.model.record import EMPTY_KEY_STATE, entry_make
 from kvnode.server.storage import logged_rows, name_codec, name_index
 from kvnode.server.storage.database import Recovery
 from kvnode.server.storage.errors import DamagedRow
@@ -31,7 +33,7 @@ from kvnode.server.storage.log import writer as log_writer
 from kvnode.server.storage.log.records import BLOCK_BYTES, CHECKPOINT_KEY, RESUMED_KEY, Checkpoint, Rows
 from kvnode.server.storage.log.writer import LogWriter
 from kvnode.server.storage.logged_rows import LoggedRows, SaveProgress
-from kvnode.server.storage.row_codec import META_PREFIX, with_checksum
+from kvnode.server.storage.row_codec import META_PREFIX, content, value_header, with_checksum
 from scripts.harness.power_cuts.disk import SimDisk
 from scripts.harness.power_cuts.scheduler import Scheduler
 
@@ -57,6 +59,15 @@ def start_log(
     rows, tail = log_recovery.recover(disk, checkpoint, disk.progress, "MANIFEST", resumed)
     recovery = Recovery(disk, checkpoint, rows, tail=tail if may_resume else None)
     return logged_rows.open_log(recovery, disk.database, salt, segment_bytes, save), recovery
+
+
+def _as_row(noise: bytes) -> bytes | None:
+    """Return a row of the same size as `noise`. It is a plain value if it has room for one, and so gets a header."""
+    if len(noise) < 2 * BODY_HEADER_BYTES:
+        return noise or None
+    framing_bytes = len(content(EMPTY_KEY_STATE)) + 2
+    body = noise[:BODY_HEADER_BYTES] + b"\0" + noise[BODY_HEADER_BYTES:-framing_bytes]
+    return content(EMPTY_KEY_STATE._replace(overlay=entry_make(body, absent=False)))
 
 
 def _left_in_log(recovery: Recovery) -> Rows:
@@ -144,7 +155,11 @@ class Run:
         return self._run_older_release(disk.crashed(is_power_cut=True))
 
     def _list_or_build(self, rows: LoggedRows) -> None:
-        listed = rows.keys_by_name(b"", b"\xff", False, 100)
+        headers: dict[bytes, bytes] = {}
+        listed = rows.keys_by_name(b"", b"\xff", False, 100, headers)
+        self.counts["headers"] += len(headers)
+        if any(header != value_header(rows.get(key) or b"", 0) for key, header in headers.items()):
+            raise Violation("a listed header differs from its row")
         if listed is None:
             rows.index.build_step()
             self.counts["index builds"] += rows.index.is_complete
@@ -155,7 +170,7 @@ class Run:
         """Submit a few rows. They join one group, and so must survive together or not at all."""
         rng, number = self._rng, len(self._states)
         sizes = rng.choices((0, 20, 700, 5000, 2 * SEGMENT_BYTES), (10, 40, 30, 10, 1), k=rng.randint(1, 3))
-        changes = {rng.choice(_KEYS): rng.randbytes(size) or None for size in sizes} | {_COUNT: b"%d" % number}
+        changes = {rng.choice(_KEYS): _as_row(rng.randbytes(size)) for size in sizes} | {_COUNT: b"%d" % number}
         state = dict(self._states[-1])
         for key, row in changes.items():
             rows.groups.add(key, row, sync, partial(self._acknowledge, number, sync))
@@ -217,8 +232,10 @@ class Run:
             raise Violation(f"recovery was refused: {error}") from error
         self._updates(_recovered_rows(disk, recovery), updates_min)
         if name_index.NameIndex(disk.database, log.position.cycle).is_complete:
-            entries = disk.database.first_keys(name_codec.PREFIX, name_codec.END, False, 100)
-            differing = set(entries) ^ set(name_codec.entries(disk.database.rows))
+            entries = set(disk.database.scan(name_codec.PREFIX, name_codec.END))
+            rows = dict(disk.database.scan(b"", name_codec.ROWS_END))
+            expected = zip(name_codec.entries(rows), [value_header(row, 0) for row in rows.values()], strict=True)
+            differing = {entry for entry, _ in entries ^ set(expected)}
             if differing - set(name_codec.entries(_left_in_log(recovery))):  # The next checkpoint writes those.
                 raise Violation("the name index differs from the rows")
         return log, recovery

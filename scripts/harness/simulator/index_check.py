@@ -43,10 +43,10 @@ def difference(engine: MemoryEngine, registers: Registers, scan: m.Scan) -> str:
 
 
 def first_difference(host: SimHost) -> str:
-    """Compare the scans of all stores on a node in both directions, and describe the first difference, if any."""
+    """Compare a node's scans of all stores, also reversed and without values, and describe the first difference."""
     view = host.node.view
-    for store, order in product(view.stores, (0, m.SCAN_REVERSE)):
-        scan = m.Scan(0, store, "", list(range(view.partitions)), "", 7, m.SCAN_VALUES | m.SCAN_MARKS | order)
+    for store, option in product(view.stores, (0, m.SCAN_REVERSE, m.SCAN_HEADERS)):
+        scan = m.Scan(0, store, "", list(range(view.partitions)), "", 7, m.SCAN_VALUES | m.SCAN_MARKS | option)
         if found := difference(host.engine, host.node.registers, scan):
             return f"{host.name}: {found}"
     return ""

@@ -5,6 +5,9 @@ fails, its partitions are reassigned to their next replicas and resume after the
 twice. A stream holds one page in memory, or two if the scan fetches ahead. If the prefix contains a `{hash tag}`, only
 that tag's partition is read (R164).
 
+If the same few nodes serve all partitions of a quorum scan, one of them only confirms the others' values, and sends
+headers (R253).
+
 A reverse scan works the same way. "After" and "last" then refer to the order of the scan, not to that of the keys.
 
 Invariant: a stream takes its next page only after all keys up to the end of its previous page have been returned. A
@@ -16,9 +19,7 @@ from __future__ import annotations
 import asyncio
 import math
 from bisect import bisect_left, bisect_right
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from itertools import chain
 from operator import itemgetter
 from typing import Any
 
@@ -29,6 +30,7 @@ from kvclient.net.connection import NodeConnection
 from kvclient.net.pool import ConnectionPool
 from kvclient.net.replies import LOST, Reply
 from kvclient.net.scan_plans import Share
+from kvclient.ops.listings.agreement import confirm, merge_copies
 from kvclient.ops.listings.glob import Glob
 from kvclient.ops.listings.own_writes import OwnWrites, Row
 from kvclient.ops.requests import connection_checks
@@ -37,11 +39,13 @@ from kvclient.ops.requests.retry import DEATHS_MAX, PAUSE_S, REFUSALS_MAX, make_
 from kvclient.wire.bitmaps import to_bitmap
 from kvclient.wire.client_messages import (
     MIN_VERSION_BITMAPS,
+    MIN_VERSION_CONFIRMING,
     MIN_VERSION_RANGES,
     MIN_VERSION_SHARED_LIMIT,
     MIN_VERSION_UNDECIDED,
     MORE_AFTER_CURSOR,
     SCAN_COMPLETE,
+    SCAN_CONFIRMING,
     SCAN_HEADERS,
     SCAN_REVERSE,
     SCAN_SHARED_LIMIT,
@@ -168,6 +172,8 @@ class ScanReader:
         self._read_at: dict[str, set[int]] = {}
         """For each node, the groups of partitions that are being read from it."""
         self._refusals: dict[str, int] = {}
+        self._confirmer = ""
+        """The node that is asked for headers instead of values, or "" if there is none."""
 
     def consult(self, plan: ReadPlan) -> None:
         """Read as many replicas as `plan` asks for. If they form a read quorum, they also confirm the ring (R71)."""
@@ -251,6 +257,7 @@ class ScanReader:
         self._copies = max(quorum, min(self.r, self._replicas))
         self._read_at = {}
         self._refusals = {}
+        self._confirmer = ""
         if not partitions and not self.node and (streams := self._planned_streams()):
             return [], streams
         return list(self._groups) * self._copies, []
@@ -277,6 +284,9 @@ class ScanReader:
             stream.bitmap = bitmap
             self._read_at[node] = set(groups)
             streams.append(stream)
+        if leader >= 0 and len(streams) > 1 and not self.options & SCAN_HEADERS:
+            last = streams[-1].link  # the best replica comes first, and should send the values
+            self._confirmer = last.name if last.version >= MIN_VERSION_CONFIRMING else ""
         return streams
 
     def _plan(self) -> list[Share]:
@@ -320,23 +330,16 @@ class ScanReader:
         return todo, [stream for stream in spent if stream.ahead is not None]
 
     def _merged(self, parts: list[list[Row]]) -> list[Row]:
-        """Merge the rows from several nodes into one list in key order, with one row per key.
+        """Merge the rows of the streams, one part for each, into one list in key order with one row per key.
 
         A row gets an empty value if the key's replicas disagree, or if one of them lacks the key.
         """
-        if parts == parts[:1] * self._copies:
-            return parts[0]
         reverse = bool(self.options & SCAN_REVERSE)
-        rows = sorted(chain.from_iterable(parts), key=itemgetter(0), reverse=reverse)
-        if self._copies == 1:
-            return rows
-        first = rows[:: self._copies]
-        if all(rows[copy :: self._copies] == first for copy in range(1, self._copies)):
-            return first
-        found = defaultdict(list)
-        for key, body in rows:
-            found[key].append(body)
-        return [(key, bodies[0] if bodies == bodies[:1] * self._copies else b"") for key, bodies in found.items()]
+        for at, stream in enumerate(self._streams):
+            if stream.link.name == self._confirmer:
+                values = merge_copies(parts[:at] + parts[at + 1 :], self._copies - 1, reverse)
+                return confirm(values, parts[at], reverse)
+        return merge_copies(parts, self._copies, reverse)
 
     def _leave(self, stream: _Stream) -> None:
         """Record that `stream` no longer reads its partitions, so that its node can be chosen for them again."""
@@ -399,6 +402,8 @@ class ScanReader:
         if self.limit is not None:
             limit = min(limit, self.limit)
         options = self.options | SCAN_STEPS
+        if stream.link.name == self._confirmer:
+            options |= SCAN_HEADERS | SCAN_CONFIRMING
         if (options & SCAN_COMPLETE or self.r > 1 or self.node) and stream.link.version >= MIN_VERSION_UNDECIDED:
             options |= SCAN_UNDECIDED
         bitmap = stream.bitmap if stream.link.version >= MIN_VERSION_BITMAPS else b""

@@ -46,6 +46,9 @@ The message has to be matched, because rocksdict provides no error codes.
 class RocksDatabase:
     """An open RocksDB database. See `kvnode.server.storage.database.Database` for the interface."""
 
+    headers_from_bytes = 256
+    """Beside a smaller value, a header would take too much of the disk."""
+
     def __init__(self, path: Path, limits: Limits) -> None:
         """Open or create the database in the directory `path`."""
         self._path = path
@@ -95,7 +98,9 @@ class RocksDatabase:
             del cursor
         return False
 
-    def first_keys(self, start: bytes, end: bytes, reverse: bool, count: int) -> list[bytes] | None:
+    def first_keys(
+        self, start: bytes, end: bytes, reverse: bool, count: int, headers: list[bytes] | None = None
+    ) -> list[bytes] | None:
         """Return the first `count` keys with start <= key < end, or None if many removed keys are in the way."""
         self._listing.set_iterate_upper_bound(end)
         cursor = self.rdict.iter(self._listing)
@@ -106,10 +111,13 @@ class RocksDatabase:
             else:
                 cursor.seek(start)
             for _ in range(count):
-                if not cursor.valid() or (key := cursor.key()) < start:
+                key = cursor.key()  # It is None at the end, and after an error.
+                if key is None or key < start:
                     cursor.status()
                     break
                 keys.append(key)
+                if headers is not None:
+                    headers.append(cursor.value())
                 if reverse:
                     cursor.prev()
                 else:
@@ -166,9 +174,9 @@ class RocksDatabase:
                 batch.delete(key)
             else:
                 batch[key] = row
-        added, removed = name_codec.changes(items if has_index else ())
-        for entry in added:
-            batch[entry] = b""
+        written, removed = name_codec.changes(items if has_index else (), self.headers_from_bytes)
+        for entry, header in written.items():
+            batch[entry] = header
         for entry in removed:
             batch.delete(entry)
         try:

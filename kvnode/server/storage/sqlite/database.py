@@ -63,6 +63,9 @@ _COPY_SHARE: Final = 1 / 8
 class SqliteDatabase:
     """An open SQLite database. See `kvnode.server.storage.database.Database` for the interface."""
 
+    headers_from_bytes = None
+    """A flush omits the entries that exist, so an update could not change a header."""
+
     def __init__(self, path: Path, limits: Limits) -> None:
         """Open or create the database in the directory `path`."""
         self._path = path
@@ -118,7 +121,9 @@ class SqliteDatabase:
         """Return False only if there is no row with start <= key < end."""
         return self.first_keys(start, end, False, 1) != []
 
-    def first_keys(self, start: bytes, end: bytes, reverse: bool, count: int) -> list[bytes] | None:
+    def first_keys(
+        self, start: bytes, end: bytes, reverse: bool, count: int, headers: list[bytes] | None = None
+    ) -> list[bytes] | None:
         """Return the first `count` keys with start <= key < end, or None if many removed keys are in the way."""
         keys: list[bytes] = []
         skipped = 0
@@ -179,8 +184,8 @@ class SqliteDatabase:
         if self._buffers[0].is_full(self._sizes.buffer_bytes):
             self._flush_in_background()
             return False
-        added, removed = name_codec.changes(items if has_index else ())
-        changes = [*items, *dict.fromkeys(added, b"").items(), *dict.fromkeys(removed).items()]
+        added, removed = name_codec.changes(items if has_index else (), self.headers_from_bytes)
+        changes = [*items, *added.items(), *dict.fromkeys(removed).items()]
         with self._buffers_lock:
             if self._buffers[0].scans:
                 self._buffers = self._buffers[0].copy(), *self._buffers[1:]

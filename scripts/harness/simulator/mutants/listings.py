@@ -16,7 +16,7 @@ def index_omits_tombstones(patch: Patcher) -> None:
     """Index only the rows that have a value on disk."""
     keys_by_name = MemoryEngine.keys_by_name
 
-    def mutated(engine: MemoryEngine, start: bytes, end: bytes, reverse: bool, count: int) -> list[bytes] | None:
+    def mutated(engine: MemoryEngine, start: bytes, end: bytes, reverse: bool, count: int, _: object) -> object:
         keys = keys_by_name(engine, start, end, reverse, len(engine.disk.keys))
         return keys and [key for key in keys if (row := engine.load(key)) and not is_deleted(row)][:count]
 

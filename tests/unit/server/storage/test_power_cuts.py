@@ -25,6 +25,7 @@ def test_no_power_cut_loses_an_acknowledged_row_or_prevents_recovery() -> None:
     assert run.counts["waits for a checkpoint"]
     assert run.counts["downgrades"]
     assert run.counts["index builds"]
+    assert run.counts["headers"]
     assert run.counts["damaged copies"]
 
 
