@@ -13,7 +13,6 @@ The exception is a store whose W is N, where one replica must show every acknowl
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
 from typing import Final
 
 from kvclient.consistency import ONE_REPLICA, ReadPlan
@@ -66,22 +65,34 @@ class OwnWrites:
 
     def is_outdated(self, key: str, body: bytes) -> bool:
         """Return whether the caller has seen a newer version of `key` than `body`, which must not be empty."""
-        return self.is_ordered and body_version(body) < self.version(key)
+        seen = self.version(key) if self.is_ordered else NO_VERSION
+        return seen != NO_VERSION and body_version(body) < seen
 
-    def doubted(self, rows: Sequence[Row]) -> list[Row]:
+    def _are_current(self, rows: list[Row]) -> bool:
+        """Return whether no row needs a correction. That is usual, and saves a copy of each row."""
+        for key, body in rows:
+            if body_is_absent(body) or body.startswith(UNDECIDED_MARK) or self.is_outdated(key, body):
+                return False
+        return True
+
+    def doubted(self, rows: list[Row]) -> list[Row]:
         """Return the `rows` of a quorum scan, with an empty value wherever the caller has already seen a newer version.
 
         An empty value tells the scan to read that key again strongly.
         """
+        if self._are_current(rows):
+            return rows
         return [(key, b"" if body and self.is_outdated(key, body) else body) for key, body in rows]
 
-    async def corrected(self, rows: Sequence[Row], *, values: bool) -> list[Row]:
+    async def corrected(self, rows: list[Row], *, values: bool) -> list[Row]:
         """Reread the scanned `rows` that may be outdated, and return the rows whose keys exist.
 
         A row is reread if the caller has seen a newer version of its key. It is also reread if the caller has used the
         key and a write to it is in progress. If a read fails, its row is returned as scanned, and later pages of the
         scan are no longer reread.
         """
+        if self._are_current(rows):
+            return rows
         bodies = dict(rows)
         doubtful = []
         for key, body in rows:

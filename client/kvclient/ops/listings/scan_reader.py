@@ -189,6 +189,8 @@ class ScanReader:
         if (glob := self.glob) is not None:
             rows = [row for row in rows if glob.matches(row[0])]
         hidden = "" if self.with_tokens else TOKENS
+        if not any(key == hidden or is_queue_key(key) for key, _ in rows):  # compiled code would copy each row
+            return rows
         return [row for row in rows if row[0] != hidden and not is_queue_key(row[0])]
 
     async def next_rows(self) -> list[Row]:
