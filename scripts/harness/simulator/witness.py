@@ -23,6 +23,7 @@ from kvnode.server.cluster.view import RING_PREFIX, ring_key
 from kvnode.server.replica.tombstones import parse_ack
 from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.simulator.oracle import AcceptQuorums, Oracle
+from scripts.harness.simulator.shortcut_check import ShortcutCheck
 
 
 class WitnessedLink:
@@ -121,6 +122,7 @@ def witness(host: SimHost, oracle: Oracle) -> None:
     _observe_rings(host, oracle)
     _observe_entries(host, oracle)
     _observe_votes(host, oracle)
+    ShortcutCheck(registers, host.disk).attach()
     table[m.PurgeBatch] = on_purge
 
 

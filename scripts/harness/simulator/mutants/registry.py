@@ -22,10 +22,12 @@ from scripts.harness.simulator.mutants import (
     calls,
     crdt,
     degraded,
+    digests,
     durability,
     eventual_writes,
     fairness,
     hash_tags,
+    headers,
     hedging,
     hints,
     locks,
@@ -108,6 +110,8 @@ SLOW_COMMITS: Final[dict[str, float]] = {"commit_delay_s": 0.3}
 
 NO_HINTS: Final = Bias(limits={"hint_bytes_max": 0})
 """Hints are disabled, so only anti-entropy repairs a replica that missed a write."""
+UNCACHED: Final = Bias(keys=5, limits={"registers_max": 1})
+"""Most keys are not in the register cache, so replicas use their digests and headers."""
 CONTENDED: Final = Bias(
     key_kinds=("strong",), keys=1, operations=100, is_steered=True, fs=("put", "get", "cas"), horizon_ms=1000.0
 )
@@ -320,6 +324,9 @@ MUTANTS: Final = (
         LOST,
         bias=Bias(keys=5, limits={"registers_max": 1}, faults=("unreadable disk", "misdirected write"), fault_count=6),
     ),
+    Mutant(digests.digest_survives_a_write, "R251", STALE, bias=UNCACHED),
+    Mutant(headers.header_survives_a_write, "R252", STALE, bias=UNCACHED),
+    Mutant(headers.header_shows_an_unsynced_write, "R252", DIRTY_READ, bias=UNCACHED),
     Mutant(rounds.commit_is_not_recorded, "R12", LOST),
     Mutant(rounds.accepted_record_outranks_committed, "R15", REVIVED, bias=PARTITIONS),
     Mutant(rounds.base_is_chosen_by_version, "R15, M4a", REVIVED, bias=PARTITIONS),

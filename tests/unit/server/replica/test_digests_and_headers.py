@@ -1,0 +1,257 @@
+"""A digest or a header stands for its row only while that row is current and durable (R251, R252)."""
+
+from __future__ import annotations
+
+from collections import deque
+
+import pytest
+from support.fixed_schedules import Broken, Case, both_ways
+
+from kvclient.wire.values import NO_BALLOT, TOMBSTONE, body_pack
+from kvnode.config import Limits
+from kvnode.core.model.record import EMPTY_KEY_STATE, Record, entry_make
+from kvnode.core.model.version import ballot_make, version_strong
+from kvnode.core.paxos.register import Digest, digests_differ_only_in_floor, make_digest
+from kvnode.server import messages as m
+from kvnode.server.coordinator.page import PageReader
+from kvnode.server.replica.cached_register import memory_bytes
+from kvnode.server.replica.register_cache import Registers
+from kvnode.server.storage.errors import DamagedRow
+from kvnode.server.storage.memory import MemoryEngine
+from scripts.harness.simulator.mutants import digests, headers
+from scripts.harness.simulator.shortcut_check import ShortcutCheck
+from scripts.harness.simulator.violation import Violation
+
+KEY = b"\0\0s\0key"
+OTHER = b"\0\0s\0other"
+
+
+def ballot(time):
+    return ballot_make(time, 1, 1, 1)
+
+
+def state(time, size=10, expires_ms=0):
+    body = body_pack(version_strong(ballot(time), 0), expires_ms, 1, bytes(1 + size))
+    return EMPTY_KEY_STATE._replace(overlay=entry_make(body, absent=False))
+
+
+class Replica:
+    """A register cache on a disk that advances one step at a time."""
+
+    def __init__(self, rows, registers_max=1, **limits):
+        self.steps = deque()
+        self.engine = MemoryEngine(self.steps.append, pytest.fail)
+        for key, row in rows.items():
+            self.engine.put(key, row, sync=True, callback=None)
+        self.finish()
+        limits = Limits(registers_max=registers_max, **limits)
+        self.registers = Registers(self.engine, bool, bool, limits, NO_BALLOT)
+        self._check = ShortcutCheck(self.registers, self.engine.disk)
+
+    def finish(self, after_each=lambda: None):
+        while self.steps:
+            self.steps.popleft()()
+            after_each()
+
+    def write(self, row):
+        register = self.registers.get(KEY)
+        register.latest = row
+        self.registers._write(register)
+
+    def insert(self, row):
+        register = self.registers.blank(KEY)
+        register.latest = row
+        self.registers.insert(register)
+
+    def evict(self):
+        self.registers.get(OTHER)
+        assert self.registers.peek(KEY) is None
+
+    def check_digest(self):
+        try:
+            self._check.check_digest(KEY, self.registers.digest_for_peer(KEY))
+        except Violation as violation:
+            raise Broken(str(violation)) from violation
+
+    def check_header(self):
+        try:
+            self._check.check_header_of(KEY)
+        except Violation as violation:
+            raise Broken(str(violation)) from violation
+
+    def page(self, options=m.SCAN_VALUES | m.SCAN_HEADERS, now_ms=0):
+        reader = PageReader(self.registers, m.Scan(0, "s", "", [0, 1], "", 9, options), now_ms)
+        reader.read()
+        return reader.rows
+
+    def damage(self):
+        self.engine.disk.rows[KEY] += b"?"
+
+
+def a_key_is_written_and_evicted():
+    replica = Replica({KEY: state(1)})
+    replica.check_digest()
+    replica.check_header()
+    replica.write(state(2))
+    replica.finish(replica.check_header)
+    replica.check_digest()
+    replica.evict()
+    replica.check_digest()
+
+
+def repair_inserts_a_key():
+    replica = Replica({})
+    replica.check_digest()
+    replica.insert(state(1))
+    replica.finish(replica.check_header)
+    replica.check_digest()
+
+
+def a_change_of_the_ring_drops_a_key():
+    replica = Replica({KEY: state(1)})
+    replica.check_digest()
+    replica.registers.drop(KEY)
+    replica.check_digest()
+    replica.finish(replica.check_digest)
+    assert replica.registers._digests.get(KEY) is not None
+
+
+def another_key_of_the_partition_is_purged():
+    replica = Replica({KEY: state(1), OTHER: state(1)})
+    replica.check_digest()
+    purged = replica.registers.get(OTHER)
+    purged.floor = ballot(5)
+    replica.registers.remove(purged, lambda: None)
+    replica.finish(replica.check_digest)
+    assert Digest(replica.registers.digest_for_peer(KEY)).floor == ballot(5)
+
+
+def the_node_may_have_missed_writes():
+    replica = Replica({KEY: state(1)})
+    replica.registers.get(KEY)
+    replica.registers.await_backlog(1)
+    replica.check_header()
+
+
+def a_delete_is_proposed_beside_a_large_row():
+    replica = Replica({KEY: state(1, 20_000)})
+    register = replica.registers.get(KEY)
+    tombstone = Record(body_pack(version_strong(ballot(2), 0), 0, 1, TOMBSTONE), b"")
+    register.latest = register.latest._replace(promised=ballot(2), accepted_ballot=ballot(2), accepted=tombstone)
+    assert replica.registers.put_delta(register, True, lambda: register.on_durable(register.latest))
+    replica.finish(replica.check_header)
+    replica.evict()
+    assert replica.page(m.SCAN_VALUES | m.SCAN_HEADERS | m.SCAN_UNDECIDED) == [("key", b"")]
+
+
+test_rule_holds, test_mutant_breaks_it = both_ways(
+    [
+        Case("R251", a_key_is_written_and_evicted, digests.digest_survives_a_write),
+        Case("R251", repair_inserts_a_key, digests.digest_survives_bulk_repair),
+        Case("R251", a_change_of_the_ring_drops_a_key, digests.digest_survives_a_drop),
+        Case("R251", a_change_of_the_ring_drops_a_key, digests.digest_is_cached_during_a_drop),
+        Case("R251", another_key_of_the_partition_is_purged, digests.digest_misses_a_new_floor),
+        Case("R252", a_key_is_written_and_evicted, headers.header_survives_a_write),
+        Case("R252", a_key_is_written_and_evicted, headers.header_shows_an_unsynced_write),
+        Case("R252", repair_inserts_a_key, headers.header_shows_an_unsynced_repair),
+        Case("R252", the_node_may_have_missed_writes, headers.header_skips_recovery),
+        Case("R252", a_delete_is_proposed_beside_a_large_row, headers.header_hides_a_delta),
+    ]
+)
+
+
+@pytest.mark.parametrize(("registers_max", "size", "is_cached"), [(64, 10, True), (1, 10, False), (1, 40_000, True)])
+def test_a_peers_read_caches_a_row_only_if_there_is_room_or_the_row_is_large(registers_max, size, is_cached):
+    replica = Replica({KEY: state(1, size)}, registers_max)
+    replica.check_digest()
+    assert (replica.registers.peek(KEY) is not None) == is_cached
+
+
+def test_the_row_is_read_once_for_repeated_digests():
+    replica = Replica({KEY: state(1)})
+    digest = replica.registers.digest_for_peer(KEY)
+    replica.damage()
+    assert replica.registers.digest_for_peer(KEY) == digest
+
+
+def on_probation():
+    replica = Replica({KEY: state(1)}, registers_max=8)
+    for number in range(8):
+        replica.registers.get(OTHER + b"%d" % number)
+    replica.check_digest()
+    assert replica.registers.peek(KEY).is_on_probation
+    return replica
+
+
+@pytest.mark.parametrize("use", ["none", "get", "write", "drop"])
+def test_a_key_stays_cached_after_its_probation_only_if_this_node_has_used_it(use):
+    replica = on_probation()
+    registers = replica.registers
+    if use == "write":
+        replica.damage()  # the put that follows a version query does not read the row again
+        replica.write(state(2, 5000))
+    elif use != "none":
+        getattr(registers, use)(KEY)
+    replica.finish()
+    for number in range(6):
+        registers.digest_for_peer(KEY + b"%d" % number)
+    assert (registers.peek(KEY) is not None) == (use in ("get", "write"))
+    assert registers._probation._size_bytes == 4 * memory_bytes(EMPTY_KEY_STATE)
+    replica.check_digest()
+
+
+def test_digests_and_registers_share_the_limit_on_memory():
+    keys = [KEY + b"%d" % number for number in range(600)]
+    registers = Replica(dict.fromkeys(keys, state(1, 1000)), 1000, register_bytes_max=200_000).registers
+    for key in keys[:150]:
+        registers.get(key)
+    for key in keys[150:]:
+        registers.digest_for_peer(key)
+        assert registers._digests.size_bytes <= 50_000
+        assert registers._digests.size_bytes + registers._total_bytes <= 200_000
+    assert registers._digests.get(keys[150]) is None
+    assert registers._digests.get(keys[-100]) is not None
+
+
+def test_unused_digests_give_their_memory_back_to_the_registers():
+    registers = Replica({KEY: state(1)}).registers
+    registers.digest_for_peer(KEY)
+    assert registers._digests.size_bytes
+    for number in range(200):
+        registers.get(OTHER + b"%d" % number)
+    assert not registers._digests.size_bytes
+
+
+def test_only_the_floor_is_disregarded_in_a_comparison_of_digests():
+    states = [EMPTY_KEY_STATE, state(1), state(2)]
+    encoded = [(each, make_digest(each, floor)) for each in states for floor in (NO_BALLOT, ballot(1), ballot(2))]
+    for one, local in encoded:
+        for other, digest in encoded:
+            assert digests_differ_only_in_floor(local, digest) == (one == other)
+            assert not digests_differ_only_in_floor(local, digest[:-1])
+            assert not digests_differ_only_in_floor(local, digest + b"\0")
+
+
+def test_a_header_saves_the_read_but_a_damaged_row_is_never_returned():
+    replica = Replica({KEY: state(1)})
+    listed = replica.page()
+    replica.damage()
+    assert replica.page() == listed != []
+    with pytest.raises(DamagedRow):
+        replica.page(m.SCAN_VALUES)
+    with pytest.raises(DamagedRow):
+        replica.registers.digest_for_peer(KEY)
+
+
+def test_a_header_expires_with_its_value():
+    replica = Replica({KEY: state(1, expires_ms=50)})
+    assert [len(replica.page(now_ms=now_ms)) for now_ms in (49, 50)] == [1, 0]
+
+
+def test_a_confirming_node_without_stored_headers_loads_no_more_than_a_page_of_values():
+    replica = Replica({KEY + b"%d" % number: state(1, 300_000) for number in range(8)})
+    options = m.SCAN_VALUES | m.SCAN_HEADERS
+    assert len(replica.page(options | m.SCAN_CONFIRMING)) == 8
+    replica.engine.disk.headers = dict.fromkeys(replica.engine.disk.headers, b"")
+    assert len(replica.page(options | m.SCAN_CONFIRMING)) == len(replica.page(m.SCAN_VALUES)) == 4
+    assert len(replica.page(options)) == 8
