@@ -182,6 +182,18 @@ def test_the_only_child_of_a_killed_launcher_takes_its_place(launcher, trap, cod
     os.close(stdout)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can let the watchdog adopt orphans")
+def test_the_child_of_a_service_that_makes_calls_itself_does_not_take_its_place(tmp_path):
+    service = """if True:
+        import signal, subprocess, kvclient.sync
+        child = subprocess.Popen(["sh", "-c", "trap 'exit 3' TERM; sleep 600 & echo; wait"], stdout=subprocess.PIPE)
+        child.stdout.readline()
+        kvclient.sync.connect().get("k")
+        signal.pause()
+    """
+    assert chaos(tmp_path, *CALLS, "--duration=0.1", "--", sys.executable, "-c", service)["program"] == []
+
+
 def test_a_dapr_program_gets_the_gateways_errors_and_its_failure_names_the_last_faults(tmp_path):
     report = chaos(tmp_path, *CALLS, "--", sys.executable, "-c", DAPR)
     assert report["program"] == [{"exit_code": 3, "runs": 1}]

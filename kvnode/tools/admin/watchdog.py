@@ -14,7 +14,7 @@ after signal N, 127 if the command is not found, and 126 if it cannot be started
 
 `kvnode chaos` runs its program in the same way, but without a deadline. The program gets SIGTERM before its
 descendants, which it may need for a last check, and its exit code counts. A launcher such as `npm start` dies of that
-signal and leaves one child, which is then treated as the program.
+signal and leaves one child, which is then treated as the program. A process that makes calls itself is no launcher.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ import signal
 import sys
 import time
 from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple, NoReturn
 
@@ -103,6 +104,8 @@ class Job(NamedTuple):
     signal_mask: list[int]
     has_lock: bool = True
     """Whether stopping the command means that its lock is lost."""
+    recordings: Sequence[str] = ()
+    """The directories of the recordings. A process that calls the cluster maps a file of one into its memory."""
 
 
 class ProcessTree:
@@ -191,6 +194,14 @@ def _is_zombie(process: int) -> bool:
     return False
 
 
+def _is_client(process: int, recordings: Sequence[str]) -> bool:
+    """Return whether a running process has a recorded client. Needs /proc."""
+    with suppress(OSError), open(f"/proc/{process}/maps", "rb") as file:
+        mapped = os.fsdecode(file.read())
+        return any(os.path.realpath(directory) in mapped for directory in recordings)
+    return False
+
+
 def _status(process: int) -> list[bytes]:
     """Return the fields of /proc/PID/stat that follow the name: the state, the parent's id, and others."""
     with open(f"/proc/{process}/stat", "rb") as stat:
@@ -259,7 +270,7 @@ class _Watchdog:
         elif may_have_failed:
             _notice(
                 f"the program's {UNKNOWN}, because SIGTERM killed {command[0]}, and a process that it left may"
-                " have failed; run the program directly, or with `exec`"
+                " have failed; run the program directly, or with `exec`, and let it handle that signal"
             )
         elif code is not None and terminated:
             _notice(f"terminated the processes that {command[0]} left running ({terminated})")
@@ -279,6 +290,7 @@ class _Watchdog:
         tree = self._tree
         descendants = {each for each in tree.members() - _children() if not _is_zombie(each)}
         tree.exit_codes.update(dict.fromkeys(descendants))
+        clients = {each for each in (process, *descendants) if _is_client(each, self._job.recordings)}
         while True:
             self._terminate(process)
             if tree.exit_codes[process] != TERMINATED:
@@ -290,7 +302,7 @@ class _Watchdog:
             descendants -= orphans
             # A launcher may have passed the signal on to another launcher, as npm does to its shell.
             orphans = {each for each in orphans if tree.exit_codes[each] != TERMINATED}
-            if len(orphans) != 1:
+            if len(orphans) != 1 or process in clients:  # a service's child may fail only because it is left alone
                 return process, orphans
             [process] = orphans
 

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from math import inf
 from typing import Final
 
+from kvclient.internal import recording
 from kvnode.tools.admin import watchdog
 
 POLL_S: Final = 0.02
@@ -38,7 +39,8 @@ class Program:
             os.set_inheritable(descriptor, True)
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, watchdog.BLOCKED)
         try:
-            job = watchdog.Job(alive_out, signals_out, inf, 0, sorted(mask), has_lock=False)
+            recordings = list(filter(None, environment.get(recording.VARIABLE, "").split(os.pathsep)))
+            job = watchdog.Job(alive_out, signals_out, inf, 0, sorted(mask), has_lock=False, recordings=recordings)
             line = [sys.executable, "-I", "-S", watchdog.__file__, json.dumps(job), *command]
             self._watchdog = subprocess.Popen(
                 line, env=environment, close_fds=False, umask=umask, stdin=stdin, stdout=stdout, stderr=stderr
