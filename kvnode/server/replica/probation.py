@@ -1,7 +1,7 @@
 """The cached keys that only other nodes have read so far, like the small queue of the S3-FIFO cache (R251).
 
 A replica cannot tell a quorum get from the version query that precedes a quorum put. It therefore keeps the register
-for a short time, so that the put does not read the row again. A register that is still unused after that time is
+until newer keys displace it, so that the put does not read the row again. A register that is still unused by then is
 replaced with its digest.
 """
 
@@ -14,8 +14,10 @@ from kvnode.config import Limits
 from kvnode.server.replica.cached_register import CachedRegister
 
 _COUNT_MAX: Final = 1024
-_PART: Final = 16
-"""Registers on probation take at most one in this many bytes of the cache, and this part of them leaves at once."""
+_BYTES_PART: Final = 16
+"""Registers on probation take at most one in this many bytes of the cache."""
+_LEAVING_PART: Final = 16
+"""One in this many of them leave together."""
 
 
 class Probation:
@@ -23,7 +25,7 @@ class Probation:
 
     def __init__(self, limits: Limits) -> None:
         self._count_max = min(_COUNT_MAX, limits.registers_max // 2)
-        self._bytes_max = limits.register_bytes_max // _PART
+        self._bytes_max = limits.register_bytes_max // _BYTES_PART
         self._registers: dict[bytes, CachedRegister] = {}
         self._size_bytes = 0
 
@@ -34,7 +36,7 @@ class Probation:
 
     def oldest(self) -> list[CachedRegister]:
         """Return some of the oldest registers."""
-        return list(islice(self._registers.values(), 1 + len(self._registers) // _PART))
+        return list(islice(self._registers.values(), 1 + len(self._registers) // _LEAVING_PART))
 
     def add(self, register: CachedRegister) -> None:
         """Put a register on probation."""

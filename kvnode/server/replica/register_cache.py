@@ -254,7 +254,7 @@ class Registers:
                     self._admit_row(key, row)
         return len(keys)
 
-    def _load(self, key: bytes) -> CachedRegister:
+    def _load(self, key: bytes, is_for_peer: bool = False) -> CachedRegister:
         if not self.is_row_key(key):
             raise MessageError(f"invalid row key ({len(key)} bytes)")
         if self._arriving and key in self._arriving:
@@ -264,10 +264,10 @@ class Registers:
             register.promised = self._base_promise(key)
             register.floor = self._floor(key)
             return self._admit(register)
-        return self._admit_row(key, self._stored(key))
+        return self._admit_row(key, self._stored(key), is_for_peer)
 
-    def _admit_row(self, key: bytes, row: KeyState) -> CachedRegister:
-        return self._admit(CachedRegister(key, row, self._base_promise(key), self._floor(key)))
+    def _admit_row(self, key: bytes, row: KeyState, is_for_peer: bool = False) -> CachedRegister:
+        return self._admit(CachedRegister(key, row, self._base_promise(key), self._floor(key)), is_for_peer)
 
     def _base_promise(self, key: bytes) -> Ballot:
         """Return the minimum promise for `key` when it is loaded from disk.
@@ -280,7 +280,7 @@ class Registers:
     def _floor(self, key: bytes) -> Ballot:
         return self.floors.get(key[:2], NO_BALLOT) if self.floors else NO_BALLOT
 
-    def _admit(self, register: CachedRegister) -> CachedRegister:
+    def _admit(self, register: CachedRegister, is_for_peer: bool = False) -> CachedRegister:
         key = register.key
         self._digests.forget(key)
         # A peer may still hold a write of this key that this node has missed (R113).
@@ -291,7 +291,10 @@ class Registers:
             self._on_large(register.size_bytes)
         self._evict()  # before inserting the new register, which the caller is about to use
         self._cache[key] = self._recent = register
-        self._clock_order.append(key)
+        if is_for_peer and register.size_bytes < COUNTED_BYTES_MIN and self._is_nearly_full():
+            self._probation.add(register)
+        else:
+            self._clock_order.append(key)
         return register
 
     def _on_large(self, added_bytes: int) -> None:
@@ -433,20 +436,13 @@ class Registers:
         if register is None:
             if self._unwritten_drops and self.is_row_key(key):  # the disk may still return a dropped row
                 return make_digest(self._stored(key), self._floor(key))
-            register = self._load_for_peer(key)
-        elif register.size_bytes >= COUNTED_BYTES_MIN:  # a small row is left to make way for its digest
-            register.is_used = True
-        return self.digest(register)
-
-    def _load_for_peer(self, key: bytes) -> CachedRegister:
-        register = self._load(key)
-        if register.size_bytes < COUNTED_BYTES_MIN and self._is_nearly_full():
-            self._clock_order.pop()  # `_load` has just appended the key
-            self._probation.add(register)
+            register = self._load(key, is_for_peer=True)
             while self._probation.is_overfull:
                 for oldest in self._probation.oldest():
                     self._end_probation(oldest)
-        return register
+        elif register.size_bytes >= COUNTED_BYTES_MIN:  # a small row is left to make way for its digest
+            register.is_used = True
+        return self.digest(register)
 
     def _is_nearly_full(self) -> bool:
         if len(self._cache) >= _NEARLY_FULL * self._registers_max:
