@@ -157,6 +157,7 @@ async def test_any_range_is_listed_alike_under_faults_and_a_transfer(world, kv):
             options |= m.SCAN_SHARED_LIMIT * (step % 2) | m.SCAN_HEADERS * (step % 3 == 0)
             partitions = rng.sample(range(16), rng.choice((1, rng.randint(2, 16))))
             scan = m.Scan(0, "default", prefix, partitions, after, rng.choice((1, 5, 1000)), options, before)
+            scan.confirming = to_bitmap(partitions[::2])
             assert not index_check.difference(host.engine, host.node.registers, scan)
         await writes
     assert "n5" not in kv._pool.table.names

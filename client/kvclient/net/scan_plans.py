@@ -14,6 +14,8 @@ class Share(NamedTuple):
     node: str
     groups: list[int]
     bitmap: bytes
+    confirming: bytes
+    """The bitmap of those partitions whose values another node sends, or empty if there are none."""
 
 
 class ScanPlans:

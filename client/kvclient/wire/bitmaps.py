@@ -19,10 +19,11 @@ def from_bitmap(bitmap: bytes) -> list[int]:
 
 
 def rows_within(bitmap: bytes, keys: list[bytes]) -> list[bytes]:
-    """Return those row `keys` whose partition, which is their first two bytes, is in `bitmap`."""
-    found: list[bytes] = []
-    for key in keys:
-        at = key[0] << 5 | key[1] >> 3
-        if at < len(bitmap) and bitmap[at] >> (key[1] & 7) & 1:
-            found.append(key)
-    return found
+    """Return those row `keys` whose partition is in `bitmap`."""
+    return [key for key in keys if has_row(bitmap, key)]
+
+
+def has_row(bitmap: bytes, key: bytes) -> bool:
+    """Return whether `bitmap` has the partition of a row key, which is the key's first two bytes."""
+    at = key[0] << 5 | key[1] >> 3
+    return at < len(bitmap) and bitmap[at] >> (key[1] & 7) & 1 == 1

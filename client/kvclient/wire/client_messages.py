@@ -38,7 +38,7 @@ Nodes send it in `Welcome` (1 if absent), and clients in `Hello`. Each version a
 - 6 (release 0.3), 7 (0.4), 8 (0.5), 9 (0.6), 10 (0.7) and 11 (0.8): see the `MIN_VERSION_*` constants.
 - 12 (0.9): nodes refuse convertible requests.
 - 13 (0.10): nodes give a turn to a write that cannot be converted.
-- 14 (0.11): SCAN_CONFIRMING.
+- 14 (0.11): `Scan.confirming`.
 """
 
 MIN_VERSION_MEMBERSHIP: Final = 3
@@ -85,7 +85,7 @@ MIN_VERSION_BITMAPS: Final = 9
 MIN_VERSION_SHARED_LIMIT: Final = 10
 """First version in which nodes honour SCAN_SHARED_LIMIT (R200)."""
 MIN_VERSION_CONFIRMING: Final = 14
-"""First version in which nodes honour SCAN_CONFIRMING (R253)."""
+"""First version in which nodes accept `Scan.confirming` (R253)."""
 MIN_VERSION_ANY_STORED_SIZE: Final = 11
 """First version in which clients receive stored values above the current `value_bytes_max` (R232)."""
 MIN_VERSION_OFFERS: Final = 11
@@ -304,11 +304,6 @@ UNDECIDED_MARK: Final = b"\xff" * 16
 
 An encoded value starts with a ballot, and no ballot is this high, so the mark is unambiguous.
 """
-SCAN_CONFIRMING: Final = 8192
-"""Scan option, with SCAN_HEADERS: the headers confirm another node's values (R253).
-
-The rows that the node has to load count towards the size of its page, so that it does not read far ahead of the values.
-"""
 SCAN_COUNT: Final = 128
 """Scan option: count the keys instead of listing them, and reply with `Counted` (R107).
 
@@ -443,23 +438,32 @@ class RangeScan(ShortScan, tag=14):
     """
 
 
-class Scan(RangeScan, tag=14):
+class BitmapScan(RangeScan, tag=14):
+    """A `Scan` request with the fields that releases 0.6 to 0.10 accept."""
+
+    bitmap: bytes = b""
+    """The partitions in the form of `kvclient.wire.bitmaps`. Unless it is empty, it replaces `partitions`."""
+
+
+class Scan(BitmapScan, tag=14):
     """List the keys of a store. Reply: `Page`.
 
     The reserved store name "" lists the names of the non-empty stores instead.
     """
 
-    bitmap: bytes = b""
-    """The partitions in the form of `kvclient.wire.bitmaps`. Unless it is empty, it replaces `partitions`."""
+    confirming: bytes = b""
+    """A bitmap of the partitions whose values another node sends. This node may send a `confirmation` (R253)."""
 
     def for_version(self, version: int) -> ShortScan:
         """Return this request in the form that a node with the feature version `version` accepts.
 
         For an older node the newer fields are dropped, so the caller must not use a feature that it lacks.
         """
-        if version >= MIN_VERSION_BITMAPS:
+        if version >= MIN_VERSION_CONFIRMING:
             return self
         fields = self.number, self.store, self.prefix, self.partitions, self.after, self.limit, self.options
+        if version >= MIN_VERSION_BITMAPS:
+            return BitmapScan(*fields, self.before, self.epoch, self.bitmap)
         return RangeScan(*fields, self.before, self.epoch) if version >= MIN_VERSION_RANGES else ShortScan(*fields)
 
 

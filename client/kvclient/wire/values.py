@@ -150,6 +150,11 @@ def body_without_payload(body: bytes) -> bytes:
     return body[: BODY_HEADER_BYTES + 1]
 
 
+def confirmation(body: bytes) -> bytes:
+    """Return the version and times of `body`. Without a tag, they cannot be mistaken for an empty value (R253)."""
+    return body[:BODY_HEADER_BYTES]
+
+
 def body_tag(body: bytes, at: int = 0) -> int:
     """Return the content tag of the body at offset `at`, or NO_TAG if it has no content."""
     return body[at + BODY_HEADER_BYTES] if len(body) > at + BODY_HEADER_BYTES else NO_TAG

@@ -3,8 +3,8 @@
 There are two ways to find the rows, which list the same keys:
 
 - The name index gives the keys in order, and each row is looked up (R198). This is abandoned if most of those keys are
-  deleted or in other partitions, or if they are many and all in one partition. A scan without values skips the lookup
-  if the index holds the row's header (R252).
+  deleted or in other partitions, or if they are many and all in one partition. The lookup is skipped if the value is
+  not needed and the index holds its header (R252).
 - Otherwise a k-way merge reads the partitions, and records runs of tombstones (R96). Reading a partition costs a disk
   seek, so a cheaper test first skips those that have no row in the range.
 
@@ -19,11 +19,11 @@ import heapq
 from collections.abc import Generator, Iterable
 from typing import Final
 
-from kvclient.wire.bitmaps import rows_within, to_bitmap
-from kvclient.wire.values import body_without_payload
+from kvclient.wire.bitmaps import has_row, rows_within, to_bitmap
+from kvclient.wire.values import body_without_payload, confirmation
 from kvnode.core.marks import mark
 from kvnode.core.merkle import FRAMING_BYTES
-from kvnode.core.model.crdt import dated
+from kvnode.core.model.crdt import dated, is_crdt
 from kvnode.core.model.record import EMPTY_KEY_STATE, KeyState, expiry_ms
 from kvnode.server import messages as m
 from kvnode.server.replica.live_rows import RUN_MIN, LiveRows
@@ -73,7 +73,7 @@ class PageReader:
         self._with_sizes = bool(options & m.SCAN_SIZES)
         self._with_headers = bool(options & m.SCAN_HEADERS)
         self._needs_payloads = self._with_values and (self._with_sizes or not self._with_headers)
-        self._is_confirming = bool(options & m.SCAN_CONFIRMING)
+        self._confirming: bytes = scan.confirming if self._needs_payloads and not self._with_sizes else b""
         self._reverse = bool(options & m.SCAN_REVERSE)
         self._store: bytes = scan.store.encode() + b"\0"
         self.rows: list[tuple[str, bytes]] = []
@@ -118,7 +118,7 @@ class PageReader:
             if allowance + 4 * _ROW_COST * len(self.rows) < 0:
                 self._expects_removals = examined >= RUN_MIN + 2 * len(self.rows)
                 return None
-            headers: dict[bytes, bytes] | None = None if self._needs_payloads else {}
+            headers: dict[bytes, bytes] | None = {} if self._confirming or not self._needs_payloads else None
             found = self._scans.keys_by_name(start, end, self._reverse, count, headers)
             if found is None:
                 self._expects_removals = True
@@ -128,7 +128,7 @@ class PageReader:
                 return None
             wanted = rows_within(bitmap, keys)
             for key in wanted:
-                if more := self._add(key, EMPTY_KEY_STATE, headers.get(key, b"") if headers else b""):
+                if more := self._add(key, EMPTY_KEY_STATE, self._header(key, headers) if headers else b""):
                     return more
             allowance -= len(keys) + _ROW_COST * len(wanted)
             count = min(2 * count, _NAMES_MAX)
@@ -142,6 +142,12 @@ class PageReader:
                     return m.MORE_AFTER_CURSOR
                 count = min(count, self._shared_limit - covered + 2)
         return m.NO_MORE
+
+    def _header(self, row_key: bytes, headers: dict[bytes, bytes]) -> bytes:
+        """Return what the page needs of a key's entry in `headers`, or empty bytes if it needs the row."""
+        if not self._needs_payloads:
+            return headers.get(row_key, b"")
+        return confirmation(headers.get(row_key, b"")) if has_row(self._confirming, row_key) else b""
 
     def _read_by_partition(self, start: bytes, end: bytes) -> int:
         prefixes = [number.to_bytes(2, "big") for number in sorted(set(self._scan.partitions))] if start < end else []
@@ -277,10 +283,10 @@ class PageReader:
         if body and self._with_sizes:
             body = (len(row_key) + len(body) - FRAMING_BYTES).to_bytes(4, "big")
         elif body and self._with_headers:
-            header = body_without_payload(body)
-            if self._is_confirming:
-                self._size_bytes += len(body) - len(header)
-            body = header
+            body = body_without_payload(body)
+        elif body and has_row(self._confirming, row_key) and not is_crdt(body):
+            self._size_bytes += len(body)  # the value was loaded, so it limits the page as if it were sent
+            body = confirmation(body)
         else:
             body = dated(body)
         if is_undecided:

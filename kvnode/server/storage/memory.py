@@ -43,7 +43,7 @@ class MemoryDisk:
         """Return the sorted entries of the name index, which is built on first use."""
         if self._indexed is not self.keys:
             intact = [(key, row_codec.intact_or_empty(key, self.rows[key])) for key in self.keys]
-            self.headers, _ = name_codec.changes(intact, 0)
+            self.headers = dict(name_codec.changes(intact, 0)[0])
             self._entries = list(self.headers)
             self._indexed = self.keys
         return self._entries
@@ -81,7 +81,7 @@ class MemoryDisk:
     def _index(self, key: bytes, row: bytes | None) -> None:
         # A simulated power failure can put a damaged row back.
         written, removed = name_codec.changes([(key, row and row_codec.intact_or_empty(key, row))], 0)
-        for entry, header in written.items():
+        for entry, header in written:
             if entry not in self.headers:
                 insort(self._entries, entry)
             self.headers[entry] = header

@@ -12,7 +12,8 @@ can have rows in two partitions after a change of `hash_tags`. Releases up to 0.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from operator import itemgetter
 from typing import Final
 
 from kvnode.server.storage.row_codec import value_header
@@ -22,6 +23,7 @@ END: Final = b"\xff\xff\xfe\xff"
 """A key above all entries. Names are UTF-8, which never contains the last byte."""
 ROWS_END: Final = b"\xff"
 """A key above the rows of all partitions. The rings and metadata that follow have no entries."""
+_replace: Final[Callable[[bytes, bytes, bytes], bytes]] = bytes.replace  # Compiled code looks up a method at each call.
 
 
 def bound(name: bytes) -> bytes:
@@ -31,7 +33,11 @@ def bound(name: bytes) -> bytes:
 
 def entries(keys: Iterable[bytes]) -> list[bytes]:
     """Return the entries of those database keys that belong to a partition."""
-    return [b"%b%b%b%b" % (PREFIX, key[2:].replace(b"\0", b"\0\xff"), b"\0", key[:2]) for key in keys if key[0] != 0xFF]
+    return [_entry(key) for key in keys if key[0] != 0xFF]
+
+
+def _entry(key: bytes) -> bytes:
+    return b"%b%b%b%b" % (PREFIX, _replace(key[2:], b"\0", b"\0\xff"), b"\0", key[:2])
 
 
 def row_keys(found: list[bytes]) -> list[bytes]:
@@ -41,29 +47,23 @@ def row_keys(found: list[bytes]) -> list[bytes]:
 
 def row_key(entry: bytes) -> bytes:
     """Return the row key of an entry."""
-    return entry[-2:] + entry[3:-3].replace(b"\0\xff", b"\0")
+    return entry[-2:] + _replace(entry[3:-3], b"\0\xff", b"\0")
 
 
 def changes(
     items: Iterable[tuple[bytes, bytes | None]], headers_from_bytes: int | None
-) -> tuple[dict[bytes, bytes], list[bytes]]:
+) -> tuple[list[tuple[bytes, bytes]], list[bytes]]:
     """Return the entries to write, with their values, and those to remove together with the rows `items`.
 
     None removes a row, and no key may be both written and removed. `headers_from_bytes` is that of the database.
     The written entries are sorted, because RocksDB then inserts them faster.
     """
-    keys: list[bytes] = []
-    rows: list[bytes] = []
+    written: list[tuple[bytes, bytes]] = []
     removed: list[bytes] = []
     for key, row in items:
         if row is None:
             removed.append(key)
         elif key[0] != 0xFF:
-            keys.append(key)
-            rows.append(row)
-    unsorted = entries(keys)
-    written = dict.fromkeys(sorted(unsorted), b"")
-    if headers_from_bytes is not None:
-        for at, row in enumerate(rows):
-            written[unsorted[at]] = value_header(row, headers_from_bytes)
+            written.append((_entry(key), b"" if headers_from_bytes is None else value_header(row, headers_from_bytes)))
+    written.sort(key=itemgetter(0))
     return written, entries(removed)

@@ -97,7 +97,7 @@ class NameIndex:
                 if (size_bytes := size_bytes + len(row or b"")) >= _STEP_BYTES:
                     break
         entries, _ = name_codec.changes(rows, self._database.headers_from_bytes)
-        return list(entries.items()), rows[-1][0] + b"\0" if rows else _BUILT
+        return list(entries), rows[-1][0] + b"\0" if rows else _BUILT
 
 
 def _state(cycle: int, sequence: int, cursor: bytes) -> Item:

@@ -140,7 +140,7 @@ class SimDatabase:
             return False
         self._unflushed.append(batch := list(items))
         added, removed = name_codec.changes(batch if has_index else [], self.headers_from_bytes)
-        batch += [*added.items(), *dict.fromkeys(removed).items()]
+        batch += [*added, *dict.fromkeys(removed).items()]
         batch.append((_SEQUENCE, b"%d" % (self.sequence + len(batch))))
         _apply(self.rows, batch)
         self._disk.on_write()

@@ -11,7 +11,7 @@ from itertools import chain
 from operator import itemgetter
 
 from kvclient.ops.listings.own_writes import Row
-from kvclient.wire.values import BODY_HEADER_BYTES, TAG_JSON
+from kvclient.wire.values import BODY_HEADER_BYTES
 
 
 def merge_copies(parts: list[list[Row]], copies: int, reverse: bool) -> list[Row]:
@@ -30,27 +30,45 @@ def merge_copies(parts: list[list[Row]], copies: int, reverse: bool) -> list[Row
     return [(key, bodies[0] if bodies == bodies[:1] * copies else b"") for key, bodies in found.items()]
 
 
-def confirm(rows: list[Row], headers: list[Row], reverse: bool) -> list[Row]:
-    """Return a row for each key in either list. It has its value from `rows` if `headers` shows the same version."""
-    if _are_all_confirmed(rows, headers):
-        return rows
-    header_of = dict(headers)
-    merged = dict.fromkeys(header_of, b"")
-    for key, body in rows:
-        merged[key] = body if _is_confirmed(body, header_of.get(key, b"")) else b""
-    return sorted(merged.items(), key=itemgetter(0), reverse=reverse)
+def merge_confirmed(parts: list[list[Row]], copies: int, reverse: bool) -> list[Row]:
+    """Like `merge_copies`, but all except one of a key's rows may have only a `confirmation` of the value."""
+    if len(parts) == copies == 2 and (pairs := _merge_pairs(parts[0], parts[1])) is not None:
+        return pairs
+    rows = sorted(chain.from_iterable(parts), key=itemgetter(0), reverse=reverse)
+    merged: list[Row] = []
+    start = 0
+    while start < len(rows):
+        key, body = rows[start]
+        end = start + 1
+        while end < len(rows) and rows[end][0] == key:
+            body = _agreed(body, rows[end][1])
+            end += 1
+        merged.append((key, _value_or_empty(body) if end - start == copies else b""))
+        start = end
+    return merged
 
 
-def _are_all_confirmed(rows: list[Row], headers: list[Row]) -> bool:
-    if len(rows) != len(headers):
-        return False
-    for at, (key, body) in enumerate(rows):
-        other_key, header = headers[at]
-        if key != other_key or not _is_confirmed(body, header):
-            return False
-    return True
+def _merge_pairs(first: list[Row], second: list[Row]) -> list[Row] | None:
+    """Merge two parts without sorting them, or return None unless they list the same keys."""
+    if len(first) != len(second):
+        return None
+    merged: list[Row] = []
+    for at, (key, body) in enumerate(first):
+        other_key, other_body = second[at]
+        if key != other_key:
+            return None
+        merged.append((key, _value_or_empty(_agreed(body, other_body))))
+    return merged
 
 
-def _is_confirmed(body: bytes, header: bytes) -> bool:
-    """Return whether `header` is that of `body`. It never confirms a CRDT, whose scans ask for no headers."""
-    return len(header) == BODY_HEADER_BYTES + 1 and header[BODY_HEADER_BYTES] <= TAG_JSON and body.startswith(header)
+def _agreed(one: bytes, other: bytes) -> bytes:
+    """Return the longer of two bodies if they are equal or one confirms the other, and otherwise empty bytes."""
+    if len(one) == BODY_HEADER_BYTES:
+        return other if other.startswith(one) else b""
+    if len(other) == BODY_HEADER_BYTES:
+        return one if one.startswith(other) else b""
+    return one if one == other else b""
+
+
+def _value_or_empty(body: bytes) -> bytes:
+    return body if len(body) > BODY_HEADER_BYTES else b""

@@ -5,8 +5,8 @@ fails, its partitions are reassigned to their next replicas and resume after the
 twice. A stream holds one page in memory, or two if the scan fetches ahead. If the prefix contains a `{hash tag}`, only
 that tag's partition is read (R164).
 
-If the same few nodes serve all partitions of a quorum scan, one of them only confirms the others' values, and sends
-headers (R253).
+If a scan reads several replicas of all partitions, only the best of them sends a partition's values. That node usually
+coordinates these keys, and so has them in its cache. The others only confirm the versions (R253).
 
 A reverse scan works the same way. "After" and "last" then refer to the order of the scan, not to that of the keys.
 
@@ -30,7 +30,7 @@ from kvclient.net.connection import NodeConnection
 from kvclient.net.pool import ConnectionPool
 from kvclient.net.replies import LOST, Reply
 from kvclient.net.scan_plans import Share
-from kvclient.ops.listings.agreement import confirm, merge_copies
+from kvclient.ops.listings.agreement import merge_confirmed, merge_copies
 from kvclient.ops.listings.glob import Glob
 from kvclient.ops.listings.own_writes import OwnWrites, Row
 from kvclient.ops.requests import connection_checks
@@ -39,18 +39,17 @@ from kvclient.ops.requests.retry import DEATHS_MAX, PAUSE_S, REFUSALS_MAX, make_
 from kvclient.wire.bitmaps import to_bitmap
 from kvclient.wire.client_messages import (
     MIN_VERSION_BITMAPS,
-    MIN_VERSION_CONFIRMING,
     MIN_VERSION_RANGES,
     MIN_VERSION_SHARED_LIMIT,
     MIN_VERSION_UNDECIDED,
     MORE_AFTER_CURSOR,
     SCAN_COMPLETE,
-    SCAN_CONFIRMING,
     SCAN_HEADERS,
     SCAN_REVERSE,
     SCAN_SHARED_LIMIT,
     SCAN_STEPS,
     SCAN_UNDECIDED,
+    SCAN_VALUES,
     Failed,
     Page,
     Scan,
@@ -172,8 +171,8 @@ class ScanReader:
         self._read_at: dict[str, set[int]] = {}
         """For each node, the groups of partitions that are being read from it."""
         self._refusals: dict[str, int] = {}
-        self._confirmer = ""
-        """The node that is asked for headers instead of values, or "" if there is none."""
+        self._confirming: dict[str, bytes] = {}
+        """For each node, the bitmap of the partitions for which it need not send values."""
 
     def consult(self, plan: ReadPlan) -> None:
         """Read as many replicas as `plan` asks for. If they form a read quorum, they also confirm the ring (R71)."""
@@ -259,7 +258,7 @@ class ScanReader:
         self._copies = max(quorum, min(self.r, self._replicas))
         self._read_at = {}
         self._refusals = {}
-        self._confirmer = ""
+        self._confirming = {}
         if not partitions and not self.node and (streams := self._planned_streams()):
             return [], streams
         return list(self._groups) * self._copies, []
@@ -280,15 +279,14 @@ class ScanReader:
             shares = self._plan()
             plans.add(conditions, shares)
         streams: list[_Stream] = []
-        for node, groups, bitmap in shares:
+        for node, groups, bitmap, confirming in shares:
             stream = _Stream(router.links[node], self.after)
             stream.groups = groups
             stream.bitmap = bitmap
             self._read_at[node] = set(groups)
             streams.append(stream)
-        if leader >= 0 and len(streams) > 1 and not self.options & SCAN_HEADERS:
-            last = streams[-1].link  # the best replica comes first, and should send the values
-            self._confirmer = last.name if last.version >= MIN_VERSION_CONFIRMING else ""
+            if confirming and self.options & (SCAN_VALUES | SCAN_HEADERS) == SCAN_VALUES:
+                self._confirming[node] = confirming
         return streams
 
     def _plan(self) -> list[Share]:
@@ -299,7 +297,16 @@ class ScanReader:
                 return []
             for link in links[: self._copies]:
                 assigned.setdefault(link.name, []).append(group)
-        return [Share(node, groups, to_bitmap(self._partitions_of(groups))) for node, groups in assigned.items()]
+        sender: dict[int, str] = {}
+        for group, members in self.pool.table.grouped().items():
+            readers = [link.name for link in self._owners(group) if link.name in assigned]
+            sender.update(dict.fromkeys(members, readers[0]))
+        shares: list[Share] = []
+        for node, groups in assigned.items():
+            partitions = self._partitions_of(groups)
+            confirming = [partition for partition in partitions if sender[partition] != node]
+            shares.append(Share(node, groups, to_bitmap(partitions), to_bitmap(confirming) if confirming else b""))
+        return shares
 
     def _partitions_of(self, groups: list[int]) -> list[int]:
         return [partition for group in groups for partition in self._groups[group]]
@@ -332,15 +339,13 @@ class ScanReader:
         return todo, [stream for stream in spent if stream.ahead is not None]
 
     def _merged(self, parts: list[list[Row]]) -> list[Row]:
-        """Merge the rows of the streams, one part for each, into one list in key order with one row per key.
+        """Merge the rows from several nodes into one list in key order, with one row per key.
 
         A row gets an empty value if the key's replicas disagree, or if one of them lacks the key.
         """
         reverse = bool(self.options & SCAN_REVERSE)
-        for at, stream in enumerate(self._streams):
-            if stream.link.name == self._confirmer:
-                values = merge_copies(parts[:at] + parts[at + 1 :], self._copies - 1, reverse)
-                return confirm(values, parts[at], reverse)
+        if self._confirming:
+            return merge_confirmed(parts, self._copies, reverse)
         return merge_copies(parts, self._copies, reverse)
 
     def _leave(self, stream: _Stream) -> None:
@@ -404,8 +409,6 @@ class ScanReader:
         if self.limit is not None:
             limit = min(limit, self.limit)
         options = self.options | SCAN_STEPS
-        if stream.link.name == self._confirmer:
-            options |= SCAN_HEADERS | SCAN_CONFIRMING
         if (options & SCAN_COMPLETE or self.r > 1 or self.node) and stream.link.version >= MIN_VERSION_UNDECIDED:
             options |= SCAN_UNDECIDED
         bitmap = stream.bitmap if stream.link.version >= MIN_VERSION_BITMAPS else b""
@@ -420,7 +423,8 @@ class ScanReader:
         lists_stores = not self.store
         should_fail_fast = len(partitions) != 1 and stream.link.health.degraded == NO_QUORUM
         epoch = 0 if lists_stores or should_fail_fast else self._epoch
-        message = Scan(0, self.store, self.prefix, partitions, after, limit, options, before, epoch, bitmap)
+        confirming = self._confirming.get(stream.link.name, b"")
+        message = Scan(0, self.store, self.prefix, partitions, after, limit, options, before, epoch, bitmap, confirming)
         return stream.link.send_request(message.for_version(stream.link.version), deadline_s)
 
     def _refused(self, stream: _Stream, reply: Reply) -> KvError:

@@ -175,7 +175,7 @@ class RocksDatabase:
             else:
                 batch[key] = row
         written, removed = name_codec.changes(items if has_index else (), self.headers_from_bytes)
-        for entry, header in written.items():
+        for entry, header in written:
             batch[entry] = header
         for entry in removed:
             batch.delete(entry)

@@ -185,7 +185,7 @@ class SqliteDatabase:
             self._flush_in_background()
             return False
         added, removed = name_codec.changes(items if has_index else (), self.headers_from_bytes)
-        changes = [*items, *added.items(), *dict.fromkeys(removed).items()]
+        changes = [*items, *added, *dict.fromkeys(removed).items()]
         with self._buffers_lock:
             if self._buffers[0].scans:
                 self._buffers = self._buffers[0].copy(), *self._buffers[1:]

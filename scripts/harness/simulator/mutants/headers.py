@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvclient.ops.listings import agreement, scan_reader
 from kvclient.ops.listings.own_writes import Row
+from kvclient.wire.values import BODY_HEADER_BYTES
 from kvnode.server.replica.row_scans import RowScans
 from kvnode.server.storage import name_codec
 from kvnode.server.storage.memory import MemoryDisk
@@ -52,24 +53,22 @@ def header_hides_a_delta(patch: Patcher) -> None:
     patch.setattr(RowScans, "is_as_stored", lambda scans, key: key in scans._deltas.held or is_as_stored(scans, key))
 
 
-def any_header_confirms(patch: Patcher) -> None:
-    """Return a value if the confirming node lists its key, whatever the version."""
-    patch.setattr(agreement, "_is_confirmed", lambda body, header: bool(header))
+def any_version_confirms(patch: Patcher) -> None:
+    """Return a value if the other replicas list its key, whatever their versions."""
+    patch.setattr(agreement, "_agreed", lambda one, other: max(one, other, key=len))
 
 
-def key_with_only_a_header_is_omitted(patch: Patcher) -> None:
+def key_without_a_value_is_omitted(patch: Patcher) -> None:
     """List only the keys for which a node has sent a value."""
 
-    def mutated(rows: list[Row], headers: list[Row], reverse: bool) -> list[Row]:
-        return [row for row in agreement.confirm(rows, headers, reverse) if row[0] in dict(rows)]
+    def mutated(parts: list[list[Row]], copies: int, reverse: bool) -> list[Row]:
+        sent = {key for part in parts for key, body in part if len(body) != BODY_HEADER_BYTES}
+        return [row for row in agreement.merge_confirmed(parts, copies, reverse) if row[0] in sent]
 
-    patch.setattr(scan_reader, "confirm", mutated)
+    patch.setattr(scan_reader, "merge_confirmed", mutated)
 
 
-def header_is_returned_as_a_value(patch: Patcher) -> None:
-    """Take the header of a key for which no node has sent a value."""
-
-    def mutated(rows: list[Row], headers: list[Row], reverse: bool) -> list[Row]:
-        return agreement.confirm(sorted(dict(headers + rows).items(), reverse=reverse), headers, reverse)
-
-    patch.setattr(scan_reader, "confirm", mutated)
+def confirmation_is_returned_as_a_value(patch: Patcher) -> None:
+    """Return the shorter of two bodies that agree."""
+    agreed = agreement._agreed
+    patch.setattr(agreement, "_agreed", lambda one, other: agreed(one, other) and min(one, other) + b"\0")

@@ -79,8 +79,8 @@ class Replica:
         except Violation as violation:
             raise Broken(str(violation)) from violation
 
-    def page(self, options=m.SCAN_VALUES | m.SCAN_HEADERS, now_ms=0):
-        reader = PageReader(self.registers, m.Scan(0, "s", "", [0, 1], "", 9, options), now_ms)
+    def page(self, options=m.SCAN_VALUES | m.SCAN_HEADERS, now_ms=0, confirming=b""):
+        reader = PageReader(self.registers, m.Scan(0, "s", "", [0, 1], "", 9, options, confirming=confirming), now_ms)
         reader.read()
         return reader.rows
 
@@ -250,8 +250,7 @@ def test_a_header_expires_with_its_value():
 
 def test_a_confirming_node_without_stored_headers_loads_no_more_than_a_page_of_values():
     replica = Replica({KEY + b"%d" % number: state(1, 300_000) for number in range(8)})
-    options = m.SCAN_VALUES | m.SCAN_HEADERS
-    assert len(replica.page(options | m.SCAN_CONFIRMING)) == 8
+    assert len(replica.page(m.SCAN_VALUES, confirming=b"\1")) == 8
     replica.engine.disk.headers = dict.fromkeys(replica.engine.disk.headers, b"")
-    assert len(replica.page(options | m.SCAN_CONFIRMING)) == len(replica.page(m.SCAN_VALUES)) == 4
-    assert len(replica.page(options)) == 8
+    assert len(replica.page(m.SCAN_VALUES, confirming=b"\1")) == len(replica.page(m.SCAN_VALUES)) == 4
+    assert len(replica.page()) == 8
