@@ -61,7 +61,7 @@ _RETRY_S: Final = 10.0
 _GATHER_S: Final = 0.25
 """The granularity of due times. They are rounded up so that keys share their messages and disk syncs (R149)."""
 _REVISIT_S_MAX: Final = 30.0
-"""Tombstones that wait on disk are read again after half of `gc_grace` at the earliest, or else after this time.
+"""A tombstone that waits on disk requests no row walk within the shorter of this time and half of `gc_grace`.
 
 In a stream of deletes, some tombstone is always about to be due, and each walk reads all the others too.
 """
@@ -220,7 +220,7 @@ class Purge:
     @property
     def _is_full(self) -> bool:
         """Whether due keys must wait on disk. Tombstones that are paused do not keep the row walk from the values."""
-        # The walk stops short of the queue's limit, or each new tombstone would be dropped and need another walk.
+        # In a large queue, the walk leaves room for new tombstones, each of which would otherwise need another walk.
         walked_max = max(1, 3 * self._keys_max // 8, min(self._keys_max // 2, _SMALL_QUEUE_KEYS))
         has_many_tombstones = len(self._due) >= walked_max and not self._defers_tombstones
         return has_many_tombstones or self._room < min(ROWS, self._keys_max // 4)
@@ -441,7 +441,10 @@ class Purge:
         else:
             is_kept = len(self._known) <= self._keys_max and (holds_value or queued < self._keys_max // 2)
         if is_kept:
-            heapq.heappush(queue, (ceil((now_s + wait_s) / _GATHER_S) * _GATHER_S, key))
+            due_s = now_s + wait_s
+            if not holds_value or queued >= _BATCH_ROUNDS:  # a few values gain nothing from expiring together
+                due_s = ceil(due_s / _GATHER_S) * _GATHER_S
+            heapq.heappush(queue, (due_s, key))
             return
         is_urgent = holds_value or wait_s <= _QUIET_S or not self._engine.writable
         if not is_urgent:

@@ -52,7 +52,7 @@ deletes to form a run that scans would skip.
 """
 _GATHER_S: Final = 2.0
 _SCATTERED_S: Final = 60.0
-"""How long a partition's deletes are gathered after a search that could not cover them with its allowance of rows."""
+"""How long a partition's deletes are gathered after two searches in a row have run out of their allowance of rows."""
 _FIRST_S: Final = 2.0
 _ALL: Final = 1 << 40
 _END: Final = b"\xff\xff"
@@ -152,6 +152,8 @@ class RowWalker:
         self._now_s = now_s
         self._whole = _Walk([], 0.0)
         self._deleted = _Walk([], 0.0)
+        self._scattered: set[bytes] = set()
+        """The partitions whose last search for runs did not cover their deletes."""
         self._requested: dict[RowListener, _Walk] = {}
         self._turns = [self._whole, self._deleted]
         self._turn = 0
@@ -212,13 +214,21 @@ class RowWalker:
             walk.current = None
             if walk is self._whole:
                 walk.add(b"", _END, now_s + self._pause_s * (0.9 + 0.2 * self._rng.random()), _ALL)
-            elif not is_end:
-                # The deletes are scattered, as those of sessions are. Each search would read the same first rows.
-                walk.postpone(due.start[:2], now_s + _SCATTERED_S)
+            elif walk is self._deleted:
+                self._on_search_ended(due.start[:2], is_end)
         work = self._deliver(walk.listeners, rows, now_s) if walk.listeners else deleted
         if not is_idle and work < _YIELD_MIN * len(rows):
             walk.rests_until_s = now_s + REST_S * cost / ROWS
         return cost + RUN_MIN  # a seek costs as much as that many rows
+
+    def _on_search_ended(self, partition: bytes, is_complete: bool) -> None:
+        """Search a partition less often if its deletes stay scattered, since each search reads the same rows."""
+        if is_complete:
+            self._scattered.discard(partition)
+        elif partition in self._scattered:
+            self._deleted.postpone(partition, self._now_s + _SCATTERED_S)
+        else:  # a single distant delete can spoil the first search of a bulk delete
+            self._scattered.add(partition)
 
     def _deliver(self, listeners: list[RowListener], rows: list[tuple[bytes, KeyState]], now_s: float) -> int:
         """Pass `rows` to the listeners, and return how many times a row gave a listener work.

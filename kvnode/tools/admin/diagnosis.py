@@ -514,8 +514,8 @@ def slow_purge(nodes: Sequence[NodeStatus]) -> Iterator[str]:
     if names := [str(node["node"]) for node in nodes if node.get("tombstones", {}).get("slows_writers")]:
         where = ", ".join(names) if len(names) <= _NAMED_MAX else counted(len(names), "node")
         yield (
-            f"writers wait for the purge of expired and deleted keys on {where}: create fewer such keys, or reuse keys"
-            " before they expire; if you have lowered purge_keys_max, restore its default"
+            f"writers wait for the purge of expired, deleted and evicted keys on {where}: create fewer such keys, or"
+            " reuse keys before they expire; if you have lowered purge_keys_max, restore its default"
         )
 
 

@@ -165,14 +165,15 @@ def test_the_next_range_is_found_without_a_search_of_all_partitions(monkeypatch:
     assert 0 < len(accesses) < 64 * 256
 
 
-@pytest.mark.parametrize("is_scattered", [False, True])
-def test_only_scattered_deletes_postpone_the_next_search_for_runs(is_scattered: bool) -> None:
+@pytest.mark.parametrize("scattered", [(False, False), (True,), (True, True), (True, False, True)])
+def test_only_deletes_that_stay_scattered_postpone_the_next_search_for_runs(scattered) -> None:
     bench = Bench(400, partitions=1).after_first_walk()
-    bench.delete(bench.keys[:200:20] if is_scattered else bench.keys[:10])
-    bench.run(3.0)
+    for at, is_scattered in enumerate(scattered):
+        bench.delete(bench.keys[at:200:20] if is_scattered else bench.keys[200 + 20 * at :][:10])
+        bench.run(3.0)
     bench.delete(bench.keys[300:])
     bench.run(3.0)
-    assert (bench.keys[300] in bench.in_gaps()) is not is_scattered
+    assert (bench.keys[300] in bench.in_gaps()) == (scattered != (True, True))
     bench.run(60.0)
     assert bench.in_gaps()[-100:] == bench.keys[300:]
 

@@ -61,7 +61,7 @@ def test_a_slow_purge_adds_a_notice_and_changes_no_verdict(states: dict[str, str
     nodes[0]["tombstones"] = {"slows_writers": True}
     after = ClusterStatus("c", nodes, table(), None)
     assert "purge" not in before.text(wide=False)
-    assert "writers wait for the purge of expired and deleted keys on n1:" in after.text(wide=False)
+    assert "writers wait for the purge of expired, deleted and evicted keys on n1:" in after.text(wide=False)
     assert after.text(wide=False).splitlines()[0] == before.text(wide=False).splitlines()[0]
     assert (after.is_up, after.is_settled) == (before.is_up, before.is_settled)
     assert json.loads(after.as_json())["problems"] == json.loads(before.as_json())["problems"]
