@@ -63,6 +63,8 @@ class Conditions:
     """Since when the write of each value is no longer on its way, because it is stored or its deadline has passed."""
     held_s: Callable[[Operation], float] = lambda write: inf
     """Returns since when a reachable, current replica has held a write with healthy links, if the harness knows."""
+    no_quorum_s: Sequence[tuple[float, float]] = ()
+    """The periods in which a node told its clients that it had no quorum, as far as the harness has seen them."""
 
     @property
     def rules(self) -> tuple[ExtraRule, ...]:
@@ -93,6 +95,8 @@ class Conditions:
         if _kinds(outages) not in _ONE_NODE:
             return not (now if earlier.may_change else outages)  # what it has read may since have been lost with a disk
         kind, began_s = outages[0][:2]
+        if kind is Kind.SLOW and any(start < call.return_s and call.call_s < end for start, end in self.no_quorum_s):
+            kind = Kind.CUT_OFF  # its links are so slow that the node cannot tell the difference
         if not now or kind is Kind.SLOW or (kind is Kind.CUT_OFF and not is_strong):
             return True
         # The only copy is on the affected node if that node had no time to pass it on.

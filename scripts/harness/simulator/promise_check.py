@@ -14,12 +14,13 @@ from math import inf
 from typing import Final, NamedTuple
 
 from kvclient import Kv
+from kvclient.wire.status import NO_QUORUM
 from kvclient.wire.values import body_content, content_payload
 from kvnode.core.model.record import KeyState, entry_body
 from kvnode.testing.checker.operation import Operation, Value
 from kvnode.testing.simulation.clocks import WALL_EPOCH_MS
 from kvnode.testing.simulation.loop import EPOCH_S
-from kvnode.testing.simulation.world import SimWorld
+from kvnode.testing.simulation.world import SimHost, SimWorld
 from scripts.harness.checkers.outages import Conditions, Kind, Outage
 from scripts.harness.promise_workload import PATTERNS, PREFIX, PromiseWorkload, patterns
 from scripts.harness.simulator.evictions import Evictions
@@ -128,6 +129,27 @@ class PromiseCheck:
         self._sizes: dict[bytes, dict[int, int]] = {}
         """In a store that evicts, the size of each key on each replica's disk."""
         self._full_s: list[tuple[float, float]] = []
+        self._no_quorum_s: list[tuple[float, float]] = []
+
+    def attach(self, host: SimHost) -> None:
+        """Record when the node that has just started on `host` reports that it has no quorum."""
+        if not host.is_up:
+            return
+        monitor = host.node.health
+        announce = monitor._announce
+        since_s = inf
+
+        def on_announce(before: str) -> None:
+            nonlocal since_s
+            now_s = self._world.loop.time()
+            if monitor._health.degraded == NO_QUORUM:
+                since_s = min(since_s, now_s)
+            elif before == NO_QUORUM:
+                self._no_quorum_s.append((since_s, now_s))
+                since_s = inf
+            announce(before)
+
+        monitor._announce = on_announce  # type: ignore[method-assign]
 
     async def run_through_outage(self, kv: Kv, client: str) -> None:
         """Run patterns until a while after the scenario's outage.
@@ -203,6 +225,7 @@ class PromiseCheck:
             scenario.cluster.replicas,
             spread_s=0.5 if scenario.cluster.limits else 0.1,  # some limits delay commits
             arrived_s=self._stored_s | (self.workload.deadlines_s if clocks_are_correct(scenario) else {}),
+            no_quorum_s=self._no_quorum_s,
         )
         return conditions if self._long is None else replace(conditions, held_s=self._long.held_s)
 

@@ -240,6 +240,7 @@ class Trial:
         witness(host, self.oracle)
         count_batches(host, self.batches)
         self.context.aimed.attach(host)
+        self.context.promises.attach(host)
         self.context.transfers.attach(host)
         if host.is_up and not self.scenario.cluster.compares and not self.nemesis.is_over:
             disable_anti_entropy(host)

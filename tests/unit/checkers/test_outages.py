@@ -43,6 +43,15 @@ def test_a_strong_call_sees_its_clients_write_unless_the_only_copy_is_out_of_rea
     assert not broken([calls[0], call])
 
 
+@pytest.mark.parametrize("level", ["strong", "eventual"])
+@pytest.mark.parametrize("from_s", [11, 12])
+def test_only_a_strong_call_may_skip_a_slow_node_and_only_while_that_reports_no_quorum(level, from_s) -> None:
+    """R111."""
+    calls = [at(10.5, "eventual write", 2, client="a"), at(11.2, f"{level} read", client="a")]
+    conditions = replace(during(Kind.SLOW), no_quorum_s=[(from_s, from_s + 0.5)])
+    assert bool(broken(calls, conditions)) == ((level, from_s) != ("strong", 11))
+
+
 def test_a_strong_delete_supersedes_an_eventual_write_even_if_a_disk_is_full() -> None:
     """R68, R110."""
     later = [at(12, "strong delete"), FINAL]
