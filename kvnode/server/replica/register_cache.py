@@ -16,7 +16,7 @@ neither:
 Bulk repair bypasses the cache for keys that are new to this node (R142). Their state is kept aside as *arriving* until
 it is durable, and a lookup in that time moves it into the cache.
 
-Once the cache is nearly full, a small row that another node reads enters it only on `Probation`. Unless this node then
+Once the cache is nearly full, a small row that another node reads enters it at most on `Probation`. Unless this node
 uses the key too, it keeps only the digest, in a `DigestCache` of up to a quarter of `register_bytes_max` (R251).
 """
 
@@ -254,9 +254,12 @@ class Registers:
                     self._admit_row(key, row)
         return len(keys)
 
-    def _load(self, key: bytes, is_for_peer: bool = False) -> CachedRegister:
+    def _check_key(self, key: bytes) -> None:
         if not self.is_row_key(key):
             raise MessageError(f"invalid row key ({len(key)} bytes)")
+
+    def _load(self, key: bytes) -> CachedRegister:
+        self._check_key(key)
         if self._arriving and key in self._arriving:
             # The disk does not have this row yet, and a write on top of an empty state would replace it (R142).
             mark("arriving-row-looked-up")
@@ -264,7 +267,7 @@ class Registers:
             register.promised = self._base_promise(key)
             register.floor = self._floor(key)
             return self._admit(register)
-        return self._admit_row(key, self._stored(key), is_for_peer)
+        return self._admit_row(key, self._stored(key))
 
     def _admit_row(self, key: bytes, row: KeyState, is_for_peer: bool = False) -> CachedRegister:
         return self._admit(CachedRegister(key, row, self._base_promise(key), self._floor(key)), is_for_peer)
@@ -434,14 +437,30 @@ class Registers:
             return digest_with_floor(digest, self._floor(key))
         register = self.peek(key)
         if register is None:
-            if self._unwritten_drops and self.is_row_key(key):  # the disk may still return a dropped row
-                return make_digest(self._stored(key), self._floor(key))
-            register = self._load(key, is_for_peer=True)
-            while self._probation.is_overfull:
-                for oldest in self._probation.oldest():
-                    self._end_probation(oldest)
-        elif register.size_bytes >= COUNTED_BYTES_MIN:  # a small row is left to make way for its digest
+            return self._load_digest(key)
+        if register.size_bytes >= COUNTED_BYTES_MIN:  # a small row is left to make way for its digest
             register.is_used = True
+        return self.digest(register)
+
+    def _load_digest(self, key: bytes) -> bytes:
+        """Return the digest of an uncached key for another node, and cache either the digest or the row."""
+        self._check_key(key)
+        row = self._stored(key)
+        if self._unwritten_drops:  # the disk may have returned a dropped row
+            return make_digest(row, self._floor(key))
+        # A cache that is full by count has small rows. Probation would slow their reads more than it helps puts.
+        # An absent key is usually about to be written.
+        is_small = row is not EMPTY_KEY_STATE and held_bytes(row) < COUNTED_BYTES_MIN
+        if is_small and len(self._cache) >= self._registers_max:
+            digest = make_digest(row, NO_BALLOT)
+            self._digests.add(key, digest)
+            if self._total_bytes + self._digests.size_bytes > self._register_bytes_max:
+                self._evict()
+            return digest_with_floor(digest, self._floor(key))
+        register = self._admit_row(key, row, is_for_peer=True)
+        while self._probation.is_overfull:
+            for oldest in self._probation.oldest():
+                self._end_probation(oldest)
         return self.digest(register)
 
     def _is_nearly_full(self) -> bool:

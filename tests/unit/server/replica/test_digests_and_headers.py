@@ -176,7 +176,7 @@ def test_the_row_is_read_once_for_repeated_digests():
 
 def on_probation():
     replica = Replica({KEY: state(1)}, registers_max=8)
-    for number in range(8):
+    for number in range(7):
         replica.registers.get(OTHER + b"%d" % number)
     replica.check_digest()
     assert replica.registers.peek(KEY).is_on_probation
