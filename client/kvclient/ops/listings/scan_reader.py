@@ -269,7 +269,7 @@ class ScanReader:
         table = router.table
         plans = table.scan_plans
         leader = -1
-        if self.fits_any_quorum and len(table.preference[0]) <= self._replicas:  # every node has every partition
+        if self.fits_any_quorum and len(table.preference_with_gaps()[0]) <= self._replicas:  # each node has every key
             leader = list(self._groups)[plans.next_turn() % len(self._groups)]
             self._groups = {leader: range(table.partitions)}
         health = tuple([(link.name, link.is_avoided) for link in router.links.values() if link.is_usable])
