@@ -132,8 +132,8 @@ class PromiseCheck:
         self._no_quorum_s: list[tuple[float, float]] = []
 
     def attach(self, host: SimHost) -> None:
-        """Record when the node that has just started on `host` reports that it has no quorum."""
-        if not host.is_up:
+        """Record when the node that has just started on `host` reports no quorum, if a fault is aimed at it."""
+        if not host.is_up or not any(host.index in fault.nodes for fault in self._scenario.faults):
             return
         monitor = host.node.health
         announce = monitor._announce
