@@ -59,7 +59,7 @@ _QUIET_S: Final = 1.0
 _RETRY_S: Final = 10.0
 """Average delay before a purge is retried after it could not proceed, for example because a replica was down."""
 _GATHER_S: Final = 0.25
-"""The granularity of due times. They are rounded up so that keys share their messages and disk syncs (R149)."""
+"""The granularity of due times. Most are rounded up, so that keys share their messages and disk syncs (R149)."""
 _REVISIT_S_MAX: Final = 30.0
 """A tombstone that waits on disk requests no row walk within the shorter of this time and half of `gc_grace`.
 

@@ -2,7 +2,7 @@
 
 A replica cannot tell a quorum get from the version query that precedes a quorum put. It therefore keeps the register
 until newer keys displace it, so that the put does not read the row again. A register that is still unused by then is
-replaced with its digest.
+replaced with its digest. A cache that is full by count has small rows, and uses probation only for absent keys.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ The limit keeps a request from scanning the whole cache. As a result, the cache 
 After a large row has entered, more entries are examined, in proportion to its size.
 """
 _NEARLY_FULL: Final = 0.875
-"""From this part of either limit on, the cache counts as full. Eviction keeps it just below the limit itself."""
+"""From this part of either limit on, the cache is nearly full. Eviction may keep it just below the limit itself."""
 _UNWRITTEN_MAX: Final = 16_384
 """Maximum number of commits that are only in memory. A shutdown has to write one row for each."""
 _UNWRITTEN_LARGE_MAX: Final = 512

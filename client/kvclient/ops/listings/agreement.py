@@ -31,7 +31,7 @@ def merge_copies(parts: list[list[Row]], copies: int, reverse: bool) -> list[Row
 
 
 def merge_confirmed(parts: list[list[Row]], copies: int, reverse: bool) -> list[Row]:
-    """Like `merge_copies`, but all except one of a key's rows may have only a `confirmation` of the value."""
+    """Like `merge_copies`, but a row may be a `confirmation`. A key with nothing else gets an empty value."""
     if len(parts) == copies == 2 and (pairs := _merge_pairs(parts[0], parts[1])) is not None:
         return pairs
     rows = sorted(chain.from_iterable(parts), key=itemgetter(0), reverse=reverse)
