@@ -36,7 +36,7 @@ from kvnode.core.model.intents import (
     split_txn_state,
     validate_txn_state,
 )
-from kvnode.core.model.record import KeyState
+from kvnode.core.model.record import DEDUP_ENTRY_BYTES, KeyState
 from kvnode.core.model.unsigned import read_u64, write_u64
 from kvnode.core.model.value_object import ValueObject
 
@@ -85,7 +85,7 @@ If a status check finds a transaction uncommitted, the check records this outcom
 outcome holds an attempt (run) number. No attempt up to that number can commit.
 """
 
-ENTRY_BYTES: Final = 77
+ENTRY_BYTES: Final[int] = DEDUP_ENTRY_BYTES
 """Size of one encoded entry of the deduplication table. An entry has these fields:
 
 - The id of the client's series of operations (8 bytes).

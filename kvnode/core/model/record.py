@@ -82,6 +82,9 @@ def expiry_ms(body: bytes, at: int = 0) -> int:
     return read_u64(body, at + VERSION_BYTES) if body else 0
 
 
+DEDUP_ENTRY_BYTES: Final = 77
+"""Size of one entry of a record's deduplication table. Any remainder of the table is the state of a transaction."""
+
 NO_RECORD: Final = Record(b"", b"")
 """An empty record, which stands in for the accepted or committed value of a key that has none."""
 

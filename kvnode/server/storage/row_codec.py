@@ -26,8 +26,7 @@ from crc32c import crc32c
 from librt.strings import BytesWriter
 
 from kvclient.wire.values import BALLOT_BYTES, BODY_HEADER_BYTES, TAG_JSON, VERSION_BYTES, Ballot
-from kvnode.core.model.dedup import ENTRY_BYTES
-from kvnode.core.model.record import ENTRY_BODY_AT, NO_ENTRY, NO_RECORD, Entry, KeyState, Record
+from kvnode.core.model.record import DEDUP_ENTRY_BYTES, ENTRY_BODY_AT, NO_ENTRY, NO_RECORD, Entry, KeyState, Record
 from kvnode.core.model.unsigned import read_u32, write_u32
 from kvnode.server.storage.errors import DamagedRow
 
@@ -196,7 +195,7 @@ def _find_value(row: bytes, end: int) -> tuple[int, int]:
     start = _HEAD_BYTES + (BALLOT_BYTES if flags & _PROMISED else 0) + (BALLOT_BYTES if flags & _COMMITTED else 0)
     stop = start + committed_bytes
     overlay_at = stop + committed_dedup
-    has_transaction = committed_dedup % ENTRY_BYTES != 0
+    has_transaction = committed_dedup % DEDUP_ENTRY_BYTES != 0
     if has_transaction or overlay_at + overlay_bytes != end:
         return 0, 0
     if overlay_at < end:
