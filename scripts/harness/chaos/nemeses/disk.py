@@ -16,6 +16,9 @@ from scripts.harness.chaos import disks, probes
 from scripts.harness.chaos.cluster import LocalError
 from scripts.harness.chaos.nemeses.base import MAJORITY_SERVES, NOTHING_LOST, FaultContext, nemesis
 
+_REFUSAL = REPLACE_NODE_ADVICE.partition("`")[0]
+"""The advice of a damaged node up to its first command, to which options that select the cluster may be added."""
+
 
 @contextmanager
 def _full(ctx: FaultContext, names: list[str]) -> Iterator[None]:
@@ -133,7 +136,7 @@ async def torn_tail(ctx: FaultContext) -> None:
 async def bit_flip(ctx: FaultContext) -> None:
     """Flip one bit in one node's data files, and restore it afterwards."""
     victim = ctx.victim()
-    ctx.cluster.expect_exit(victim, REPLACE_NODE_ADVICE)
+    ctx.cluster.expect_exit(victim, _REFUSAL)
     await ctx.cluster.control("kill", victim)
     flip = disks.Flip.draw(ctx.cluster.rows(victim), ctx.rng)
     flip.apply()
@@ -144,7 +147,7 @@ async def bit_flip(ctx: FaultContext) -> None:
         noticed = await ctx.cluster.status(victim) != "serving"
         ctx.log(f"{victim} {'stopped on reading the corrupt data' if noticed else 'is still serving'}")
     except LocalError as refusal:
-        if REPLACE_NODE_ADVICE not in str(refusal):
+        if _REFUSAL not in str(refusal):
             raise
         ctx.log(f"{victim} refuses to start: {_damage(str(refusal), ctx.cluster.rows(victim))}")
         await ctx.wait(0.3)
@@ -157,5 +160,5 @@ async def bit_flip(ctx: FaultContext) -> None:
 
 def _damage(message: str, rows: Path) -> str:
     """Extract the description of the corruption from a node's error output, without the remedy."""
-    line = next((line for line in message.splitlines() if REPLACE_NODE_ADVICE in line), message)
+    line = next((line for line in message.splitlines() if _REFUSAL in line), message)
     return line.partition("; this node")[0].rpartition("kvnode: ")[2].replace(str(rows), "rows")
