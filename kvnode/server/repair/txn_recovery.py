@@ -135,12 +135,18 @@ class TxnRecovery:
             return
         for name in sorted(names.intersection(tail.commit_records)):  # sorted, so that a simulator seed replays
             record = tail.commit_records[name]
-            stagger_s = _STAGGER_S
-            if self._are_responsive(placement):  # the coordinator is probably at work
-                stagger_s = TXN_STEP_S + len(record.keys) * _GRACE_PER_KEY_S
-            if age_s >= _AFTER_S + stagger_s * turn and not (transactions.is_finishing(key, name) or self._is_busy()):
+            is_due = age_s >= _AFTER_S + self._wait_s(placement, turn, len(record.keys))
+            if is_due and not (transactions.is_finishing(key, name) or self._is_busy()):
                 self.ended += 1
                 transactions.resolve_secondaries(key, record)
+
+    def _wait_s(self, primary: Placement, turn: int, secondaries: int) -> float:
+        """Return how long this node leaves a commit record to the replicas whose turns come before its own."""
+        if not (turn and self._are_responsive(primary)):
+            return _STAGGER_S * turn
+        # The coordinator is probably at work. It gets one step's time, not one for each turn, because a replica that
+        # has missed the record's removal is the only one left to act (R211).
+        return TXN_STEP_S + _STAGGER_S * (turn - 1) + _GRACE_PER_KEY_S * secondaries * turn
 
     def _may_be_running(self, intent: Intent, age_s: float) -> bool:
         """Return whether the intent's coordinator may still be at work, so that a status query could abort its run."""

@@ -75,6 +75,14 @@ def recovery_overtakes_live_coordinator(patch: Patcher) -> None:
     patch.setattr(TxnRecovery, "_are_responsive", lambda recovery, primary: False)
 
 
+def every_turn_waits_for_coordinator(patch: Patcher) -> None:
+    """R211. tests/unit/server/repair/test_txn_recovery.py catches this one."""
+    wait_s = TxnRecovery._wait_s
+    patch.setattr(
+        TxnRecovery, "_wait_s", lambda recovery, primary, turn, keys: turn * wait_s(recovery, primary, 1, keys)
+    )
+
+
 def recovery_is_unlimited(patch: Patcher) -> None:
     patch.setattr(TxnRecovery, "_is_busy", lambda recovery: False)
 

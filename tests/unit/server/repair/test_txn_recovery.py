@@ -8,10 +8,14 @@ from contextlib import contextmanager
 import pytest
 from support.world import Call, World
 
+from kvnode.config import StoreConfig
 from kvnode.core.model.dedup import DedupTable
 from kvnode.server import messages as m
+from kvnode.server.cluster.timings import TXN_STEP_S
+from scripts.harness.simulator.mutants import overload as mutants
 
 PRIMARY, SECONDARY = 0, 1
+_UPDATES = (m.Accept, m.AcceptBatch, m.Commits, m.Hints)
 
 
 def keys_of(world: World) -> tuple[str, str]:
@@ -94,3 +98,36 @@ def test_finished_transactions_leave_no_open_keys() -> None:
     assert max(host.node.stats()["transactions"]["open"] for host in world.hosts) <= 1
     world.run(10.0)
     assert [host.node.stats()["transactions"]["ended"] for host in world.hosts] == [0, 0, 0]
+
+
+def missed_cleanup_s(replicas: int) -> float:
+    """Return for how long the last replica keeps a commit record whose removal it has missed."""
+    world = World(replicas, store=StoreConfig("default", replicas=replicas))
+    primary, secondary = keys_of(world)
+    last = world.owners(primary)[-1]
+
+    def has_record(index: int) -> bool:
+        return bool(DedupTable.decode(world.register(index, primary).latest.committed.dedup_table).commit_records)
+
+    world.transact({primary: b"1", secondary: b"1"})
+    world.run(1.0, until=lambda: has_record(last))
+    began_ms = world.now_ms()
+    # The cleanup changes no version, so anti-entropy does not deliver it either.
+    world.on_post = lambda source, target, message: target != last or not isinstance(message, _UPDATES)
+    world.run(4.0)
+    assert [index for index in range(replicas) if has_record(index)] == [last]
+    world.on_post = lambda source, target, message: not isinstance(message, m.Hints)
+    world.run(60.0, until=lambda: not has_record(last))
+    return (world.now_ms() - began_ms) / 1000
+
+
+@pytest.mark.parametrize("replicas", [3, 5])
+def test_replica_that_missed_the_cleanup_waits_for_the_coordinator_once(replicas: int) -> None:
+    """R211"""
+    assert TXN_STEP_S < missed_cleanup_s(replicas) < 2 * TXN_STEP_S
+
+
+@pytest.mark.patches
+def test_a_wait_for_the_coordinator_in_every_turn_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    mutants.every_turn_waits_for_coordinator(monkeypatch)
+    assert missed_cleanup_s(3) > 2 * TXN_STEP_S
