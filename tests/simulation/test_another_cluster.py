@@ -11,6 +11,7 @@ from support import simulated_backups
 
 import kvclient
 from kvclient.net.cluster_identity import ClusterIdentity
+from kvclient.net.pool import WARM_UP_S
 from kvnode.config import StoreConfig, local, store_tables
 from kvnode.core.membership import pack_ring
 from kvnode.dapr import configuration
@@ -22,6 +23,7 @@ from kvnode.server import messages as m
 from kvnode.server.cluster.view import ring_record
 from kvnode.testing.simulation.world import SimWorld
 from kvnode.tools.admin import store_settings
+from scripts.harness.simulator.mutants import routing
 
 ACCOUNTS = StoreConfig("accounts", consistency="strong", concurrency="first-write")
 KEYS = {f"k{number:02}": number for number in range(40)}
@@ -146,6 +148,47 @@ async def test_a_node_that_does_not_serve_does_not_give_a_client_the_settings_of
         assert "n3" in kv._pool.links
         assert kv._pool.table.partitions == CONFIG.partitions
         assert kv._pool.table.settings("accounts").consistency == "strong"
+
+
+async def leave_only_a_replaced_node(world):
+    """Stop n1 and n2, and start n3 on an empty disk, with a file that declares no store."""
+    for index in range(3):
+        world.crash(index)
+    world.hosts[2].replace_disk()
+    world.hosts[2].config = CONFIG
+    world.start(2)
+    await asyncio.sleep(0.1)
+
+
+async def level_of_a_client_that_first_reaches_a_replaced_node(world):
+    await leave_only_a_replaced_node(world)
+    connecting = asyncio.ensure_future(kvclient.connect(world.addresses))
+    await asyncio.sleep(0.02)
+    world.start(0)
+    world.start(1)
+    async with await connecting as kv:
+        return kv._pool.table.settings("accounts").consistency
+
+
+@inside(lambda: serving(replace(CONFIG, stores={**CONFIG.stores, "accounts": ACCOUNTS})))
+async def test_a_new_client_tries_the_other_nodes_again_if_the_first_does_not_serve(world):
+    assert await level_of_a_client_that_first_reaches_a_replaced_node(world) == "strong"
+
+
+@pytest.mark.patches
+@inside(lambda: serving(replace(CONFIG, stores={**CONFIG.stores, "accounts": ACCOUNTS})))
+async def test_a_client_that_awaits_no_serving_node_is_caught(world, monkeypatch):
+    routing.connect_awaits_no_serving_node(monkeypatch)
+    assert await level_of_a_client_that_first_reaches_a_replaced_node(world) == "eventual"
+
+
+@inside(serving)
+async def test_a_client_connects_within_the_warm_up_if_no_node_serves(world):
+    await leave_only_a_replaced_node(world)
+    began_s = world.loop.time()
+    async with kvclient.connect(world.addresses) as kv:
+        assert world.loop.time() - began_s < WARM_UP_S + 0.1
+        assert (await kv.health()).nodes["n3"] == "joining"
 
 
 @inside(serving)

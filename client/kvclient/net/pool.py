@@ -59,7 +59,7 @@ DIAL_S = 5.0
 LATE_S = 0.1
 """Extra time that `open` waits after its timeout, to collect the errors of attempts that time out at that moment."""
 WARM_UP_S = 0.5
-"""How long `open` waits for the remaining nodes after the first has connected."""
+"""How long `open` waits for the remaining nodes after the first has connected, or for any node to serve."""
 PROBE_TICKS = 2
 """Ticks (of `TICK_S`) between the status requests that check whether a node has started serving."""
 
@@ -399,8 +399,14 @@ class ConnectionPool:
             raise error if is_refused else self.stalls.explain(error)
         until_s = self.loop.time() + warm_up_s
         others = {address for address in self.table.addresses if address in self._reconnect_tasks}
-        while others - set(self._failures) and (left_s := until_s - self.loop.time()) > 0:
+        while not self._is_warm(others, keep_trying=keep_trying) and (left_s := until_s - self.loop.time()) > 0:
             await self.wait_for_change(left_s)
+
+    def _is_warm(self, addresses: set[Address], *, keep_trying: bool) -> bool:
+        """Return whether `open` has no reason to wait any longer for the nodes at `addresses`."""
+        if keep_trying and not self._has_usable_node:
+            return False  # the table comes from a node that is not serving, whose cluster file may be wrong (R154)
+        return addresses.issubset(self._failures)
 
     def _maintain(self, address: Address) -> None:
         """Start a task that keeps a connection to `address` open, unless there already is one."""
