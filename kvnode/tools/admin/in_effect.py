@@ -7,7 +7,7 @@ supervisor's copy of the cluster file. They are read only when a process starts,
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -24,6 +24,8 @@ from kvnode.tools.admin import probe, target
 _SETTLE_S = 5.0
 """How long a command waits for the nodes to take the settings that it has handed to them."""
 _POLL_S = 0.05
+_SUSPECTED_TIMEOUT_S = 0.25
+"""The wait for a node that its peers report as down. It answers if it is only cut off from them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +79,7 @@ async def ask(
     settle: bool = False,
     node: str = "",
     earlier: InEffect | None = None,
+    suspected: Collection[str] = (),
     timeout_s: float = probe.TIMEOUT_S,
 ) -> InEffect:
     """Return the settings of the cluster in `directory`. Raises ConfigError or LocalError if its files are damaged.
@@ -85,6 +88,7 @@ async def ask(
     one `node` reloads, wait only for that one.
 
     A node that has not answered within `timeout_s`, here or for the command's `earlier` result, is not asked again.
+    The `suspected` nodes get less time, because the cluster has already waited for them.
     """
     copy = saved_config.load(directory / statefile.CONFIG_FILE)
     state = statefile.load(directory)
@@ -97,7 +101,7 @@ async def ask(
         silent = {name: error for name, error in silent.items() if error.is_timeout}
         asked = [each for each in copy.nodes if each.id in names and each.id not in silent]
         try:
-            nodes, errors = await _statuses(copy, asked, timeout_s)
+            nodes, errors = await _statuses(copy, asked, timeout_s, suspected)
             silent |= errors
             found = replace(await _with_ring(copy, nodes), silent=silent)
         except (probe.ProbeError, KvError) as error:
@@ -114,14 +118,15 @@ async def _send(copy: Config, node: NodeConfig, query: m.Message, timeout_s: flo
 
 
 async def _statuses(
-    copy: Config, asked: Sequence[NodeConfig], timeout_s: float
+    copy: Config, asked: Sequence[NodeConfig], timeout_s: float, suspected: Collection[str]
 ) -> tuple[list[NodeStatus], dict[str, probe.ProbeError]]:
     """Return the statuses of the nodes that serve, and the error of each node that does not answer."""
     errors = {}
 
     async def status(node: NodeConfig) -> Any:
+        wait_s = _SUSPECTED_TIMEOUT_S if node.id in suspected else timeout_s
         try:
-            return (await _send(copy, node, m.Status(1), timeout_s)).message.stats
+            return (await _send(copy, node, m.Status(1), wait_s)).message.stats
         except probe.ProbeError as error:
             errors[node.id] = error
             return {}

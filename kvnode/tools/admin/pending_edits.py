@@ -8,7 +8,7 @@ The user asks through the cluster file and through options (`kvnode.local.overri
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -181,10 +181,10 @@ def silent_nodes(effect: InEffect) -> list[str]:
     ]
 
 
-def note(directory: Path, path: Path | None) -> None:
+def note(directory: Path, path: Path | None, *, suspected: Collection[str] = ()) -> None:
     """Ask the nodes of the cluster in `directory`, and print the `messages`."""
     with suppress(ConfigError, statefile.LocalError):  # the command has done its work, and must not fail now
-        for message in messages(asyncio.run(in_effect.ask(directory)), path):
+        for message in messages(asyncio.run(in_effect.ask(directory, suspected=suspected)), path):
             output.notice(message)
 
 

@@ -10,13 +10,13 @@ import asyncio
 import errno
 import os
 import ssl
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
 from kvclient import AccessDenied
 from kvclient.internal import Table
 from kvclient.net import credentials
-from kvclient.net.happy_eyeballs import connect_to_any
+from kvclient.net.happy_eyeballs import connect_to_any, race
 from kvclient.net.resolver import ResolveError, resolve
 from kvclient.net.tls import certificate_uri, describe_error
 from kvclient.wire import client_messages as m
@@ -69,6 +69,19 @@ class Reply(NamedTuple):
 async def welcome(host: str, port: int, cluster: str = "", timeout_s: float = TIMEOUT_S) -> Stats:
     """Connect to a node and return its handshake fields, which describe the node and its cluster. Raises ProbeError."""
     return (await request(host, port, cluster, None, timeout_s)).welcome
+
+
+async def first_to_answer(addresses: Sequence[tuple[str, int]], cluster: str) -> int:
+    """Return the index of the node that answers first, or 0 if none does. Each has a head start over the next."""
+    indexes = {f"{host}:{port}": index for index, (host, port) in enumerate(addresses)}
+
+    async def greet(address: str) -> int:
+        host, port = addresses[indexes[address]]
+        await welcome(host, port, cluster)
+        return indexes[address]
+
+    outcome = await race(list(indexes), greet, close=lambda _: None)
+    return 0 if isinstance(outcome, list) else outcome
 
 
 async def table(addresses: Iterable[tuple[str, int]], cluster: str = "") -> Table:

@@ -100,7 +100,7 @@ def _note_other_edits(cluster: ClusterOptions, directory: Path, runner: ApplyRun
     # With only --data-dir, the command has read the saved copy, and has not seen the user's edits at all.
     has_read_edits = file is None or cluster.config is not None or cluster.data_dir is None
     with suppress(ConfigError, LocalError):  # the command has done its work, and must not fail now
-        effect = asyncio.run(in_effect.ask(directory, settle=runner.has_reloaded))
+        effect = asyncio.run(in_effect.ask(directory, settle=runner.has_reloaded, suspected=runner.down_nodes))
         for message in pending_edits.silent_nodes(effect):
             output.notice(message)
         for pending in pending_edits.of_cluster(effect, file):

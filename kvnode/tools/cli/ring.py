@@ -105,11 +105,7 @@ def _silent_nodes_last(found: target.Target) -> target.Target:
 
     if len(found.addresses) == 1:
         return found
-    for index, (host, port) in enumerate(found.addresses):
-        with suppress(probe.ProbeError):
-            asyncio.run(probe.welcome(host, port, found.cluster))
-            return found.starting_at(index)
-    return found
+    return found.starting_at(asyncio.run(probe.first_to_answer(found.addresses, found.cluster)))
 
 
 # -- commands
@@ -125,7 +121,7 @@ def ring(cluster: ClusterOptions, as_json: bool, as_toml: bool) -> None:
     The partitions column counts the partitions that a node replicates. The primary column counts those for which
     clients contact it first.
     """
-    stats = send_change(cluster.target, QUERY)
+    stats = send_change(_silent_nodes_last(cluster.target), QUERY)
     output.echo(toml(stats) if as_toml else output.as_json(stats) if as_json else format_ring(stats))
 
 
@@ -296,14 +292,20 @@ class ChangeRunner:
         self._supervised = found.data_dir if found.data_dir and statefile.is_supervised(found.data_dir) else None
         self._extra: dict[str, Any] = {}
         """Additional fields to include in the command's `--json` output."""
+        self._states: dict[str, str] = {}
+        """The state of each node, according to the last reply that has listed it."""
+        self._has_checked_permission = False
+
+    @property
+    def down_nodes(self) -> set[str]:
+        """The nodes that have not reported to the cluster during this command."""
+        return {name for name, state in self._states.items() if state in ("down", "dead")}
 
     def run(self, *starts: str) -> None:
         """Preview the change, ask for confirmation, start it and wait for it.
 
         `starts` names the nodes whose processes a local cluster must start first.
         """
-        if starts and self._supervised:
-            self._check_permission()
         are_running = [self._start(name) for name in starts] if self._supervised else []
         if not all(are_running):
             self._show_without_nodes(starts)
@@ -334,7 +336,7 @@ class ChangeRunner:
         from kvnode.tools.admin import pending_edits
 
         if self._supervised:
-            pending_edits.note(self._supervised, self._user_file(self._supervised))
+            pending_edits.note(self._supervised, self._user_file(self._supervised), suspected=self.down_nodes)
 
     def _user_file(self, directory: Path) -> Path | None:
         from kvnode.tools.admin import pending_edits
@@ -430,7 +432,9 @@ class ChangeRunner:
         self._reject({"refused": text, "is_outdated": True})
 
     def _ask(self, request: ChangeRequest, extra: int = 0) -> Stats:
-        return send_change(self._found, request, extra)
+        stats = send_change(self._found, request, extra)
+        self._states |= {node["name"]: node["state"] for node in stats.get("nodes", ())}
+        return stats
 
     def _send(self, extra: int = 0) -> Stats:
         """Send the change request, with the option flags in `extra`, and return the reply.
@@ -452,6 +456,9 @@ class ChangeRunner:
         """Raise if the cluster denies the change to this user. The supervisor starts a node without asking that."""
         from kvnode.tools.admin import probe
 
+        if self._has_checked_permission:  # each preview waits for a frozen node
+            return
+        self._has_checked_permission = True
         try:
             self._ask(self._request, m.CHANGE_DRY_RUN)  # a refusal is expected, because the new node is not running
         except probe.ProbeError as error:
@@ -478,6 +485,9 @@ class ChangeRunner:
                 f" select the cluster with {shlex.join(option)}"
             )
             return True  # the cluster rejects the change until the node asks to join
+        # A dry run starts nothing, but a user who has only the cluster's address needs permission for any preview.
+        if not is_child and (not self._dry_run or self._found.is_recognized):
+            self._check_permission()
         if self._dry_run and not is_child:
             report = output.notice if self._as_json else output.line
             report(f"{name} is not running; without --dry-run it would be started here first")
@@ -490,7 +500,7 @@ class ChangeRunner:
         )
         began_s = time.monotonic()
         while (state := _child_state(name, reply)) == "waiting" and time.monotonic() - began_s < START_S:
-            if probe.has_requested_join(send_change(self._found, QUERY), name, time.monotonic() - began_s):
+            if probe.has_requested_join(self._ask(QUERY), name, time.monotonic() - began_s):
                 return True
             time.sleep(POLL_S)
             reply = statefile.send_request(self._supervised, START_S, do="status")
@@ -549,7 +559,7 @@ class ChangeRunner:
                     output.notice(f"{title}; waiting: {reasons(stats)}")
                 time.sleep(POLL_S)
                 try:
-                    stats = send_change(self._found, QUERY)
+                    stats = self._ask(QUERY)
                     replied_s = time.monotonic()
                     meter.update(stats["progress"], replied_s)
                 except probe.ProbeError:  # the queried node may be the one that is leaving

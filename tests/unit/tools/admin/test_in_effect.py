@@ -60,3 +60,8 @@ def test_a_slow_node_counts_if_it_answers_in_time(world, timeout_s):
         return await in_effect.ask(Path(), timeout_s=timeout_s)
 
     assert [node["node"] for node in world.run(ask()).nodes] == ["n1", "n2", "n3"]
+
+
+def test_a_suspected_node_that_answers_counts(world):
+    world.resume(1)
+    assert world.run(in_effect.ask(Path(), suspected={"n2"})).silent == {}

@@ -214,8 +214,16 @@ def test_the_settings_in_effect_get_a_warning_only_when_the_ring_changes(world, 
     assert stale_read_warnings(capsys) == ["store 'a'"]
 
 
-def test_a_command_waits_only_once_for_a_frozen_node(world):
+def test_a_command_does_not_wait_for_a_frozen_first_node(world):
     world.pause(0)
+    time.sleep(10)  # the other nodes no longer wait for it either
     began_s = world.loop.time()
     assert apply(file(2.0), dry_run=True) == 0
-    assert world.loop.time() - began_s < probe.CHANGE_TIMEOUT_S
+    assert world.loop.time() - began_s < probe.TIMEOUT_S
+
+
+def test_a_command_goes_to_the_first_node_that_is_not_frozen(world):
+    addresses = [(node.host, node.port) for node in CONFIG.nodes]
+    assert world.run(probe.first_to_answer(addresses, "")) == 0
+    world.pause(0)
+    assert world.run(probe.first_to_answer(addresses, "")) == 1
