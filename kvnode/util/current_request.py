@@ -4,6 +4,9 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final
 
+Peer = str | tuple[str, int] | None
+"""The caller's address in gRPC's form, such as "ipv4:127.0.0.1:50000", or in ASGI's, if it is known."""
+
 
 @dataclass(eq=False)
 class Request:
@@ -11,11 +14,12 @@ class Request:
 
     name: str
     """Such as "POST /v1.0/state" or "gRPC SaveState"."""
+    peer: Peer
 
 
 served: Final[ContextVar[Request | None]] = ContextVar("the gateway's request", default=None)
 
 
-def begin(name: str) -> None:
+def begin(name: str, peer: Peer = None) -> None:
     """Note that this task serves a new request. Each request has its own task, so nothing needs to end it."""
-    served.set(Request(name))
+    served.set(Request(name, peer))

@@ -194,6 +194,38 @@ def test_the_child_of_a_service_that_makes_calls_itself_does_not_take_its_place(
     assert chaos(tmp_path, *CALLS, "--duration=0.1", "--", sys.executable, "-c", service)["program"] == []
 
 
+HTTP_CALL = "urllib.request.urlopen(os.environ['DAPR_HTTP_ENDPOINT'] + '/v1.0/state/statestore/k').close()"
+GRPC_CALL = (
+    "grpc.insecure_channel('127.0.0.1:' + os.environ['DAPR_GRPC_PORT'])"
+    r".unary_unary('/dapr.proto.runtime.v1.Dapr/GetState')(b'\n\nstatestore\x12\x01k')"
+)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can let the watchdog adopt orphans")
+@pytest.mark.parametrize("call", [HTTP_CALL, GRPC_CALL], ids=["http", "grpc"])
+def test_the_child_of_a_service_that_calls_the_gateway_does_not_take_its_place(call, tmp_path):
+    service = f"""if True:
+        import grpc, os, signal, subprocess, urllib.request
+        child = subprocess.Popen(["sh", "-c", "trap 'exit 3' TERM; sleep 600 & echo; wait"], stdout=subprocess.PIPE)
+        child.stdout.readline()
+        {call}
+        signal.pause()
+    """
+    assert chaos(tmp_path, *CALLS, "--duration=0.1", "--", sys.executable, "-c", service)["program"] == []
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can let the watchdog adopt orphans")
+def test_a_service_that_calls_the_gateway_takes_the_place_of_its_launcher(tmp_path):
+    service = f"""if True:
+        import os, signal, urllib.request
+        signal.signal(signal.SIGTERM, lambda *_: os._exit(3))
+        {HTTP_CALL}
+        signal.pause()
+    """
+    launcher = ("sh", "-c", '"$0" -c "$1"; true', sys.executable, service)
+    assert chaos(tmp_path, *CALLS, "--duration=0.1", "--", *launcher)["program"] == [{"exit_code": 3, "runs": 1}]
+
+
 def test_a_dapr_program_gets_the_gateways_errors_and_its_failure_names_the_last_faults(tmp_path):
     report = chaos(tmp_path, *CALLS, "--", sys.executable, "-c", DAPR)
     assert report["program"] == [{"exit_code": 3, "runs": 1}]

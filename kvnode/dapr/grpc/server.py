@@ -143,7 +143,7 @@ class Service(grpc.GenericRpcHandler):
         name = f"gRPC {method.name}"
 
         async def run(raw: bytes, context: grpc.aio.ServicerContext[bytes, bytes]) -> bytes:
-            current_request.begin(name)
+            current_request.begin(name, context.peer())
             caller = _caller(context, self._admission)
             if not self._has_token(caller):
                 return await _abort(context, _no_token())

@@ -195,7 +195,7 @@ class Api:
             store = store.in_session(get_session_token(options.metadata, options.consistency)).with_siblings(
                 options.metadata
             )
-        current_request.begin(f"{method} /{parts[0]}/{parts[1]}")
+        current_request.begin(f"{method} /{parts[0]}/{parts[1]}", request.scope.get("client"))
         response = await route.handler(request, store, decode_segment(parts[3]) if len(parts) > 3 else "")
         token = store.session_token
         return response._replace(headers=[*response.headers, (_SESSION, token.encode())]) if token else response

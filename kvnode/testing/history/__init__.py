@@ -3,6 +3,7 @@
 1. `connections` finds the asyncio client behind any client, `calls` observes it through its hook, and `callers`
    finds the program's line. `recorder` makes `records` of the calls, with short names for `values`.
 2. `log` keeps the records of one process. Other processes send theirs through a `journal`, and `merge` joins them.
+   `gateway_callers` finds the processes behind a gateway's requests.
 3. `origins` prepares each key for `kvnode.testing.checker`, which finds broken promises. `segments` divides a busy key.
    `locks` checks the holders of locks, and `transactions` the order across keys.
 4. `anomalies` finds the stale reads and lost updates that the promises allow, with the `pairing` of reads and writes.

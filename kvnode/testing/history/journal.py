@@ -3,6 +3,7 @@
     settings.json   the release and the limit of the history
     cluster         the addresses of its cluster, from the first client of any process
     clients         the ids of the other processes' recorded clients, one on each line
+    callers         the ids of processes that have called a recorded gateway, one on each line
     records         one line for each record, and another whenever it changes
 
 Each process appends blocks of zeros to `records`, maps them into its memory, and copies its lines there, before the
@@ -61,7 +62,7 @@ class Journal:
         """Make a directory, which is deleted at the latest when this process exits."""
         directory = Path(tempfile.mkdtemp(prefix="kvnode-history-")).absolute()
         (directory / "settings.json").write_bytes(_encode((__version__, calls_max)))
-        for name in ("clients", "records"):
+        for name in ("clients", "callers", "records"):
             (directory / name).touch(0o600)
         journal = cls(directory)
         weakref.finalize(journal, _delete, directory, os.getpid())
@@ -89,9 +90,16 @@ class Journal:
 
     def add_client(self, client_id: str) -> None:
         """Note that a client is recorded. If that fails, its writes make the history incomplete."""
-        with suppress(OSError), (self.directory / "clients").open("ab", buffering=0) as file:
+        self._add_line("clients", client_id)
+
+    def add_caller(self, process: int) -> None:
+        """Note that a process has called a gateway. The watchdog of `kvnode chaos` then takes it for no launcher."""
+        self._add_line("callers", str(process))
+
+    def _add_line(self, name: str, line: str) -> None:
+        with suppress(OSError), (self.directory / name).open("ab", buffering=0) as file:
             if file.tell() < self._bytes_max:
-                file.write(f"\n{client_id}".encode())
+                file.write(f"\n{line}".encode())
 
     def clients(self) -> list[str]:
         """Return the ids that `add_client` has noted."""

@@ -15,8 +15,10 @@ from kvclient import recording
 from kvclient.internal import runtime
 from kvnode.local import fault_log
 from kvnode.local.fault_log import FaultLog
+from kvnode.testing.history.gateway_callers import GatewayCallers
 from kvnode.testing.history.journal import Journal
 from kvnode.testing.history.records import Entry, Hold, OtherCluster, Reason, Record, Skip, Stop, full
+from kvnode.util import current_request
 
 OTHER_CLUSTERS_MAX: Final = 100
 
@@ -132,6 +134,7 @@ class WorkerLog(Log):
     def __init__(self, journal: Journal) -> None:
         super().__init__(journal.calls_max)
         self.journal = journal
+        self._gateway_callers = GatewayCallers(journal.add_caller)
 
     def now_ns(self) -> int:
         """Return the time of a real cluster. Its calls take time, so this needs no lock that makes it increase."""
@@ -147,6 +150,8 @@ class WorkerLog(Log):
         """Write a new record."""
         self.calls += 1
         self.save(record)
+        if request := current_request.served.get():
+            self._gateway_callers.note(request.peer)
 
     def save(self, record: Record) -> None:
         """Write a record as it is now."""

@@ -105,7 +105,7 @@ class Job(NamedTuple):
     has_lock: bool = True
     """Whether stopping the command means that its lock is lost."""
     recordings: Sequence[str] = ()
-    """The directories of the recordings. A process that calls the cluster maps a file of one into its memory."""
+    """The directories of the recordings, which show the processes that call the cluster."""
 
 
 class ProcessTree:
@@ -195,11 +195,20 @@ def _is_zombie(process: int) -> bool:
 
 
 def _is_client(process: int, recordings: Sequence[str]) -> bool:
-    """Return whether a running process has a recorded client. Needs /proc."""
+    """Return whether a running process has a recorded client, and so has mapped its journal. Needs /proc."""
     with suppress(OSError), open(f"/proc/{process}/maps", "rb") as file:
         mapped = os.fsdecode(file.read())
         return any(os.path.realpath(directory) in mapped for directory in recordings)
     return False
+
+
+def _gateway_callers(recordings: Sequence[str]) -> set[int]:
+    """Return the processes that a recorded gateway has noted in its journal."""
+    callers: set[int] = set()
+    for directory in recordings:
+        with suppress(OSError, ValueError), open(os.path.join(directory, "callers"), "rb") as file:
+            callers.update(map(int, file.read().split()))
+    return callers
 
 
 def _status(process: int) -> list[bytes]:
@@ -291,6 +300,7 @@ class _Watchdog:
         descendants = {each for each in tree.members() - _children() if not _is_zombie(each)}
         tree.exit_codes.update(dict.fromkeys(descendants))
         clients = {each for each in (process, *descendants) if _is_client(each, self._job.recordings)}
+        clients |= _gateway_callers(self._job.recordings)
         while True:
             self._terminate(process)
             if tree.exit_codes[process] != TERMINATED:
