@@ -596,6 +596,47 @@ def test_a_rejection_that_is_noted_in_a_later_holders_key_is_listed_with_a_remed
     history.check(exempt=["default/report"]).assert_passed(allow_anomalies=False)
 
 
+def count_the_rejection(report, token):
+    if report["token"] > token:
+        return {**report, "count": report["count"] + 1}
+    return {**report, "token": token}
+
+
+def count_the_job_again(report, token):
+    return {"token": max(report["token"], token), "count": report["count"] + 1}
+
+
+def test_a_counted_rejection_and_a_job_that_is_counted_twice_have_the_same_history():
+    def calls_with(change):
+        async def program(sim, ada, bob):
+            async with ada.lock("runner", ttl=1) as former:
+                await lose_the_lock(sim)
+                async with bob.lock("runner", ttl=5) as current:
+                    await bob.put("report", {"token": current.token, "count": 1})
+                await ada.update("report", lambda report: change(report, former.token))
+
+        report = history_of(program).check()
+        assert len(report.unfenced_writes) == 1
+        entries = report._results.recording.entries
+        return [(each.call_ns, each.client, each.name, each.method, each.saw, each.value) for each in entries]
+
+    assert calls_with(count_the_rejection) == calls_with(count_the_job_again)
+
+
+def test_a_rejection_that_is_noted_in_a_key_of_its_own_is_not_listed():
+    async def note_rejection(tx):
+        await tx.get("report")
+        tx.put("rejections", 1)
+
+    async def program(sim, ada, bob):
+        async with ada.lock("runner", ttl=1):
+            await lose_the_lock(sim)
+            await in_the_background(put_as_holder(bob))
+            await ada.atomically(note_rejection)
+
+    assert history_of(program).check().unfenced_writes == []
+
+
 def test_a_late_update_that_begins_first_but_is_applied_after_a_later_holders_write_is_unfenced():
     async def program(sim, ada, bob):
         await bob.put("report", "first")
