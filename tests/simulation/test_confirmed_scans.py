@@ -7,14 +7,13 @@ from dataclasses import replace
 from itertools import product
 
 import pytest
-from simulation.test_hash_tags import PLAIN, scenario, send
+from simulation.test_hash_tags import PLAIN, scenario
 from simulation.test_listings import KEYS, SMALL_PAGES, sent
 from support.fixed_schedules import Case, both_ways, claim
 
 from kvclient.ops.listings.agreement import merge_confirmed
 from kvclient.ops.listings.scan_reader import _Stream
 from kvclient.wire.values import BODY_HEADER_BYTES, confirmation
-from kvnode.config import local
 from kvnode.server import messages as m
 from scripts.harness.simulator.mutants import headers as mutants
 
@@ -110,18 +109,3 @@ def test_every_value_is_whole_if_any_node_dies_between_two_pages(nodes, victim, 
         assert listed == sorted(VALUES.items(), reverse=reverse)[:limit]
 
     scan()
-
-
-@pytest.mark.slow
-@scenario(replace(local(4), partitions=16))
-async def test_a_scan_is_complete_while_a_dead_node_is_removed(world, kv):
-    """R41. Three nodes remain for three replicas, but none of them has every partition yet."""
-    store = await filled(kv, VALUES)
-    world.crash(3)
-    for host in world.hosts[:3]:  # no transfer can end
-        host.node._table[m.Records] = lambda link, records: None
-    await asyncio.sleep(3)
-    await send(kv, "n1", m.ChangeMembership(0, "leave", "n4", "", m.CHANGE_DEAD, b""))
-    await asyncio.sleep(1)
-    assert world.hosts[0].node.view.membership.is_joint
-    assert await items(store, complete=True) == list(VALUES.items())

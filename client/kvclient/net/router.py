@@ -175,6 +175,8 @@ class Router:
         Unhealthy nodes come last. If `copies` is None, the whole list is used, including the nodes after the replicas.
         """
         table = self.table
+        if copies is not None and table.has_dead_nodes:  # the node after the replicas has none of their keys (R41)
+            copies = table.remaining(partition, copies)
         order = table.preference[partition][:copies]
         return by_health([self.links.get(table.names[index]) for index in order])
 

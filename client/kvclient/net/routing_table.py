@@ -47,6 +47,7 @@ class Table:
             self.orders = tuple(distinct)
             """The distinct entries of `preference`. A small cluster has few, and its partitions share them."""
             self._dead_ranks = [tuple(map(int, ranks)) for ranks in welcome.get("dead_ranks", ())]
+            self.has_dead_nodes = bool(self._dead_ranks)
             fits = set(range(len(self.names))).issuperset(chain.from_iterable(self.orders))
             self.store_fields: Mapping[str, Mapping[str, Any]] = welcome["stores"]
             """All settings of each store as the node sent them, including those that only nodes use."""
@@ -84,21 +85,34 @@ class Table:
 
         No fallback takes over from such a node, so only these lists tell which nodes are replicas (R41).
         """
-        if not self._dead_ranks:
-            return self.preference
+        return self._preference_with_gaps if self._dead_ranks else self.preference
+
+    @cached_property
+    def _preference_with_gaps(self) -> Sequence[tuple[int | None, ...]]:
         orders: list[list[int | None]] = [[*order] for order in self.preference]
         for order, ranks in zip(orders, self._dead_ranks, strict=False):
             for rank in ranks:
                 order.insert(rank, None)
         return list(map(tuple, orders))
 
+    def remaining(self, partition: int, copies: int) -> int:
+        """Return how many of a partition's `copies` replicas are not declared dead. They lead its `preference`."""
+        if partition >= len(self._dead_ranks):
+            return copies
+        return copies - sum(rank < copies for rank in self._dead_ranks[partition])
+
+    def owner_names(self, partition: int, copies: int) -> list[str]:
+        """Return the names of a partition's `remaining` replicas, in preference order."""
+        return [self.names[index] for index in self.preference[partition][: self.remaining(partition, copies)]]
+
     def grouped(self, partitions: Sequence[int] = ()) -> Mapping[int, Sequence[int]]:
         """Group `partitions`, or all if it is empty, by preference list. Each group's key is its first partition."""
         if not partitions:
             return self._groups
-        groups: dict[tuple[int, ...], list[int]] = {}
+        orders = self.preference_with_gaps()
+        groups: dict[tuple[int | None, ...], list[int]] = {}
         for partition in partitions:
-            groups.setdefault(self.preference[partition], []).append(partition)
+            groups.setdefault(orders[partition], []).append(partition)
         return {group[0]: group for group in groups.values()}
 
     @cached_property
@@ -111,7 +125,7 @@ class Table:
 
     def replica_names(self, name: bytes) -> list[str]:
         """Return the names of the nodes that hold the key `name`, in alphabetical order."""
-        return sorted(self.names[index] for index in self.preference[self.partition(name)][: self.copies(name)])
+        return sorted(self.owner_names(self.partition(name), self.copies(name)))
 
     def store_type(self, name: bytes) -> str:
         """Return the type of the store that holds the key `name`: "value", "counter", "set" or "siblings"."""

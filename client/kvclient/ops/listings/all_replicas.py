@@ -119,9 +119,10 @@ class AllReplicas:
         copies = self._replicas
         if len(bodies) < copies:
             partition = table.partition(f"{self._store}\0{key}".encode())
-            owners = [table.names[index] for index in table.preference[partition][:copies]]
+            owners = table.owner_names(partition, copies)
+            copies = len(owners)
             unlisted = [node for node in owners if partition not in self._listed.get(node, ())]
-            if unlisted:
+            if unlisted or not owners:
                 copies -= len(unlisted)
                 is_usable = any(link.name in unlisted for link in self._pool.router.owners(partition, self._replicas))
                 if is_usable or copies < self._quorum:

@@ -261,7 +261,14 @@ class ScanReader:
         self._confirming = {}
         if not partitions and not self.node and (streams := self._planned_streams()):
             return [], streams
-        return list(self._groups) * self._copies, []
+        return [group for group in self._groups for _ in range(self._copies_of(group))], []
+
+    def _copies_of(self, group: int) -> int:
+        """Return from how many replicas a group is read: `_copies`, or all that are not declared dead (R41).
+
+        With fewer than `_copies`, its keys count as differing, and so are read on their own.
+        """
+        return max(1, min(self._copies, self.pool.table.remaining(group, self._replicas)))
 
     def _planned_streams(self) -> list[_Stream]:
         """Return the streams that read all partitions, or none if too few replicas are usable (R200)."""
@@ -293,9 +300,10 @@ class ScanReader:
         assigned: dict[str, list[int]] = {}
         for group in self._groups:
             links = self._owners(group)
-            if len(links) < self._copies:
+            copies = self._copies_of(group)
+            if len(links) < copies:
                 return []
-            for link in links[: self._copies]:
+            for link in links[:copies]:
                 assigned.setdefault(link.name, []).append(group)
         sender: dict[int, str] = {}
         for group, members in self.pool.table.grouped().items():
@@ -477,7 +485,7 @@ class ScanReader:
                 break
             await pool.wait_for_node(left_s)
         if self._copies > 1:
-            few = f"fewer than {self._copies} replicas of partition {partition} are connected"
+            few = f"fewer than {self._copies_of(partition)} replicas of partition {partition} are connected"
             raise pool.stalls.explain(QuorumUnreachable(f"no quorum for a complete scan: {few}"))
         unfinished = NotConnected(f"cannot finish the scan: no replica of partition {partition} is connected")
         raise pool.stalls.explain(unfinished)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvclient.net.routing_table import Table
 from kvclient.ops.listings.scan_reader import ScanReader, _Stream
 from kvnode.server import messages as m
 from kvnode.server.coordinator.page import PageReader
@@ -65,3 +66,19 @@ def any_quorum_after_eventual_writes(patch: Patcher) -> None:
         return planned(reader)
 
     patch.setattr(ScanReader, "_planned_streams", mutated)
+
+
+def fallback_replaces_a_dead_replica(patch: Patcher) -> None:
+    """Take the first N nodes that are not declared dead for the replicas of a partition."""
+    patch.setattr(Table, "remaining", lambda table, partition, copies: copies)
+
+
+def dead_replica_lowers_r_everywhere(patch: Patcher) -> None:
+    """Read as few replicas of each partition as remain of any."""
+    copies_of = ScanReader._copies_of
+
+    def mutated(reader: ScanReader, _: int) -> int:
+        reader._copies = min(copies_of(reader, group) for group in reader._groups)
+        return reader._copies
+
+    patch.setattr(ScanReader, "_copies_of", mutated)
