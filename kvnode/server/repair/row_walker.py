@@ -53,6 +53,8 @@ deletes to form a run that scans would skip.
 _GATHER_S: Final = 2.0
 _SCATTERED_S: Final = 60.0
 """How long a partition's deletes are gathered after two searches in a row have run out of their allowance of rows."""
+_BULK_FACTOR: Final = 4
+"""A bulk delete has at least `ROWS` keys in `_GATHER_S`, and this many times the average of the last `_SCATTERED_S`."""
 _FIRST_S: Final = 2.0
 _ALL: Final = 1 << 40
 _END: Final = b"\xff\xff"
@@ -122,6 +124,13 @@ class _Walk:
         """Make the ranges that are added to a partition from now on wait until `until_s`."""
         self._earliest_s[prefix] = until_s
 
+    def hasten(self, now_s: float) -> None:
+        """Undo `postpone` for all partitions, and make the waiting ranges due."""
+        self._earliest_s.clear()
+        for waiting in self._waiting.values():
+            waiting.due_s = now_s
+        self._order = sorted([(now_s, prefix) for _, prefix in self._order])
+
     def due(self, now_s: float) -> _Range | None:
         """Return the key range that the background scan should read now, or None if it should wait."""
         if now_s < self.rests_until_s or (self.current is None and not self._waiting):
@@ -154,6 +163,11 @@ class RowWalker:
         self._deleted = _Walk([], 0.0)
         self._scattered: set[bytes] = set()
         """The partitions whose last search for runs did not cover their deletes."""
+        self._deletes = 0
+        """The deletes since `_counted_s`."""
+        self._counted_s = now_s
+        self._usual_deletes = 0.0
+        """The moving average of the deletes in `_GATHER_S`."""
         self._requested: dict[RowListener, _Walk] = {}
         self._turns = [self._whole, self._deleted]
         self._turn = 0
@@ -181,6 +195,7 @@ class RowWalker:
             return  # a transaction is creating the key
         gaps = self._registers.gaps.partitions.get(key[:2])
         if gaps is None or not gaps.end_of(key):
+            self._deletes += 1
             self._deleted.add(key, key + b"\0", self._now_s + _GATHER_S, _ROWS_PER_DELETE)
 
     def tick(self, now_s: float, *, is_idle: bool) -> None:
@@ -189,6 +204,8 @@ class RowWalker:
         With `is_idle`, there is no pause between batches. Raises DamagedRow.
         """
         self._now_s = now_s
+        if now_s >= self._counted_s + _GATHER_S:
+            self._look_for_bulk_delete(now_s)
         rows_left = _ROWS_PER_TICK
         passed = 0
         while rows_left > 0 and passed < len(self._turns):
@@ -229,6 +246,15 @@ class RowWalker:
             self._deleted.postpone(partition, self._now_s + _SCATTERED_S)
         else:  # a single distant delete can spoil the first search of a bulk delete
             self._scattered.add(partition)
+
+    def _look_for_bulk_delete(self, now_s: float) -> None:
+        """Resume the postponed searches if the deletes surge, because a bulk delete leaves the longest runs."""
+        if self._scattered and self._deletes >= max(float(ROWS), _BULK_FACTOR * self._usual_deletes):
+            self._scattered.clear()
+            self._deleted.hasten(now_s)
+        self._usual_deletes += (self._deletes - self._usual_deletes) * _GATHER_S / _SCATTERED_S
+        self._deletes = 0
+        self._counted_s = now_s
 
     def _deliver(self, listeners: list[RowListener], rows: list[tuple[bytes, KeyState]], now_s: float) -> int:
         """Pass `rows` to the listeners, and return how many times a row gave a listener work.

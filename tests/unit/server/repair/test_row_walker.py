@@ -178,6 +178,32 @@ def test_only_deletes_that_stay_scattered_postpone_the_next_search_for_runs(scat
     assert bench.in_gaps()[-100:] == bench.keys[300:]
 
 
+def test_a_bulk_delete_is_searched_at_once_although_earlier_deletes_were_scattered() -> None:
+    bench = Bench(600, partitions=1).after_first_walk()
+    for at in range(2):
+        bench.delete(bench.keys[at:200:20])
+        bench.run(3.0)
+    bench.delete(bench.keys[200:])
+    bench.run(3.0)
+    assert bench.in_gaps()[-400:] == bench.keys[200:]
+
+
+@pytest.mark.patches
+def test_a_steady_stream_of_scattered_deletes_is_no_bulk_delete(monkeypatch: pytest.MonkeyPatch) -> None:
+    bench = Bench(3000, partitions=1).after_first_walk()
+    searched_s = []
+    on_ended = RowWalker._on_search_ended
+    monkeypatch.setattr(
+        RowWalker, "_on_search_ended", lambda *given: searched_s.append(bench.now_s) or on_ended(*given)
+    )
+    for _ in range(30):
+        for key in bench.keys[::10]:
+            bench.walker.on_change(key, row(1), TOMBSTONE)
+        bench.run(2.0, is_idle=True)
+    assert searched_s
+    assert [at_s for at_s in searched_s if at_s > bench.now_s - 30.0] == []
+
+
 def test_a_partition_is_not_read_again_at_once() -> None:
     bench = Bench(3).after_first_walk()
     for _ in range(round(1.5 * INTERVAL_S)):
