@@ -56,15 +56,19 @@ from kvnode.server.storage.engine import Engine
 
 _QUIET_S: Final = 1.0
 """Initial delay before a deleted key is checked, because some keys are rewritten immediately."""
+_AT_ONCE_S: Final = 0.1
+"""Average delay before a full Paxos round takes over from the purge's own."""
 _RETRY_S: Final = 10.0
 """Average delay before a purge is retried after it could not proceed, for example because a replica was down."""
 _GATHER_S: Final = 0.25
 """The granularity of due times. Most are rounded up, so that keys share their messages and disk syncs (R149)."""
 _REVISIT_S_MAX: Final = 30.0
-"""A tombstone that waits on disk requests no row walk within the shorter of this time and half of `gc_grace`.
+"""In a stream of keys, a tombstone on disk requests no row walk within the shorter of this and half of `gc_grace`.
 
-In a stream of deletes, some tombstone is always about to be due, and each walk reads all the others too.
+Some tombstone is then always about to be due, and each walk reads all the others too.
 """
+_STREAM_GAP_S: Final = 5.0
+"""A stream of keys has ended once no new key has been deleted or given a TTL for this long."""
 _SMALL_QUEUE_KEYS: Final = 6144
 """The row walk may fill a queue of up to this many tombstones completely, because its size limits the purge's rate."""
 _LATE_S: Final = 1.0
@@ -112,6 +116,10 @@ def _may_be_last_copy(placement: Placement, key_state: KeyState) -> bool:
     return placement.is_local and key_state.settled and not key_state.overlay
 
 
+def _rounded(due_s: float) -> float:
+    return ceil(due_s / _GATHER_S) * _GATHER_S
+
+
 def _has_budget(store: StoreConfig) -> bool:
     return store.bytes_max > 0
 
@@ -154,6 +162,9 @@ class Purge:
         """Heap of the tombstones, by the time of their next check."""
         self._due_values: list[tuple[float, bytes]] = []
         """Heap of the keys that hold an expiring or deleted value."""
+        self._gathering_s: set[float] = set()
+        """The rounded due times for which `_due_values` has a value already."""
+        self._stream_ends_s = self._clock.monotonic_s()
         self._steps = PurgeSteps(rpcs, registers, strong, self._on_attempt)
         self._bursts = DeleteBursts(self._clock.monotonic_s())
         self._expiries = DeleteBursts(self._clock.monotonic_s())
@@ -207,7 +218,9 @@ class Purge:
             self._noticed[key] = holds_value
         elif key not in self._known:
             self.overflowed += 1
-            self._leave(key, self._clock.monotonic_s() + max(_QUIET_S, self._idle_ms(key, after) / 1000))
+            now_s = self._clock.monotonic_s()
+            self._stream_ends_s = now_s + _STREAM_GAP_S
+            self._leave(key, now_s + max(_QUIET_S, self._idle_ms(key, after) / 1000))
 
     def _leave(self, key: bytes, due_s: float) -> None:
         """Ask the background scan of rows to revisit `key` at about `due_s`, so that it need not stay in memory."""
@@ -318,6 +331,7 @@ class Purge:
             key, holds_value = self._noticed.popitem()
             if key not in self._known and self._is_responsible(key, holds_value=holds_value):
                 self._known.add(key)
+                self._stream_ends_s = now_s + _STREAM_GAP_S
                 self._schedule(key, _QUIET_S, holds_value=holds_value)
         self._go_on(now_s)
 
@@ -378,6 +392,8 @@ class Purge:
             if not due or due[0][0] > now_s or must_wait:
                 break
             is_late = due[0][0] < now_s - _LATE_S or self._is_full
+            if is_value:
+                self._gathering_s.discard(_rounded(due[0][0]))
             self._check(heapq.heappop(due)[1], may_purge=may_purge, is_late=is_late, is_value=is_value)
             checked += 1
             if self._registers.loads.is_full:  # more large rows would delay the group commit (R192)
@@ -434,20 +450,32 @@ class Purge:
         """
         now_s = self._clock.monotonic_s()
         wait_ms = wait_s * 1000
-        queue = self._due_values if holds_value else self._due
-        queued = len(queue)
+        queued = len(self._due_values if holds_value else self._due)
         if wait_s > _QUIET_S:  # keys that only wait must leave room for those that are due
             is_kept = wait_ms <= max(_SOON_MS, self._scan_pause_ms) and queued < self._keys_max // 4
         else:
             is_kept = len(self._known) <= self._keys_max and (holds_value or queued < self._keys_max // 2)
-        if is_kept:
-            due_s = now_s + wait_s
-            if not holds_value or queued >= _BATCH_ROUNDS:  # a few values gain nothing from expiring together
-                due_s = ceil(due_s / _GATHER_S) * _GATHER_S
-            heapq.heappush(queue, (due_s, key))
-            return
+        if is_kept and holds_value:
+            self._queue_value(key, now_s + wait_s)
+        elif is_kept:
+            self._queue_tombstone(key, now_s + wait_s)
+        else:
+            self._leave_on_disk(key, now_s, wait_s, holds_value=holds_value)
+
+    def _queue_value(self, key: bytes, due_s: float) -> None:
+        rounded_s = _rounded(due_s)
+        # A value counts against a budget until it is freed (R130), so it waits only if others are due about then.
+        has_company = rounded_s in self._gathering_s or rounded_s - _GATHER_S in self._gathering_s
+        waits = has_company and len(self._due_values) >= _BATCH_ROUNDS
+        self._gathering_s.add(rounded_s)
+        heapq.heappush(self._due_values, (rounded_s if waits else due_s, key))
+
+    def _queue_tombstone(self, key: bytes, due_s: float) -> None:
+        heapq.heappush(self._due, (_rounded(due_s), key))
+
+    def _leave_on_disk(self, key: bytes, now_s: float, wait_s: float, *, holds_value: bool) -> None:
         is_urgent = holds_value or wait_s <= _QUIET_S or not self._engine.writable
-        if not is_urgent:
+        if now_s < self._stream_ends_s and not is_urgent:
             wait_s = max(wait_s, min(_REVISIT_S_MAX, self._view.grace_ms(key) / 2000))
         self._forget(key)
         self._leave(key, now_s + wait_s)
@@ -460,6 +488,17 @@ class Purge:
     def _retry(self, key: bytes, *, holds_value: bool = False) -> None:
         """Check `key` again after about `_RETRY_S`, because its purge cannot proceed now."""
         self._schedule(key, _RETRY_S * (0.75 + 0.5 * self._rng.random()), holds_value=holds_value)
+
+    def _start_over(self, key: bytes, wait_s: float) -> None:
+        """Run a full Paxos round for a tombstone in about `wait_s` seconds, or sooner if the queue is long.
+
+        The row does not show that it needs the round, so the key stays in memory. A row walk would only repeat the
+        attempt that has failed.
+        """
+        self._diverged.add(key)
+        if len(self._due) >= self._keys_max // 4:  # keys that only wait must leave room for those that are due
+            wait_s = min(wait_s, _QUIET_S)
+        self._queue_tombstone(key, self._clock.monotonic_s() + wait_s * (0.75 + 0.5 * self._rng.random()))
 
     def _forget(self, key: bytes) -> None:
         self._known.discard(key)
@@ -558,15 +597,16 @@ class Purge:
         elif ending is Ending.IN_GRACE:
             self._wait_ms(key, attempt.wait_ms)
         elif ending is Ending.NEEDS_ROUND:
-            self._diverged.add(key)
-            self._wait_ms(key, 0)
+            self._blocked.pop(key, None)
+            self._start_over(key, _AT_ONCE_S)
         else:
-            if ending is Ending.DIVERGED:
-                mark("purge-starts-over")
-                self._diverged.add(key)
             if attempt.blocker >= 0:
                 self._blocked[key] = attempt.blocker
-            self._retry(key)
+            if ending is Ending.DIVERGED:
+                mark("purge-starts-over")
+                self._start_over(key, _RETRY_S)
+            else:
+                self._retry(key)
         self._on_free()
 
     def stats(self) -> TombstoneStatus:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Any
 
 import pytest
@@ -34,6 +35,12 @@ STEPS = [m.PURGE_ANCHOR, m.PURGE_SETTLE, m.PURGE_REMOVE]
 def tombstones(world: World, index: int) -> dict[str, Any]:
     stats: dict[str, Any] = world.hosts[index].node.background.stats()["tombstones"]
     return stats
+
+
+def names_beside(world: World, count: int) -> list[str]:
+    """Return `count` keys in the partition of "k"."""
+    names = (str(number)[::-1] for number in range(100_000))
+    return list(islice((name for name in names if world.row_key(name)[:2] == world.row_key("k")[:2]), count))
 
 
 @pytest.mark.slow
@@ -165,6 +172,32 @@ def test_primary_detects_a_missed_round_with_the_same_version(is_settled: bool) 
     lost.stop()
     world.run(4 * GRACE_S)
     assert absent_everywhere(world), "the tombstone was never purged"
+
+
+@pytest.mark.reaches("purge-starts-over")
+def test_a_long_queue_does_not_forget_that_a_tombstone_has_diverged() -> None:
+    """Only a round repairs the tombstone, and the row does not show that it needs one."""
+    store = StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)
+    world = World(3, store=store, limits=Limits(purge_keys_max=16))
+    a, b, _c = world.owners("k")
+    names = names_beside(world, 8)
+    for name in names[:4]:  # four tombstones fill the queue throughout their grace period
+        world.write(name, None, a)
+    world.run(GRACE_S / 2)
+    world.write("k", None, a)
+    world.run(5.0)
+    assert world.register(a, "k").latest.anchored_ms
+    for host in world.hosts:
+        host.node.hints.is_on = False
+    with isolated(world, a):
+        assert finished(world, world.put("k", b"x", b, etag="AAAA", attempt=2, timeout_ms=100)).kind is m.Conflict
+        settle(world)
+    world.run(GRACE_S - 20.0)
+    for name in names[4:]:
+        world.write(name, None, a)
+    world.run(GRACE_S - 20.0)
+    ballots = {world.register(index, "k").latest.committed_ballot for index in world.owners("k")}
+    assert len(ballots) == 1
 
 
 @pytest.mark.slow
@@ -376,14 +409,37 @@ def test_a_stream_of_tombstones_on_disk_is_read_only_a_few_times(monkeypatch: py
     on_row = Purge.on_row
     monkeypatch.setattr(Purge, "on_row", lambda self, key, state: reads.append(key) or on_row(self, key, state))
     world = World(1, store=StoreConfig("default", replicas=1, gc_grace_s=60), limits=Limits(purge_keys_max=64))
-    names = (str(number)[::-1] for number in range(100_000))
-    in_one_partition = (name for name in names if world.row_key(name)[:2] == world.row_key("k")[:2])
-    for _ in range(150):
-        world.write(next(in_one_partition), None)
+    for name in names_beside(world, 150):
+        world.write(name, None)
         world.run(1.4)
     world.run(100.0)
     assert tombstones(world, 0)["purged"] == 150
     assert 0 < len(reads) < 3 * 150
+
+
+def test_a_value_that_expires_alone_is_freed_at_once_however_many_others_wait() -> None:
+    """R130: it counts against a budget until then."""
+    world = World(1, store=StoreConfig("default", replicas=1))
+    for number in range(64):
+        world.write(f"idle{number}", b"v", ttl_ms=300_000)
+    world.run(2.0)
+    for number in range(5):
+        world.write(f"k{number}", b"v", ttl_ms=2000)
+        world.run(2.16)  # each key meets another part of a quarter of a second
+        assert not world.register(0, f"k{number}").latest.overlay, number
+
+
+def test_tombstones_on_disk_are_retried_soon_after_an_outage_if_no_more_arrive() -> None:
+    store = StoreConfig("default", replicas=3, gc_grace_s=GRACE_S)
+    world = World(3, store=store, limits=Limits(purge_keys_max=32))
+    a, _b, c = world.owners("k")
+    names = names_beside(world, 12)
+    with isolated(world, c):
+        for name in names:
+            world.write(name, None, a)
+        world.run(35.0)
+    world.run(20.0)
+    assert [name for name in names if not world.register(a, name).latest.anchored_ms] == []
 
 
 @pytest.mark.slow
