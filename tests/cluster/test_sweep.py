@@ -284,6 +284,44 @@ def test_a_call_to_another_cluster_ends_the_sweep(sweep_of):
         sweep_of(f"\nkvclient.sync.connect({url!r}).put('real', 1)")
 
 
+def command_result(directory, source, *options):
+    (directory / "shop.py").write_text(HEADER + dedent(source))
+    done = kvnode("chaos", "--sweep", "--json", *options, "--", sys.executable, "shop.py", cwd=directory)
+    assert done.stdout, done.stderr
+    return done.returncode, json.loads(done.stdout)["problem"]
+
+
+def test_a_strong_read_of_a_replaced_value_gives_exit_code_7(tmp_path):
+    source = """
+        old = kv.put("k", 1, consistency="strong")
+        kv.put("k", 2, consistency="strong")
+        async def get(self, key, **options):
+            return old
+        kvclient.Store.get = get
+        kvclient.sync.connect(timeout=60).get("k", consistency="strong")
+    """
+    code, problem = command_result(tmp_path, source, "--nodes=1")
+    assert (code, problem) == (7, "The calls violate a guarantee of kvnode without any fault.")
+
+
+def test_an_unfenced_write_gives_exit_code_8(tmp_path):
+    source = """
+        with kv.lock("job", ttl=5):
+            kv.put("report", 1)
+    """
+    code, problem = command_result(tmp_path, source, "--nodes=1", "--fail-on-anomalies")
+    assert (code, problem) == (8, "The history has anomalies if the lock is lost before `put` at shop.py:3.")
+
+
+def test_a_dead_node_ends_the_sweep(runner):
+    plan = replace(runner.plan, command=[sys.executable, "-c", HEADER + "; kv.put('k', 1)"], needs_gateway=False)
+    with started(LocalCluster(3), plan, threading.Event(), print, allows_real_calls=True) as own:
+        sweep = Sweep(own, plan.command)
+        own.cluster.faults.kill("n3")
+        with pytest.raises(CutShortError, match="its temporary cluster failed"):
+            attempt(sweep, "refusal")
+
+
 def test_a_sweep_leaves_the_earlier_clients_of_its_own_process_alone(runner):
     plan = replace(runner.plan, needs_gateway=False)
     with (

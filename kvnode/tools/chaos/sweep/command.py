@@ -20,7 +20,7 @@ _COLOURS = {"passed": "green", "failed": "red", "unclear": "yellow"}
 
 
 def carry_out(runner: Runner, report: Report, *, only: str | None, keep_going: bool) -> None:
-    """Sweep the program, and fill in `report`. Raises ConfigError, LocalError or KvError."""
+    """Sweep the program, and fill in `report`. Raises ConfigError or LocalError."""
     try:
         output.notice("running the program without faults, to find its calls")
         sweep = Sweep(runner, runner.plan.command)

@@ -13,7 +13,7 @@ from math import inf
 from pathlib import Path
 from typing import IO, Final
 
-from kvclient import sync
+from kvclient import KvError, sync
 from kvclient.internal import recording
 from kvnode.local import call_faults
 from kvnode.local.embedded import LocalCluster
@@ -79,8 +79,17 @@ class Runner:
     def run(self, aim: Aim | None, findings: Findings, *, after: Run | None = None) -> Run:
         """Run on empty stores, or on the data that the run `after` has left.
 
-        Raises CutShortError, or LocalError or KvError if the temporary cluster fails.
+        Raises CutShortError, or LocalError if the stores cannot be emptied.
         """
+        try:
+            return self._run(aim, findings, after)
+        except KvError as error:  # the earlier runs keep their results
+            raise CutShortError(
+                f"The sweep stopped, because its temporary cluster failed: {error}. Run it again, and make sure that"
+                " nothing kills the nodes."
+            ) from error
+
+    def _run(self, aim: Aim | None, findings: Findings, after: Run | None) -> Run:
         if after is None:
             self.stores.empty()
         else:
