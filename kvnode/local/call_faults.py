@@ -7,7 +7,8 @@ itself, as FoundationDB's client option "buggify" does. Each of the program's `s
 2. It gets each other fault once. The lost reply comes first, because a short run may have room for only one.
 3. It gets random faults at a falling rate. Any loop of retries therefore ends, however many calls one attempt has.
 
-A site never gets two errors in a row, and `retries` get none.
+A caller's second attempt gets only the random faults, and its third gets none. `retries` recognizes them within a
+process. For the retries of other processes, a site never gets three errors in a row.
 
 The program's processes share this state, or a short process would never get beyond the first stage. They find it in a
 private directory, which they join like a recording:
@@ -40,7 +41,7 @@ from kvclient.internal import recording, runtime
 from kvnode.local import sites
 from kvnode.local.fault_log import FaultLog
 from kvnode.local.injections import KINDS, Injection, Kind, last_faults
-from kvnode.local.retries import Retries
+from kvnode.local.retries import QUIET_CALLS, Attempt, Retries
 from kvnode.local.sites import Site, SiteCall
 
 ROWS_MAX: Final = 16_384
@@ -49,14 +50,19 @@ INJECTIONS_BYTES_MAX: Final = 16 << 20
 """The size of the list of injections, about 100,000 of them, at which no further call gets a fault."""
 FAMILIES_MAX: Final = 8
 """If the keys of one method begin with more different words, the further ones are probably names."""
+ERRORS_IN_A_ROW_MAX: Final = 2
 FIRST_SHARE: Final = 0.25
 HALVING_CALLS: Final = 40
 """The number of a site's calls after which its share of random faults is half of `FIRST_SHARE`."""
+PROMPT_CALLS: Final = 3
+"""A site that is called alone gets its second error after these calls: a delay, an error and its retry."""
+WAITING_CALLS_MAX: Final = 16
+"""A site that lacks a fault after this many calls may never get it, such as a `pop` that finds no key."""
 _SETTINGS: Final = "call-faults"
 _INJECTOR: Final = "kvnode.testing.history.injector"
 _PROBES_MAX: Final = 16
 _COUNT: Final = slice(1, 5)
-_ROW: Final = struct.Struct("IIQIB??")
+_ROW: Final = struct.Struct("IIQIBB?")
 _TABLE_BYTES: Final = _COUNT.stop + ROWS_MAX * _ROW.size
 _BITS: Final = {kind: 1 << number for number, kind in enumerate(KINDS)}
 _ERRORS: Final = ("refusal", "lost request", "lost reply")
@@ -75,15 +81,39 @@ class _Row(NamedTuple):
     errors: int = 0
     given: int = 0
     """A bit for each kind of fault that it has had."""
-    has_just_failed: bool = False
+    errors_in_a_row: int = 0
     was_put_back: bool = False
+
+    def untried(self, possible: Collection[Kind]) -> list[Kind]:
+        """Return those of the faults that it has not had."""
+        return [kind for kind in possible if not self.given & _BITS[kind]]
 
     def after(self, kind: Kind | None) -> _Row:
         """Return the row after a call with this fault."""
         given = self.given | (_BITS[kind] if kind else 0)
         errors = self.errors + (kind in _ERRORS)
-        has_failed = kind not in (None, "delay")
-        return _Row(self.hashed, self.number, self.calls + 1, errors, given, has_failed)
+        errors_in_a_row = 0 if kind in (None, "delay") else self.errors_in_a_row + 1
+        return _Row(self.hashed, self.number, self.calls + 1, errors, given, errors_in_a_row)
+
+
+class _Waiting:
+    """The sites of this process that still lack a fault. The quiet after a failed retry would postpone it."""
+
+    def __init__(self) -> None:
+        self._calls = 0
+        self._last_calls: dict[Site, int] = {}
+
+    def note(self, site: Site, *, is_waiting: bool) -> None:
+        """Count a call."""
+        self._calls += 1
+        if is_waiting:
+            self._last_calls[site] = self._calls
+        else:
+            self._last_calls.pop(site, None)
+
+    def is_any_recent(self) -> bool:
+        """Return whether such a site has been called recently. A line that has prepared the data never comes back."""
+        return any(self._calls - last < QUIET_CALLS for last in self._last_calls.copy().values())
 
 
 class CallFaults:
@@ -108,6 +138,7 @@ class CallFaults:
         self._injections: list[Injection] = []
         self._read_bytes = 0
         self._retries = Retries()
+        self._waiting = _Waiting()
 
     @property
     def is_active(self) -> bool:
@@ -137,21 +168,27 @@ class CallFaults:
             with suppress(OSError), (self.directory / "sites").open("ab", buffering=0) as file:
                 file.write(msgspec.json.encode((call.site, "lost reply" in possible)) + b"\n")
             row = self._row(_whole_line(call.site))  # or a helper that many lines call once would get no error
-        kind = self._choose(row, possible, is_retry=self._retries.spares(call))
+        attempt = self._retries.follow(call)
+        kind = self._choose(call.site, row, possible, attempt)
         self._count(_whole_line(call.site), kind)
-        if self._count(call.site, kind).has_just_failed:
-            self._retries.expect(call)
+        row = self._count(call.site, kind)
+        if row.errors_in_a_row:
+            self._retries.expect(call, attempt)
+        self._waiting.note(call.site, is_waiting=bool(row.untried(possible)) and row.calls < WAITING_CALLS_MAX)
         return kind
 
-    def _choose(self, row: _Row, possible: Collection[Kind], *, is_retry: bool) -> Kind | None:
+    def _choose(self, site: Site, row: _Row, possible: Collection[Kind], attempt: Attempt) -> Kind | None:
         if not row.calls:
             return "delay" if "delay" in possible else None
-        if is_retry or row.has_just_failed:
+        if attempt is Attempt.LAST or row.errors_in_a_row >= ERRORS_IN_A_ROW_MAX:
             return None
         rng = random.Random(f"{self._seed} {row.number} {row.calls}")
-        if untried := [kind for kind in possible if not row.given & _BITS[kind]]:
-            # A site that never writes anything has no reply to lose, and must still get the other faults.
-            return "lost reply" if "lost reply" in untried and not row.was_put_back else rng.choice(untried)
+        if untried := row.untried(possible):
+            # Another process may repeat the failed call. An `except` branch runs too rarely to leave room for that.
+            may_be_repetition = row.errors_in_a_row > 0 and not self._retries.is_except_branch(site)
+            return None if attempt is Attempt.SECOND or may_be_repetition else _next_untried(row, untried, rng)
+        if attempt is Attempt.SECOND and self._waiting.is_any_recent():
+            return None
         share = FIRST_SHARE / (1 + row.calls / HALVING_CALLS)
         return rng.choice(list(possible)) if rng.random() < share else None
 
@@ -162,7 +199,7 @@ class CallFaults:
             offset, row = self._find(name)
             given = row.given & ~_BITS[kind]
             errors = max(0, row.errors - (kind in _ERRORS))
-            self._save(offset, row._replace(given=given, errors=errors, has_just_failed=False, was_put_back=True))
+            self._save(offset, row._replace(given=given, errors=errors, errors_in_a_row=0, was_put_back=True))
 
     def spared(self) -> list[Site]:
         """Return the sites that have got no error, with those that write first."""
@@ -221,6 +258,18 @@ class CallFaults:
                 with suppress(msgspec.DecodeError):  # a full disk has cut it short
                     self._injections.append(_decode(line))
         return self._injections
+
+
+def _next_untried(row: _Row, untried: list[Kind], rng: random.Random) -> Kind:
+    """Return the next fault of a site's second stage."""
+    if row.was_put_back:  # a site that never writes anything has no reply to lose, and must still get the other faults
+        return rng.choice(untried)
+    if "lost reply" in untried:
+        return "lost reply"
+    kind = rng.choice(untried)
+    # A rare or waiting site may get no further turn, and a lost request finds most bugs that a refusal finds.
+    prefers_lost_request = row.calls != PROMPT_CALLS and "lost request" in untried
+    return "lost request" if kind == "refusal" and prefers_lost_request else kind
 
 
 def _whole_line(site: Site) -> str:
