@@ -160,9 +160,10 @@ async def leave_only_a_replaced_node(world):
     await asyncio.sleep(0.1)
 
 
-async def level_of_a_client_that_first_reaches_a_replaced_node(world):
+async def level_of_a_client_that_first_reaches_a_replaced_node(world, *, once=False):
     await leave_only_a_replaced_node(world)
-    connecting = asyncio.ensure_future(kvclient.connect(world.addresses))
+    pending = kvclient.connect(world.addresses)
+    connecting = asyncio.ensure_future(pending.once() if once else pending)
     await asyncio.sleep(0.02)
     world.start(0)
     world.start(1)
@@ -173,6 +174,11 @@ async def level_of_a_client_that_first_reaches_a_replaced_node(world):
 @inside(lambda: serving(replace(CONFIG, stores={**CONFIG.stores, "accounts": ACCOUNTS})))
 async def test_a_new_client_tries_the_other_nodes_again_if_the_first_does_not_serve(world):
     assert await level_of_a_client_that_first_reaches_a_replaced_node(world) == "strong"
+
+
+@inside(lambda: serving(replace(CONFIG, stores={**CONFIG.stores, "accounts": ACCOUNTS})))
+async def test_a_client_that_connects_once_as_the_gateway_does_awaits_a_serving_node_too(world):
+    assert await level_of_a_client_that_first_reaches_a_replaced_node(world, once=True) == "strong"
 
 
 @pytest.mark.patches

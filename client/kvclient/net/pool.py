@@ -399,12 +399,12 @@ class ConnectionPool:
             raise error if is_refused else self.stalls.explain(error)
         until_s = self.loop.time() + warm_up_s
         others = {address for address in self.table.addresses if address in self._reconnect_tasks}
-        while not self._is_warm(others, keep_trying=keep_trying) and (left_s := until_s - self.loop.time()) > 0:
+        while not self._is_warm(others) and (left_s := until_s - self.loop.time()) > 0:
             await self.wait_for_change(left_s)
 
-    def _is_warm(self, addresses: set[Address], *, keep_trying: bool) -> bool:
+    def _is_warm(self, addresses: set[Address]) -> bool:
         """Return whether `open` has no reason to wait any longer for the nodes at `addresses`."""
-        if keep_trying and not self._has_usable_node:
+        if not self._has_usable_node:
             return False  # the table comes from a node that is not serving, whose cluster file may be wrong (R154)
         return addresses.issubset(self._failures)
 
