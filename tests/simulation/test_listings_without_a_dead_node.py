@@ -11,6 +11,8 @@ from simulation.test_hash_tags import scenario, send
 from support.fixed_schedules import Case, both_ways, claim
 
 from kvclient import KvError
+from kvclient.ops.requests.read_check import RECENT_MS
+from kvclient.wire.values import NO_VERSION
 from kvnode.config import local
 from kvnode.core.marks import mark_counts
 from kvnode.server import messages as m
@@ -76,6 +78,22 @@ async def test_a_quorum_scan_is_complete(world, kv):
     store = await filled(kv, VALUES)
     await begin_removal(world, kv)
     assert await items(store, complete=True) == list(VALUES.items())
+
+
+@scenario(FOUR_NODES)
+async def test_the_client_forgets_a_version_that_only_the_dead_node_had(world, kv):
+    """R112. Otherwise every get of the key would ask all replicas, and then read strongly."""
+    await filled(kv, VALUES)
+    key = next(key for key in map(str, range(100)) if world.owners(f"default\0{key}".encode())[0] is world.hosts[3])
+    name = f"default\0{key}".encode()
+    for host in world.hosts[:3]:
+        host.node._table |= dict.fromkeys((m.Entry, m.Entries, m.Hints), lambda link, message: None)
+    await kv.put(key, b"v")
+    await begin_removal(world, kv)
+    await asyncio.sleep(RECENT_MS / 1000)
+    assert kv._context.seen.version(name) != NO_VERSION
+    assert await kv.get(key) is None
+    assert kv._context.seen.version(name) == NO_VERSION
 
 
 @scenario(FOUR_NODES)

@@ -172,7 +172,8 @@ class Router:
     def owners(self, partition: int, copies: int | None = None) -> list[NodeConnection]:
         """Return the usable connections to the first `copies` nodes of a partition's preference list, in order.
 
-        Unhealthy nodes come last. If `copies` is None, the whole list is used, including the nodes after the replicas.
+        Unhealthy nodes come last, and a replica that is declared dead counts towards `copies`. If `copies` is None, the
+        whole list is used, including the nodes after the replicas.
         """
         table = self.table
         if copies is not None and table.has_dead_nodes:  # the node after the replicas has none of their keys (R41)

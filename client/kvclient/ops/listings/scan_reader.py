@@ -485,7 +485,7 @@ class ScanReader:
                 break
             await pool.wait_for_node(left_s)
         if self._copies > 1:
-            few = f"fewer than {self._copies_of(partition)} replicas of partition {partition} are connected"
+            few = f"fewer than {self._copies} replicas of partition {partition} are connected"
             raise pool.stalls.explain(QuorumUnreachable(f"no quorum for a complete scan: {few}"))
         unfinished = NotConnected(f"cannot finish the scan: no replica of partition {partition} is connected")
         raise pool.stalls.explain(unfinished)

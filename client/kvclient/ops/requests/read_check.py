@@ -117,7 +117,8 @@ def _forget_if_gone(context: ClientContext, name: bytes, seen: Version, answers:
     link = answers[0].link
     replicas = {answer.link for answer in answers}.intersection(router.replicas(name))  # other nodes only forward
     age_ms = link.clock.time_ms(link.loop.time()) - version_stamp_ms(seen)
-    if len(replicas) >= router.table.copies(name) and age_ms >= RECENT_MS:
+    remaining = len(router.table.replica_names(name))  # without those that are declared dead
+    if len(replicas) >= remaining and age_ms >= RECENT_MS:
         context.seen.forget(name, seen)
 
 
