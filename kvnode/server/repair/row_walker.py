@@ -168,6 +168,7 @@ class RowWalker:
         self._counted_s = now_s
         self._usual_deletes = 0.0
         """The moving average of the deletes in `_GATHER_S`."""
+        self._may_hasten_s = now_s
         self._requested: dict[RowListener, _Walk] = {}
         self._turns = [self._whole, self._deleted]
         self._turn = 0
@@ -249,7 +250,9 @@ class RowWalker:
 
     def _look_for_bulk_delete(self, now_s: float) -> None:
         """Resume the postponed searches if the deletes surge, because a bulk delete leaves the longest runs."""
-        if self._scattered and self._deletes >= max(float(ROWS), _BULK_FACTOR * self._usual_deletes):
+        is_surge = self._deletes >= max(float(ROWS), _BULK_FACTOR * self._usual_deletes)
+        if self._scattered and is_surge and now_s >= self._may_hasten_s:
+            self._may_hasten_s = now_s + _SCATTERED_S  # each burst of a periodic cleanup is a surge too
             self._scattered.clear()
             self._deleted.hasten(now_s)
         self._usual_deletes += (self._deletes - self._usual_deletes) * _GATHER_S / _SCATTERED_S
