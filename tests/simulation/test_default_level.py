@@ -226,6 +226,23 @@ async def test_a_strong_read_sees_the_own_write_that_its_holder_passed_on_before
         assert (await read).value == "new"
 
 
+async def add_sees_the_own_write_despite_a_late_acknowledgement(world: SimWorld) -> None:
+    """The acknowledgement of an older write arrives while the add waits for the slow holder of the newer one."""
+    late, holder, third = world.owners(NAME)
+    async with kvclient.connect(world.addresses) as kv:
+        older = kv._defaults.put("k", 10, None, False, *[None] * 8)
+        reply = await older.start()
+        await asyncio.sleep(0.01)
+        for other in (late, third):
+            world.network.wire(holder.name, other.name).latency_s = 0.8
+        route(kv, holder)
+        await kv.put("k", 20)
+        adding = asyncio.create_task(kv.incr("k"))
+        await asyncio.sleep(0.001)
+        older.finish(reply)
+        assert (await adding).value == 21
+
+
 async def dependent_calls_see_the_own_write(world: SimWorld) -> None:
     holder, other, _ = world.owners(NAME)
     lose_writes_from(world, holder)
@@ -360,6 +377,7 @@ CASES = [
     (own_write_is_read_from_the_cut_off_node, lost_writes.client_accepts_an_outdated_read),
     (own_strong_write_is_read_after_its_coordinator_died, lost_writes.client_accepts_an_outdated_read),
     (dependent_calls_see_the_own_write, lost_writes.client_forgets_where_its_write_is),
+    (add_sees_the_own_write_despite_a_late_acknowledgement, lost_writes.client_hedges_past_an_unknown_holder),
     (cut_off_node_shows_no_old_value, lost_writes.node_serves_without_catching_up),
     (frozen_node_shows_no_old_value, lost_writes.node_serves_without_catching_up),
 ]

@@ -97,7 +97,7 @@ class StrongAttempts(WriteAttempts[Mutate, State]):
     def _depends_on(self, link: NodeConnection) -> bool:
         """Return whether the write must see an eventual write of this client that only `link` may have (R111)."""
         message = self.message
-        return reads_value(message.action, message.check) and self.context.seen.holder(message.name) == link.name
+        return reads_value(message.action, message.check) and self.context.seen.may_hold(message.name, link.name)
 
     def _needs_all_replicas(self) -> bool:
         return self.message.w >= self.context.router.table.copies(self.message.name)

@@ -91,6 +91,11 @@ def round_ignores_its_own_replica(patch: Patcher) -> None:
     patch.setattr(Round, "on_promise", mutated)
 
 
+def client_hedges_past_an_unknown_holder(patch: Patcher) -> None:
+    """R111. tests/simulation/test_default_level.py catches this one."""
+    patch.setattr(SessionVersions, "may_hold", lambda seen, name, node: seen.holder(name) == node)
+
+
 def client_forgets_where_its_write_is(patch: Patcher) -> None:
     patch.setattr(SessionVersions, "holder", lambda seen, name: "")
 
