@@ -32,6 +32,10 @@ settings.register_profile("sample", settings.get_profile("ci"), max_examples=25)
 settings.register_profile("fast", settings.get_profile("ci"), max_examples=fast_tier.EXAMPLES_MAX)
 settings.register_profile("explore", deadline=None, max_examples=5000)
 
+# A forked child must not finalize the garbage of earlier tests. That of `grpc.aio` would wait forever for a thread that
+# only the parent has.
+os.register_at_fork(after_in_child=gc.freeze)
+
 
 @pytest.fixture(scope="session")
 def short_paths() -> Iterator[Path]:
