@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
-from itertools import permutations
+from itertools import permutations, product
 
 import pytest
 from simulation.small import CONFIG, inside, run, serving
@@ -377,7 +377,7 @@ CASES = [
     (own_write_is_read_from_the_cut_off_node, lost_writes.client_accepts_an_outdated_read),
     (own_strong_write_is_read_after_its_coordinator_died, lost_writes.client_accepts_an_outdated_read),
     (dependent_calls_see_the_own_write, lost_writes.client_forgets_where_its_write_is),
-    (add_sees_the_own_write_despite_a_late_acknowledgement, lost_writes.client_hedges_past_an_unknown_holder),
+    (add_sees_the_own_write_despite_a_late_acknowledgement, lost_writes.client_hedges_past_a_former_holder),
     (cut_off_node_shows_no_old_value, lost_writes.node_serves_without_catching_up),
     (frozen_node_shows_no_old_value, lost_writes.node_serves_without_catching_up),
 ]
@@ -398,6 +398,52 @@ def test_the_scenario_fails_with_its_mutant(scenario, mutant, monkeypatch: pytes
     world = serving()
     with pytest.raises(AssertionError):
         run(world, scenario(world))
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("has_id", [False, True])
+def test_an_add_sees_the_own_write_although_a_concurrent_put_changes_the_holder(has_id: bool) -> None:
+    """Of five replicas, three form a quorum that has neither put."""
+
+    async def scenario(world: SimWorld) -> None:
+        *others, first, second = world.owners(NAME)
+        async with kvclient.connect(world.addresses) as kv:
+            await kv.put("k", 10)
+            await asyncio.sleep(0.01)
+            for slow, other in product((first, second), others):
+                world.network.wire(slow.name, other.name).latency_s = 0.8
+            route(kv, first)
+            await kv.put("k", 20)
+            adding = asyncio.create_task(kv.incr("k", operation_id=kv.new_operation_id() if has_id else None))
+            await asyncio.sleep(0.001)
+            route(kv, second)
+            await kv.put("k", 30)
+            assert (await adding).value in (21, 31)
+
+    world = serving(replace(local(5), partitions=8, stores={"default": StoreConfig(replicas=5)}))
+    run(world, scenario(world))
+
+
+def test_an_add_that_began_before_the_puts_is_hedged_past_a_slow_node() -> None:
+    async def scenario(world: SimWorld) -> None:
+        slow, late, other = world.owners(NAME)
+        async with kvclient.connect(world.addresses) as kv:
+            for host in (late, other):
+                world.network.wire(slow.name, host.name).latency_s = 0.8
+            route(kv, slow)
+            adding = asyncio.create_task(kv.incr("k"))
+            await asyncio.sleep(0.001)
+            route(kv, late)
+            older = kv._defaults.put("k", 10, None, False, *[None] * 8)
+            reply = await older.start()
+            await asyncio.sleep(0.01)
+            route(kv, other)
+            await kv.put("k", 20)
+            older.finish(reply)
+            await asyncio.wait_for(adding, 1)
+
+    world = serving()
+    run(world, scenario(world))
 
 
 # -- R58: a read-only call under steady writes

@@ -165,10 +165,6 @@ class SessionVersions:
         known = self._keys.get(name_hash(name))
         return known.holder if known is not None and known.holder and version_stamp_ms(known.version) else ""
 
-    def may_hold(self, name: bytes, node: str) -> bool:
-        """Return whether `node` may be the `holder` of the key `name`, as any node may if the holder is unknown."""
-        return self.holder(name) in (node, _UNKNOWN_HOLDER)
-
     def on_strong_result(self, name: bytes, version: Version) -> None:
         """Record that a strong operation returned `version` for the key `name`.
 

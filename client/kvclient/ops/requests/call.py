@@ -234,6 +234,8 @@ class StrongWrite(Call[T]):
         """The `Series` (generator of operation ids) that issued this write's id; None while it has no id."""
         self.is_converted = False
         """Whether this write stands for an eventual one that a node has refused (R224)."""
+        self.holder = ""
+        """The node that had this client's last eventual write of the key when `start` sent this write to it (R111)."""
         self.issued_at_ms = 0
         self._sequence = self._restarts = 0
 
@@ -246,8 +248,10 @@ class StrongWrite(Call[T]):
         link = self.link
         if link is None or self.context.is_hot(self.name):
             return None
-        if reads_value(self.change.action, self.change.check) and self.context.may_lack_own_write(link, self.name):
-            return None  # `strong_write` reads the key strongly first
+        if reads_value(self.change.action, self.change.check) and self.context.seen.holder(self.name):
+            if self.context.may_lack_own_write(link, self.name):
+                return None  # `strong_write` reads the key strongly first
+            self.holder = link.name
         return self.send_first(link, self.began_s)
 
     def send_first(self, link: NodeConnection, now_s: float) -> Awaitable[Reply]:

@@ -63,6 +63,9 @@ class State(Enum):
 class StrongAttempts(WriteAttempts[Mutate, State]):
     """The attempts of one operation id."""
 
+    first_holder = ""
+    """The key's holder when the write began. A concurrent put can replace it while the write still depends on it."""
+
     def __init__(
         self, context: ClientContext, message: Mutate, deadline_s: float, series: Series | None = None
     ) -> None:
@@ -97,7 +100,8 @@ class StrongAttempts(WriteAttempts[Mutate, State]):
     def _depends_on(self, link: NodeConnection) -> bool:
         """Return whether the write must see an eventual write of this client that only `link` may have (R111)."""
         message = self.message
-        return reads_value(message.action, message.check) and self.context.seen.may_hold(message.name, link.name)
+        holder = self.context.seen.holder(message.name)
+        return reads_value(message.action, message.check) and bool(holder) and link.name in (holder, self.first_holder)
 
     def _needs_all_replicas(self) -> bool:
         return self.message.w >= self.context.router.table.copies(self.message.name)
@@ -235,6 +239,7 @@ def _attempts(call: StrongWrite[Any]) -> StrongAttempts:
     attempts = StrongAttempts(call.context, message, call.deadline_s, call.series)
     operation = OperationId(message.series, message.sequence, message.issued_at_ms, message.deadline_ms)
     attempts.operation_id = str(operation)
+    attempts.first_holder = call.holder
     return attempts
 
 
@@ -347,6 +352,7 @@ async def _mutate_named(call: StrongWrite[Any], operation: OperationId) -> Reply
             link = context.router.pick(name)
             if link is None or context.may_lack_own_write(link, name):
                 await fold_own_write(context, name, action, check, deadline_s)
+            attempts.first_holder = context.seen.holder(name)
             link = context.router.pick(name) or await retry.Failover(context, name, deadline_s).next()
             now_ms = link.clock.time_ms(context.loop.time())
             message.content, message.ttl_ms = ttls.content_and_ttl(change, operation, now_ms, context.router.version)

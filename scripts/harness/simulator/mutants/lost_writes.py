@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.ops.requests import read_check
+from kvclient.ops.requests.strong_write import StrongAttempts
 from kvclient.state.session import SessionVersions
 from kvclient.wire.values import TOMBSTONE
 from kvnode.core.full_disk import may_add_tombstone
@@ -91,9 +92,9 @@ def round_ignores_its_own_replica(patch: Patcher) -> None:
     patch.setattr(Round, "on_promise", mutated)
 
 
-def client_hedges_past_an_unknown_holder(patch: Patcher) -> None:
+def client_hedges_past_a_former_holder(patch: Patcher) -> None:
     """R111. tests/simulation/test_default_level.py catches this one."""
-    patch.setattr(SessionVersions, "may_hold", lambda seen, name, node: seen.holder(name) == node)
+    patch.setattr(StrongAttempts, "first_holder", property(lambda _: "", lambda *_: None))
 
 
 def client_forgets_where_its_write_is(patch: Patcher) -> None:
