@@ -32,7 +32,7 @@ import tempfile
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -40,7 +40,7 @@ import msgspec
 from kvclient.internal import recording, runtime
 from kvnode.local import sites
 from kvnode.local.fault_log import FaultLog
-from kvnode.local.injections import KINDS, Injection, Kind, last_faults
+from kvnode.local.injections import KINDS, Injection, Kind, Untested, last_faults
 from kvnode.local.retries import QUIET_CALLS, Attempt, Retries
 from kvnode.local.sites import Site, SiteCall
 
@@ -65,7 +65,7 @@ _COUNT: Final = slice(1, 5)
 _ROW: Final = struct.Struct("IIQIBB?")
 _TABLE_BYTES: Final = _COUNT.stop + ROWS_MAX * _ROW.size
 _BITS: Final = {kind: 1 << number for number, kind in enumerate(KINDS)}
-_ERRORS: Final = ("refusal", "lost request", "lost reply")
+_ERRORS: Final[tuple[Kind, ...]] = ("lost reply", "lost request", "refusal")
 _decode: Final = msgspec.json.Decoder(Injection).decode
 
 _opened: Final[dict[Path, CallFaults]] = {}
@@ -166,7 +166,7 @@ class CallFaults:
         row = self._row(call.site)
         if not row.calls:
             with suppress(OSError), (self.directory / "sites").open("ab", buffering=0) as file:
-                file.write(msgspec.json.encode((call.site, "lost reply" in possible)) + b"\n")
+                file.write(msgspec.json.encode((call.site, list(possible))) + b"\n")
             row = self._row(_whole_line(call.site))  # or a helper that many lines call once would get no error
         attempt = self._retries.follow(call)
         kind = self._choose(call.site, row, possible, attempt)
@@ -201,14 +201,21 @@ class CallFaults:
             errors = max(0, row.errors - (kind in _ERRORS))
             self._save(offset, row._replace(given=given, errors=errors, errors_in_a_row=0, was_put_back=True))
 
-    def spared(self) -> list[Site]:
-        """Return the sites that have got no error, with those that write first."""
-        writes: dict[Site, bool] = {}
+    def untested(self) -> Untested:
+        """Return the sites that have not got each of their errors, with those that write first."""
+        possible: dict[Site, list[Kind]] = {}
         for line in (self.directory / "sites").read_bytes().splitlines():
             with suppress(msgspec.DecodeError):  # a full disk has cut it short
-                site, is_write = msgspec.json.decode(line, type=tuple[Site, bool])
-                writes[site] = is_write
-        return sorted((site for site in writes if not self._row(site).errors), key=lambda site: not writes[site])
+                site, kinds = msgspec.json.decode(line, type=tuple[Site, list[Kind]])
+                possible[site] = kinds
+        untested: dict[Site, Kind | Literal["error"]] = {}
+        for site in sorted(possible, key=lambda site: "lost reply" not in possible[site]):
+            row = self._row(site)
+            if not row.errors:
+                untested[site] = "error"
+            elif untried := row.untried([kind for kind in _ERRORS if kind in possible[site]]):
+                untested[site] = untried[0]
+        return untested
 
     def _row(self, name: object) -> _Row:
         return self._find(name)[1]

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final, Literal, NamedTuple
 
-from kvnode.local.sites import shown
+from kvnode.local.sites import Site, shown
 
 LAST_MAX: Final = 3
 
@@ -20,6 +20,8 @@ _TEXTS: Final[dict[Kind | None, str]] = {
 }
 KINDS: Final[tuple[Kind, ...]] = tuple(filter(None, _TEXTS))
 """The kinds of random fault. Only a sweep injects the others."""
+Untested = Mapping[Site, Kind | Literal["error"]]
+"""Sites with a fault that they have not met. It is "error" if they have met no error at all."""
 
 
 class Injection(NamedTuple):

@@ -6,8 +6,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from kvnode.local.injections import KINDS, Injection
-from kvnode.local.sites import Site, shown
+from kvnode.local.injections import KINDS, Injection, Untested
+from kvnode.local.sites import shown
 from kvnode.testing.checker.timeline import escape
 from kvnode.testing.history import page
 from kvnode.testing.history.wording import counted
@@ -28,20 +28,25 @@ def as_json(injections: Sequence[Injection]) -> list[dict[str, Any]]:
     ]
 
 
-def sites_as_json(sites: Sequence[Site]) -> list[dict[str, Any]]:
-    """Return each site's line, call and calling line."""
+def without_errors_as_json(sites: Untested) -> list[dict[str, Any]]:
+    """Return the line, call and calling line of each site without an injected error."""
     return [
         {"line": shown(site.line), "call": site.method, "called_from": shown(site.called_from) or None}
-        for site in sites
+        for site, missing in sites.items()
+        if missing == "error"
     ]
 
 
-def untested(sites: Sequence[Site]) -> str:
-    """Return the message that names the sites without an injected error."""
-    names = [str(site) for site in sites[:UNTESTED_MAX]]
-    if len(sites) > UNTESTED_MAX:
-        names.append(f"and {len(sites) - UNTESTED_MAX:,} more")
-    return f"No error was injected into {', '.join(names)}. To test the error handling of every call, use --sweep."
+def untested(sites: Untested) -> str:
+    """Return the message that names the sites whose error handling was not tested in full."""
+    names: dict[str, list[str]] = defaultdict(list)
+    for site, missing in sites.items():
+        names[missing].append(str(site))
+    sentences = []
+    for fault, listed in names.items():
+        more = f", and {len(listed) - UNTESTED_MAX:,} more" if len(listed) > UNTESTED_MAX else ""
+        sentences.append(f"No {fault} was injected into {', '.join(listed[:UNTESTED_MAX])}{more}.")
+    return " ".join([*sentences, "To test the error handling of every call, use --sweep."])
 
 
 def summary(injections: Sequence[Injection]) -> str:

@@ -10,7 +10,7 @@ from functools import partial
 from textwrap import fill
 from typing import Any, Final, Literal
 
-from kvnode.local.sites import Site
+from kvnode.local.injections import Untested
 from kvnode.testing.checker import timeline
 from kvnode.testing.checker.timeline import escape
 from kvnode.testing.history import costs, injection_report, page
@@ -40,7 +40,7 @@ class HistoryReport:
     def __init__(self, results: Results) -> None:
         self._results = results
         self._problem = ""
-        self._spared: Sequence[Site] = ()
+        self._untested: Untested = {}
         self.violations: list[str] = list(map(_description, results.violations))
         """The broken promises. Each is a bug in kvnode, provided that every writer of its key was recorded."""
         self.stale_reads: list[str] = list(map(_description, results.stale_reads))
@@ -116,10 +116,10 @@ class HistoryReport:
             lines += ["", *_columns([costs.HEADINGS, *self._fault_rows()])]
         return "\n".join([*lines, *map(_wrapped, self._sections())])
 
-    def _add_run(self, problem: str, spared: Sequence[Site]) -> None:
-        """Add what only `kvnode chaos` knows: why the run has not passed, and the sites that got no error."""
+    def _add_run(self, problem: str, untested: Untested) -> None:
+        """Add what only `kvnode chaos` knows: why the run has not passed, and the sites that lack an error."""
         self._problem = problem
-        self._spared = spared
+        self._untested = untested
 
     def _refused_reasons(self, allowed: bool | Iterable[str]) -> list[str]:
         """Return the names of this report's reasons that `allowed` does not accept. Raises ValueError."""
@@ -200,8 +200,8 @@ class HistoryReport:
             if len(shown) < len(texts):
                 yield f"- and {len(texts) - len(shown):,} more"
         yield from injection_report.section(self._results.recording.injections)
-        if self._spared:
-            yield from ("", injection_report.untested(self._spared))
+        if self._untested:
+            yield from ("", injection_report.untested(self._untested))
 
     def _as_json(self) -> dict[str, Any]:
         results = self._results
@@ -211,7 +211,7 @@ class HistoryReport:
             "healthy": results.healthy.as_json(),
             "faults": [row.as_json() for row in results.faults],
             "call_faults": injection_report.as_json(results.recording.injections),
-            "calls_without_errors": injection_report.sites_as_json(self._spared),
+            "calls_without_errors": injection_report.without_errors_as_json(self._untested),
             "violations": self.violations,
             "stale_reads": self.stale_reads,
             "lost_updates": self.lost_updates,
@@ -234,8 +234,8 @@ class HistoryReport:
             yield page.repetition(seed, command)
         yield from page.overview(results)
         yield from injection_report.html(results.recording.injections)
-        if self._spared:
-            yield page.paragraph(injection_report.untested(self._spared))
+        if self._untested:
+            yield page.paragraph(injection_report.untested(self._untested))
         for title, texts in (("Unknown", self.unknown), ("Unchecked", self._named_reasons())):
             if texts:
                 yield f"<h2>{title}</h2><ul>{''.join(f'<li>{escape(text)}' for text in texts)}</ul>"

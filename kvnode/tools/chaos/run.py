@@ -22,8 +22,7 @@ from kvnode.local import call_faults
 from kvnode.local.chaos import CALLS
 from kvnode.local.embedded import LocalCluster
 from kvnode.local.fault_log import FaultLog
-from kvnode.local.injections import Injection, last_faults
-from kvnode.local.sites import Site
+from kvnode.local.injections import Injection, Untested, last_faults
 from kvnode.local.statefile import LocalError
 from kvnode.testing.history.history import History
 from kvnode.testing.history.journal import Journal
@@ -70,8 +69,8 @@ class Outcome(NamedTuple):
     """The beginning and the end of the first run that failed."""
     ended_after_signal: bool
     """Whether the exit code came after the SIGTERM that ends the duration."""
-    spared: Sequence[Site] = ()
-    """The sites to which `--faults calls` has given no error."""
+    untested: Untested
+    """The sites to which `--faults calls` has not given each error."""
 
     @property
     def has_calls(self) -> bool:
@@ -131,10 +130,10 @@ def run(cluster: LocalCluster, plan: Plan, interrupted: threading.Event, tell: C
                 ticker = Ticker(log, history._log.zero_ns, tell) if plan.shows_faults else None
                 runs = _Runs(plan, interrupted, timer, ticker, journal, log)
                 runs.supervise({**os.environ, **variables, "KVNODE_URL": url}, heal)
-                spared = [] if calls is None else calls.spared()
+                untested = {} if calls is None else calls.untested()
             read_recorded_keys(history, url)
     report = history.check(exempt=plan.exempt)
-    return Outcome(report, runs.exit_codes, runs.failed_run_ns, runs.ended_after_signal, spared)
+    return Outcome(report, runs.exit_codes, runs.failed_run_ns, runs.ended_after_signal, untested)
 
 
 def prepare(plan: Plan) -> None:

@@ -230,7 +230,7 @@ def chaos(
         _catch_signals(interrupted, stack)
         outcome = run.run(cluster, plan, interrupted, output.notice)
         code, problem = _exit_code(outcome, allow_unchecked, fail_on_anomalies=fail_on_anomalies)
-        outcome.report._add_run(problem if code in (PROGRAM_FAILED, INCONCLUSIVE) else "", outcome.spared)
+        outcome.report._add_run(problem if code in (PROGRAM_FAILED, INCONCLUSIVE) else "", outcome.untested)
         if not outcome.has_calls:
             raise _NothingToReportError
         file.write(outcome.report._page(seed=plan.seed, command=_command_with(plan.seed)).encode())
@@ -252,8 +252,8 @@ def _show(outcome: Outcome, plan: Plan, page: Path, code: int, problem: str, *, 
             "use --repeat, or a longer --duration" if {CALLS, ALL} & set(plan.kinds or ()) else f"use --faults {ALL}"
         )
         output.notice(f"no call failed, so the run did not test the program's error handling: {remedy}")
-    if as_json and outcome.spared:  # the printed report has this message
-        _notice(injection_report.untested(outcome.spared))
+    if as_json and outcome.untested:  # the printed report has this message
+        _notice(injection_report.untested(outcome.untested))
     if problem:
         _notice(problem)
 

@@ -11,6 +11,7 @@ from kvnode.local import call_faults
 from kvnode.local.fault_log import FaultLog
 from kvnode.local.retries import Attempt, Retries
 from kvnode.local.sites import Site, SiteCall
+from kvnode.testing.history import injection_report
 
 SEEDS = 20
 
@@ -218,6 +219,30 @@ def test_a_line_that_cannot_get_its_fault_does_not_keep_second_attempts_from_fai
         one_call(program, order)
 
     assert max(program.failed_attempts_max for program in runs(handler, orders=50)) == 2
+
+
+@pytest.mark.parametrize(
+    ("orders", "missing"),
+    [
+        (1, {"put": "error", "index": "error", "get": "error"}),
+        (3, {"put": "lost request", "index": "error"}),
+        (6, {"put": "refusal", "index": "lost request"}),
+        (20, {}),
+    ],
+)
+def test_a_run_names_the_errors_for_which_it_was_too_short(orders, missing):
+    with call_faults.injecting(FaultLog([]), seed=1) as faults:
+        for order in range(orders):
+            three_lines(Program(faults), order)
+        assert [(site.line, fault) for site, fault in faults.untested().items()] == list(missing.items())
+
+
+def test_the_report_has_one_sentence_for_each_missing_fault():
+    sites = {Site(f"shop.py:{line}", "put"): "lost request" if line else "error" for line in range(12)}
+    text = injection_report.untested(sites)
+    assert text.startswith("No error was injected into `put` at shop.py:0. No lost request was injected into `put` at")
+    assert text.endswith("shop.py:10, and 1 more. To test the error handling of every call, use --sweep.")
+    assert [each["line"] for each in injection_report.without_errors_as_json(sites)] == ["shop.py:0"]
 
 
 def last_attempt(calls):
