@@ -82,6 +82,22 @@ async def claim_undisturbed(world: SimWorld) -> None:
 
 
 @inside(changed_once)
+async def a_link_to_a_dead_process_that_comes_up_late_does_not_stop_its_successor(world):
+    """If n1 bound the dead process again, it would compare n3's generation at its start with one that came later."""
+    n1, _, n3 = world.hosts
+    welcome = n1.node.dialer.links[2].greeting
+    n3.is_restored = True  # so that a claim reports its rejection
+    world.crash(2)
+    world.start(2)
+    await world.serving()
+    await put(world, "k", 1)
+    await asyncio.sleep(1)
+    assert n3.node.generation.durable > n3.node.generation.found
+    n1.node.identities.bind(welcome, lambda: None)  # as at the link's first heartbeat
+    await claim_undisturbed(world)
+
+
+@inside(changed_once)
 async def clones_of_running_nodes_stop(world):
     copies = [copy_of(host) for host in world.hosts]
     for _ in range(2):  # a service manager starts them again
@@ -356,6 +372,11 @@ async def a_lease_is_kept_or_reported_lost_when_its_client_reconnects(world):
 
 
 CASES = [
+    Case(
+        "R1",
+        a_link_to_a_dead_process_that_comes_up_late_does_not_stop_its_successor,
+        mutants.earlier_process_is_bound_again,
+    ),
     Case("R188", clones_of_running_nodes_stop, mutants.incumbent_is_not_probed),
     Case("R188", a_brief_pause_of_the_original_does_not_let_its_clone_in, mutants.clone_welcomes_clients_at_once),
     Case(

@@ -439,6 +439,9 @@ class Identities:
         The identity includes the peer's node id and start count (incarnation).
         """
         other = ProcessIdentity(fields["name"], fields["node_id"], fields["incarnation"], fields["process"])
+        if self._is_superseded(other):
+            callback()
+            return
         if other.name in self._others and fields["version"] != self.last_version(other.name):
             self._engine.put_meta(f"version/{other.name}", b"%d" % fields["version"], sync=True, callback=None)
         # Such a peer was admitted without a check of its id, and must not replace the one bound to its name (R189).
@@ -452,6 +455,14 @@ class Identities:
             callback()
 
         self._put(other, callback=on_durable)
+
+    def _is_superseded(self, other: ProcessIdentity) -> bool:
+        """Return whether a later process of the same data directory is bound (R1).
+
+        A link comes up a round trip after its WELCOME was checked, and the peer may have restarted in between.
+        """
+        known = self._bindings.get(other.name)
+        return known is not None and known.node_id == other.node_id and known.incarnation > other.incarnation
 
     def last_version(self, name: str) -> int:
         """Return the protocol feature version that node `name` reported in its latest accepted handshake, or 0."""

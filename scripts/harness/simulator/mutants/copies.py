@@ -1,4 +1,4 @@
-"""Mutants of the rules for cloned nodes and restored clusters (R188-R191)."""
+"""Mutants of the rules for cloned nodes and restored clusters (R1, R188-R191)."""
 
 from __future__ import annotations
 
@@ -22,6 +22,10 @@ def incumbents_own_heartbeats_are_ignored(patch: Patcher) -> None:
 def any_reply_proves_that_the_incumbent_runs(patch: Patcher) -> None:
     on_heartbeat = Incumbents.on_heartbeat
     patch.setattr(Incumbents, "on_heartbeat", lambda own, index, sent_ns: on_heartbeat(own, index, 1 << 62))
+
+
+def earlier_process_is_bound_again(patch: Patcher) -> None:
+    patch.setattr(Identities, "_is_superseded", lambda identities, other: False)
 
 
 def clone_lists_its_stored_addresses(patch: Patcher) -> None:
