@@ -232,6 +232,14 @@ class IssuedIds:
             return False
         return operation.sequence > series.sent_up_to and operation.sequence not in series.sent
 
+    def may_be_applied(self, operation: str | OperationId) -> bool:
+        """Return whether an earlier call with this id may have taken effect. Any client may have used a string."""
+        if isinstance(operation, str):
+            return True
+        series = self._series.get(operation.series)
+        is_refused = series is not None and series.times == operation.times and operation.sequence in series.refused
+        return not (is_refused or self.is_unsent(operation))
+
     def claim(self, operation: OperationId) -> bool:
         """Mark `operation` as sent, and return True if it has certainly never been sent before.
 

@@ -11,6 +11,7 @@ import pytest
 from simulation.small import CONFIG, inside, run, serving
 
 import kvclient
+from kvclient import Delete, Put
 from kvclient.ops.requests import read_check
 from kvclient.wire.status import CATCHING_UP, NO_QUORUM
 from kvnode.config import Limits, StoreConfig, local
@@ -444,6 +445,24 @@ def test_an_add_that_began_before_the_puts_is_hedged_past_a_slow_node() -> None:
 
     world = serving()
     run(world, scenario(world))
+
+
+@inside(serving)
+async def test_a_transaction_that_cannot_read_the_own_write_is_unknown_only_if_its_id_may_be_used(world: SimWorld):
+    async def outcome(operation_id) -> str:
+        with pytest.raises(kvclient.KvError) as failure:
+            await kv.transact({"k": [Delete(etag="1")], "other": [Put(1)]}, operation_id=operation_id)
+        return failure.value.outcome
+
+    async with kvclient.connect(world.addresses) as kv:
+        unused, used, refused = (kv.new_operation_id() for _ in range(3))
+        await kv.transact({"k": [Put(1)], "other": [Put(1)]}, operation_id=used)
+        cut(world, *world.hosts)
+        await until(lambda: all(cause(host) == NO_QUORUM for host in world.hosts))
+        kv._context.issued.end(refused, kv._context.issued.begin(refused, is_text=False) + 1)  # as after a rejection
+        await kv.put("k", 3)
+        assert [await outcome(each) for each in (None, unused, refused)] == ["not applied"] * 3
+        assert [await outcome(each) for each in (used, str(unused))] == ["unknown"] * 2
 
 
 # -- R58: a read-only call under steady writes

@@ -137,14 +137,19 @@ class WriteAttempts(ABC, Generic[Request, State]):
 
     def unknown(self, error: KvError) -> OutcomeUnknown:
         """Build the OutcomeUnknown to raise when `error` ends a write that may have been applied."""
-        remedy = "retry with its operation id" if self.operation_id else "read the key to check"
         suspects = ", ".join(self._failover.suspects())
-        cause = _cause_of_doubt(error) + (f"; unreachable or degraded: {suspects}" if suspects else "")
-        reason = f"the write may or may not be applied ({cause})"
-        unknown = OutcomeUnknown(f"{reason}: {remedy}", self.operation_id, retryable=self.is_retryable)
-        if self.operation_id:
-            unknown.reason = reason
-        return self.context.pool.stalls.explain(unknown)
+        cause = cause_of_doubt(error) + (f"; unreachable or degraded: {suspects}" if suspects else "")
+        return unknown_outcome(self.context, cause, self.operation_id, retryable=self.is_retryable)
+
+
+def unknown_outcome(context: ClientContext, cause: str, operation_id: str, *, retryable: bool = True) -> OutcomeUnknown:
+    """Build the error of a write that may have been applied. `operation_id` is empty if it has none."""
+    reason = f"the write may or may not be applied ({cause})"
+    remedy = "retry with its operation id" if operation_id else "read the key to check"
+    unknown = OutcomeUnknown(f"{reason}: {remedy}", operation_id, retryable=retryable)
+    if operation_id:
+        unknown.reason = reason
+    return context.pool.stalls.explain(unknown)
 
 
 def is_rejected(reply: Reply) -> bool:
@@ -152,14 +157,14 @@ def is_rejected(reply: Reply) -> bool:
     return reply is UNSENT or (isinstance(reply, Failed) and reply.outcome == "not applied")
 
 
-def _cause_of_doubt(error: KvError) -> str:
+def cause_of_doubt(error: KvError) -> str:
     """Describe the error that ended a write whose outcome is unknown.
 
     The text of a node's rejection is left out. It says that the write was not applied, but that is true only of the
     rejected attempt.
     """
     if isinstance(error, DeadlineExceeded) and isinstance(error.__cause__, KvError):
-        return f"timed out; {_cause_of_doubt(error.__cause__)}"
+        return f"timed out; {cause_of_doubt(error.__cause__)}"
     if isinstance(error, QuorumUnreachable):
         return "no quorum to check on an earlier attempt"
     if error._is_rejection and not isinstance(error, InvalidRequest | AccessDenied | StoreFull):

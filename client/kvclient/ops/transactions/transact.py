@@ -14,12 +14,14 @@ from msgspec import msgpack
 
 from kvclient.errors import EtagMismatch, InvalidRequest, KvError
 from kvclient.item import Item
+from kvclient.operation_ids import parse_operation_id
 from kvclient.ops.requests import results, strong_write, ttls
 from kvclient.ops.requests.batch import each
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.first_error import raise_first_error
 from kvclient.ops.requests.mutation import Mutation, reads_value
 from kvclient.ops.requests.read import fold_own_write
+from kvclient.ops.requests.write_attempts import cause_of_doubt, unknown_outcome
 from kvclient.ops.updates import add
 from kvclient.state.session import SessionVersions
 from kvclient.transaction import OPERATIONS_MAX
@@ -111,7 +113,7 @@ async def run(
     w = max([part.w for part in sent if part.w and part.last_write is not None], default=0)
     kept_expiry_ms = 0  # the reply to a multi-key transaction does not have it
     if len(packed) > 1:
-        timeout_s = await _fold_own_writes(context, sent, timeout_s)
+        timeout_s = await _fold_own_writes(context, sent, timeout_s, operation_id)
         version = max(version, MIN_VERSION_ATOMIC)
         change = Mutation(name, ATOMIC, w=w, feature_version=version, parts=packed, since_s=since_s)
         outcome, issued_at_ms = await strong_write.commit(context, change, timeout_s, operation_id)
@@ -159,11 +161,11 @@ def mismatch(seen: SessionVersions, part: KeySteps, body: bytes) -> EtagMismatch
     return error
 
 
-async def _fold_own_writes(context: ClientContext, parts: list[KeySteps], timeout_s: float) -> float:
+async def _fold_own_writes(context: ClientContext, parts: list[KeySteps], timeout_s: float, operation_id: Any) -> float:
     """Before a transaction, make sure that a quorum has this client's eventual writes of its keys (R111).
 
     A key is read strongly if it has such a write and the transaction depends on its value. Return the seconds that are
-    left of `timeout_s`.
+    left of `timeout_s`. A failed read says nothing of an earlier call with `operation_id`, whose outcome stays unknown.
     """
     deadline_s = context.loop.time() + timeout_s
     dependent = {
@@ -175,9 +177,15 @@ async def _fold_own_writes(context: ClientContext, parts: list[KeySteps], timeou
     }
     if not dependent:
         return timeout_s
-    raise_first_error(
-        await each(dependent, lambda name: fold_own_write(context, name, *dependent[name][:2], deadline_s))
-    )
+    operation = None if operation_id is None else parse_operation_id(operation_id)
+    try:
+        raise_first_error(
+            await each(dependent, lambda name: fold_own_write(context, name, *dependent[name][:2], deadline_s))
+        )
+    except KvError as error:
+        if operation is None or not context.issued.may_be_applied(operation_id):
+            raise
+        raise unknown_outcome(context, cause_of_doubt(error), str(operation)) from error
     return max(0.001, deadline_s - context.loop.time())
 
 

@@ -1,9 +1,9 @@
-"""Mutants of the calls that take an operation id or a lease from their caller (R70, R217, R218)."""
+"""Mutants of the calls that take an operation id or a lease from their caller (R21, R70, R217, R218)."""
 
 from __future__ import annotations
 
 from kvclient import runtime
-from kvclient.operation_ids import SERIES_BYTES, BackdatedId, OperationId
+from kvclient.operation_ids import SERIES_BYTES, BackdatedId, IssuedIds, OperationId
 from kvclient.ops.locks.lock import Lease
 from kvclient.ops.requests import ttls
 from kvclient.ops.updates import id_chain
@@ -29,6 +29,10 @@ def gates_are_passed_without_a_record(patch: Patcher) -> None:
             chain._position += 1
 
     patch.setattr(IdChain, "advance", mutated)
+
+
+def failed_read_denies_an_earlier_commit(patch: Patcher) -> None:
+    patch.setattr(IssuedIds, "may_be_applied", lambda issued, operation: False)
 
 
 def ttl_counts_from_the_issue_time(patch: Patcher) -> None:
