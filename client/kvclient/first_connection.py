@@ -10,7 +10,8 @@ attempts, so that the client notices when the cluster is back.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from copy import copy
 from datetime import timedelta
 from functools import partial
@@ -133,6 +134,18 @@ async def wait_for_first_connection(connect: Callable[[], Awaitable[Client]]) ->
                 report_outage(error)
             is_reported = True
         await asyncio.sleep(RETRY_S * (1 + runtime.fraction()))
+
+
+@contextmanager
+def unknown_if_retry(operation_id: object) -> Iterator[None]:
+    """Give NotConnected the outcome "unknown" if an earlier call may have used `operation_id` (R21)."""
+    try:
+        yield
+    except NotConnected as error:
+        if operation_id is not None:
+            error.outcome = "unknown"
+            error.args = (f"{error}; an earlier call with this operation id may have been applied", *error.args[1:])
+        raise
 
 
 def limit_s(*timeouts: object) -> float:

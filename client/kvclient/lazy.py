@@ -18,7 +18,15 @@ from typing import Any, NoReturn, Self
 
 from kvclient import tasks
 from kvclient.errors import NotConnected
-from kvclient.first_connection import CLOSED, FirstConnection, Open, limit_s, remaining, wait_for_first_connection
+from kvclient.first_connection import (
+    CLOSED,
+    FirstConnection,
+    Open,
+    limit_s,
+    remaining,
+    unknown_if_retry,
+    wait_for_first_connection,
+)
 from kvclient.guesses import GuessedMethods
 from kvclient.handle import AsyncOnly, StoreHandle, store_name
 from kvclient.ops.locks.lock_handle import Lock
@@ -262,7 +270,8 @@ def _call(name: str) -> Callable[..., Any]:
             return await getattr(self._of(kv), name)(*arguments, **options)
         loop = asyncio.get_running_loop()
         began_s = loop.time()
-        store = await self._real(options)
+        with unknown_if_retry(options.get("operation_id")):
+            store = await self._real(options)
         if (timeout := options.get("timeout", self._timeout)) is not None:
             options["timeout"] = remaining(timeout, loop.time() - began_s)
         return await getattr(store, name)(*arguments, **options)

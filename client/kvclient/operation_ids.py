@@ -232,7 +232,7 @@ class IssuedIds:
             return False
         return operation.sequence > series.sent_up_to and operation.sequence not in series.sent
 
-    def may_be_applied(self, operation: str | OperationId) -> bool:
+    def may_have_been_applied(self, operation: str | OperationId) -> bool:
         """Return whether an earlier call with this id may have taken effect. Any client may have used a string."""
         if isinstance(operation, str):
             return True

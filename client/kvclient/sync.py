@@ -29,7 +29,7 @@ from kvclient import runtime
 from kvclient.call_kinds import CALLS
 from kvclient.client import CONNECT_TIMEOUT_S, DEFAULT_STORE, HEALTH_TIMEOUT_S
 from kvclient.errors import InvalidRequest, KvError, NotConnected
-from kvclient.first_connection import limit_s, remaining
+from kvclient.first_connection import limit_s, remaining, unknown_if_retry
 from kvclient.guesses import GuessedMethods, created_by
 from kvclient.handle import Other, StoreHandle, store_name
 from kvclient.health import Health
@@ -167,7 +167,8 @@ def _blocking(
         if (found := self._found) is not None and found[0].process == os.getpid():
             thread, store = found
         else:
-            thread, store, timeout = self._start(options.get("timeout"), options.get("total_timeout"))
+            with unknown_if_retry(options.get("operation_id")):
+                thread, store, timeout = self._start(options.get("timeout"), options.get("total_timeout"))
             if timeout is not None:
                 options["timeout"] = timeout
         work: Coroutine[Any, Any, T] = getattr(store, name)(*arguments, **options)  # respects overrides
@@ -650,7 +651,8 @@ class Store(StoreHandle[V], GuessedMethods):
             OutcomeUnknown: The write may or may not have been applied.
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
         """
-        thread, store, timeout = self._start(timeout)
+        with unknown_if_retry(operation_id):
+            thread, store, timeout = self._start(timeout)
         work = store.transact(cast(Any, key), operations, timeout=timeout, operation_id=operation_id, lease=lease)
         return thread.run(work, timeout, has_effect=CALLS["transact"].writes)
 

@@ -103,3 +103,17 @@ async def test_a_silent_node_does_not_use_up_the_timeout_of_the_first_call(world
 def test_an_invalid_time_is_rejected(value):
     with pytest.raises(kvclient.InvalidRequest, match="fail_fast_after"):
         kvclient.connect(fail_fast_after=value)
+
+
+@inside(serving)
+async def test_a_lazy_client_that_cannot_connect_does_not_deny_an_earlier_call_with_its_id(world):
+    async with kvclient.connect(world.addresses) as kv:
+        operation_id = str(kv.new_operation_id())
+        await kv.incr("k", operation_id=operation_id)
+    for index in range(3):
+        world.crash(index)
+    async with kvclient.connect(world.addresses, lazy=True) as kv:
+        for given, outcome in ((operation_id, "unknown"), (None, "not applied")):
+            with pytest.raises(kvclient.NotConnected) as failure:
+                await kv.incr("k", operation_id=given, timeout=0.5)
+            assert failure.value.outcome == outcome

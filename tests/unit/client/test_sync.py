@@ -18,6 +18,8 @@ import pytest
 
 import kvclient
 import kvclient.sync
+from kvclient.operation_ids import SERIES_BYTES
+from kvnode.local.plan import free_ports
 from kvnode.server import messages as m
 
 
@@ -286,3 +288,15 @@ def test_threads_patched_by_eventlet_are_rejected_with_a_remedy(monkeypatch: pyt
     monkeypatch.setitem(sys.modules, "eventlet.patcher", patcher)
     with pytest.raises(kvclient.ConfigError, match="thread=False"):
         kvclient.sync.connect("127.0.0.1:1")
+
+
+@pytest.mark.parametrize("method", ["put", "transact"])
+def test_a_lazy_client_that_cannot_connect_does_not_deny_an_earlier_call_with_its_id(method: str) -> None:
+    [port] = free_ports(1)
+    operation_id = str(kvclient.OperationId(bytes(SERIES_BYTES), 1, 1, 2))
+    with (
+        kvclient.sync.connect(f"127.0.0.1:{port}", lazy=True) as kv,
+        pytest.raises(kvclient.NotConnected, match="may have been applied") as failure,
+    ):
+        getattr(kv, method)("k", [kvclient.Put(1)], operation_id=operation_id, timeout=0.01)
+    assert failure.value.outcome == "unknown"

@@ -234,7 +234,7 @@ class StrongWrite(Call[T]):
         """The `Series` (generator of operation ids) that issued this write's id; None while it has no id."""
         self.is_converted = False
         """Whether this write stands for an eventual one that a node has refused (R224)."""
-        self.holder = ""
+        self.first_holder = ""
         """The node that had this client's last eventual write of the key when `start` sent this write to it (R111)."""
         self.issued_at_ms = 0
         self._sequence = self._restarts = 0
@@ -251,7 +251,7 @@ class StrongWrite(Call[T]):
         if reads_value(self.change.action, self.change.check) and self.context.seen.holder(self.name):
             if self.context.may_lack_own_write(link, self.name):
                 return None  # `strong_write` reads the key strongly first
-            self.holder = link.name
+            self.first_holder = link.name
         return self.send_first(link, self.began_s)
 
     def send_first(self, link: NodeConnection, now_s: float) -> Awaitable[Reply]:

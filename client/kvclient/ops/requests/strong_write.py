@@ -239,7 +239,7 @@ def _attempts(call: StrongWrite[Any]) -> StrongAttempts:
     attempts = StrongAttempts(call.context, message, call.deadline_s, call.series)
     operation = OperationId(message.series, message.sequence, message.issued_at_ms, message.deadline_ms)
     attempts.operation_id = str(operation)
-    attempts.first_holder = call.holder
+    attempts.first_holder = call.first_holder
     return attempts
 
 

@@ -183,7 +183,7 @@ async def _fold_own_writes(context: ClientContext, parts: list[KeySteps], timeou
             await each(dependent, lambda name: fold_own_write(context, name, *dependent[name][:2], deadline_s))
         )
     except KvError as error:
-        if operation is None or not context.issued.may_be_applied(operation_id):
+        if operation is None or not context.issued.may_have_been_applied(operation_id):
             raise
         raise unknown_outcome(context, cause_of_doubt(error), str(operation)) from error
     return max(0.001, deadline_s - context.loop.time())

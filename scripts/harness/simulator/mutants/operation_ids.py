@@ -32,7 +32,7 @@ def gates_are_passed_without_a_record(patch: Patcher) -> None:
 
 
 def failed_read_denies_an_earlier_commit(patch: Patcher) -> None:
-    patch.setattr(IssuedIds, "may_be_applied", lambda issued, operation: False)
+    patch.setattr(IssuedIds, "may_have_been_applied", lambda issued, operation: False)
 
 
 def ttl_counts_from_the_issue_time(patch: Patcher) -> None:
