@@ -88,7 +88,9 @@ def test_a_short_program_is_repeated_until_it_cannot_start(tmp_path):
 
 
 def test_a_repeated_program_outlasts_a_duration_in_which_it_can_neither_start_nor_meet_a_fault(tmp_path):
-    program = (sys.executable, "-c", "import kvclient.sync as s; kv = s.connect(timeout=30)\nwhile True: kv.get('n')")
+    # Without the sleep, a fast machine would make more calls of one key than a history can check.
+    loop = "while True: kv.get('n'); time.sleep(0.01)"
+    program = (sys.executable, "-c", f"import time, kvclient.sync as s; kv = s.connect(timeout=30)\n{loop}")
     report = chaos(tmp_path, *QUICK, "--repeat", "--duration", "0.001", "--", *program)
     assert (report["exit_code"], report["problem"]) == (0, None)
 
