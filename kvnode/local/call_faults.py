@@ -66,6 +66,7 @@ _ROW: Final = struct.Struct("IIQIBB?")
 _TABLE_BYTES: Final = _COUNT.stop + ROWS_MAX * _ROW.size
 _BITS: Final = {kind: 1 << number for number, kind in enumerate(KINDS)}
 _ERRORS: Final[tuple[Kind, ...]] = ("lost reply", "lost request", "refusal")
+"""The report names the first of these that a site has not met, so the most revealing one comes first."""
 _decode: Final = msgspec.json.Decoder(Injection).decode
 
 _opened: Final[dict[Path, CallFaults]] = {}

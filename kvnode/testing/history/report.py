@@ -117,7 +117,7 @@ class HistoryReport:
         return "\n".join([*lines, *map(_wrapped, self._sections())])
 
     def _add_run(self, problem: str, untested: Untested) -> None:
-        """Add what only `kvnode chaos` knows: why the run has not passed, and the sites that lack an error."""
+        """Add what only `kvnode chaos` knows: why the run has not passed, and the errors that were never injected."""
         self._problem = problem
         self._untested = untested
 
