@@ -28,6 +28,7 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Sequence
+from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from typing import Final, NamedTuple, NoReturn
 
@@ -114,18 +115,21 @@ class ProcessTree:
     def __init__(self) -> None:
         if _IS_LINUX:  # orphans then become children of this process, even after `setsid` or a double fork
             ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
-        self._known: set[int] = set()
-        self._foreign: set[int] = set()
-        self._foreign = self.members()
-        self._known = set()
         self.exit_codes: dict[int, int | None] = {}
         """Maps the id of each tracked child process to its exit code, or to None while it runs.
 
         To track a child, the caller adds its id with the value None. `reap` fills in the code.
         """
+        self._known: AbstractSet[int] = set()
+        self._foreign: AbstractSet[int] = set()
+        self._foreign = self.members()
+        self._known = set()
 
-    def members(self) -> set[int]:
+    def members(self) -> AbstractSet[int]:
         """Return the ids of all processes in the tree.
+
+        Iteration yields parents before their children, and tracked children before orphans. Set operations lose that
+        order.
 
         Except on Linux, a process whose parent has exited is found only if an earlier call saw it.
         """
@@ -133,15 +137,17 @@ class ProcessTree:
         children = defaultdict(list)
         for process, parent in parents.items():
             children[parent].append(process)
-        found: set[int] = set()
-        todo = [*children[os.getpid()], *(() if _IS_LINUX else self._known & parents.keys())]
+        found: dict[int, None] = {}
+        known = () if _IS_LINUX else self._known & parents.keys()
+        roots = [*children[os.getpid()], *(each for each in known if parents[each] not in known)]
+        todo = sorted(roots, key=lambda root: root in self.exit_codes)  # the last is visited first
         while todo:
             process = todo.pop()
             if process not in found and process not in self._foreign:
-                found.add(process)
+                found[process] = None
                 todo += children[process]
-        self._known = found
-        return found
+        self._known = found.keys()
+        return self._known
 
     def reap(self) -> None:
         """Reap the child processes that have exited, without blocking, and update `exit_codes`."""
@@ -152,9 +158,12 @@ class ProcessTree:
                     self.exit_codes[ended[0]] = code if code >= 0 else 128 - code  # as a shell reports a signal
 
     def send(self, number: int, spared: int = 0) -> int:
-        """Send signal `number` to every process in the tree except `spared`, and return how many there were."""
+        """Send signal `number` to every process in the tree except `spared`, and return how many there were.
+
+        Parents are signalled first. Otherwise a shell could see its child exit, and continue.
+        """
         self.reap()
-        members = self.members() - {spared}
+        members = [each for each in self.members() if each != spared]
         for process in members:
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(process, number)
@@ -306,7 +315,7 @@ class _Watchdog:
             if tree.exit_codes[process] != TERMINATED:
                 return process, set()
             if not _IS_LINUX:  # only a subreaper learns the exit codes of orphans
-                return process, descendants & tree.members()
+                return process, descendants.intersection(tree.members())
             reaped = {each for each in descendants if tree.exit_codes[each] is not None}
             orphans = (descendants & _children()) | reaped
             descendants -= orphans
