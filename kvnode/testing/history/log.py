@@ -149,9 +149,9 @@ class WorkerLog(Log):
     def add(self, record: Entry | Hold) -> None:
         """Write a new record."""
         self.calls += 1
-        self.save(record)
         if request := current_request.served.get():
-            self._gateway_callers.note(request.peer)
+            self._gateway_callers.note(request.peer)  # first, because a record starts the duration of `kvnode chaos`
+        self.save(record)
 
     def save(self, record: Record) -> None:
         """Write a record as it is now."""
