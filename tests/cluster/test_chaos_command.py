@@ -16,9 +16,11 @@ import click
 import pytest
 from support.real_clusters import PROGRAM, ROOT, kvnode
 
+from kvnode.tools.admin import watchdog
 from kvnode.tools.chaos.program import Program
 
 pytestmark = pytest.mark.slow
+adopts_orphans = pytest.mark.skipif(sys.platform != "linux", reason="only Linux can let the watchdog adopt orphans")
 
 QUICK = ("--nodes", "1", "--faults", "pause", "--seed", "31")
 RACE = """
@@ -41,6 +43,16 @@ def chaos(directory, *arguments):
     report = json.loads(done.stdout)
     assert report["exit_code"] == done.returncode
     return report
+
+
+def code_after_stop(*command):
+    """Stop the command once it has printed something, and return the result of `Program.stop`."""
+    ready, stdout = os.pipe()
+    with open(ready, "rb") as output:
+        program = Program(command, os.environ, -1, stdout)
+        os.close(stdout)
+        assert output.read(1)
+        return program.stop()
 
 
 def test_an_endless_program_is_stopped_and_its_race_is_reported_with_its_line(tmp_path, monkeypatch):
@@ -153,15 +165,10 @@ def test_a_service_gets_its_signal_after_the_faults_and_before_its_workers_and_i
     ("trap", "code"), [("-", None), ("exit 143", None), ("exit 130", None), ("exit 1", 1), ("exit 0", 0), ("exit 3", 3)]
 )
 def test_a_stopped_program_has_an_exit_code_only_if_it_chooses_one(trap, code):
-    ready, stdout = os.pipe()
-    program = Program(["sh", "-c", f"trap '{trap}' TERM; echo; while :; do sleep 0.01; done"], os.environ, -1, stdout)
-    os.read(ready, 1)
-    assert program.stop() == code
-    os.close(ready)
-    os.close(stdout)
+    assert code_after_stop("sh", "-c", f"trap '{trap}' TERM; sleep 600 & echo; wait") == code
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can let the watchdog adopt orphans")
+@adopts_orphans
 @pytest.mark.parametrize(
     ("launcher", "trap", "code", "is_unknown"),
     [
@@ -175,16 +182,94 @@ def test_a_stopped_program_has_an_exit_code_only_if_it_chooses_one(trap, code):
     ],
 )
 def test_the_only_child_of_a_killed_launcher_takes_its_place(launcher, trap, code, is_unknown, capfd):
-    ready, stdout = os.pipe()
-    program = Program(["sh", "-c", launcher, f"trap '{trap}' TERM; sleep 600 & echo; wait"], os.environ, -1, stdout)
-    os.read(ready, 1)
-    assert program.stop() == code
+    assert code_after_stop("sh", "-c", launcher, f"trap '{trap}' TERM; sleep 600 & echo; wait") == code
     assert ("result is unknown" in capfd.readouterr().err) == is_unknown
-    os.close(ready)
-    os.close(stdout)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can let the watchdog adopt orphans")
+# On SIGTERM, this launcher lets its child end, and then dies without collecting the child's exit code.
+# The child's first line has the id of the service.
+SLOW_LAUNCHER = """
+import os, signal, subprocess, sys, time
+stops = []
+signal.signal(signal.SIGTERM, lambda *_: stops.append(1))
+child = subprocess.Popen(sys.argv[1:], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+service = int(child.stdout.readline())
+print(flush=True)
+while not stops:
+    time.sleep(0.01)
+{end_child}
+os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+os._exit(128 + signal.SIGTERM)
+"""
+FORWARDING_LAUNCHER = (sys.executable, "-c", SLOW_LAUNCHER.format(end_child="os.kill(service, signal.SIGTERM)"))
+# This watchdog waits for the script's step to end, between the script's death and its search for orphans.
+SLOW_WATCHDOG = """
+import os, runpy, signal
+module = runpy.run_path({path!r})
+terminate = module["_Watchdog"]._terminate
+def terminate_slowly(self, process):
+    terminate(self, process)
+    for step in module["_children"]():
+        os.kill(step, signal.SIGUSR1)
+        os.waitid(os.P_PID, step, os.WEXITED | os.WNOWAIT)
+module["_Watchdog"]._terminate = terminate_slowly
+module["main"]()
+"""
+
+
+@adopts_orphans
+@pytest.mark.parametrize("code", [0, 1])
+@pytest.mark.parametrize("trap", ["-", "exit 3"])
+def test_a_step_that_ends_by_itself_as_its_script_dies_gives_no_result(code, trap, capfd, monkeypatch, tmp_path):
+    (tmp_path / "slow.py").write_text(SLOW_WATCHDOG.format(path=watchdog.__file__))
+    monkeypatch.setattr(watchdog, "__file__", str(tmp_path / "slow.py"))
+    step = f"trap '{trap}' TERM; trap 'exit {code}' USR1; echo; while :; do :; done"
+    assert code_after_stop("sh", "-c", 'sh -c "$0"; true', step) is None
+    assert capfd.readouterr().err == ""
+
+
+@adopts_orphans
+def test_a_step_that_ends_by_itself_while_its_script_cleans_up_gives_no_result(capfd):
+    script = SLOW_LAUNCHER.format(end_child="child.stdin.close()")
+    assert code_after_stop(sys.executable, "-c", script, "sh", "-c", "echo $$; read line; exit 1") is None
+    assert capfd.readouterr().err == ""
+
+
+@adopts_orphans
+@pytest.mark.parametrize("shell", [(), ("sh", "-c", '"$0" "$@"; exit $?')], ids=["child", "grandchild"])
+def test_the_response_to_a_signal_that_a_launcher_has_passed_on_counts(shell):
+    service = "trap 'exit 3' TERM; echo $$; while :; do sleep 0.01; done"
+    assert code_after_stop(*FORWARDING_LAUNCHER, *shell, "sh", "-c", service) == 3
+
+
+@adopts_orphans
+def test_a_client_needs_no_handler_to_respond_to_a_signal_that_its_launcher_has_passed_on(tmp_path):
+    service = """if True:
+        import os, signal
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        import kvclient.sync
+        print(os.getpid(), flush=True)
+        kvclient.sync.connect(timeout=30).get("k")
+        signal.sigwait([signal.SIGTERM])
+        os._exit(3)
+    """
+    report = chaos(tmp_path, *CALLS, "--duration=0.1", "--", *FORWARDING_LAUNCHER, sys.executable, "-c", service)
+    assert report["program"] == [{"exit_code": 3, "runs": 1}]
+
+
+@adopts_orphans
+def test_a_child_that_waits_for_the_signal_without_a_handler_takes_the_place_of_its_launcher():
+    service = """if True:
+        import signal
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        print(flush=True)
+        signal.sigwait([signal.SIGTERM])
+        exit(3)
+    """
+    assert code_after_stop("sh", "-c", '"$0" -c "$1"; true', sys.executable, service) == 3
+
+
+@adopts_orphans
 def test_the_child_of_a_service_that_makes_calls_itself_does_not_take_its_place(tmp_path):
     service = """if True:
         import signal, subprocess, kvclient.sync
@@ -203,7 +288,7 @@ GRPC_CALL = (
 )
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can let the watchdog adopt orphans")
+@adopts_orphans
 @pytest.mark.parametrize("call", [HTTP_CALL, GRPC_CALL], ids=["http", "grpc"])
 def test_the_child_of_a_service_that_calls_the_gateway_does_not_take_its_place(call, tmp_path):
     service = f"""if True:
@@ -216,13 +301,14 @@ def test_the_child_of_a_service_that_calls_the_gateway_does_not_take_its_place(c
     assert chaos(tmp_path, *CALLS, "--duration=0.1", "--", sys.executable, "-c", service)["program"] == []
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can let the watchdog adopt orphans")
+@adopts_orphans
 def test_a_service_that_calls_the_gateway_takes_the_place_of_its_launcher(tmp_path):
     service = f"""if True:
-        import os, signal, urllib.request
+        import os, signal, time, urllib.request
         signal.signal(signal.SIGTERM, lambda *_: os._exit(3))
         {HTTP_CALL}
-        signal.pause()
+        while True:
+            time.sleep(0.01)
     """
     launcher = ("sh", "-c", '"$0" -c "$1"; true', sys.executable, service)
     assert chaos(tmp_path, *CALLS, "--duration=0.1", "--", *launcher)["program"] == [{"exit_code": 3, "runs": 1}]

@@ -68,6 +68,12 @@ On those systems the watchdog cannot adopt orphans as a subreaper, so it must fi
 """
 _IS_LINUX: Final = sys.platform == "linux"
 _PR_SET_CHILD_SUBREAPER: Final = 36
+_PF_EXITING: Final = 0x4
+# Positions in the result of `_status`; proc(5) numbers these fields 3, 4, 9 and 34.
+_STATE: Final = 0
+_PARENT: Final = 1
+_FLAGS: Final = 6
+_CAUGHT_SIGNALS: Final = 31
 
 
 def now_s() -> float:
@@ -188,7 +194,7 @@ def _parents() -> dict[int, int]:
     parents = {}
     for name in filter(str.isdigit, os.listdir("/proc")):
         with suppress(OSError, IndexError):  # the process may have ended
-            parents[int(name)] = int(_status(int(name))[1])
+            parents[int(name)] = int(_status(int(name))[_PARENT])
     return parents
 
 
@@ -196,10 +202,19 @@ def _children() -> set[int]:
     return {process for process, parent in _parents().items() if parent == os.getpid()}
 
 
-def _is_zombie(process: int) -> bool:
-    """Return whether a process has ended, but its parent has not collected its exit code. Needs /proc."""
+def _is_exiting_or_zombie(process: int) -> bool:
+    """Return whether a process has begun to exit, and its parent has not collected its exit code. Needs /proc."""
     with suppress(OSError, IndexError):
-        return _status(process)[0] == b"Z"
+        status = _status(process)
+        # An exiting process becomes a zombie only after the kernel has freed its memory.
+        return status[_STATE] == b"Z" or bool(int(status[_FLAGS]) & _PF_EXITING)
+    return False
+
+
+def _handles_sigterm(process: int) -> bool:
+    """Return whether a process has a handler for SIGTERM. Needs /proc."""
+    with suppress(OSError, IndexError):
+        return bool(int(_status(process)[_CAUGHT_SIGNALS]) & (1 << (signal.SIGTERM - 1)))
     return False
 
 
@@ -306,11 +321,17 @@ class _Watchdog:
         one may fail only because another has stopped, as in `service | tee log`.
         """
         tree = self._tree
-        descendants = {each for each in tree.members() - _children() if not _is_zombie(each)}
+        descendants = {each for each in tree.members() - _children() if not _is_exiting_or_zombie(each)}
         tree.exit_codes.update(dict.fromkeys(descendants))
         clients = {each for each in (process, *descendants) if _is_client(each, self._job.recordings)}
         clients |= _gateway_callers(self._job.recordings)
+        with_handler = set(filter(_handles_sigterm, (process, *descendants)))  # /proc forgets a reaped process
+        can_respond = with_handler | clients  # a service may use `sigwait` instead of a handler
+        may_have_responded = False
         while True:
+            # A launcher with a handler may pass the signal on, so that its child exits before this process signals it.
+            if process in with_handler and descendants & can_respond:
+                may_have_responded = True
             self._terminate(process)
             if tree.exit_codes[process] != TERMINATED:
                 return process, set()
@@ -321,6 +342,9 @@ class _Watchdog:
             descendants -= orphans
             # A launcher may have passed the signal on to another launcher, as npm does to its shell.
             orphans = {each for each in orphans if tree.exit_codes[each] != TERMINATED}
+            if not may_have_responded:
+                # A script's current step, such as `grep -q`, may just have ended by itself. Its code is no result.
+                orphans = {each for each in orphans - reaped if not _is_exiting_or_zombie(each)}
             if len(orphans) != 1 or process in clients:  # a service's child may fail only because it is left alone
                 return process, orphans
             [process] = orphans
