@@ -25,7 +25,9 @@ Start = Callable[..., subprocess.Popen[str]]
 
 IGNORES_SIGTERM = """
 import fcntl, os, signal, sys, time
+ready, announce = os.pipe()
 if os.fork():
+    os.read(ready, 1)
     time.sleep(float(sys.argv[2]))
     sys.exit(7)
 os.setsid()
@@ -33,6 +35,7 @@ signal.signal(signal.SIGTERM, signal.SIG_IGN)
 file = open(sys.argv[1], "w")
 fcntl.flock(file, fcntl.LOCK_EX)
 print("started", flush=True)
+os.write(announce, b".")
 time.sleep(60)
 """
 """A job with a child that leaves the session, ignores SIGTERM, and holds a file lock for as long as it lives."""
@@ -77,7 +80,7 @@ def start(shared_cluster: Any) -> Iterator[Start]:
 def test_no_process_of_the_job_outlives_the_lock(shared_cluster: Any, start: Start, tmp_path: Path, event: str) -> None:
     witness = tmp_path / "witness"
     holder = start(
-        event, sys.executable, "-c", IGNORES_SIGTERM, str(witness), "1" if event == "job exits" else "60", ttl="3"
+        event, sys.executable, "-c", IGNORES_SIGTERM, str(witness), "0" if event == "job exits" else "60", ttl="3"
     )
     with kvclient.sync.connect(shared_cluster.addresses) as kv:
         if event == "group killed":
