@@ -318,7 +318,8 @@ class _Watchdog:
         """Stop a command, and then the only child of each launcher that dies of the signal.
 
         Return the last of these processes, and its orphans if none of them can be taken for the program. Of several,
-        one may fail only because another has stopped, as in `service | tee log`.
+        one may fail only because another has stopped, as in `service | tee log`. A child that has already ended is
+        taken for the program only if its launcher may have passed the signal on.
         """
         tree = self._tree
         descendants = {each for each in tree.members() - _children() if not _is_exiting_or_zombie(each)}
@@ -326,10 +327,10 @@ class _Watchdog:
         clients = {each for each in (process, *descendants) if _is_client(each, self._job.recordings)}
         clients |= _gateway_callers(self._job.recordings)
         with_handler = set(filter(_handles_sigterm, (process, *descendants)))  # /proc forgets a reaped process
-        can_respond = with_handler | clients  # a service may use `sigwait` instead of a handler
+        can_respond = with_handler | clients  # a client may use `sigwait`, which /proc does not show
         may_have_responded = False
         while True:
-            # A launcher with a handler may pass the signal on, so that its child exits before this process signals it.
+            # A launcher with a handler may pass the signal on, so that its child exits before the watchdog signals it.
             if process in with_handler and descendants & can_respond:
                 may_have_responded = True
             self._terminate(process)
@@ -344,7 +345,10 @@ class _Watchdog:
             orphans = {each for each in orphans if tree.exit_codes[each] != TERMINATED}
             if not may_have_responded:
                 # A script's current step, such as `grep -q`, may just have ended by itself. Its code is no result.
-                orphans = {each for each in orphans - reaped if not _is_exiting_or_zombie(each)}
+                ended = {each for each in orphans if each in reaped or _is_exiting_or_zombie(each)}
+                orphans -= ended - can_respond
+                if orphans & ended:  # either such a step, or a service that has noticed its launcher's death
+                    return process, orphans
             if len(orphans) != 1 or process in clients:  # a service's child may fail only because it is left alone
                 return process, orphans
             [process] = orphans
