@@ -27,6 +27,7 @@ IGNORES_SIGTERM = """
 import fcntl, os, signal, sys, time
 ready, announce = os.pipe()
 if os.fork():
+    os.close(announce)
     os.read(ready, 1)
     time.sleep(float(sys.argv[2]))
     sys.exit(7)
