@@ -12,18 +12,18 @@ SCRIPT = """
 set -euo pipefail
 source "$0"
 PARTS=(first beside last)
-BACKGROUND=(beside)
+{start}=(beside)
 first() {{ {first}; }}
 beside() {{ {beside}; }}
 last() {{ true; }}
-mkdir scripts && touch scripts/_environment && mkfifo pipe
+mkdir scripts && echo '{setup}' >scripts/_environment && mkfifo pipe
 exec 3>&1 # every process of the run holds the output open
 run_parts "$@"
 """
 
 
-def run(directory, *parts, first="true", beside="true"):
-    command = ["bash", "-c", SCRIPT.format(first=first, beside=beside), STEPS, *parts]
+def run(directory, *parts, first="true", beside="true", setup="true", start="BACKGROUND"):
+    command = ["bash", "-c", SCRIPT.format(first=first, beside=beside, setup=setup, start=start), STEPS, *parts]
     return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=60, check=False)
 
 
@@ -31,6 +31,12 @@ def test_a_background_part_runs_beside_an_earlier_one_and_prints_at_its_own_plac
     done = run(tmp_path, first="echo hello >pipe", beside="cat pipe")
     assert done.returncode == 0, done.stderr
     assert "== beside\nhello\n" in done.stdout
+
+
+def test_a_part_that_needs_no_environment_runs_beside_the_setup(tmp_path):
+    done = run(tmp_path, setup="timeout 30 cat pipe", beside="echo hello >pipe", start="BEFORE_SETUP")
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.startswith("hello\n")
 
 
 def test_a_failed_step_of_a_background_part_fails_the_run(tmp_path):
