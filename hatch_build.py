@@ -5,7 +5,7 @@ compiled, so edits take effect at once.
 
 Without a working C compiler the build prints a warning and produces a pure Python wheel. `KVNODE_COMPILE=1` makes that
 an error, for published wheels, and `KVNODE_COMPILE=0` skips compilation (docs/development/decisions/0006).
-`MYPYC_OPT_LEVEL=0` makes the C compiler about twice as fast and the result slower, which suits a few tests.
+`MYPYC_OPT_LEVEL=0` makes the C compiler about twice as fast and the result slower, which suits a short run of tests.
 """
 
 from __future__ import annotations
