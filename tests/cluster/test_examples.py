@@ -3,7 +3,8 @@
 The blocks of one page run in order, in a fresh directory that has cluster.toml and `.venv`, on free ports.
 
 - An `sh` block runs command by command. The working directory and exported variables carry over.
-- A `python` block is a complete program.
+- A `python` block is a complete program. Unless the page exports KVNODE_URL, that variable gives it the free port
+  that stands for the default address, so that `connect()` finds the page's cluster.
 - A `console` block is not run. Its prompts name hosts (`db1$`), and its page says that it needs several hosts.
 - A block that follows `<!-- tested by: PATH -->` or `<!-- not run: REASON -->` is not run.
 
@@ -129,13 +130,13 @@ class Terminal:
         code = self._remap(block.code)
         if block.language == "python":
             options = ["-X", "dev", "-W", "error"] if forbids_warnings else []
-            output = self._check(code, [sys.executable, *options, "-c", code])
+            environment = {"KVNODE_URL": self._remap(f"kvnode://{ADDRESS}"), **self._environment}
+            output = self._check(code, [sys.executable, *options, "-c", code], environment)
             assert not (forbids_warnings and "Warning" in output), output  # one in a finalizer is only printed
             return
         for command in split_commands(code):
-            self._check(
-                command, ["bash", "-o", "pipefail", "-c", f"trap 'env -0 >\"$0\"' EXIT\n{command}", self._saved]
-            )
+            script = f"trap 'env -0 >\"$0\"' EXIT\n{command}"
+            self._check(command, ["bash", "-o", "pipefail", "-c", script, self._saved], self._environment)
             self._environment = dict(entry.split("=", 1) for entry in self._saved.read_text().split("\0") if entry)
             if command.startswith("kvnode init") and (file := Path(self._environment["PWD"], "cluster.toml")).exists():
                 file.write_text(self._remap(file.read_text()))
@@ -143,14 +144,14 @@ class Terminal:
     def _remap(self, text: str) -> str:
         return re.sub(rf"\b({'|'.join(DEFAULT_PORTS)})\b", lambda found: self._ports[found[1]], text)
 
-    def _check(self, code: str, arguments: list[str | Path]) -> str:
+    def _check(self, code: str, arguments: list[str | Path], environment: dict[str, str]) -> str:
         exit_code = re.search(r"# exit code (\d+)", code)
         deadline_s = time.monotonic() + CONVERGENCE_TIMEOUT_S
         while True:
             done = subprocess.run(
                 arguments,
                 cwd=self._environment["PWD"],
-                env=self._environment,
+                env=environment,
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 text=True,
@@ -216,8 +217,11 @@ def test_a_command_that_contradicts_its_page_fails(terminal: Terminal, code: str
 def run_twice(cluster: RealCluster, program: str) -> str:
     """Run a program, run it again on the data that it left, and return the output of the second run."""
     command = [sys.executable, "-c", program.replace(ADDRESS, cluster.addresses[0])]
+    environment = {**os.environ, "KVNODE_URL": f"kvnode://{cluster.addresses[0]}"}
     for _ in range(2):
-        done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False)
+        done = subprocess.run(
+            command, env=environment, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False
+        )
         assert (done.returncode, done.stderr) == (0, "")
     return done.stdout
 
@@ -236,7 +240,7 @@ def test_the_program_in_the_client_docstring_runs_twice(shared_cluster: RealClus
         pytest.param(block.code, id=f"{page_id(page)}:{block.line}")
         for page in [ROOT / "client/README.md", *sorted(ROOT.glob("docs/explanation/*.md"))]
         for block in parse_blocks(page.read_text())
-        if block.is_run and block.language == "python" and ADDRESS in block.code
+        if block.is_run and block.language == "python" and "connect(" in block.code
     ],
 )
 @pytest.mark.slow
