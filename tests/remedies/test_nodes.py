@@ -335,6 +335,14 @@ def test_a_clock_is_corrected(site):
     site["n2"].clock.correct()
 
 
+@pytest.mark.slow
+@pytest.mark.remedy("most clocks were set back")
+def test_clocks_that_were_set_back_catch_up_with_cluster_time(site):
+    site.up()
+    site.faults.skew_clock("n1", "n2", "n3", offset=-2)
+    site.reports()
+
+
 @pytest.mark.remedy("rejects further clients", "close unused clients")
 def test_unused_clients_are_closed(site):
     site.up("[limits]\nconnections_max = 8")

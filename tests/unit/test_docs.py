@@ -122,11 +122,14 @@ def test_the_configuration_page_states_each_range_once() -> None:
 
 
 def test_the_troubleshooting_page_quotes_only_messages_that_exist() -> None:
-    """A message is the code span that starts a row. Capitals, numbers, `n2` and `...` stand for its variable parts."""
+    """A message is the code span that starts a bold entry or a list item.
+
+    Capitals, numbers, `n2` and `...` stand for its variable parts.
+    """
     source = "".join(path.read_text() for root in SOURCES[:2] for path in (ROOT / root).rglob("*.py"))
     source = re.sub(r"""["']\s*\n\s*f?["']""", "", source)  # joins the lines of a string
-    messages = re.findall(r"^\| `([^`]+)`", (ROOT / "docs/how-to/troubleshoot.md").read_text(), re.MULTILINE)
-    assert len(messages) > 30
+    messages = re.findall(r"^(?:\*\*|- )`([^`]+)`", (ROOT / "docs/how-to/troubleshoot.md").read_text(), re.MULTILINE)
+    assert len(messages) > 60
     parts = [part.strip() for text in messages for part in re.split(r"\.\.\.|\b(?:[A-Z]+|n?\d+)\b", text)]
     assert [part for part in parts if part not in source] == []
 

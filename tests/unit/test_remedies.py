@@ -42,10 +42,11 @@ def texts(node: ast.AST, is_remedy: bool = False) -> list[str]:
 @cache
 def remedies() -> list[str]:
     page = (ROOT / "docs/how-to/troubleshoot.md").read_text()
-    rows = re.findall(r"^\| (.*?) \|.*(?<! Remedy) \|$", page, re.MULTILINE)
-    rows += re.findall(r"^\| \[(`\w+`)\]", (ROOT / "docs/reference/errors.md").read_text(), re.MULTILINE)
+    assert "\n|" not in page, "write an entry as a paragraph that starts with its message or symptom in bold"
+    entries = re.findall(r"^\*\*(.+?)\*\*", page, re.MULTILINE | re.DOTALL)
+    entries += re.findall(r"^\| \[(`\w+`)\]", (ROOT / "docs/reference/errors.md").read_text(), re.MULTILINE)
     sources = [(ROOT / "kvnode/tools" / module).read_text() for module in STATUS_MODULES]
-    return rows + [text for source in sources for text in texts(ast.parse(source))]
+    return entries + [text for source in sources for text in texts(ast.parse(source))]
 
 
 @cache
