@@ -156,8 +156,8 @@ class ApplyRunner(ChangeRunner):
     def apply(self) -> None:
         """Preview the file's store settings and its ring, and apply them."""
         before = self._ask(QUERY)
-        if self._found.config is None:  # the file and the cluster were selected separately
-            self._check_cluster(before)
+        # Without a configuration in the target, the file and the cluster were selected separately.
+        unchanged = self._check_cluster(before) if self._found.config is None else None
         if self._supervised:
             self._check_names(before)
         members = {node["name"] for node in before["nodes"]}
@@ -166,6 +166,8 @@ class ApplyRunner(ChangeRunner):
         self._unlisted = [node["name"] for node in before["nodes"] if node["stays"] and node["name"] not in listed]
         self._warn_of_unlisted()
         self._warn_of_quorums()
+        if unchanged is not None:  # a second comparison could find a new difference, which the file must not undo
+            self._reject(unchanged)
         planned = self._send_stores(dry_run=True)
         if not planned.changes and not planned.refused:
             if not self._dry_run:
@@ -190,12 +192,16 @@ class ApplyRunner(ChangeRunner):
         else:
             self.run(*new_nodes)
 
-    def _check_cluster(self, ring: Stats) -> None:
-        """Exit if the file seems to describe another cluster than the selected one. A dry run only warns."""
+    def _check_cluster(self, ring: Stats) -> Stats | None:
+        """Warn if the file seems to describe another cluster than the selected one, or exit if it would change it.
+
+        Such a file may well match, for example if a test cluster was started from it on free ports. The result is then
+        the cluster's reply that nothing is to change, with which the command must end. A dry run only warns.
+        """
         members = [addresses.split(node["address"]) for node in ring["nodes"]]
         listed = [(node.host, node.port) for node in self._config.nodes]
         if self._allow_other_cluster or addresses.overlap(listed, [*self._found.addresses, *members]):
-            return
+            return None
         file = self._request.node
         selector = "--address" if self._cluster.address else "KVNODE_URL"
         own = shell.command("plan" if self._dry_run else "apply", "--config", file)
@@ -204,9 +210,19 @@ class ApplyRunner(ChangeRunner):
             f" {self._config.cluster_name!r} at {self._config.nodes[0].address}. For the file's cluster, run {own}."
             " For the selected one, use the folder with its own file, or apply this file with --allow-other-cluster"
         )
-        if not self._dry_run:
+        unchanged = None
+        if not self._dry_run and (unchanged := self._unchanged_reply()) is None:
             self._reject({"refused": problem, "is_unchanged": False})
         output.notice(f"warning: {problem}")
+        return unchanged
+
+    def _unchanged_reply(self) -> Stats | None:
+        """Return the reply to a dry run if the file changes neither the ring nor the store settings, or else None."""
+        ring = self._ask(self._request, m.CHANGE_DRY_RUN)
+        if not ring.get("is_unchanged"):
+            return None
+        stores = self._send_stores(dry_run=True)
+        return None if stores.changes or stores.refused else ring
 
     def _check_names(self, ring: Stats) -> None:
         """Exit if the file gives a member another id. That would start a new node on an address in use."""

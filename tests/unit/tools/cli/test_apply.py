@@ -61,6 +61,42 @@ def test_a_setting_that_was_changed_during_the_confirmation_is_not_undone(world,
     assert {"cache", "drafts"} & set(world.hosts[0].node.view.stores) == {"cache"}
 
 
+def elsewhere(config):
+    """Return `config` with other ports, like the file from which a test cluster was started."""
+    return replace(config, nodes=tuple(replace(node, port=node.port + 100) for node in config.nodes))
+
+
+@pytest.mark.parametrize("as_json", [False, True])
+@pytest.mark.parametrize(("unchanged_ok", "code"), [(False, 4), (True, 0)])
+def test_a_file_with_other_addresses_that_changes_nothing_only_adds_a_warning(
+    world, capsys, as_json, unchanged_ok, code
+):
+    assert apply(elsewhere(file()), as_json=as_json, unchanged_ok=unchanged_ok) == code
+    out, err = capsys.readouterr()
+    assert err.startswith("kvnode: warning: --address selects")
+    assert "rejected" not in err
+    assert json.loads(out)["is_unchanged"] if as_json else "nothing to change" in out + err
+
+
+@pytest.mark.parametrize("config", [file(2.0), file(drafts={})], ids=["ring", "stores"])
+def test_a_file_with_other_addresses_that_would_change_the_cluster_is_refused(world, capsys, config):
+    assert apply(elsewhere(config), unchanged_ok=True) == 4
+    assert "rejected: --address selects" in capsys.readouterr().err
+    assert apply(file(), unchanged_ok=False) == 4
+    assert "nothing to change" in capsys.readouterr().err
+
+
+def test_a_file_with_other_addresses_does_not_undo_a_change_that_follows_its_check(world, monkeypatch):
+    def change_meanwhile(runner):
+        monkeypatch.setattr(ApplyRunner, "_warn_of_quorums", lambda runner: None)
+        assert apply(file(2.0, drafts={})) == 0
+
+    monkeypatch.setattr(ApplyRunner, "_warn_of_quorums", change_meanwhile)
+    assert apply(elsewhere(file()), unchanged_ok=True) == 0
+    view = world.hosts[0].node.view
+    assert (view.membership.ring.nodes[0].weight, "drafts" in view.stores) == (2.0, True)
+
+
 def test_the_progress_bar_reaches_100_only_with_nothing_left_to_wait_for(world, monkeypatch):
     shown = []
     monkeypatch.setattr(output, "progress", lambda *_: nullcontext(lambda *state: shown.append(state)))
