@@ -54,6 +54,8 @@ DIRECTORY_POLL_S = 0.1
 GATEWAY = "gateway"
 REQUEST_BYTES_MAX = 16 << 20
 """Maximum size of a control request, which may hold a whole configuration."""
+SHORT_FOLDERS = ("/tmp", "/var/tmp")
+"""Where the control socket's private folder goes if the paths of both the data directory and TMPDIR are too long."""
 
 Command = Callable[[str, Path], list[str]]
 
@@ -351,9 +353,29 @@ class Supervisor:
 
     async def _listen(self) -> asyncio.Server:
         path = self.directory / statefile.SOCKET_FILE
-        if len(os.fsencode(path)) > statefile.SOCKET_PATH_BYTES_MAX:
-            path = Path(tempfile.mkdtemp(prefix="kvnode-")) / statefile.SOCKET_FILE
-        path.unlink(missing_ok=True)
+        if len(os.fsencode(path)) <= statefile.SOCKET_PATH_BYTES_MAX:
+            path.unlink(missing_ok=True)
+            return await self._listen_at(path)
+        failures = []
+        for parent in dict.fromkeys([tempfile.gettempdir(), *SHORT_FOLDERS]):
+            try:
+                return await self._listen_in_new_folder(parent)
+            except OSError as error:
+                failures.append(f"{parent} ({error.strerror or error})")
+        raise LocalError(
+            f"cannot create the control socket in {' or '.join(failures)}; set TMPDIR to a writable folder with a short"
+            " path"
+        )
+
+    async def _listen_in_new_folder(self, parent: str) -> asyncio.Server:
+        folder = tempfile.mkdtemp(prefix="kvnode-", dir=parent)  # only its owner can enter it
+        try:
+            return await self._listen_at(Path(folder, statefile.SOCKET_FILE))
+        except OSError:
+            shutil.rmtree(folder, ignore_errors=True)
+            raise
+
+    async def _listen_at(self, path: Path) -> asyncio.Server:
         self._socket = str(path)
         before = os.umask(0o177)
         try:

@@ -227,13 +227,35 @@ def test_a_reused_pid_is_not_mistaken_for_the_recorded_process() -> None:
     statefile.stop_orphans((node,), 1)  # a mistake here would kill the test process
 
 
-async def test_a_data_directory_with_a_long_path_still_has_a_control_socket(tmp_path: Path, config: Config) -> None:
+@pytest.mark.parametrize("is_tmpdir_long", [False, True])
+async def test_a_data_directory_with_a_long_path_still_has_a_private_control_socket(
+    tmp_path: Path, config: Config, monkeypatch: pytest.MonkeyPatch, is_tmpdir_long: bool
+) -> None:
     deep = tmp_path / ("d" * 80) / ("e" * 80)
+    temporary = tmp_path / ("t" * 120)
+    temporary.mkdir()
+    if is_tmpdir_long:
+        monkeypatch.setattr("tempfile.tempdir", str(temporary))
     async with supervised(replace(config, data_dir=deep)) as running:
         state = statefile.running(deep)
         assert not state.socket.startswith(str(deep))
         assert (await running.request(do="status"))["nodes"][0]["id"] == "n1"
-    assert not Path(state.socket).parent.exists()
+        socket = Path(state.socket)
+        assert (socket.parent.stat().st_mode & 0o777, socket.stat().st_mode & 0o777) == (0o700, 0o600)
+    assert not socket.parent.exists()
+    assert not any(temporary.iterdir())
+
+
+async def test_without_a_folder_for_the_control_socket_the_error_names_the_remedy(
+    tmp_path: Path, config: Config, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deep = tmp_path / ("d" * 120)
+    deep.mkdir()
+    monkeypatch.setattr("tempfile.tempdir", str(deep))
+    monkeypatch.setattr(supervision, "SHORT_FOLDERS", (str(tmp_path / "missing"),))
+    supervisor = Supervisor(replace(config, data_dir=deep / "data"), print)
+    with pytest.raises(LocalError, match=r"path too long.*set TMPDIR to a writable folder with a short path"):
+        await supervisor.run(print)
 
 
 @pytest.mark.slow
