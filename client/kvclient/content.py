@@ -15,6 +15,8 @@ integers in `RawJson`, or written by other clients, are preserved; only `Item.va
 from __future__ import annotations
 
 import json
+import re
+from collections.abc import Callable
 from typing import Any, NoReturn
 
 from kvclient.base_errors import InvalidRequest, KvError
@@ -23,6 +25,7 @@ from kvclient.wire.values import TAG_BYTES, TAG_JSON
 NESTING_MAX = 200
 """Maximum nesting depth of lists and dicts, which keeps the recursive parser below Python's default 1,000 frames."""
 
+_PLACE_CHARS_MAX = 200
 _BYTES_PREFIX = bytes([TAG_BYTES])
 _JSON_PREFIX = bytes([TAG_JSON])
 _SCALARS = frozenset({str, int, float, bool, type(None)})
@@ -47,6 +50,13 @@ class _CheckedJson(RawJson):
     __slots__ = ()
 
 
+class _Unstorable(Exception):
+    """A part of a value that JSON cannot hold. Only then is its place searched, so valid values pay nothing."""
+
+    def __init__(self, part: object) -> None:
+        self.part = part
+
+
 def encode(value: Any) -> bytes:
     """Encode `value` as a tag byte and a payload. Raises InvalidRequest if it would not read back equal."""
     kind = type(value)
@@ -59,12 +69,17 @@ def encode(value: Any) -> bytes:
             return _BYTES_PREFIX + value
         if isinstance(value, RawJson):
             return _JSON_PREFIX + _checked_text(value)
-        _check(value, 0)
+        try:
+            _check(value, 0)
+        except _Unstorable as error:
+            raise InvalidRequest(_describe_unstorable(value, error.part)) from None
     try:
-        text: str = _to_json(value)
+        return _JSON_PREFIX + _to_json(value).encode()
+    except UnicodeEncodeError as error:
+        raise _invalid_unicode(error, _place(value, _has_surrogate)) from error
     except ValueError as error:
-        raise InvalidRequest(f"cannot serialize a number in the value as JSON: {error}") from error
-    return _JSON_PREFIX + _utf8(text)
+        place = _place(value, _is_unstorable_number) or " in the value"
+        raise InvalidRequest(f"cannot serialize a number{place} as JSON: {error}; pass a str or None") from error
 
 
 def decode(content: bytes) -> Any:
@@ -129,18 +144,23 @@ def _utf8(text: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError as error:
-        raise InvalidRequest(f"a string in the value is not valid Unicode: {error.reason}") from error
+        raise _invalid_unicode(error) from error
+
+
+def _invalid_unicode(error: UnicodeEncodeError, place: str = "") -> InvalidRequest:
+    return InvalidRequest(
+        f"a string{place or ' in the value'} is not valid Unicode: {error.reason};"
+        f" remove or replace the character {error.object[error.start]!r}"
+    )
 
 
 def _check(value: Any, depth: int) -> None:
-    """Raise InvalidRequest unless `value` survives a JSON round trip unchanged."""
+    """Raise _Unstorable for a type that a JSON round trip would change, and InvalidRequest for too deep a nesting."""
     if isinstance(value, dict):
         _check_depth(depth)
         for key, element in value.items():
             if not isinstance(key, str):
-                raise InvalidRequest(
-                    f"cannot serialize the {type(key).__name__} key {key!r:.80}: JSON object keys must be str"
-                )
+                raise _Unstorable(value)
             if type(element) not in _SCALARS:
                 _check(element, depth + 1)
     elif isinstance(value, list):
@@ -148,12 +168,64 @@ def _check(value: Any, depth: int) -> None:
         for element in value:
             if type(element) not in _SCALARS:
                 _check(element, depth + 1)
-    elif isinstance(value, tuple):
-        raise InvalidRequest(f"cannot serialize the tuple {value!r:.80}, which would read back as a list: pass a list")
-    elif isinstance(value, RawJson):
-        raise InvalidRequest("RawJson cannot be nested in another value: pass the whole value as one RawJson")
-    elif not isinstance(value, str | int | float | None):
-        raise InvalidRequest(f"cannot serialize type {type(value).__name__}: pass bytes or a JSON-compatible value")
+    elif isinstance(value, RawJson) or not isinstance(value, str | int | float | None):
+        raise _Unstorable(value)
+
+
+def _describe_unstorable(value: Any, part: object) -> str:
+    """Return the error message for the `part` of `value` that `_check` has rejected."""
+    place = _place(value, lambda each: each is part)
+    if isinstance(part, dict):
+        key = next(key for key in part if not isinstance(key, str))
+        return f"cannot serialize the {type(key).__name__} key {key!r:.80}{place}: JSON object keys must be str"
+    if isinstance(part, tuple):
+        return f"cannot serialize the tuple {part!r:.80}{place}, which would read back as a list: pass a list"
+    if isinstance(part, RawJson):
+        return f"RawJson{place} cannot be nested in another value: pass the whole value as one RawJson"
+    if part is value:
+        remedy = "pass bytes or a JSON-compatible value"
+    elif isinstance(part, bytes | bytearray | memoryview):
+        remedy = "a list or dict is stored as JSON, which has no bytes; convert them to text, for example with `.hex()`"
+    else:
+        remedy = "convert it to a str, int, float, bool, list or dict"
+    return f"cannot serialize type {type(part).__name__}{place}: {remedy}"
+
+
+def _place(value: Any, is_wanted: Callable[[Any], bool]) -> str:
+    """Return where the first wanted part of `value` is, such as " at value['tags'][0]", or "" for `value` itself."""
+    subscripts = "".join(f"[{step!r:.80}]" for step in _path(value, is_wanted) or ())
+    if len(subscripts) > _PLACE_CHARS_MAX:
+        subscripts = f"{subscripts[: _PLACE_CHARS_MAX // 2]}...{subscripts[-_PLACE_CHARS_MAX // 2 :]}"
+    return f" at value{subscripts}" if subscripts else ""
+
+
+def _path(value: Any, is_wanted: Callable[[Any], bool]) -> list[object] | None:
+    """Return the keys and indexes that lead to the first wanted part of `value`, or None if it has no such part.
+
+    The order is that of `_check`, so the search ends before it can reach a circular reference.
+    """
+    if is_wanted(value):
+        return []
+    if isinstance(value, dict | list):
+        for step, element in value.items() if isinstance(value, dict) else enumerate(value):
+            if (rest := _path(element, is_wanted)) is not None:
+                return [step, *rest]
+    return None
+
+
+def _has_surrogate(part: object) -> bool:
+    """Return whether `part` is a string that UTF-8 cannot encode, or a dict with such a key."""
+    texts = part if isinstance(part, dict) else [part]
+    return any(isinstance(text, str) and re.search(r"[\ud800-\udfff]", text) for text in texts)
+
+
+def _is_unstorable_number(part: object) -> bool:
+    if isinstance(part, int | float):
+        try:
+            _to_json(part)
+        except ValueError:
+            return True
+    return False
 
 
 def _check_depth(depth: int) -> None:

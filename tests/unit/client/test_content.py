@@ -115,6 +115,39 @@ def test_values_that_would_not_round_trip_are_rejected(value: Any) -> None:
         encode(value)
 
 
+@pytest.mark.parametrize(
+    ("value", "fact", "remedy"),
+    [
+        ({"user": "ada", "csrf": b"x"}, "type bytes at value['csrf']:", "`.hex()`"),
+        ([1, {"a": ["", bytearray(1)]}], "type bytearray at value[1]['a'][1]:", "`.hex()`"),
+        ({"tags": {"a"}}, "type set at value['tags']:", "convert it to a str"),
+        ({"a": [[], (1, 2)]}, "the tuple (1, 2) at value['a'][1],", "pass a list"),
+        ({"a": {}, "b": {7: 1}}, "the int key 7 at value['b']:", "must be str"),
+        ({"a": "1", "b": RawJson("1")}, "RawJson at value['b'] cannot", "as one RawJson"),
+        ({"a": [1.0, math.nan]}, "a number at value['a'][1] as JSON", "or None"),
+        ([1, HUGE], "a number at value[1] as JSON", "pass a str"),
+        ({"a": ["é", "\ud800"]}, "a string at value['a'][1] is not valid", "remove"),
+        ({"a": {"\ud800": 1}}, "a string at value['a'] is not valid", "remove"),
+        ({1}, "cannot serialize type set: ", "pass bytes or a JSON-compatible value"),
+    ],
+    ids=lambda each: each if isinstance(each, str) else "",
+)
+def test_a_rejection_says_where_the_part_is_and_what_to_write(value: Any, fact: str, remedy: str) -> None:
+    with pytest.raises(InvalidRequest) as rejected:
+        encode(value)
+    assert fact in str(rejected.value)
+    assert remedy in str(rejected.value)
+
+
+def test_the_place_of_a_deep_part_is_abridged() -> None:
+    value: Any = {"last": b""}
+    for _ in range(NESTING_MAX - 1):
+        value = {"k" * 1000: value}
+    with pytest.raises(InvalidRequest, match=r"\['last'\]") as rejected:
+        encode(value)
+    assert len(str(rejected.value)) < 500
+
+
 def test_a_circular_value_is_rejected() -> None:
     endless: list[Any] = []
     endless.append(endless)
