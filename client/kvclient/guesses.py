@@ -45,6 +45,10 @@ class _Guesses(metaclass=_Unlisted):
     setnx = _Guess("put(key, value, create=True)")
     mget = _Guess("get_many(keys)")
     mset = _Guess("put_many(items)")
+    keys = _Guess("scan(match=pattern, values=False)")
+    ttl = _Guess("get(key).expires_at")
+    expire = _Guess("touch(key, seconds)")
+    decr = _Guess("incr(key, -1)")
 
 
 class _Placeholder:

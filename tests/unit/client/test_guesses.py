@@ -27,6 +27,14 @@ def test_set_points_to_put_and_does_not_exist(cls: type) -> None:
     assert inspect.getattr_static(kv, "set", None) is None
 
 
+@pytest.mark.parametrize("cls", [*CLIENTS, LazyKv])
+@pytest.mark.parametrize(("guess", "call"), [("keys", "scan"), ("ttl", "get"), ("expire", "touch"), ("decr", "incr")])
+def test_a_call_of_redis_points_to_its_equivalent(cls: type, guess: str, call: str) -> None:
+    with pytest.raises(AttributeError, match=rf"no attribute '{guess}': use `{call}\("):
+        getattr(object.__new__(cls), guess)
+    assert guess not in dir(cls)
+
+
 @pytest.mark.parametrize("cls", CLIENTS)
 def test_a_client_has_no_hook_that_slows_attribute_access(cls: type) -> None:
     assert not hasattr(cls, "__getattr__")
