@@ -45,6 +45,11 @@ def print_updated(item: Item, as_json: bool) -> None:
         output.echo(JsonText(item.text or ""))
 
 
+def etag_text(etag: str) -> str:
+    """Format an ETag. Scripts capture the bare ETag, so it has a label only on a terminal."""
+    return f"ETag: {etag}" if output.is_terminal(sys.stdout) else etag
+
+
 def key_text(key: str) -> str:
     """Format a key for one line of a listing. A key with unprintable characters is shown as a JSON string."""
     return key if key.isprintable() else output.as_json(key)

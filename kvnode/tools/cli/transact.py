@@ -10,6 +10,7 @@ from kvclient import InvalidRequest
 from kvnode.tools.admin import output
 from kvnode.tools.admin.advice import warn_if_unknown_store
 from kvnode.tools.cli.base import command
+from kvnode.tools.cli.item_output import etag_text, key_text
 from kvnode.tools.cli.options import ClusterOptions, json_option, store_options
 
 if TYPE_CHECKING:
@@ -57,8 +58,7 @@ def transact(file: IO[bytes], cluster: ClusterOptions, as_json: bool) -> None:
         if as_json:
             output.echo(output.as_json({"store": store, "key": name, "etag": item and item.etag}))
         else:
-            label = name if name.isprintable() else output.as_json(name)
-            output.echo(f"{label}\t{item.etag if item else 'deleted'}")
+            output.echo(f"{key_text(name)}\t{etag_text(item.etag) if item else 'deleted'}")
 
 
 def read_lines(file: IO[bytes]) -> list[tuple[int, bytes]]:

@@ -16,7 +16,7 @@ from kvclient.internal import Glob
 from kvnode.tools.admin import output
 from kvnode.tools.admin.output import JsonText
 from kvnode.tools.cli.base import command
-from kvnode.tools.cli.item_output import print_updated, print_value
+from kvnode.tools.cli.item_output import etag_text, print_updated, print_value
 from kvnode.tools.cli.options import (
     NOT_FOUND,
     ClusterOptions,
@@ -80,8 +80,8 @@ def put(
         output.notice("the write succeeded, but a newer write has already superseded it")
     if as_json:
         output.echo(output.as_json({"key": key, "etag": item.etag}))
-    else:  # scripts capture the bare ETag, so label it only on a terminal
-        output.echo(f"ETag: {item.etag}" if output.is_terminal(sys.stdout) else item.etag)
+    else:
+        output.echo(etag_text(item.etag))
 
 
 def _parse_w(text: str | None) -> int | str | None:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
 from kvclient import Check, Delete, Put, RawJson
 from kvclient.errors import InvalidRequest
-from kvnode.tools.cli.transact import parse_operation
+from kvnode.tools.admin import output
+from kvnode.tools.cli.options import ClusterOptions
+from kvnode.tools.cli.transact import parse_operation, transact
 
 
 @pytest.mark.parametrize(
@@ -50,3 +54,11 @@ def test_a_line_is_one_operation(line: str, key: Any, operation: Any) -> None:
 def test_an_invalid_line_is_rejected(line: str) -> None:
     with pytest.raises(InvalidRequest):
         parse_operation(line.encode())
+
+
+@pytest.mark.parametrize(("is_terminal", "label"), [(True, "ETag: "), (False, "")])
+def test_an_etag_has_a_label_only_on_a_terminal(is_terminal: bool, label: str, monkeypatch) -> None:
+    monkeypatch.setattr(ClusterOptions, "run", lambda *_: {"ada": SimpleNamespace(etag="7f"), "old": None})
+    monkeypatch.setattr(output, "is_terminal", lambda stream: is_terminal)
+    result = CliRunner().invoke(transact, ["-"], input='{"key": "ada", "value": 1}', catch_exceptions=False)
+    assert result.stdout == f"ada\t{label}7f\nold\tdeleted\n"
