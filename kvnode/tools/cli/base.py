@@ -59,6 +59,9 @@ class Command(click.Command):
             rest = super().parse_args(ctx, args[:])
         except click.NoSuchOption as error:
             raise guesses.option_error(ctx, error, args) from error
+        except click.MissingParameter as error:
+            guesses.check_delay(ctx, error)
+            raise
         if not ctx.resilient_parsing:
             self._check_repeats(ctx, args)
         return rest

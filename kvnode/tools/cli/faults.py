@@ -111,11 +111,14 @@ def slow(names: tuple[str, ...], delay: float, config: Path | None, data_dir: Pa
     output.line(f"slowed by {delay * 1000:g} ms: {', '.join(dict.fromkeys(names))}; undo this with `kvnode heal`")
 
 
-@command(short_help="Remove all injected network faults.")
+# Extra arguments are let through to be refused with a better message than click's.
+@command(short_help="Remove all injected network faults.", context_settings={"allow_extra_args": True})
 @config_option
 @data_dir_option
 def heal(config: Path | None, data_dir: Path | None) -> None:
     """Remove all injected network faults from a local cluster, so that all nodes reach each other at full speed."""
+    if click.get_current_context().args:
+        raise click.UsageError("heal takes no node, because it removes the network faults of all; run `kvnode heal`")
     statefile.send_request(target.find_directory(config, data_dir), REQUEST_TIMEOUT_S, do="heal")
     output.echo("removed all network faults")
 

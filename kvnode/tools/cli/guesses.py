@@ -12,6 +12,7 @@ from collections.abc import Collection, Sequence
 import click
 
 from kvnode.local import statefile
+from kvnode.util import shell
 
 _GUESSED_COMMANDS = {
     "up": ("start", "run", "serve", "server"),
@@ -54,6 +55,7 @@ _GUESSED_OPTIONS = {
 }
 _OPTION = re.compile(r"--[A-Za-z][\w-]*(=.*)?|-[A-Za-z]{1,2}")
 """Matches a word that is more likely an option than a value such as -5."""
+_DELAY = re.compile(r"[\d.]+(ms|s)?")
 _PROGRAM_ARGUMENTS = {"command", "program"}
 """The arguments that hold another program's command line, with that program's options."""
 
@@ -103,3 +105,14 @@ def option_error(context: click.Context, error: click.NoSuchOption, words: Seque
             context,
         )
     return click.NoSuchOption(name, possibilities=similar, ctx=context)
+
+
+def check_delay(context: click.Context, error: click.MissingParameter) -> None:
+    """Raise UsageError with the right form if --delay is missing, as in `kvnode slow n2 500ms`."""
+    if error.param is None or "--delay" not in error.param.opts:
+        return
+    words = context.params.get("names") or ()
+    names = [word for word in words if not _DELAY.fullmatch(word)] or ["NODE"]
+    delay = next(filter(_DELAY.fullmatch, words), "200ms")
+    form = shell.command("slow", *names, "--delay", delay)
+    raise click.UsageError(f"missing option --delay; pass the delay like this: {form}", context) from error

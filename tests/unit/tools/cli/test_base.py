@@ -37,6 +37,24 @@ def test_a_guess_gets_no_misleading_hint(typed: str, wrong: str) -> None:
     assert wrong not in refused.value.format_message()
 
 
+@pytest.mark.parametrize(
+    ("typed", "form"),
+    [
+        ("slow n2 500ms", "`kvnode slow n2 --delay 500ms`"),
+        ("slow n1 n2 0.5", "`kvnode slow n1 n2 --delay 0.5`"),
+        ("slow 1s n2", "`kvnode slow n2 --delay 1s`"),
+        ("slow n2", "`kvnode slow n2 --delay 200ms`"),
+        ("slow 500ms", "`kvnode slow NODE --delay 500ms`"),
+        ("heal n2", "`kvnode heal`"),
+    ],
+)
+def test_a_fault_in_a_wrong_form_gets_the_right_form(typed: str, form: str, capsys) -> None:
+    with pytest.raises(click.UsageError) as refused:
+        cli.main(typed.split(), prog_name="kvnode", standalone_mode=False)
+    assert _exit_code(refused.value) == 2
+    assert form in capsys.readouterr().err
+
+
 def test_a_mistyped_option_gets_a_suggestion() -> None:
     with pytest.raises(click.NoSuchOption) as refused:
         cli.main(["put", "t", "5", "--etga", "x"], standalone_mode=False)
