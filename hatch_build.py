@@ -155,6 +155,8 @@ def _switch() -> str:
 
 def _obstacle() -> str:
     """Return why this machine cannot compile a Python extension, or "" if it can. This fails faster than a build."""
+    if sys.platform == "win32":
+        return "it is never compiled on Windows, where only the client and the simulator run"
     compiler = os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc"
     headers = (f"-I{sysconfig.get_path(name)}" for name in ("include", "platinclude"))
     command = [*shlex.split(compiler), *headers, "-fsyntax-only", "-x", "c", "-"]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 import tempfile
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
@@ -27,6 +28,7 @@ from kvnode.local.process_faults import ProcessFaults
 from kvnode.local.replication import Replication
 from kvnode.local.statefile import LocalError
 from kvnode.server.process import writers
+from kvnode.util.system import NODE_PLATFORMS
 
 PROXIED_NODES_MAX = 7
 """The size up to which nodes connect through proxies, whose open files grow with the square of that size."""
@@ -116,6 +118,8 @@ class LocalCluster:
             ConfigError: `nodes`, `replicas`, `w` or `r` is out of range, or the cluster file is invalid.
             LocalError: A node did not start, or the directory is in use or holds a different cluster.
         """
+        if sys.platform == "win32":
+            raise LocalError(f"a LocalCluster runs real nodes, which need {NODE_PLATFORMS}")
         if self._running is not None:
             raise LocalError("this cluster is already running: stop it first, or use its `url`")
         with ExitStack() as stack:

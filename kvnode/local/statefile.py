@@ -10,7 +10,6 @@ Invariants:
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import signal
@@ -163,6 +162,8 @@ def lock(directory: Path) -> Iterator[Callable[[], bool]]:
 
     Yields a function that returns whether the lock file is still in place, and has not been moved or deleted.
     """
+    import fcntl  # late, so that Windows can import this module
+
     path = directory / LOCK_FILE
     with open(path, "ab", opener=lambda name, flags: os.open(name, flags | os.O_NOFOLLOW, 0o600)) as file:
         try:
@@ -208,6 +209,8 @@ def down_command(directory: Path) -> str:
 
 def is_supervised(directory: Path) -> bool:
     """Return whether a supervisor currently holds the lock of `directory`."""
+    import fcntl
+
     try:
         with (directory / LOCK_FILE).open("r") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import shlex
+import sys
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -15,6 +17,7 @@ from kvnode.config import Config, local
 from kvnode.local.faults import Faults
 from kvnode.testing.real import Cluster, Processes, RealFaults
 from kvnode.testing.simulated import Simulator
+from kvnode.util.system import NODE_PLATFORMS
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -42,6 +45,8 @@ def kv_config() -> Config:
 
 @pytest.fixture(scope="session")
 def _kv_processes(kv_config: Config, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Processes]:
+    if sys.platform == "win32":  # a skip would let a suite pass that has tested nothing
+        pytest.fail(f"real nodes need {NODE_PLATFORMS}; on Windows, use the fixture `simulated`", pytrace=False)
     with closing(Processes(_local_copy(kv_config), tmp_path_factory.mktemp("kvnode"))) as processes:
         yield processes
 
@@ -73,8 +78,10 @@ def simulated(kv_config: Config, request: pytest.FixtureRequest, _kv_anonymous: 
     """Runs an async function against a simulated cluster in virtual time: `simulated(scenario, seeds=50)`."""
     seed = request.config.getoption("kv_seed")
     count = request.config.getoption("kv_seeds")
-    file = os.path.relpath(request.path, request.config.invocation_params.dir)
-    command = shlex.join(["pytest", f"{file}::{request.node.nodeid.partition('::')[2]}"])
+    file = request.path
+    with suppress(ValueError):  # on Windows, no relative path leads to another drive
+        file = Path(os.path.relpath(file, request.config.invocation_params.dir))
+    command = shlex.join(["pytest", f"{file.as_posix()}::{request.node.nodeid.partition('::')[2]}"])
     return Simulator(_local_copy(kv_config), command, range(count or 0) if seed is None else [seed])
 
 

@@ -16,8 +16,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 from weakref import WeakValueDictionary
 
-import uvloop
-
 import kvclient
 from kvnode.config import Config
 from kvnode.local import daemon, plan, statefile
@@ -118,6 +116,8 @@ class Processes:
         return running_nodes(self.request)
 
     def _empty(self) -> bool:
+        import uvloop  # late, so that Windows can import this module
+
         with ThreadPoolExecutor(1) as aside:  # this thread's event loop belongs to the tests
             try:  # uvloop's clock runs on if the tests have frozen the time
                 return aside.submit(uvloop.run, _delete_all(self._address)).result()

@@ -8,7 +8,6 @@ kvnode is about to write. These functions therefore check the ownership of exist
 from __future__ import annotations
 
 import errno
-import fcntl
 import logging
 import os
 import stat
@@ -90,6 +89,8 @@ def sync(descriptor: int) -> None:
     On macOS, `fsync` leaves data in the drive's cache. F_FULLFSYNC empties that cache, and so also completes every
     earlier `fsync` on the same drive (fcntl(2)).
     """
+    import fcntl  # late, so that Windows can import this module
+
     if full_sync := getattr(fcntl, "F_FULLFSYNC", 0):
         try:
             fcntl.fcntl(descriptor, full_sync)
@@ -103,6 +104,8 @@ def sync(descriptor: int) -> None:
 
 def sync_data(descriptor: int) -> None:
     """Make a file's content and size durable like `sync`, but skip its timestamps where that is possible."""
+    import fcntl
+
     if hasattr(fcntl, "F_FULLFSYNC"):
         sync(descriptor)
     else:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
-import resource
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 from typing import Final
+
+NODE_PLATFORMS: Final = "Linux, macOS or WSL"
+"""The systems that run real nodes, for the messages on Windows."""
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _MOUNTS: Final = Path("/proc/self/mountinfo")
@@ -44,6 +46,8 @@ def is_outdated_mount(path: Path) -> bool:
 
 def resident_bytes() -> int:
     """Return the resident size of this process, or its peak on a system without /proc."""
+    import resource  # late, so that Windows can import this module
+
     try:
         return int(_STATM.read_text("ascii").split()[1]) * resource.getpagesize()
     except OSError:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import resource
 import sys
 import time
@@ -81,5 +82,13 @@ def test_a_failing_sysctl_gives_no_boot_id(monkeypatch: pytest.MonkeyPatch) -> N
 def test_the_fast_extra_does_not_need_uvloop_on_windows() -> None:
     project = tomllib.loads((Path(__file__).parents[2] / "client/pyproject.toml").read_text())["project"]
     (marker,) = (Requirement(line).marker for line in project["optional-dependencies"]["fast"])
+    assert marker is not None
+    assert [marker.evaluate({"sys_platform": name}) for name in ("linux", "darwin", "win32")] == [True, True, False]
+
+
+@pytest.mark.parametrize("file", ["pyproject.toml", "requirements.lock"])
+def test_kvnode_does_not_need_uvloop_on_windows(file: str) -> None:
+    (line,) = re.findall(r'uvloop[>=]=[^"\\]*', (Path(__file__).parents[2] / file).read_text())
+    marker = Requirement(line).marker
     assert marker is not None
     assert [marker.evaluate({"sys_platform": name}) for name in ("linux", "darwin", "win32")] == [True, True, False]

@@ -103,7 +103,7 @@ def _attach_lazy(lazy: LazyStore, log: Log) -> None:
 
 def _follow(connecting: Any, log: Log) -> None:
     """Also record the connections that a client opens later, in other event loops and in forked children."""
-    if log.process == os.getpid():
+    if log.process == os.getpid() and hasattr(os, "fork"):  # only a forked child needs the journal
         log.share()
     connecting._observer = partial(_attach_later, log)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterable
 from typing import Self, TypeVar
 
@@ -14,6 +15,7 @@ from kvnode.testing.history.log import Log
 from kvnode.testing.history.merge import Recording, merged
 from kvnode.testing.history.records import Reason
 from kvnode.testing.history.report import HistoryReport
+from kvnode.util.system import NODE_PLATFORMS
 
 Client = TypeVar("Client")
 
@@ -39,6 +41,8 @@ class History:
         self._ended: Recording | None = None
 
     def __enter__(self) -> Self:
+        if sys.platform == "win32":  # the journal that the block shares with other processes relies on POSIX files
+            raise ValueError(f"the `with` block of a History needs {NODE_PLATFORMS}; on Windows, use `record`")
         if self._has_block:
             raise ValueError("a History has only one `with` block: create another for this one")
         directory = self._log.share().directory

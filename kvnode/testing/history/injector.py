@@ -71,7 +71,8 @@ _requests: Final[WeakKeyDictionary[current_request.Request, _Request]] = WeakKey
 _outer: Final[ContextVar[_Outer | None]] = ContextVar("the program's call", default=None)
 _leases: Final[dict[Lease, tuple[int, CallFaults]]] = {}
 """The locks of this process, each with the thread or task that holds it."""
-os.register_at_fork(after_in_child=_leases.clear)  # the parent renews them, so a child cannot take them away
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_leases.clear)  # the parent renews them, so a child cannot take them away
 
 
 def join(client: Store, directory: Path) -> None:
