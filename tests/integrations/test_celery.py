@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import pickle
+import re
 import runpy
 from pathlib import Path
 from typing import Any
 
 import pytest
 from support.applications import APPS, WAIT_S, require, run_module, url_of, wait_until
-from support.real_clusters import RealCluster
+from support.real_clusters import ROOT, RealCluster
 
 import kvclient.sync
 
@@ -64,6 +65,19 @@ def test_results_expire_as_configured(celery: Any, shared_cluster: RealCluster) 
     assert app.AsyncResult("kept").get(timeout=WAIT_S) == {"answer": 42}
     app.AsyncResult("kept").forget()
     assert app.AsyncResult("kept").state == "PENDING"
+
+
+def test_the_settings_of_the_guide_follow_the_variable_and_hide_its_token(celery: Any, monkeypatch: Any) -> None:
+    from kvclient.integrations import celery as integration
+
+    monkeypatch.setattr(integration, "connect", lambda url, **options: None)
+    monkeypatch.setenv("KVNODE_URL", "kvnode://:s3cr3t@db1:1,db2:2")
+    (program,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/use-celery.md").read_text(), re.DOTALL)
+    settings: dict[str, Any] = {}
+    exec(program, {}, settings)
+    app = celery.Celery(config_source=settings, set_as_current=False)
+    assert app.backend.as_uri() == "kvnode://db1:1,db2:2/results"
+    assert "s3cr3t" not in app.bugreport()
 
 
 def test_the_banner_does_not_show_the_token(celery: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -30,12 +30,13 @@ SLACK_S = 50
 
 def table(page: str, title: str) -> dict[str, list[str]]:
     """Return the code spans of each row that has an equivalent, by the first command of the row."""
-    section = (ROOT / "docs/how-to" / page).read_text().partition(f"## {title}")[2].partition("\n## ")[0]
+    section = (ROOT / "docs" / page).read_text().partition(f"## {title}")[2].partition("\n## ")[0]
     rows = re.findall(r"(?m)^\| `?([^`|]+)[^|]*\| (.*) \|$", section)[2:]
     return {name.strip(): re.findall(r"`(.+?)`", text) for name, text in rows if "No equivalent" not in text}
 
 
-ROWS = table("migrate-from-redis-or-etcd.md", "Redis commands") | table("use-django.md", "Methods of django-redis")
+ROWS = table("how-to/migrate-from-redis-or-etcd.md", "Redis commands")
+ROWS |= table("reference/integrations.md", "Methods of django-redis")
 COVERED: set[str] = set()
 
 

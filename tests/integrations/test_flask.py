@@ -2,17 +2,33 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from datetime import timedelta
 
 import pytest
 import requests
 from support.applications import APPS, WAIT_S, Load, gunicorn, require, url_of
-from support.real_clusters import RealCluster
+from support.real_clusters import ROOT, RealCluster
 
 import kvclient.sync
 
 pytestmark = pytest.mark.extras
+
+
+def test_the_settings_of_the_guide_follow_the_variable(
+    shared_cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    require("cachelib", "limits")
+    monkeypatch.setenv("KVNODE_URL", url := url_of(shared_cluster))
+    page = (ROOT / "docs/how-to/use-django.md").read_text()
+    settings = {}
+    for program in re.findall(r"```python\n(# config.py.*?)```", page, re.DOTALL):
+        exec(program, settings)
+    assert (settings["CACHE_KVNODE_URL"], settings["RATELIMIT_STORAGE_URI"]) == (f"{url}/cache", f"{url}/limits")
+    settings["SESSION_CACHELIB"].set("from the guide", 1)
+    with kvclient.sync.connect(f"{url}/logins") as kv:
+        assert kv.count(match="*from the guide", complete=True) == 1
 
 
 @pytest.mark.parametrize(("workers", "node"), [("sync", "n1"), ("gevent", "n2")])

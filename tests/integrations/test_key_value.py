@@ -21,9 +21,10 @@ def store(shared_cluster, request):
     return KvnodeStore(f"{url_of(shared_cluster)}/{request.node.name}")
 
 
-def test_the_program_of_the_page_runs(store, shared_cluster, capsys):
+def test_the_program_of_the_page_runs(store, shared_cluster, capsys, monkeypatch):
     (program,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/use-py-key-value.md").read_text(), re.DOTALL)
-    exec(program.replace("kvnode://127.0.0.1:7401", url_of(shared_cluster)), {})
+    monkeypatch.setenv("KVNODE_URL", url_of(shared_cluster))
+    exec(program, {})
     assert capsys.readouterr().out == "{'theme': 'dark'}\n"
 
 

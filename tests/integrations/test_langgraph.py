@@ -145,9 +145,10 @@ def test_a_graph_resumes_after_its_process_and_a_node_are_killed(cluster):
         assert output.splitlines() == ["slow", "last", "input first quick slow last"]
 
 
-def test_the_program_of_the_page_continues_after_its_interrupt(saver, shared_cluster, capsys):
+def test_the_program_of_the_page_continues_after_its_interrupt(saver, shared_cluster, capsys, monkeypatch):
     program = programs()[0]
-    exec(program.replace("kvnode://127.0.0.1:7401", url_of(shared_cluster)), {})
+    monkeypatch.setenv("KVNODE_URL", url_of(shared_cluster))
+    exec(program, {})
     assert capsys.readouterr().out == "{'amount': 30, 'is_approved': True}\n"
 
 
