@@ -30,6 +30,7 @@ from kvclient.first_connection import (
 from kvclient.guesses import GuessedMethods
 from kvclient.handle import AsyncOnly, StoreHandle, store_name
 from kvclient.ops.locks.lock_handle import Lock
+from kvclient.ops.watches.resuming import AsyncResuming
 from kvclient.options import store_prefix
 from kvclient.store import Store
 from kvclient.store.base import NOT_PICKLED, name_class_after, name_methods_after
@@ -147,6 +148,20 @@ class LazyStore(StoreHandle, GuessedMethods):
     def keep_alive(self, *arguments: Any, **options: Any) -> AbstractAsyncContextManager[None]:
         """Return a context manager for `Store.keep_alive` that connects when it is entered."""
         return self._enter("keep_alive", *arguments, **options)
+
+    @wraps(Store.watch)
+    def watch(self, /, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
+        """Return a watch that connects when it is first iterated."""
+        watch = None
+
+        async def states() -> AsyncIterator[Any]:
+            nonlocal watch
+            if watch is None:
+                watch = (await self._real(options)).watch(*arguments, **options)
+            async for item in watch:
+                yield item
+
+        return AsyncResuming(states)
 
     def watch_prefix(self, *arguments: Any, **options: Any) -> _LazyPrefixWatch:
         """Return a prefix watch that connects when it is first iterated."""

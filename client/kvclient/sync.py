@@ -37,12 +37,13 @@ from kvclient.item import Item, V
 from kvclient.net.credentials import File
 from kvclient.operation_ids import OperationId
 from kvclient.ops.listings.folders import Entry
-from kvclient.ops.listings.scan import CHUNK, next_chunk
+from kvclient.ops.listings.scan import next_chunk
 from kvclient.ops.locks.lock import Lease
 from kvclient.ops.locks.lock_handle import Holds
 from kvclient.ops.requests.batch import unique_keys
 from kvclient.ops.transactions.atomically import Transaction as AsyncTransaction
-from kvclient.ops.watches.watch_prefix import KeyChange, next_changes
+from kvclient.ops.watches.resuming import Resuming
+from kvclient.ops.watches.watch_prefix import KeyChange, move_changes
 from kvclient.options import Concurrency, Consistency, Copies, PutTtl, Seconds, StoreOptions, Tracing, Ttl
 from kvclient.state.read_cache import BYTES_MAX
 from kvclient.store import Store as AsyncStore
@@ -491,14 +492,20 @@ class Store(StoreHandle[V], GuessedMethods):
 
         Raises:
             InvalidRequest: An argument is invalid.
-            KvError: No quorum replied within `timeout`; raised during iteration. It is safe to start a new watch.
+            KvError: No quorum replied within `timeout`; raised during iteration. Iterate over the same object again to
+                continue without missing a change.
         """
         if wait_for_cluster:
             self._shared.wait_for_cluster()
         thread, store = self._here(timeout)
-        return self._chunks(
-            thread, thread.call(lambda: store.watch(key, timeout=timeout, wait_for_cluster=wait_for_cluster)), 1
-        )
+        watch = thread.call(lambda: store.watch(key, timeout=timeout, wait_for_cluster=wait_for_cluster))
+        ready: deque[Item | None] = deque()  # unlike a result, it keeps an item if a signal interrupts the caller
+
+        async def move_state() -> None:
+            if not ready:  # an interrupted call may have filled it after the caller looked
+                ready.append(await anext(watch))
+
+        return Resuming(lambda: self._states(thread, move_state, ready))
 
     def watch_prefix(
         self, prefix: str = "", *, timeout: Seconds | None = None, wait_for_cluster: bool = False
@@ -536,15 +543,21 @@ class Store(StoreHandle[V], GuessedMethods):
 
         def next_change() -> KeyChange:
             if not ready:  # the reference to `self` also keeps the client open
-                ready.extend(self._here()[0].run(next_changes(watch)))
+                self._here()[0].run(move_changes(watch, ready))
             return ready.popleft()
 
         return iter(next_change, None)  # unlike a generator, this iterator can continue after an exception
 
-    def _chunks(self, thread: Thread, items: AsyncIterator[T], count: int = CHUNK) -> Iterator[T]:
+    def _chunks(self, thread: Thread, items: AsyncIterator[T]) -> Iterator[T]:
         # This generator keeps `self` alive; an unreferenced client would close itself.
-        while chunk := thread.run(next_chunk(items, count)):
+        while chunk := thread.run(next_chunk(items)):
             yield from chunk
+
+    def _states(self, thread: Thread, fill: Callable[[], Coroutine[Any, Any, None]], ready: deque[T]) -> Iterator[T]:
+        while True:  # this generator also keeps `self` alive
+            if not ready:
+                thread.run(fill())
+            yield ready.popleft()
 
     explain = _blocking(AsyncStore.explain)
     put = _blocking_generic(AsyncStore[V].put, direct=True)

@@ -48,7 +48,7 @@ class Store(ComputeCalls[V], TransactionCalls[V], IncrementCalls[V], WatchCalls[
     also raise `OutcomeUnknown`. A write to a store with a size limit (a budget) can raise `StoreFull`.
 
     Cancelling a call is safe, but a write that was already sent may still be applied. Cancelling an iteration ends a
-    `scan` or a `watch`, as it ends any generator. A `watch_prefix` stays usable.
+    `scan`, as it ends any generator. A `watch` or a `watch_prefix` stays usable.
     """
 
     def _plain(self) -> Store:

@@ -24,7 +24,7 @@ from kvclient.ops.requests.results import new_item
 from kvclient.ops.requests.retry import discard
 from kvclient.ops.transactions.atomically import note_write
 from kvclient.ops.updates.fill_lease import FillLease
-from kvclient.ops.watches.watch import watch
+from kvclient.ops.watches.watch import KeyWatch
 from kvclient.options import Seconds, Ttl, parse_ttl_ms
 from kvclient.state.locks import Turn
 from kvclient.store.keys import KeyCalls
@@ -210,8 +210,9 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
     async def _end_when_written(self, call: Computation, turn: Turn) -> None:
         name = self._defaults.row_name(call.key)
         timeout_s = self._defaults.timeout(call.timeout)
+        watch = KeyWatch(self._context, self._seen.note, call.key, name, timeout_s, wait_for_cluster=True)
         with suppress(KvError):  # each waiter gets a lasting error from its own read
-            async for item in watch(self._context, self._seen.note, call.key, name, timeout_s, wait_for_cluster=True):
+            async for item in watch.states():
                 if item is not None:
                     self._end_turn(call, turn)
                     return

@@ -20,6 +20,7 @@ Class = TypeVar("Class", bound=type[StoreBase])
 _UNWRAPPED: Final = (
     *("transact", "atomically", "snapshot"),  # their keys may belong to other stores
     "get_or_compute",  # it converts its own items, and its function may raise another store's error
+    "watch",  # it converts its own items, because an error would end a generator around it
     *("add", "incr"),  # a sum is an integer, whatever the model is
 )
 

@@ -8,7 +8,8 @@ from typing import Any, cast
 from kvclient.consistency import READ_QUORUM
 from kvclient.errors import KvError
 from kvclient.item import Item, V
-from kvclient.ops.watches import watch
+from kvclient.ops.watches.resuming import AsyncResuming
+from kvclient.ops.watches.watch import KeyWatch
 from kvclient.ops.watches.watch_prefix import PrefixWatch
 from kvclient.options import Seconds, check_prefix
 from kvclient.store.prefixes import PrefixCalls
@@ -40,11 +41,21 @@ class WatchCalls(PrefixCalls[V]):
 
         Raises:
             InvalidRequest: An argument is invalid.
-            KvError: No quorum replied within `timeout`; raised during iteration. It is safe to start a new watch.
+            KvError: No quorum replied within `timeout`; raised during iteration. Iterate over the same object again to
+                continue without missing a change.
         """
         timeout_s = self._defaults.timeout(timeout)
         name = self._defaults.row_name(key)
-        return watch.watch(self._context, self._seen.note, key, name, timeout_s, wait_for_cluster)
+        watch = KeyWatch(
+            self._context,
+            self._seen.note,
+            key,
+            name,
+            timeout_s,
+            wait_for_cluster=wait_for_cluster,
+            present=self._present,
+        )
+        return AsyncResuming(watch.states)
 
     def watch_prefix(
         self, prefix: str = "", *, timeout: Seconds | None = None, wait_for_cluster: bool = False

@@ -296,11 +296,11 @@ async def undecided(pool: ConnectionPool, store: str, prefix: str, timeout_s: fl
                 yield key
 
 
-async def next_chunk(items: AsyncIterator[T], count: int = CHUNK) -> list[T]:
-    """Return the next `count` items, or fewer if the iterator ends."""
+async def next_chunk(items: AsyncIterator[T]) -> list[T]:
+    """Return the next `CHUNK` items, or fewer if the iterator ends."""
     chunk: list[T] = []
     async for item in items:
         chunk.append(item)
-        if len(chunk) == count:
+        if len(chunk) == CHUNK:
             break
     return chunk

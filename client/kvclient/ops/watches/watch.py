@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from typing import Final
 
 from kvclient import runtime
@@ -55,29 +56,77 @@ def report_outage(error: KvError) -> None:
     _log.warning("a watch is waiting for the cluster, so its program may have outdated values: %s", error)
 
 
-async def watch(
-    context: ClientContext, note: Note, key: str, name: bytes, timeout_s: float, wait_for_cluster: bool = False
-) -> AsyncIterator[Item | None]:
-    """Yield the key's item now and after each change, or None while the key is missing.
+class KeyWatch:
+    """The progress of one key's watch. It outlives an error or a cancellation, which ends a generator from `states`."""
 
-    The callback `note` receives every version that the watch observes.
-    """
-    last: Item | None = None
-    is_first = True
-    body: bytes | None = None
-    era = context.router.table.era
-    while True:
-        if body is None or era != context.router.table.era:  # another cluster's versions may be lower (R154)
-            era = context.router.table.era
-            body = await (_read_patiently if wait_for_cluster else _read)(context, name, timeout_s)
-        if body:
-            note(name, body_version(body))
-        item = item_from_body(key, body)
-        if is_first or item != last:
-            is_first = False
-            last = item
-            yield item
-        body = await _wait_for_change(context, name, body)
+    def __init__(
+        self,
+        context: ClientContext,
+        note: Note,
+        key: str,
+        name: bytes,
+        timeout_s: float,
+        *,
+        wait_for_cluster: bool,
+        present: Callable[[Item], Item] = lambda item: item,
+    ) -> None:
+        """The callback `note` receives every version that the watch observes, and `present` converts each item."""
+        self._context = context
+        self._note = note
+        self._key = key
+        self._name = name
+        self._timeout_s = timeout_s
+        self._read = _read_patiently if wait_for_cluster else _read
+        self._present = present
+        self._has_yielded = False
+        self._last: Item | None = None
+        self._body: bytes | None = None
+        """The encoded value from which the next poll starts, or None if a strong read comes next."""
+        self._era = context.router.table.era
+        self._poll_ends_s: float | None = None
+        """The loop time at which the current poll would time out. It stays set if the caller stops waiting."""
+
+    async def states(self) -> AsyncIterator[Item | None]:
+        """Yield each state of the key that differs from the last one yielded: its item, or None if it is missing."""
+        while True:
+            body = await self._next_body()
+            if body:
+                self._note(self._name, body_version(body))
+            item = item_from_body(self._key, body)
+            if self._has_yielded and item == self._last:
+                self._body = body
+                continue
+            shown = None if item is None else self._present(item)  # if a merge function fails, the key is read again
+            self._body = body
+            self._last = item
+            self._has_yielded = True
+            yield shown
+
+    async def _next_body(self) -> bytes:
+        body = None if self._body is None else await self._wait(self._body)
+        self._body = None
+        era = self._context.router.table.era
+        if body is None or era != self._era:  # another cluster's versions may be lower (R154)
+            self._era = era
+            return await self._read(self._context, self._name, self._timeout_s)
+        return body
+
+    async def _wait(self, body: bytes) -> bytes | None:
+        """Run `_wait_for_change`, or the rest of it if it was cancelled."""
+        context = self._context
+        changed = None
+        if self._poll_ends_s is None:
+            link = _best_replica(context, self._name)
+            self._poll_ends_s = context.loop.time() + (PAUSE_S if link is None else _poll_s(context, link, body))
+            changed = await _wait_for_change(context, self._name, body)
+        else:
+            # With a new time limit, a caller that often stops waiting would never get the strong read that finds an
+            # expiry or a missed change. A strong read at once could miss an eventual write that it has just received.
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(self._poll_ends_s):
+                    changed = await _wait_for_change(context, self._name, body)
+        self._poll_ends_s = None
+        return changed
 
 
 async def _read(context: ClientContext, name: bytes, timeout_s: float) -> bytes:
@@ -109,16 +158,21 @@ async def _wait_for_change(context: ClientContext, name: bytes, body: bytes) -> 
     """
     seen = body_version(body)
     if (link := _best_replica(context, name)) is not None:
-        wait_s = min(WAIT_S, context.router.table.timeout_s_max)
-        if not body_is_absent(body) and (expires_ms := body_expires_ms(body)):
-            wait_s = min(wait_s, max(WAIT_S_MIN, (expires_ms - link.clock.time_ms(context.loop.time())) / 1000))
-        reply = await _poll(context, link, Watch(0, name, seen, int(wait_s * 1000)))
+        reply = await _poll(context, link, Watch(0, name, seen, int(_poll_s(context, link, body) * 1000)))
         if isinstance(reply, ItemReply):
             return reply.body if body_version(reply.body) > seen else None
         if isinstance(reply, NoReply):  # if the connection was lost, the next poll goes to another replica
             return None if reply is EXPIRED else body
     await asyncio.sleep(PAUSE_S * (0.5 + runtime.fraction() / 2))
     return None
+
+
+def _poll_s(context: ClientContext, link: NodeConnection, body: bytes) -> float:
+    """Return the duration of a poll that starts from the encoded value `body`."""
+    wait_s = min(WAIT_S, context.router.table.timeout_s_max)
+    if not body_is_absent(body) and (expires_ms := body_expires_ms(body)):
+        return min(wait_s, max(WAIT_S_MIN, (expires_ms - link.clock.time_ms(context.loop.time())) / 1000))
+    return wait_s
 
 
 async def _poll(context: ClientContext, link: NodeConnection, request: Watch) -> Reply:

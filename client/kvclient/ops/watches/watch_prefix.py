@@ -378,9 +378,10 @@ class _Expiries:
                 yield key
 
 
-async def next_changes(watch: PrefixWatch) -> list[KeyChange]:
-    """Wait until the watch has a change, and return all buffered changes, so that a sync client gets them at once."""
+async def move_changes(watch: PrefixWatch, ready: deque[KeyChange]) -> None:
+    """Wait until the watch has a change, and move all buffered changes to `ready`, for a sync client's thread."""
+    if ready:  # an interrupted call has filled it after the caller looked
+        return
     await watch._fill()
-    changes = list(watch._ready)
+    ready.extend(watch._ready)
     watch._ready.clear()
-    return changes

@@ -1,0 +1,206 @@
+"""A watch continues after an error or a cancellation, in every client, and is otherwise a generator (R80)."""
+
+import asyncio
+import copy
+import inspect
+import weakref
+from collections.abc import AsyncGenerator, Generator
+from contextlib import aclosing, closing
+
+import pytest
+
+import kvclient
+import kvclient.sync
+from kvclient.ops.watches import watch
+from kvclient.sync_runner import Thread
+from kvnode.server import messages as m
+
+
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch):
+    monkeypatch.setattr(watch, "PAUSE_S", 0.001)
+
+
+@pytest.fixture
+async def cluster(make_cluster):
+    scripted = make_cluster(merging=("siblings",))
+    await scripted.start()
+    yield scripted
+    await scripted.close()
+
+
+@pytest.fixture(params=["async", "lazy", "typed", "lazy typed"])
+async def store(request, cluster, kv):
+    async with kvclient.connect(cluster.nodes[0].address, lazy=True, timeout=30) as lazy:
+        client = lazy if "lazy" in request.param else kv
+        yield client.store("default", model=int) if "typed" in request.param else client
+
+
+@pytest.fixture
+def blocking(served):
+    with kvclient.sync.connect(served.nodes[0].address, timeout=30, consistency="strong") as kv:
+        yield kv
+
+
+def refuse_everything(cluster):
+    cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "invalid", settled=1))
+
+
+def hold_polls(cluster):
+    cluster.everywhere(lambda message: "hold" if type(message) is m.Watch else None)
+
+
+async def cancel_a_poll(cluster, states):
+    waiting = asyncio.create_task(anext(states))
+    await cluster.primary("k").received(len(cluster.requests(m.Watch)) + 1, m.Watch)
+    waiting.cancel()
+    await asyncio.wait((waiting,))
+    assert waiting.cancelled()
+
+
+async def test_a_watch_continues_after_each_error(cluster, store):
+    states = store.watch("k")
+    for value in (1, 2):  # the first error comes before the first state
+        await store.put("k", value, consistency="strong")
+        refuse_everything(cluster)
+        for _ in range(2):
+            with pytest.raises(kvclient.KvError):
+                await anext(states)
+        cluster.everywhere(None)
+        assert (await anext(states)).value == value
+
+
+async def test_a_watch_does_not_repeat_its_last_state_after_an_error(cluster, store):
+    states = store.watch("k")
+    assert await anext(states) is None
+    refuse_everything(cluster)
+    with pytest.raises(kvclient.KvError):
+        await anext(states)
+    hold_polls(cluster)
+    await cancel_a_poll(cluster, states)  # it has read the key again, and yielded nothing
+
+
+async def test_a_cancelled_watch_continues_without_a_strong_read(cluster, store):
+    states = store.watch("k")
+    assert await anext(states) is None
+    hold_polls(cluster)
+    await cancel_a_poll(cluster, states)
+    cluster.everywhere(None)
+    await store.put("k", 1, consistency="strong")
+    reads = len(cluster.requests(m.Get))
+    assert (await anext(states)).value == 1
+    assert len(cluster.requests(m.Get)) == reads
+
+
+async def test_cancellations_do_not_postpone_the_strong_read(cluster, kv, monkeypatch):
+    # The replica hides the change. The first poll is due to end soon, and any new poll would last for 30 s.
+    states = kv.watch("k")
+    assert await anext(states) is None
+    hold_polls(cluster)
+    with monkeypatch.context() as patch:
+        patch.setattr(watch, "WAIT_S", 0.001)
+        patch.setattr(watch, "PAUSE_S", 30)
+        await cancel_a_poll(cluster, states)
+    await kv.put("k", 1, consistency="strong")
+    async with asyncio.timeout(10):
+        assert (await anext(states)).value == 1
+
+
+async def test_a_state_whose_merge_has_failed_is_delivered_later(kv):
+    failures = [LookupError()]
+
+    def merge(siblings):
+        if failures:
+            raise failures.pop()
+        return sum(siblings)
+
+    carts = kv.store("siblings", merge=merge)
+    await asyncio.gather(*(kv.store("siblings").update("k", lambda _, n=n: n, default=0) for n in (1, 2)))
+    states = carts.watch("k")
+    with pytest.raises(LookupError):
+        await anext(states)
+    assert (await anext(states)).value == 3
+
+
+async def test_a_watch_is_an_async_generator(store):
+    async with aclosing(store.watch("k")) as states:
+        assert isinstance(states, AsyncGenerator)
+        assert inspect.isasyncgen(states)
+        assert await states.asend(None) is None
+        assert not states.ag_running
+    assert [item async for item in states] == []
+
+    states = store.watch("k")
+    await anext(states)
+    with pytest.raises(LookupError):
+        await states.athrow(LookupError())
+    assert [item async for item in states] == []
+
+
+async def test_a_second_task_is_refused_and_does_not_disturb_the_first(cluster, store):
+    states = store.watch("k")
+    await anext(states)
+    hold_polls(cluster)
+    first = asyncio.create_task(anext(states))
+    await cluster.primary("k").received(1, m.Watch)
+    for _ in range(2):
+        with pytest.raises(RuntimeError, match="already running"):
+            await anext(states)
+    await store.put("k", 1, consistency="strong")
+    cluster.primary("k").release()
+    assert (await first).value == 1
+
+
+def test_a_blocking_watch_continues_after_each_error(served, blocking):
+    states = blocking.watch("k")
+    for value in (1, 2):
+        blocking.put("k", value)
+        refuse_everything(served)
+        with pytest.raises(kvclient.KvError):
+            next(states)
+        served.everywhere(None)
+        assert next(states).value == value
+
+
+@pytest.mark.parametrize("call", ["watch", "watch_prefix"])
+def test_an_interrupt_just_after_a_change_has_arrived_does_not_lose_it(blocking, monkeypatch, call):
+    run = Thread.run
+
+    def interrupted(*arguments):
+        run(*arguments)
+        raise KeyboardInterrupt
+
+    item = blocking.put("k", 1)
+    changes = getattr(blocking, call)("k")
+    monkeypatch.setattr(Thread, "run", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        next(changes)
+    monkeypatch.setattr(Thread, "run", lambda *_: pytest.fail("the watch waits for another change"))
+    assert next(changes) in (item, ("k", item))
+
+
+def test_a_blocking_watch_is_a_generator(blocking):
+    with closing(blocking.watch("k")) as states:
+        assert isinstance(states, Generator)
+        assert states.send(None) is None
+        assert inspect.isgenerator(states)
+        assert inspect.getgeneratorstate(states) == inspect.GEN_SUSPENDED
+        with pytest.raises(TypeError, match="cannot pickle"):
+            copy.copy(states)
+    assert list(states) == []
+
+    states = blocking.watch("k")
+    next(states)
+    with pytest.raises(LookupError):
+        states.throw(LookupError())
+    assert list(states) == []
+
+
+def test_a_blocking_watch_keeps_its_store_only_until_it_is_closed(blocking):
+    store = blocking.store("flags")
+    states = store.watch("k")
+    store = weakref.ref(store)
+    next(states)
+    assert store() is not None
+    states.close()
+    assert store() is None
