@@ -29,6 +29,7 @@ from kvclient.first_connection import (
 )
 from kvclient.guesses import GuessedMethods
 from kvclient.handle import AsyncOnly, StoreHandle, store_name
+from kvclient.ops.locks.decorators import AsyncKeepAlive
 from kvclient.ops.locks.lock_handle import Lock
 from kvclient.ops.watches.resuming import AsyncResuming
 from kvclient.options import store_prefix
@@ -147,7 +148,7 @@ class LazyStore(StoreHandle, GuessedMethods):
 
     def keep_alive(self, *arguments: Any, **options: Any) -> AbstractAsyncContextManager[None]:
         """Return a context manager for `Store.keep_alive` that connects when it is entered."""
-        return self._enter("keep_alive", *arguments, **options)
+        return AsyncKeepAlive(lambda: self._enter("keep_alive", *arguments, **options))
 
     @wraps(Store.watch)
     def watch(self, /, *arguments: Any, **options: Any) -> AsyncIterator[Any]:

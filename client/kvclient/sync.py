@@ -19,7 +19,7 @@ import os
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, ContextDecorator, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
 from functools import cache, wraps
 from inspect import iscoroutinefunction
 from typing import Any, Concatenate, Generic, Literal, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
@@ -38,6 +38,7 @@ from kvclient.net.credentials import File
 from kvclient.operation_ids import OperationId
 from kvclient.ops.listings.folders import Entry
 from kvclient.ops.listings.scan import next_chunk
+from kvclient.ops.locks.decorators import Decorator, KeepAlive
 from kvclient.ops.locks.lock import Lease
 from kvclient.ops.locks.lock_handle import Holds
 from kvclient.ops.requests.batch import unique_keys
@@ -855,7 +856,7 @@ class Store(StoreHandle[V], GuessedMethods):
             InvalidRequest: An argument is invalid, or the store holds CRDTs.
             KvError: The first write failed. Later failures are logged and retried.
         """
-        return self._hold(lambda store: store.keep_alive(key, value, ttl))
+        return KeepAlive(lambda: self._hold(lambda store: store.keep_alive(key, value, ttl)))
 
     @contextmanager
     def _hold(self, make: Callable[[AsyncStore], AbstractAsyncContextManager[T]]) -> Iterator[T]:
@@ -869,10 +870,13 @@ class Store(StoreHandle[V], GuessedMethods):
             thread.run(_left(held), has_effect=True)
 
 
-class Lock(ContextDecorator):
+class Lock(Decorator):
     """A distributed lock, from `Store.lock`. Use it in a `with` statement, or call `acquire` and `release`.
 
     Keep a reference to this object while you hold the lock. It can be used again after a release.
+
+    As a decorator, it holds the lock during each call of an ordinary function. It refuses an `async def`, a generator
+    and a function that returns a coroutine with `InvalidRequest`.
     """
 
     def __init__(self, key: str, hold: Callable[[object], AbstractContextManager[Lease]]) -> None:

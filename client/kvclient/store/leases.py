@@ -11,6 +11,7 @@ from kvclient import tasks
 from kvclient.errors import InvalidRequest
 from kvclient.item import V
 from kvclient.ops.locks import keep_alive, lock
+from kvclient.ops.locks.decorators import AsyncKeepAlive
 from kvclient.ops.locks.lock import Lease, LockRequest
 from kvclient.ops.locks.lock_handle import Lock
 from kvclient.ops.locks.lock_queue import LockStore
@@ -84,7 +85,8 @@ class LeaseCalls(StoreBase[V]):
         ttl_s = parse_ttl_s(ttl, TOTAL_TIMEOUT_S_MAX)
         w = self._defaults.plans.strong_w
         put = Mutation(name, PUT, content=self._defaults.encode(value), ttl_ms=parse_ttl_ms(ttl_s), w=w)
-        return keep_alive.hold(self._context, self._seen, key, put, min(ttl_s, self._defaults.timeout_s))
+        timeout_s = min(ttl_s, self._defaults.timeout_s)
+        return AsyncKeepAlive(partial(keep_alive.hold, self._context, self._seen, key, put, timeout_s))
 
     @tasks.context_manager
     async def _lock(

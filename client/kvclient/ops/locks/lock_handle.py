@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, AsyncContextDecorator
+from contextlib import AbstractAsyncContextManager
 from typing import Generic, TypeVar
 
 from kvclient.errors import InvalidRequest
+from kvclient.ops.locks.decorators import AsyncDecorator
 from kvclient.ops.locks.lock import Lease
 
 T = TypeVar("T")
@@ -45,10 +46,12 @@ class Holds(Generic[T]):
         return candidates[0][1]
 
 
-class Lock(AsyncContextDecorator):
+class Lock(AsyncDecorator):
     """A distributed lock, from `Store.lock`. Use it in `async with`, or call `acquire` and `release`.
 
     Keep a reference to this object while you hold the lock. It can be used again after a release.
+
+    As a decorator, it holds the lock during each call of an `async def`. It refuses a generator with `InvalidRequest`.
     """
 
     def __init__(self, key: str, hold: Callable[[], AbstractAsyncContextManager[Lease]]) -> None:
