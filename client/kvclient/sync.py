@@ -862,18 +862,15 @@ class Store(StoreHandle[V], GuessedMethods):
     def _hold(self, make: Callable[[AsyncStore], AbstractAsyncContextManager[T]]) -> Iterator[T]:
         """Enter and leave an async context manager on the background thread."""
         thread, store = self._here()
-        held = thread.call(lambda: make(store))
-        entered = thread.run(_entered(held), has_effect=True)
-        try:
+        with thread.hold(thread.call(lambda: make(store))) as entered:
             yield entered
-        finally:
-            thread.run(_left(held), has_effect=True)
 
 
 class Lock(Decorator):
     """A distributed lock, from `Store.lock`. Use it in a `with` statement, or call `acquire` and `release`.
 
-    Keep a reference to this object while you hold the lock. It can be used again after a release.
+    Keep a reference to this object while you hold the lock. It can be used again after a release. If the
+    main thread still holds the lock when the program exits, the lock is released then.
 
     As a decorator, it holds the lock during each call of an ordinary function. It refuses an `async def`, a generator
     and a function that returns a coroutine with `InvalidRequest`.
@@ -1005,14 +1002,6 @@ class Transaction(Generic[V]):
             InvalidRequest: An argument is invalid, or the transaction has ended.
         """
         self._thread.call(lambda: self._async.delete(key))
-
-
-async def _entered(context: AbstractAsyncContextManager[T]) -> T:
-    return await context.__aenter__()
-
-
-async def _left(context: AbstractAsyncContextManager[Any]) -> None:
-    await context.__aexit__(None, None, None)
 
 
 class Session(Store):

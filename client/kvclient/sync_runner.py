@@ -8,7 +8,7 @@
   its own thread and connects to any node that the parent knew. It leaves the inherited sockets, operation ids and epoll
   or kqueue descriptor untouched, because the parent still uses them.
 - Closing a client fails the calls in flight. An unreferenced client closes itself, and no client keeps the process
-  alive.
+  alive. At the exit, the locks that the main thread still holds are released (R228).
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ import sys
 import threading
 import weakref
 from _thread import RLock
-from collections.abc import Callable, Coroutine, Generator
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Generator, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from math import inf
 from typing import Any, Final, Generic, TypeVar
 
@@ -109,6 +109,11 @@ class Thread:
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop
         self._loop_thread = 0
+        self._blocks: dict[AbstractAsyncContextManager[Any], bool] = {}
+        """The context managers that `hold` has entered, and for each whether the main thread did so.
+
+        A caller and the exit may both want to leave one. Whoever removes the entry does it.
+        """
         self._start()
 
         async def open_client(outage: Outage, wait_s: float) -> Kv:
@@ -167,6 +172,40 @@ class Thread:
             return function()
 
         return self.run(called())
+
+    @contextmanager
+    def hold(self, block: AbstractAsyncContextManager[T]) -> Iterator[T]:
+        """Enter and leave an async context manager on the loop."""
+        entered = self.run(_enter(block), has_effect=True)
+        self._blocks[block] = threading.current_thread() is threading.main_thread()
+        try:
+            yield entered
+        except GeneratorExit:
+            # The holder is garbage, so an error would only be printed. The client may have been closed, belong to
+            # the parent process, or have stopped with the interpreter.
+            with suppress(KvError):
+                self._leave_block(block)
+            raise
+        finally:
+            self._leave_block(block)
+
+    def _leave_block(self, block: AbstractAsyncContextManager[Any]) -> None:
+        if self._blocks.pop(block, None) is not None:
+            self.run(_leave(block), has_effect=True)
+
+    def _release_at_exit(self) -> threads.Signal | None:
+        """Start to leave the main thread's blocks. A daemon thread may still be working inside its own."""
+        of_main = [block for block, is_main in self._blocks.copy().items() if is_main]
+        if blocks := [block for block in of_main if self._blocks.pop(block, None) is not None]:
+            with suppress(NotConnected):  # another thread is closing the client, which releases them
+                return self._submit(self._leave_blocks(blocks), None).ended
+        return None
+
+    async def _leave_blocks(self, blocks: list[AbstractAsyncContextManager[Any]]) -> None:
+        queues = list(self.kv._context.locks.queues.values())
+        await asyncio.gather(*map(_leave, blocks), return_exceptions=True)
+        for queue in queues:  # otherwise the next waiter would wait until this client's place has expired
+            await queue.until_left()
 
     def stop(self) -> None:
         """Close the client, and wait up to `CLOSE_S` for pending calls and the thread to end. Idempotent."""
@@ -275,7 +314,7 @@ class Thread:
         finally:
             started.set()
         asyncio.set_event_loop(self._loop)
-        with parked_at_exit(self._loop):
+        with parked_at_exit(self._loop, self._release_at_exit):
             try:
                 self._loop.run_forever()
             finally:
@@ -360,6 +399,14 @@ class Shared:
         thread = self._threads.get(os.getpid())
         if thread is not None:
             thread.stop()
+
+
+async def _enter(block: AbstractAsyncContextManager[T]) -> T:
+    return await block.__aenter__()
+
+
+async def _leave(block: AbstractAsyncContextManager[Any]) -> None:
+    await block.__aexit__(None, None, None)
 
 
 def _check_threads() -> None:

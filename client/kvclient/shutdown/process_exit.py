@@ -1,7 +1,8 @@
 """Ends the client's work on event loops when the program exits.
 
 The clients of the program's idle loops are closed, and the locks that its closed loops still hold are released (R228).
-The client's background loops are parked. The thread of a parked loop blocks forever.
+The sync clients release the main thread's locks. Then the client's background loops are parked. The thread of a parked
+loop blocks forever.
 
 uvloop enters Python from C for each event. If a daemon thread does so after the interpreter is gone, the process dies
 with a segmentation fault. A thread that is blocked on a lock is safe.
@@ -18,9 +19,9 @@ import asyncio
 import atexit
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvclient import runtime
 from kvclient.net import threads
@@ -29,15 +30,28 @@ from kvclient.shutdown import late_release, loop_end
 PARK_S: Final = 1.0
 """The longest time for which the exit waits for loops that are blocked, for example by an `update` function."""
 
-_loops: Final[dict[asyncio.AbstractEventLoop, tuple[int, Any]]] = {}
-"""For each running loop, the id of its process, and a lock that its thread holds until it is parked or has ended."""
+Release = Callable[[], threads.Signal | None]
+"""Starts to release the main thread's locks on a loop. Returns a signal for the end, or None if there are none."""
+
+
+class _Running(NamedTuple):
+    process: int
+    lock: Any
+    """The loop's thread holds it until it is parked or has ended."""
+    release: Release
+
+
+_loops: Final[dict[asyncio.AbstractEventLoop, _Running]] = {}
 
 
 @contextmanager
-def parked_at_exit(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-    """Park `loop` if the program exits during the `with` block. The block must both run and close the loop."""
+def parked_at_exit(loop: asyncio.AbstractEventLoop, release: Release = lambda: None) -> Iterator[None]:
+    """If the program exits during the `with` block, call `release` and then park `loop`.
+
+    The block must both run and close the loop.
+    """
     running = _held_lock()
-    _loops[loop] = os.getpid(), running
+    _loops[loop] = _Running(os.getpid(), running, release)
     try:
         yield
     finally:
@@ -57,8 +71,20 @@ def _park(running: Any) -> None:
     never_released.acquire()
 
 
+def _own_loops() -> dict[asyncio.AbstractEventLoop, _Running]:
+    """Return the background loops of this process. A forked child also lists its parent's."""
+    return {loop: running for loop, running in _loops.copy().items() if running.process == os.getpid()}
+
+
+def _release_all() -> None:
+    until_s = runtime.monotonic_s() + late_release.RELEASE_S
+    for released in [running.release() for running in _own_loops().values()]:
+        if released is not None:
+            released.wait(max(0.0, until_s - runtime.monotonic_s()))
+
+
 def _park_all() -> None:
-    own = {loop: running for loop, (process, running) in _loops.copy().items() if process == os.getpid()}
+    own = {loop: running.lock for loop, running in _own_loops().items()}
     for loop, running in own.items():
         with suppress(RuntimeError):  # the loop has just been closed
             loop.call_soon_threadsafe(_park, running)
@@ -80,6 +106,7 @@ class _ExitHandler:
             try:
                 loop_end.end_idle_loops()
                 late_release.release_abandoned()
+                _release_all()
             finally:  # it waits for the nodes and runs the program's callbacks, so Ctrl-C may interrupt it
                 _park_all()
 

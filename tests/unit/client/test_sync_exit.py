@@ -7,6 +7,7 @@ import pytest
 
 import kvclient.sync
 from kvclient.shutdown import process_exit
+from kvclient.wire import client_messages as m
 
 pytestmark = pytest.mark.starts_process
 
@@ -143,6 +144,62 @@ type(loop).close(loop)
 if child := os.fork():
     os._exit(os.waitpid(child, 0)[1])
 """
+HOLDER = """
+import atexit, os, sys, threading
+atexit.register(lambda: at_exit())  # it runs after the client's handler
+at_exit = lambda: None
+import kvclient.sync
+kv = kvclient.sync.connect(sys.argv[1], consistency="strong", timeout=30)
+lock = kv.lock("lock", ttl=600)
+"""
+HOLDS_TO_THE_END = """
+lock.acquire()
+(alive := kv.keep_alive("alive", 1, ttl=600)).__enter__()
+at_exit = lambda: print(kv.exists("lock"))
+threading.Thread(target=lambda: (threading.main_thread().join(), at_exit())).start()
+
+inside = threading.Event()
+def daemon():
+    with kv.lock("daemon", ttl=600):
+        inside.set()
+        threading.Event().wait()
+threading.Thread(target=daemon, daemon=True).start()
+inside.wait()
+
+closed = kvclient.sync.connect(sys.argv[1], timeout=30)
+(of_closed := closed.lock("closed", ttl=600)).acquire()
+closed.close()
+kv.lock("dropped", ttl=600).acquire()
+print(kv.exists("dropped"))
+"""
+HOLDER_FORKS = """
+lock.acquire()
+if child := os.fork():
+    os.waitpid(child, 0)
+    print(kv.exists("lock"))
+else:
+    (own := kv.lock("child", ttl=600)).acquire()
+"""
+HOLDS_AFTER_WAITING = """
+kv.put("lock", {"token": 1, "holder": None}, ttl=600)
+def free_when_queued():
+    while not kv.exists(kvclient.wire.lock_keys.queue_key("lock")): pass
+    kv.delete("lock")
+threading.Thread(target=free_when_queued).start()
+lock.acquire()
+"""
+HOLDS_WITHOUT_A_CLUSTER = """
+kvclient.shutdown.late_release.RELEASE_S = 0.1
+lock = kv.store("default", timeout=60).lock("lock", ttl=600)
+lock.acquire()
+"""
+
+
+def keys(served):
+    """Return the keys that strong writes have named and that still exist. A scan would hide those of a lock's queue."""
+    named = {request.name.partition(b"\0")[2].decode() for request in served.requests(m.Mutate)} - {"lock-tokens"}
+    with kvclient.sync.connect(served.nodes[0].address, consistency="strong", timeout=30) as kv:
+        return sorted(filter(kv.exists, named))
 
 
 def run(program, served, *options):
@@ -242,6 +299,39 @@ def test_the_exit_of_a_forked_child_leaves_the_lock_of_a_closed_loop(served):
     assert (ended.returncode, ended.stderr) == (0, "")
     with kvclient.sync.connect(served.nodes[0].address, consistency="strong", timeout=30) as kv:
         assert kv.exists("lock")
+
+
+@pytest.mark.slow
+def test_the_exit_quietly_releases_the_main_threads_keys_after_handlers_and_threads(served):
+    """R228."""
+    ended = run(HOLDER + HOLDS_TO_THE_END, served)
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "False\nTrue\nTrue\n", "")
+    assert keys(served) == ["daemon"]
+
+
+@pytest.mark.slow
+def test_the_exit_of_a_forked_child_releases_only_its_own_blocking_locks(served):
+    """R228."""
+    ended = run(HOLDER + HOLDER_FORKS, served)
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "True\n", "")
+    assert keys(served) == []
+
+
+@pytest.mark.slow
+def test_the_exit_leaves_the_queue_of_a_lock(served):
+    """R228."""
+    ended = run(HOLDER + HOLDS_AFTER_WAITING, served)
+    assert (ended.returncode, ended.stderr) == (0, "")
+    assert keys(served) == []
+
+
+@pytest.mark.slow
+def test_the_exit_gives_up_if_the_cluster_does_not_answer_a_release(served):
+    """R228."""
+    served.everywhere(lambda message: "hold" if type(message) is m.Mutate and message.action == m.DELETE else None)
+    ended = run(HOLDER + HOLDS_WITHOUT_A_CLUSTER, served)
+    assert (ended.returncode, ended.stderr) == (0, "")
+    assert any(node.held for node in served.nodes)
 
 
 def test_the_loop_of_a_closed_client_is_forgotten(served):

@@ -43,7 +43,7 @@ def blocking(served):
 
 
 def refuse_everything(cluster):
-    cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "invalid", settled=1))
+    cluster.everywhere(lambda message: cluster.nodes[0].failed(message, "invalid-request", settled=1))
 
 
 def hold_polls(cluster):

@@ -147,11 +147,8 @@ class LockQueue:
         self._held = held_keys.HeldKey(store.name, presence_key(lock, self._client))
         self._waiters: deque[Waiter] = deque()
         self._changed = asyncio.Event()
-        self._is_joined = False
-        """Whether the task that enters this client in the lock's stored queue has started.
-
-        It never starts for an uncontended lock.
-        """
+        self._publisher: asyncio.Task[None] | None = None
+        """The task that enters this client in the lock's stored queue. It never starts for an uncontended lock."""
         self._failure: KvError | None = None
         """The error that has permanently stopped this queue's background task, or None."""
         self._item: Item | None = None
@@ -193,12 +190,17 @@ class LockQueue:
             self._changed.set()
             if self._waiters:
                 self._waiters[0].woken.set()
-            elif not self._is_joined:
+            elif self._publisher is None:
                 self._retire()
+
+    async def until_left(self) -> None:
+        """If this client has no more waiters, wait until the other clients can see that."""
+        if self._publisher is not None and not self._waiters:
+            await asyncio.wait((self._publisher,))
 
     async def is_empty(self, waiter: Waiter) -> bool:
         """Return True if `waiter` may try the lock without queueing, because no call of any client is ahead of it."""
-        return not self._is_joined and self._waiters[0] is waiter and await self._read() is None
+        return self._publisher is None and self._waiters[0] is waiter and await self._read() is None
 
     async def is_abandoned(self) -> bool:
         """Return whether this client has no waiters, and all other clients in the queue have left or died."""
@@ -212,9 +214,8 @@ class LockQueue:
 
     async def wait_for_turn(self, waiter: Waiter) -> None:
         """Wait until all earlier waiters have left. After a KvError, the call can be repeated."""
-        if not self._is_joined:
-            publisher = self._context.pool.start(self._publish())
-            self._is_joined = True
+        if self._publisher is None:
+            publisher = self._publisher = self._context.pool.start(self._publish())
             self._context.locks.leases[publisher] = lambda: self._fail(
                 NotConnected("the client is closed: connect again")
             )
