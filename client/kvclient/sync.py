@@ -40,7 +40,7 @@ from kvclient.ops.listings.folders import Entry
 from kvclient.ops.listings.scan import next_chunk
 from kvclient.ops.locks.decorators import Decorator, KeepAlive
 from kvclient.ops.locks.lock import Lease
-from kvclient.ops.locks.lock_handle import Holds
+from kvclient.ops.locks.lock_handle import Holds, hints_at_options
 from kvclient.ops.requests.batch import unique_keys
 from kvclient.ops.transactions.atomically import Transaction as AsyncTransaction
 from kvclient.ops.watches.resuming import Resuming
@@ -757,6 +757,7 @@ class Store(StoreHandle[V], GuessedMethods):
         thread, store, timeout = self._start(timeout)
         return thread.run(store.snapshot(listed, timeout=timeout), timeout)
 
+    @hints_at_options
     def lock(self, key: str, *, ttl: Seconds | str, wait: Seconds | None = None, value: Any = None) -> Lock:
         """Acquire a distributed lock: `with kv.lock("leader", ttl=5) as lease`.
 

@@ -140,7 +140,7 @@ def test_lock_runs_a_command_under_the_lock_and_returns_its_exit_code(shared_clu
     )
     done = command(*lock, "--value", "me", "--", "sh", "-c", script)
     assert (done.returncode, done.stdout) == (14, "1\n")
-    assert """the lock 'nightly' in store 'default' is held by {"token":1,"holder":"me"}""" in done.stderr
+    assert """the lock 'nightly' in store 'default' is held by "me" (fencing token 1)""" in done.stderr
     assert command(*lock, "--", "true").returncode == 0
 
 

@@ -13,7 +13,7 @@ from kvclient.item import V
 from kvclient.ops.locks import keep_alive, lock
 from kvclient.ops.locks.decorators import AsyncKeepAlive
 from kvclient.ops.locks.lock import Lease, LockRequest
-from kvclient.ops.locks.lock_handle import Lock
+from kvclient.ops.locks.lock_handle import Lock, hints_at_options
 from kvclient.ops.locks.lock_queue import LockStore
 from kvclient.ops.requests.mutation import Mutation
 from kvclient.options import (
@@ -32,6 +32,7 @@ from kvclient.wire.client_messages import (
 class LeaseCalls(StoreBase[V]):
     """The part of `Store` that holds leases."""
 
+    @hints_at_options
     def lock(self, key: str, *, ttl: Seconds | str, wait: Seconds | None = None, value: Any = None) -> Lock:
         """Acquire a distributed lock: `async with kv.lock("leader", ttl=5) as lease`.
 

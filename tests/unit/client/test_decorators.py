@@ -31,7 +31,7 @@ def callable_object(function):
 
 
 def wrapped(function):
-    return wraps(function)(lambda: function())  # noqa: PLW0108
+    return wraps(function)(lambda: function())
 
 
 def wrapped_async(function):
@@ -86,7 +86,7 @@ def test_the_blocking_client_refuses_a_function_whose_body_runs_later(blocking, 
 
 
 def test_the_blocking_client_refuses_the_result_of_a_wrapper_that_has_not_run_its_body(blocking, hold):
-    for function in (*WRAPPED_GENERATORS, wrapped(coroutine), lambda: coroutine()):  # noqa: PLW0108
+    for function in (*WRAPPED_GENERATORS, wrapped(coroutine), lambda: coroutine()):
         decorated = hold(blocking)(function)
         with pytest.raises(kvclient.InvalidRequest, match="only after the key is released"):
             decorated()

@@ -52,10 +52,19 @@ def is_lock(item: Item) -> bool:
     return True
 
 
+def _describe_holder(item: Item) -> str:
+    """Return the holder's `value` and fencing token, from an `item` for which `is_lock` is true."""
+    record = msgspec.json.decode(item.raw, type=_Record)
+    value = bytes(record.holder).decode(errors="replace")
+    holder = "another caller" if value == "null" else f"{value:.200}"
+    return f"{holder} (fencing token {record.token})" if record.token else holder  # a new holder has none yet
+
+
 class Loss:
     """Reports whether a lock has been lost; the type of `Lease.lost`.
 
     It is truthy once the lock is lost, and can be tested from any thread. Awaiting it waits until the lock is lost.
+    It prints as `True` or `False`.
     """
 
     def __init__(self) -> None:
@@ -78,6 +87,12 @@ class Loss:
         if runtime.now_s() >= self.at_s:  # a stalled process has not been notified yet
             self._is_over = True  # final, even if a renewal in flight succeeds
         return self._is_over
+
+    def __str__(self) -> str:
+        return str(bool(self))
+
+    def __repr__(self) -> str:
+        return f"<Loss: {self}>"
 
     def __await__(self) -> Generator[Any, None, bool]:
         return self._event.wait().__await__()
@@ -395,9 +410,9 @@ class _Attempts:
     def _not_acquired(self, current: Item | None) -> LockNotAcquired:
         if current is not None and not is_lock(current):
             return LockNotAcquired(self._holds_data(), current)
-        held = "another client" if current is None else str(current.text)
+        holder = "another client" if current is None else _describe_holder(current)
         lock = f"the lock {self._request.key!r:.80} in store {self._store.name!r}"
-        return LockNotAcquired(f"{lock} is held by {held:.200}: retry later, or increase wait", current)
+        return LockNotAcquired(f"{lock} is held by {holder}: retry later, or increase wait", current)
 
     def _check_is_lock(self, mismatch: EtagMismatch) -> None:
         """Raise EtagMismatch if the existing key has no TTL. Such a key is ordinary data, and is never freed."""

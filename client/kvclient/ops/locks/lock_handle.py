@@ -8,13 +8,35 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from typing import Generic, TypeVar
+from functools import wraps
+from typing import Any, Final, Generic, TypeVar, cast
 
 from kvclient.errors import InvalidRequest
 from kvclient.ops.locks.decorators import AsyncDecorator
 from kvclient.ops.locks.lock import Lease
 
 T = TypeVar("T")
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+_REDIS_OPTIONS: Final = {
+    "blocking": "use `wait=0` to try once, and catch LockNotAcquired; without `wait`, the call waits for the lock",
+    "blocking_timeout": "use `wait=seconds`",
+    "timeout": "use `ttl=seconds` for the lock's expiry, and `wait=seconds` to limit the wait",
+}
+
+
+def hints_at_options(lock: Method) -> Method:
+    """Decorate `Store.lock`, so that its TypeError for an option of Redis's locks names the equivalent."""
+    lock.__qualname__ = "Store.lock"  # for Python's own TypeErrors; `name_methods_after` sees only the wrapper
+
+    @wraps(lock)
+    def checked(*arguments: Any, **options: Any) -> Any:
+        for name, remedy in _REDIS_OPTIONS.items():
+            if name in options:
+                raise TypeError(f"Store.lock() got an unexpected keyword argument {name!r}: {remedy}")
+        return lock(*arguments, **options)
+
+    return cast(Method, checked)
 
 
 class Holds(Generic[T]):
