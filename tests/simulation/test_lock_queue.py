@@ -283,7 +283,7 @@ def test_a_task_that_waits_for_its_own_lock_is_warned_once_and_gets_it_from_a_wo
                 served.append("worker")
 
         async with kv.lock("lock", ttl=TTL_S, value="me"):
-            with pytest.raises(kvclient.LockNotAcquired, match='"holder":"me"'):
+            with pytest.raises(kvclient.LockNotAcquired, match='held by "me"'):
                 await take(kv, served, "again", wait=1)
             await take(kv.store("other"), served, "other store")
             task = await arrive(kv, served, "other task")

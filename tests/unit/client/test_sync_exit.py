@@ -181,11 +181,7 @@ else:
     (own := kv.lock("child", ttl=600)).acquire()
 """
 HOLDS_AFTER_WAITING = """
-kv.put("lock", {"token": 1, "holder": None}, ttl=600)
-def free_when_queued():
-    while not kv.exists(kvclient.wire.lock_keys.queue_key("lock")): pass
-    kv.delete("lock")
-threading.Thread(target=free_when_queued).start()
+kv.put(kvclient.wire.lock_keys.queue_key("lock"), [[1, "0123456789abcdef"]])  # a waiter that has died
 lock.acquire()
 """
 HOLDS_WITHOUT_A_CLUSTER = """
