@@ -103,10 +103,16 @@ def connect(
     tracing: Tracing | None = None,
     lazy: bool = False,
 ) -> Connecting | Kv:
-    """Connect to a cluster.
+    """Connect to a cluster. Without an address, use the one in the variable `KVNODE_URL`, or else 127.0.0.1:7401.
 
-    Use `async with connect(...) as kv`, or `kv = await connect(...)` followed later by `await kv.close()`. The options
-    from `consistency` to `max_age` become the defaults of every call; see `Store`.
+    Example:
+        async with kvclient.connect() as kv:
+            order = await kv.incr("orders")
+            print(order.value)  # prints: 1
+
+    Connect once, and share the client among all tasks. To keep it beyond a block, write `kv = await connect()`, and
+    later `await kv.close()`. The options from `consistency` to `max_age` become the defaults of every call, which
+    `Store` describes.
 
     Args:
         where: A URL, `kvnode://[:TOKEN@]HOST[:PORT][,HOST...][/STORE][?OPTION=VALUE&...]`; or "host:port" addresses,
@@ -319,10 +325,17 @@ class Session(Store):
         merge: Callable[[list[Any]], Any] | None = None,
         model: Any = None,
     ) -> Store:
-        """Return a handle for the store `name`, with its own default options.
+        """Return a handle for the store `name`. A store has its own keys, and the handle has its own default options.
 
-        A store does not need to be created first. If it is configured for counters, sets or siblings, the handle is a
-        `MergingStore`.
+        A store does not need to be created first.
+
+        Example:
+            accounts = kv.store("accounts", consistency="strong")  # every call of this handle is strong
+            await accounts.put("ada", 100)
+            item = await accounts.get("ada")
+            print(item.value)  # prints: 100
+
+        If the store is configured for counters, sets or siblings, the handle has the calls of `kvclient.MergingStore`.
 
         Args:
             name: The store's name: 1 to 128 bytes in UTF-8, without NUL. A handle of the same client stands for its

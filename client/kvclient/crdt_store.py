@@ -158,10 +158,11 @@ class MergingStore(Store):
             key: The key, 1 to 1,024 bytes in UTF-8.
             amount: An integer for a counter; one string or an iterable of strings for a set.
             least: Not supported for CRDTs; must be None.
-            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's level, which is "eventual"
+                unless configured.
             w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
             ttl: Seconds until the key expires, or "never". Applies only if the key does not exist yet.
-            timeout: Seconds until the call gives up. None uses the store's default.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
             operation_id: Idempotency key; makes the write strong. Pass the id of an earlier call with the same
                 arguments to learn its outcome, or a new one from `kv.new_operation_id()`.
 
@@ -199,9 +200,10 @@ class MergingStore(Store):
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
             elements: One string or an iterable of strings.
-            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's level, which is "eventual"
+                unless configured.
             w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
-            timeout: Seconds until the call gives up. None uses the store's default.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
             operation_id: Idempotency key; makes the write strong. Pass the id of an earlier call with the same
                 arguments to learn its outcome, or a new one from `kv.new_operation_id()`.
 
@@ -240,8 +242,9 @@ class MergingStore(Store):
             function: Computes the new value from the current one. It must not have side effects.
             default: A copy of this is passed to `function` if the key does not exist.
             r: Number of replicas to read from, raised to what the consistency level requires.
-            ttl: Seconds until the key expires, or "never". None uses the store's default.
-            timeout: Seconds until the call gives up. None uses the store's default.
+            ttl: Seconds until the key expires, or "never". None uses the store's TTL, which is "never" unless
+                configured.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
             operation_id: Idempotency key, as for `Store.update`; makes the update strong.
 
         Returns:

@@ -81,9 +81,14 @@ def connect(
     tracing: Tracing | None = None,
     lazy: bool = False,
 ) -> Kv:
-    """Connect to a cluster and return a blocking client.
+    """Connect to a cluster. Without an address, use the one in the variable `KVNODE_URL`, or else 127.0.0.1:7401.
 
-    The options from `consistency` to `max_age` become the defaults of every call; see `kvclient.Store`.
+    Example:
+        with kvclient.sync.connect() as kv:
+            print(kv.incr("orders").value)  # prints: 1
+
+    Connect once, and share the client among all threads. The options from `consistency` to `max_age` become the
+    defaults of every call; see `kvclient.Store`.
 
     Args:
         where: A URL, `kvnode://[:TOKEN@]HOST[:PORT][,HOST...][/STORE][?OPTION=VALUE&...]`; or "host:port" addresses,
@@ -164,7 +169,7 @@ def _blocking(
     name = call.__name__
     has_effect = name in CALLS and CALLS[name].writes
 
-    @wraps(call, assigned=("__name__", "__qualname__", "__annotations__", "__doc__"))
+    @wraps(call, assigned=("__name__", "__qualname__", "__annotations__"))
     def wait(self: Store, /, *arguments: P.args, **options: P.kwargs) -> T:
         if (found := self._found) is not None and found[0].process == os.getpid():
             thread, store = found
@@ -178,6 +183,7 @@ def _blocking(
             return thread.run_here(work, options.get("timeout"), has_effect=has_effect)
         return thread.run(work, options.get("timeout"), has_effect=has_effect)
 
+    wait.__doc__ = call.__doc__ and call.__doc__.replace("await ", "")  # in its example; `python -OO` has no docstrings
     return wait
 
 
@@ -197,13 +203,12 @@ class Store(StoreHandle[V], GuessedMethods):
     def __init__(
         self, shared: Shared, find: Callable[[aio.Kv], AsyncStore], name: str, timeout: Seconds | None, *, is_lazy: bool
     ) -> None:
-        """Create the wrapper. `find` returns the async store of a connected client, and is called once per process.
-
-        `timeout` is the store's default, or None.
-        """
+        """Use `connect` or `kv.store(name)` instead."""
         self._timeout = timeout
+        """The default timeout of this handle's calls, or None."""
         self._shared = shared
         self._find = find
+        """Returns the async store of a connected client. It is called once in each process."""
         self._found: tuple[Thread, AsyncStore] | None = None
         self._name = name
         self._is_lazy = is_lazy
@@ -307,13 +312,22 @@ class Store(StoreHandle[V], GuessedMethods):
         max_age: Seconds | None = None,
         raise_errors: bool | None = None,
     ) -> dict[str, Item[V] | KvError | None] | dict[str, Item[V] | None]:
-        """Read several keys concurrently.
+        """Read several keys concurrently, and return a dictionary with the item of each key.
+
+        Pass `raise_errors=True` unless you check each result, because a failed read otherwise gives its error as the
+        key's result.
+
+        Example:
+            kv.put("price/tea", 3, consistency="strong")
+            items = kv.get_many(["price/tea", "price/milk"], consistency="strong", raise_errors=True)
+            print(items["price/tea"].value, items["price/milk"])  # prints: 3 None
 
         Up to 128 keys are read at once. The reads are independent and unordered; use `snapshot` for a consistent view.
 
         Args:
             keys: The keys to read. Duplicates are read once.
-            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's level, which is "eventual"
+                unless configured.
             r: Number of replicas to read from, raised to what the consistency level requires.
             timeout: Seconds allowed for each key, counted from the start of its read.
             total_timeout: Seconds allowed for the whole call, at most one day. Keys not read by then get
@@ -357,28 +371,17 @@ class Store(StoreHandle[V], GuessedMethods):
         internal: bool = False,
         timeout: Seconds | None = None,
     ) -> Iterator[Item[V]]:
-        """Iterate over the store's items in key order.
+        """Iterate over the items whose keys start with `prefix`, in key order.
 
-        By default, a scan is complete in a store with "strong" consistency. Elsewhere it reads R replicas, as `get`
-        does, and reads a key again if they disagree about it.
+        A scan is not a snapshot. At the default level it reads one replica, and may miss recent writes. Pass
+        `complete=True` to include every write that a majority of the replicas has acknowledged.
 
-        With R = 1, a scan reads each partition from one replica. A key that exists throughout the scan is
-        returned if that replica has it. A key that changes during the scan may be returned with its old value, with its
-        new value, or not at all.
-
-        A replica that was down lacks recent writes until it is repaired. A replica that crashed may not know the
-        outcome of its last writes. A replica may also lag behind what this client has seen, for example just after a
-        transaction. In that last case, the scan reads the affected keys again with `get`. If a node fails, the scan
-        continues on the next replica, after the last key received.
-
-        A complete scan reads each partition from a read quorum. If the replicas disagree about a key, it makes a strong
-        read of that key. A complete scan takes about twice the work.
-
-        A scan asks replicas of every partition. In a store with `hash_tags`, a prefix that contains a whole tag, such
-        as `"user:{42}:"`, reads only one partition. The same holds for `ls`, `count` and `delete_prefix`.
-
-        In a store with a `model`, the scan omits the keys of held locks. It recognizes those keys by their values, so a
-        scan with `values=False` includes them.
+        Example:
+            kv.put_many({"user/ada": 1815, "user/bob": 1902, "user/cy": 1928}, w=2, raise_errors=True)
+            page = [item.key for item in kv.scan("user/", limit=2, complete=True)]
+            print(page)  # prints: ['user/ada', 'user/bob']
+            for item in kv.scan("user/", after=page[-1], complete=True):
+                print(item.key, item.value)  # prints: user/cy 1928
 
         Args:
             prefix: Return only keys that start with this prefix.
@@ -398,7 +401,7 @@ class Store(StoreHandle[V], GuessedMethods):
                 error: the scan logs a warning and continues on a quorum, or else on one replica.
             internal: Include "lock-tokens", the store's fencing token counter. Set this when you copy a store, so that
                 tokens keep increasing in the copy.
-            timeout: Seconds allowed for each page. None uses the store's default.
+            timeout: Seconds allowed for each page. None uses the store's timeout, which is 5 unless configured.
 
         Returns:
             An iterator of items.
@@ -407,6 +410,26 @@ class Store(StoreHandle[V], GuessedMethods):
             InvalidRequest: An argument is invalid. Raised at once; all other errors are raised during iteration.
             QuorumUnreachable: `complete` is True and a partition has too few replicas.
             KvError: A page could not be read, for example because of `NotConnected` or `DeadlineExceeded`.
+
+        In a store with "strong" consistency, a scan is complete by default. In other stores it reads R replicas, as
+        `get` does, and reads a key again if those replicas disagree about it. A complete scan reads each partition from
+        a read quorum, and makes a strong read of each key about which the replicas disagree. That takes about twice the
+        work.
+
+        With R = 1, a scan reads each partition from one replica. A key that exists throughout the scan is returned if
+        that replica has it. A key that changes during the scan may be returned with its old value, with its new value,
+        or not at all.
+
+        A replica that was down lacks recent writes until it is repaired. A replica that crashed may not know the
+        outcome of its last writes. A replica may also lag behind what this client has seen, for example just after a
+        transaction. In that last case, the scan reads the affected keys again with `get`. If a node fails, the scan
+        continues on the next replica, after the last key received.
+
+        A scan asks replicas of every partition. In a store with `hash_tags`, a prefix that contains a whole tag, such
+        as `"user:{42}:"`, reads only one partition. The same holds for `ls`, `count` and `delete_prefix`.
+
+        In a store with a `model`, the scan omits the keys of held locks. It recognizes those keys by their values, so a
+        scan with `values=False` includes them.
         """
         thread, store = self._here(timeout)
 
@@ -450,7 +473,7 @@ class Store(StoreHandle[V], GuessedMethods):
             after: List only entries greater than this one. Pass the last `key` of a page to get the next page.
             limit: Maximum number of entries. None means no limit.
             complete: As for `scan`.
-            timeout: Seconds allowed for each page. None uses the store's default.
+            timeout: Seconds allowed for each page. None uses the store's timeout, which is 5 unless configured.
 
         Returns:
             An iterator of `Entry` pairs.
@@ -475,16 +498,20 @@ class Store(StoreHandle[V], GuessedMethods):
     ) -> Iterator[Item[V] | None]:
         """Iterate over the states of `key`: first its current item, and then the latest item after each change.
 
-        Intermediate states may be skipped, but the latest is always delivered, and states never go back in time. The
-        one exception to this guarantee is an eventual write that reached only one replica, if that replica stays
-        unreachable for a long time.
+        A watch is no event log. It may skip intermediate states, but it delivers the latest one and never goes back in
+        time. It survives connection and node failures.
 
-        The watch polls one replica. If that replica misses a change, the watch detects the change within 30 s. The
-        watch survives connection and node failures.
+        Example:
+            kv.put("job/7", "done", consistency="strong")  # usually another process does this later
+            for item in kv.watch("job/7"):
+                if item is not None and item.value == "done":
+                    break
+            print(item.value)  # prints: done
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
-            timeout: Seconds allowed for each strong read that the watch makes. None uses the store's default.
+            timeout: Seconds allowed for each strong read that the watch makes. None uses the store's timeout, which is
+                5 unless configured.
             wait_for_cluster: Keep waiting during an outage of any length, as `lock` does, and log a warning instead of
                 raising an error. Use this in a worker that must outlive outages.
 
@@ -495,6 +522,10 @@ class Store(StoreHandle[V], GuessedMethods):
             InvalidRequest: An argument is invalid.
             KvError: No quorum replied within `timeout`; raised during iteration. Iterate over the same object again to
                 continue without missing a change.
+
+        The watch polls one replica. If that replica misses a change, the watch detects the change within 30 s. The one
+        exception to these guarantees is an eventual write that reached only one replica, if that replica stays
+        unreachable for a long time.
         """
         if wait_for_cluster:
             self._shared.wait_for_cluster()
@@ -523,7 +554,8 @@ class Store(StoreHandle[V], GuessedMethods):
 
         Args:
             prefix: Watch the keys that start with this prefix. "" watches the whole store.
-            timeout: Seconds for which the watch retries a scan or read that fails. None uses the store's default.
+            timeout: Seconds for which the watch retries a scan or read that fails. None uses the store's timeout,
+                which is 5 unless configured.
             wait_for_cluster: Keep waiting during an outage of any length, as `lock` does, and log a warning instead of
                 raising an error. Use this in a worker that must outlive outages.
 
@@ -586,9 +618,10 @@ class Store(StoreHandle[V], GuessedMethods):
 
         Args:
             keys: The keys to delete.
-            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's level, which is "eventual"
+                unless configured.
             w: Number of replicas that must acknowledge each delete, or "any" for one durable copy on any node.
-            timeout: Seconds allowed for each key. None uses the store's default.
+            timeout: Seconds allowed for each key. None uses the store's timeout, which is 5 unless configured.
 
         Raises:
             InvalidRequest: `keys` is a single string, or an argument is invalid.
@@ -632,11 +665,13 @@ class Store(StoreHandle[V], GuessedMethods):
         operation_id: str | OperationId | None = None,
         lease: Lease | None = None,
     ) -> Item | dict[Any, Item | None] | None:
-        """Apply operations to one or more keys atomically, with strong consistency.
+        """Apply operations to one or more keys atomically, with strong consistency. Either all take effect, or none.
 
-        For example::
-
-            kv.transact({"ada": Put(70, etag=ada.etag), "bob": Put(130), "old": Delete()})
+        Example:
+            ada = kv.put("account/ada", 100, consistency="strong")
+            transfer = {"account/ada": kvclient.Put(70, etag=ada.etag), "account/bob": kvclient.Put(30, create=True)}
+            items = kv.transact(transfer)  # raises EtagMismatch if a condition fails
+            print(items["account/bob"].value)  # prints: 30
 
         The operations are `Put`, `Delete`, `Check` and, in single-key transactions only, `Add`. The operations on one
         key run in order, each on the result of the previous one. A transaction has at most 4,096 operations. If it has
@@ -647,7 +682,7 @@ class Store(StoreHandle[V], GuessedMethods):
                 in another store. `store` is a name or a store object. A store object supplies its own model, merge
                 function and defaults.
             operations: One operation or a list of them, if `key` is a single key.
-            timeout: Seconds until the call gives up. None uses the store's default.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
             operation_id: Idempotency key, as for `put`. If a retry comes so late that the nodes no longer know the
                 versions, the returned items have no ETag.
             lease: A lease from `lock`. The transaction commits only while that lock is held. The lock's key counts as
@@ -675,14 +710,24 @@ class Store(StoreHandle[V], GuessedMethods):
     ) -> T:
         """Run `function(tx)` as a serializable transaction, and return its result.
 
-        The transaction is optimistic. Its writes are committed atomically if nothing that it read has changed;
-        otherwise `function` runs again, until the timeout. An exception from `function` propagates, and nothing is
-        changed.
+        The function reads and writes keys through `tx`. Its writes are committed atomically if nothing that it read has
+        changed. Otherwise the function runs again, until the timeout. An exception from the function propagates, and
+        nothing is changed.
+
+        Example:
+            def pay(tx):
+                ada = tx.get("account/ada")
+                tx.put("account/ada", ada.value - 30)
+                tx.put("receipt/1", 30)
+                return ada.value - 30
+
+            kv.put("account/ada", 100, consistency="strong")
+            print(kv.atomically(pay))  # prints: 70
 
         Args:
             function: A plain (not async) function that reads and writes through the `Transaction` passed to it. It runs
                 on the caller's thread, possibly several times, so it must have no other side effects.
-            timeout: Seconds allowed for all runs together. None uses the store's default.
+            timeout: Seconds allowed for all runs together. None uses the store's timeout, which is 5 unless configured.
             lease: A lease from `lock`. The transaction commits only while that lock is held.
 
         Returns:
@@ -743,7 +788,7 @@ class Store(StoreHandle[V], GuessedMethods):
         Args:
             keys: The keys to read. A `(store, key)` tuple names a key in another store. `store` is a name or a store
                 object. A store object supplies its own model or merge function.
-            timeout: Seconds until the call gives up. None uses the store's default.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
 
         Returns:
             For each key, its item, or None if the key does not exist.
@@ -759,12 +804,16 @@ class Store(StoreHandle[V], GuessedMethods):
 
     @hints_at_options
     def lock(self, key: str, *, ttl: Seconds | str, wait: Seconds | None = None, value: Any = None) -> Lock:
-        """Acquire a distributed lock: `with kv.lock("leader", ttl=5) as lease`.
+        """Return a distributed lock, which only one caller in the whole cluster can hold at a time.
 
-        The lock is a lease that the client renews in the background. Check `lease.lost` before each step that requires
-        the lock, and pass `lease=` to `transact` or `atomically` to write only while it is held. Waiters are served
-        in order of arrival, and keep waiting during an outage of the cluster. The lock is not reentrant: if
-        `wait` is None and this thread already holds it, the client warns once, and waits.
+        The client renews the lock in the background. If this process dies or stalls, the lock is released after `ttl`.
+        Check `lease.lost` before each step that requires the lock, and pass `lease=` to `transact` or `atomically` to
+        write only while the lock is held.
+
+        Example:
+            with kv.lock("locks/report", ttl=30, wait=60) as lease:
+                kv.transact("report", kvclient.Put("done"), lease=lease)
+                print(lease.lost)  # prints: False
 
         Args:
             key: The key that represents the lock. It must differ from the keys of the data that the lock protects.
@@ -783,6 +832,9 @@ class Store(StoreHandle[V], GuessedMethods):
             InvalidRequest: An argument is invalid, `key` is the reserved key "lock-tokens", or the store holds CRDTs.
             KvError: The cluster was unavailable when `wait` ended, or rejected a request. If the lock was taken
                 regardless, it expires after `ttl`.
+
+        Waiters are served in order of arrival, and keep waiting during an outage of the cluster. The lock is not
+        reentrant: if `wait` is None and this thread already holds it, the client warns once, and waits.
         """
         return Lock(key, lambda caller: self._hold(lambda store: store._lock(key, ttl, wait, value, caller)))
 
@@ -799,25 +851,29 @@ class Store(StoreHandle[V], GuessedMethods):
     ) -> Item[V]:
         """Read `key`. If it does not exist, call `function` and store its result.
 
-        Of the callers that miss at the same time, in any number of processes, one computes under a lock and the others
-        wait for its result. If its function raises or its process dies, another caller takes over. An exception of
-        `function` reaches only its own caller, and nothing is stored. After two computations without a stored result,
-        their waiters all compute concurrently.
+        If several callers find the key missing at the same time, only one of them runs its function, even if they are
+        in different processes. The other callers wait for that result.
 
-        A hit costs one `get` at the store's consistency. The result is stored strongly, and only if the key is still
-        missing. A strong or quorum `delete` of the key while `function` runs prevents it from being stored.
+        Example:
+            def build_report():
+                return {"orders": 42}
+
+            item = kv.get_or_compute("report:today", build_report, ttl=600)
+            print(item.value)  # prints: {'orders': 42}
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
             function: A plain (not async) function without arguments that returns the value, as for `put`. It runs on
                 the caller's thread, and may block and use the client.
-            ttl: Seconds until the computed value expires, or "never". None uses the store's default.
+            ttl: Seconds until the computed value expires, or "never". None uses the store's TTL, which is "never"
+                unless configured.
             wait: Seconds to wait for the computations of other callers. None waits indefinitely, and 0 not at all.
             lock_ttl: Seconds after which another caller takes over if this one stalls, is cut off or dies. The lock is
                 renewed in the background, so `function` may take longer.
             max_age: Accept an item from this client's cache if it is at most this many seconds old. 0 bypasses the
                 cache.
-            timeout: Seconds allowed for each read or write of `key`. None uses the store's default.
+            timeout: Seconds allowed for each read or write of `key`. None uses the store's timeout, which is 5 unless
+                configured.
 
         Returns:
             The item that was found or stored. A result that was not stored has an empty `etag`.
@@ -826,6 +882,14 @@ class Store(StoreHandle[V], GuessedMethods):
             LockNotAcquired: Other callers were computing the value for all of `wait`.
             InvalidRequest: An argument is invalid, the result cannot be stored, or the store holds CRDTs.
             KvError: A request failed, before or after `function` ran. It is safe to repeat the call.
+
+        The caller that computes holds a lock. If its function raises an exception or its process dies, another caller
+        takes over. An exception of `function` reaches only its own caller, and nothing is stored. After two
+        computations have ended without a stored result, all callers that waited for them compute concurrently.
+
+        If the key exists, the call costs one `get` at the store's consistency level. A computed result is stored
+        strongly, and only if the key is still missing. A strong or quorum `delete` of the key while `function` runs
+        prevents the result from being stored.
         """
         if iscoroutinefunction(function):
             raise InvalidRequest("get_or_compute() of kvclient.sync takes a plain function, not an async one")
@@ -1042,9 +1106,17 @@ class Session(Store):
         merge: Callable[[list[Any]], Any] | None = None,
         model: Any = None,
     ) -> Store:
-        """Return a handle for the store `name`, with its own default options.
+        """Return a handle for the store `name`. A store has its own keys, and the handle has its own default options.
 
         A store does not need to be created first.
+
+        Example:
+            accounts = kv.store("accounts", consistency="strong")  # every call of this handle is strong
+            accounts.put("ada", 100)
+            item = accounts.get("ada")
+            print(item.value)  # prints: 100
+
+        If the store is configured for counters, sets or siblings, the handle has the calls of `kvclient.MergingStore`.
 
         Args:
             name: The store's name: 1 to 128 bytes in UTF-8, without NUL. A handle of the same client stands for its

@@ -33,7 +33,7 @@ HEADER = (
 )
 
 TO_BLOCKING = {
-    r"\basync with\b": "with",
+    r"\basync (with|for|def)\b": r"\1",
     r"\bawait ": "",
     r"\basynchronous iterator": "iterator",
     r"\bthis task\b": "this thread",

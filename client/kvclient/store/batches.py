@@ -66,13 +66,22 @@ class BatchCalls(KeyCalls[V]):
         max_age: Seconds | None = None,
         raise_errors: bool | None = None,
     ) -> dict[str, Item[V] | KvError | None] | dict[str, Item[V] | None]:
-        """Read several keys concurrently.
+        """Read several keys concurrently, and return a dictionary with the item of each key.
+
+        Pass `raise_errors=True` unless you check each result, because a failed read otherwise gives its error as the
+        key's result.
+
+        Example:
+            await kv.put("price/tea", 3, consistency="strong")
+            items = await kv.get_many(["price/tea", "price/milk"], consistency="strong", raise_errors=True)
+            print(items["price/tea"].value, items["price/milk"])  # prints: 3 None
 
         Up to 128 keys are read at once. The reads are independent and unordered; use `snapshot` for a consistent view.
 
         Args:
             keys: The keys to read. Duplicates are read once.
-            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's level, which is "eventual"
+                unless configured.
             r: Number of replicas to read from, raised to what the consistency level requires.
             timeout: Seconds allowed for each key, counted from the start of its read.
             total_timeout: Seconds allowed for the whole call, at most one day. Keys not read by then get
@@ -127,18 +136,27 @@ class BatchCalls(KeyCalls[V]):
         exactly_once: bool | None = None,
         raise_errors: bool | None = None,
     ) -> dict[str, Item[V] | KvError]:
-        """Write several keys concurrently.
+        """Write several keys concurrently, and return a dictionary with the new item of each key.
 
-        Each key is a separate write, so some may be applied and others not; use `transact` for an atomic write.
+        Each key is a separate write, so some may be applied and others not; use `transact` for an atomic write. Pass
+        `raise_errors=True` unless you check each result, because a failed write otherwise gives its error as the key's
+        result.
+
+        Example:
+            items = await kv.put_many({"price/tea": 3, "price/milk": 2}, raise_errors=True)
+            print(items["price/milk"].value)  # prints: 2
 
         Args:
             items: A mapping from keys to values.
             create: Write each key only if it does not exist.
-            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
-            concurrency: "last-write" or "first-write". None uses the store's default.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's level, which is "eventual"
+                unless configured.
+            concurrency: "last-write" or "first-write". None uses the store's mode, which is "last-write" unless
+                configured.
             r: Number of replicas that a version check consults at the levels "eventual" and "quorum".
             w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
-            ttl: Seconds until the keys expire, "never", or "keep" as for `put`. None uses the store's default.
+            ttl: Seconds until the keys expire, "never", or "keep" as for `put`. None uses the store's TTL, which is
+                "never" unless configured.
             timeout: Seconds allowed for each key, counted from the start of its write.
             total_timeout: Seconds allowed for the whole call, at most one day. Keys not started by then get
                 `DeadlineExceeded`.
@@ -204,9 +222,10 @@ class BatchCalls(KeyCalls[V]):
 
         Args:
             keys: The keys to delete.
-            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's level, which is "eventual"
+                unless configured.
             w: Number of replicas that must acknowledge each delete, or "any" for one durable copy on any node.
-            timeout: Seconds allowed for each key. None uses the store's default.
+            timeout: Seconds allowed for each key. None uses the store's timeout, which is 5 unless configured.
 
         Raises:
             InvalidRequest: `keys` is a single string, or an argument is invalid.

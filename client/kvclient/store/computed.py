@@ -67,25 +67,29 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
     ) -> Item[V]:
         """Read `key`. If it does not exist, call `function` and store its result.
 
-        Of the callers that miss at the same time, in any number of processes, one computes under a lock and the others
-        wait for its result. If its function raises or its process dies, another caller takes over. An exception of
-        `function` reaches only its own caller, and nothing is stored. After two computations without a stored result,
-        their waiters all compute concurrently.
+        If several callers find the key missing at the same time, only one of them runs its function, even if they are
+        in different processes. The other callers wait for that result.
 
-        A hit costs one `get` at the store's consistency. The result is stored strongly, and only if the key is still
-        missing. A strong or quorum `delete` of the key while `function` runs prevents it from being stored.
+        Example:
+            async def build_report():
+                return {"orders": 42}
+
+            item = await kv.get_or_compute("report:today", build_report, ttl=600)
+            print(item.value)  # prints: {'orders': 42}
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
             function: An async or plain function without arguments that returns the value, as for `put`. A plain one
                 runs on the event loop, so it must not block.
-            ttl: Seconds until the computed value expires, or "never". None uses the store's default.
+            ttl: Seconds until the computed value expires, or "never". None uses the store's TTL, which is "never"
+                unless configured.
             wait: Seconds to wait for the computations of other callers. None waits indefinitely, and 0 not at all.
             lock_ttl: Seconds after which another caller takes over if this one stalls, is cut off or dies. The lock is
                 renewed in the background, so `function` may take longer.
             max_age: Accept an item from this client's cache if it is at most this many seconds old. 0 bypasses the
                 cache.
-            timeout: Seconds allowed for each read or write of `key`. None uses the store's default.
+            timeout: Seconds allowed for each read or write of `key`. None uses the store's timeout, which is 5 unless
+                configured.
 
         Returns:
             The item that was found or stored. A result that was not stored has an empty `etag`.
@@ -94,6 +98,14 @@ class ComputeCalls(LeaseCalls[V], KeyCalls[V]):
             LockNotAcquired: Other callers were computing the value for all of `wait`.
             InvalidRequest: An argument is invalid, the result cannot be stored, or the store holds CRDTs.
             KvError: A request failed, before or after `function` ran. It is safe to repeat the call.
+
+        The caller that computes holds a lock. If its function raises an exception or its process dies, another caller
+        takes over. An exception of `function` reaches only its own caller, and nothing is stored. After two
+        computations have ended without a stored result, all callers that waited for them compute concurrently.
+
+        If the key exists, the call costs one `get` at the store's consistency level. A computed result is stored
+        strongly, and only if the key is still missing. A strong or quorum `delete` of the key while `function` runs
+        prevents the result from being stored.
         """
         call = Computation(key, function, ttl, wait, lock_ttl, max_age, timeout)
         if (item := await self._look_up(call)) is not None:

@@ -47,10 +47,15 @@ class IncrementCalls(StoreBase[V]):
         timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
     ) -> Item[int]:
-        """Atomically add `amount` to the integer stored under `key`. This is `add`, with more conditions.
+        """Add `amount` to the integer under `key`, atomically and exactly once. A missing key counts as 0.
 
-        In a counter store it is `MergingStore.add`, which supports none of the conditions. Unless it is strong, two
-        callers can then get the same sum, so the client logs a warning, once for each store.
+        Example:
+            order = await kv.incr("orders")
+            print(order.value)  # prints: 1
+            try:
+                await kv.incr("stock/teapot", -1, min=0)
+            except kvclient.OperationRefused:
+                print("sold out")  # prints: sold out
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
@@ -59,7 +64,7 @@ class IncrementCalls(StoreBase[V]):
             max: Reject the change if the sum would be above this.
             create: If True, a missing key counts as 0. If False, the change is rejected if the key does not exist.
             ttl: Seconds until the key expires, or "never". Applies only if the key does not exist yet.
-            timeout: Seconds until the call gives up. None uses the store's default.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
             operation_id: Idempotency key, as for `put`. A retry returns the same sum.
 
         Returns:
@@ -71,6 +76,10 @@ class IncrementCalls(StoreBase[V]):
             InvalidRequest: An argument is invalid.
             OutcomeUnknown: The write may or may not have been applied.
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
+
+        In a store of type "counter", this call is the same as `add`, and does not support `min`, `max` or
+        `create=False`. Two callers can get the same sum there unless the store is strong, so the client logs a warning,
+        once for each store.
         """
         name = self._defaults.row_name(key)
         operand = add.make_operand(amount, min, max, least_name="min")
@@ -127,7 +136,7 @@ class IncrementCalls(StoreBase[V]):
             consistency: Ignored, except by a `MergingStore`.
             w: Number of replicas that must acknowledge the write, if more than the quorum.
             ttl: Seconds until the key expires, or "never". Applies only if the key does not exist yet.
-            timeout: Seconds until the call gives up. None uses the store's default.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
             operation_id: Idempotency key, as for `put`. A retry returns the same sum.
 
         Returns:
@@ -167,9 +176,10 @@ class IncrementCalls(StoreBase[V]):
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
             elements: One string or an iterable of strings.
-            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's level, which is "eventual"
+                unless configured.
             w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
-            timeout: Seconds until the call gives up. None uses the store's default.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
             operation_id: Idempotency key; makes the write strong. Get a new id from `kv.new_operation_id()`. To learn
                 the outcome of an earlier call, pass that call's id and the same arguments.
 

@@ -47,13 +47,23 @@ class KeyCalls(StoreBase[V]):
         max_age: Seconds | None = None,
         explain: bool = False,
     ) -> Item[V] | None:
-        """Read the item stored under `key`.
+        """Return the item stored under `key`, or None if there is none. The item has the `value` and its `etag`.
+
+        By default, the call reads one replica, which may not have the latest write yet. Pass `consistency="strong"` to
+        see every write that was made with `consistency="strong"` too.
+
+        Example:
+            await kv.put("user:7", {"name": "Ada"}, consistency="strong")
+            item = await kv.get("user:7", consistency="strong")
+            print(item.value)  # prints: {'name': 'Ada'}
+            print(await kv.get("user:8"))  # prints: None
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
-            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's level, which is "eventual"
+                unless configured.
             r: Number of replicas to read from, raised to what the consistency level requires.
-            timeout: Seconds until the call gives up. None uses the store's default.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
             max_age: Accept an item from this client's cache if it is at most this many seconds old. 0 bypasses the
                 cache.
             explain: Bypass the cache, and report in `Item.explain` how the read was served.
@@ -86,11 +96,16 @@ class KeyCalls(StoreBase[V]):
     ) -> bool:
         """Test whether `key` exists, without transferring its value. The client's cache is not used.
 
+        Example:
+            await kv.put("banned:eve", True, consistency="strong")
+            print(await kv.exists("banned:eve", consistency="strong"))  # prints: True
+
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
-            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's level, which is "eventual"
+                unless configured.
             r: Number of replicas to read from, raised to what the consistency level requires.
-            timeout: Seconds until the call gives up. None uses the store's default.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
 
         Returns:
             True if `get` would return an item.
@@ -110,7 +125,7 @@ class KeyCalls(StoreBase[V]):
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
-            timeout: Seconds until the call gives up. None uses the store's default.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
 
         Returns:
             The report. `partition` and `preference` give the placement. `replicas` lists the state of each replica,
@@ -144,19 +159,29 @@ class KeyCalls(StoreBase[V]):
     ) -> Item[V]:
         """Store `value` under `key` and return the new item.
 
+        By default, the last write wins, and the call returns once one replica has the value on disk. Pass `w=2` or
+        `consistency="strong"` if the write must survive the loss of that disk.
+
+        Example:
+            item = await kv.put("cart:7", ["tea"], ttl=3600)
+            item = await kv.put("cart:7", ["tea", "milk"], etag=item.etag, ttl="keep")  # only if it is unchanged
+            print(item.value)  # prints: ['tea', 'milk']
+
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
             value: `bytes`, a JSON-compatible value, or an instance of the store's `model`.
             etag: Write only if this is the key's current ETag.
             create: Write only if the key does not exist.
-            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
-            concurrency: "last-write" or "first-write". None uses the store's default.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's level, which is "eventual"
+                unless configured.
+            concurrency: "last-write" or "first-write". None uses the store's mode, which is "last-write" unless
+                configured.
             r: Number of replicas that a version check consults at the levels "eventual" and "quorum".
             w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
-            ttl: Seconds until the key expires, "never" or "keep". None uses the store's default, not the old value's
-                expiry. "keep" keeps the expiry of an existing key, and gives a new key the default. With "keep", the
-                write is strong, so it can supersede another client's eventual write or concurrent quorum write.
-            timeout: Seconds until the call gives up. None uses the store's default.
+            ttl: Seconds until the key expires, "never" or "keep". None uses the store's TTL, which is "never" unless
+                configured, so a put removes the old value's expiry. "keep" keeps the expiry of an existing key, and
+                gives a new key the store's TTL.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
             exactly_once: If True (the default), an eventual write is retried after a failure, and takes effect once.
                 False saves a round trip, but a node failure then raises `OutcomeUnknown`.
             operation_id: Idempotency key; makes the write strong. Get a new id from `kv.new_operation_id()`. To learn
@@ -170,6 +195,9 @@ class KeyCalls(StoreBase[V]):
             InvalidRequest: An argument is invalid, or the value is too large or cannot be serialized.
             OutcomeUnknown: The write may or may not have been applied.
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
+
+        With `ttl="keep"`, the write is strong, so it can supersede another client's eventual write or concurrent quorum
+        write.
         """
         call = self._defaults.put(
             key, value, etag, create, consistency, concurrency, r, w, ttl, timeout, exactly_once, operation_id
@@ -201,16 +229,22 @@ class KeyCalls(StoreBase[V]):
     ) -> None:
         """Delete `key`. Deleting a missing key is not an error.
 
+        Example:
+            await kv.put("session:7", "ada", consistency="strong")
+            await kv.delete("session:7", consistency="strong")  # no later strong read finds the session
+            print(await kv.get("session:7", consistency="strong"))  # prints: None
+
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
             etag: Delete only if this is the key's current ETag.
-            consistency: "eventual", "quorum", "session" or "strong". None uses the store's default.
+            consistency: "eventual", "quorum", "session" or "strong". None uses the store's level, which is "eventual"
+                unless configured.
             concurrency: "last-write" or "first-write". Passing "first-write" requires `etag`. If the argument is None
-                and the store's default is "first-write", `etag` is optional. A delete without `etag` is then strong and
+                and the store's mode is "first-write", `etag` is optional. A delete without `etag` is then strong and
                 unconditional.
             r: Number of replicas that a version check consults at the levels "eventual" and "quorum".
             w: Number of replicas that must acknowledge the write, or "any" for one durable copy on any node.
-            timeout: Seconds until the call gives up. None uses the store's default.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
             exactly_once: If True (the default), an eventual write is retried after a failure, and takes effect once.
                 False saves a round trip, but a node failure then raises `OutcomeUnknown`.
             operation_id: Idempotency key; makes the write strong. Get a new id from `kv.new_operation_id()`. To learn
@@ -231,9 +265,15 @@ class KeyCalls(StoreBase[V]):
 
         The call is always strong.
 
+        Example:
+            await kv.put("reset-code:4711", "ada", consistency="strong")
+            item = await kv.pop("reset-code:4711")
+            print(item.value)  # prints: ada
+            print(await kv.pop("reset-code:4711"))  # prints: None
+
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
-            timeout: Seconds until the call gives up. None uses the store's default.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
 
         Returns:
             The deleted item, or None if the key does not exist.
@@ -264,13 +304,17 @@ class KeyCalls(StoreBase[V]):
     ) -> bool:
         """Set or remove the expiry of `key` in one request, without transferring its value.
 
+        Example:
+            await kv.put("session:7", "ada", ttl=60)
+            print(await kv.touch("session:7", "1h"))  # prints: True
+
         The key gets a new ETag. The call is always strong. It affects only the value that it finds, so it never undoes
         a concurrent put or delete.
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
             ttl: Seconds from now until the key expires, or "never".
-            timeout: Seconds until the call gives up. None uses the store's default.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
             operation_id: Idempotency key, as for `put`.
 
         Returns:

@@ -34,12 +34,16 @@ class LeaseCalls(StoreBase[V]):
 
     @hints_at_options
     def lock(self, key: str, *, ttl: Seconds | str, wait: Seconds | None = None, value: Any = None) -> Lock:
-        """Acquire a distributed lock: `async with kv.lock("leader", ttl=5) as lease`.
+        """Return a distributed lock, which only one caller in the whole cluster can hold at a time.
 
-        The lock is a lease that the client renews in the background. Check `lease.lost` before each step that requires
-        the lock, and pass `lease=` to `transact` or `atomically` to write only while it is held. Waiters are served
-        in order of arrival, and keep waiting during an outage of the cluster. The lock is not reentrant: if
-        `wait` is None and this task already holds it, the client warns once, and waits.
+        The client renews the lock in the background. If this process dies or stalls, the lock is released after `ttl`.
+        Check `lease.lost` before each step that requires the lock, and pass `lease=` to `transact` or `atomically` to
+        write only while the lock is held.
+
+        Example:
+            async with kv.lock("locks/report", ttl=30, wait=60) as lease:
+                await kv.transact("report", kvclient.Put("done"), lease=lease)
+                print(lease.lost)  # prints: False
 
         Args:
             key: The key that represents the lock. It must differ from the keys of the data that the lock protects.
@@ -58,6 +62,9 @@ class LeaseCalls(StoreBase[V]):
             InvalidRequest: An argument is invalid, `key` is the reserved key "lock-tokens", or the store holds CRDTs.
             KvError: The cluster was unavailable when `wait` ended, or rejected a request. If the lock was taken
                 regardless, it expires after `ttl`.
+
+        Waiters are served in order of arrival, and keep waiting during an outage of the cluster. The lock is not
+        reentrant: if `wait` is None and this task already holds it, the client warns once, and waits.
         """
         self._lock_request(key, ttl, wait, value)
         return Lock(key, partial(self._lock, key, ttl, wait, value))

@@ -37,28 +37,17 @@ class PrefixCalls(BatchCalls[V]):
         internal: bool = False,
         timeout: Seconds | None = None,
     ) -> AsyncIterator[Item[V]]:
-        """Iterate over the store's items in key order.
+        """Iterate over the items whose keys start with `prefix`, in key order.
 
-        By default, a scan is complete in a store with "strong" consistency. Elsewhere it reads R replicas, as `get`
-        does, and reads a key again if they disagree about it.
+        A scan is not a snapshot. At the default level it reads one replica, and may miss recent writes. Pass
+        `complete=True` to include every write that a majority of the replicas has acknowledged.
 
-        With R = 1, a scan reads each partition from one replica. A key that exists throughout the scan is
-        returned if that replica has it. A key that changes during the scan may be returned with its old value, with its
-        new value, or not at all.
-
-        A replica that was down lacks recent writes until it is repaired. A replica that crashed may not know the
-        outcome of its last writes. A replica may also lag behind what this client has seen, for example just after a
-        transaction. In that last case, the scan reads the affected keys again with `get`. If a node fails, the scan
-        continues on the next replica, after the last key received.
-
-        A complete scan reads each partition from a read quorum. If the replicas disagree about a key, it makes a strong
-        read of that key. A complete scan takes about twice the work.
-
-        A scan asks replicas of every partition. In a store with `hash_tags`, a prefix that contains a whole tag, such
-        as `"user:{42}:"`, reads only one partition. The same holds for `ls`, `count` and `delete_prefix`.
-
-        In a store with a `model`, the scan omits the keys of held locks. It recognizes those keys by their values, so a
-        scan with `values=False` includes them.
+        Example:
+            await kv.put_many({"user/ada": 1815, "user/bob": 1902, "user/cy": 1928}, w=2, raise_errors=True)
+            page = [item.key async for item in kv.scan("user/", limit=2, complete=True)]
+            print(page)  # prints: ['user/ada', 'user/bob']
+            async for item in kv.scan("user/", after=page[-1], complete=True):
+                print(item.key, item.value)  # prints: user/cy 1928
 
         Args:
             prefix: Return only keys that start with this prefix.
@@ -78,7 +67,7 @@ class PrefixCalls(BatchCalls[V]):
                 error: the scan logs a warning and continues on a quorum, or else on one replica.
             internal: Include "lock-tokens", the store's fencing token counter. Set this when you copy a store, so that
                 tokens keep increasing in the copy.
-            timeout: Seconds allowed for each page. None uses the store's default.
+            timeout: Seconds allowed for each page. None uses the store's timeout, which is 5 unless configured.
 
         Returns:
             An asynchronous iterator of items.
@@ -87,6 +76,26 @@ class PrefixCalls(BatchCalls[V]):
             InvalidRequest: An argument is invalid. Raised at once; all other errors are raised during iteration.
             QuorumUnreachable: `complete` is True and a partition has too few replicas.
             KvError: A page could not be read, for example because of `NotConnected` or `DeadlineExceeded`.
+
+        In a store with "strong" consistency, a scan is complete by default. In other stores it reads R replicas, as
+        `get` does, and reads a key again if those replicas disagree about it. A complete scan reads each partition from
+        a read quorum, and makes a strong read of each key about which the replicas disagree. That takes about twice the
+        work.
+
+        With R = 1, a scan reads each partition from one replica. A key that exists throughout the scan is returned if
+        that replica has it. A key that changes during the scan may be returned with its old value, with its new value,
+        or not at all.
+
+        A replica that was down lacks recent writes until it is repaired. A replica that crashed may not know the
+        outcome of its last writes. A replica may also lag behind what this client has seen, for example just after a
+        transaction. In that last case, the scan reads the affected keys again with `get`. If a node fails, the scan
+        continues on the next replica, after the last key received.
+
+        A scan asks replicas of every partition. In a store with `hash_tags`, a prefix that contains a whole tag, such
+        as `"user:{42}:"`, reads only one partition. The same holds for `ls`, `count` and `delete_prefix`.
+
+        In a store with a `model`, the scan omits the keys of held locks. It recognizes those keys by their values, so a
+        scan with `values=False` includes them.
         """
         listing = open_listing(self, prefix, complete, timeout, values=values, match=match, internal=internal)
         return listing.items(after, before, reverse=reverse, limit=limit)
@@ -115,7 +124,7 @@ class PrefixCalls(BatchCalls[V]):
             after: List only entries greater than this one. Pass the last `key` of a page to get the next page.
             limit: Maximum number of entries. None means no limit.
             complete: As for `scan`.
-            timeout: Seconds allowed for each page. None uses the store's default.
+            timeout: Seconds allowed for each page. None uses the store's timeout, which is 5 unless configured.
 
         Returns:
             An asynchronous iterator of `Entry` pairs.
@@ -139,15 +148,16 @@ class PrefixCalls(BatchCalls[V]):
     ) -> int:
         """Count the keys that start with `prefix`, without transferring values. More keys take more time.
 
-        The count is not a snapshot. It is exact if no key is created, deleted or expires during the call and the
-        replicas are up to date. Otherwise a key that changes or is out of date is counted once or not at all, as in a
-        `scan`. The count includes this client's transactions.
+        Example:
+            await kv.put_many({"job/1": "resize", "job/2": "email"}, w=2, raise_errors=True)
+            print(await kv.count("job/", complete=True))  # prints: 2
 
         Args:
             prefix: Count only keys that start with this prefix.
             match: Count only keys that match this pattern, as for `scan`. That is as slow as a scan without values.
             complete: As for `scan`. A count that reads several replicas is about as slow as such a scan.
-            timeout: Seconds allowed for each batch of keys. None uses the store's default.
+            timeout: Seconds allowed for each batch of keys. None uses the store's timeout, which is 5 unless
+                configured.
 
         Returns:
             The number of keys, without those that locks use internally.
@@ -155,6 +165,10 @@ class PrefixCalls(BatchCalls[V]):
         Raises:
             InvalidRequest: An argument is invalid.
             KvError: A partition could not be read, for example because of `NotConnected` or `QuorumUnreachable`.
+
+        The count is not a snapshot. It is exact if no key is created, deleted or expires during the call and the
+        replicas are up to date. Otherwise a key that changes or is out of date is counted once or not at all, as in a
+        `scan`. The count includes this client's transactions.
         """
         self._pool.check_loop()
         if match is not None:
@@ -206,10 +220,11 @@ class PrefixCalls(BatchCalls[V]):
             prefix: The prefix of the keys to delete. It is literal text, even if it has a `*`.
             match: Delete only keys that match this pattern as a whole, as for `scan`.
             everything: Must be True if `prefix` is empty, unless `match` starts with literal text.
-            consistency: The level of the deletes; None uses the store's default. Any level but "eventual" needs a
-                quorum to list the keys.
+            consistency: The level of the deletes; None uses the store's level, which is "eventual" unless configured.
+                Any level but "eventual" needs a quorum to list the keys.
             w: Number of replicas that must acknowledge each delete, or "any" for one durable copy on any node.
-            timeout: Seconds allowed for each page and for each key. None uses the store's default.
+            timeout: Seconds allowed for each page and for each key. None uses the store's timeout, which is 5 unless
+                configured.
 
         Returns:
             The number of keys that were found and deleted.

@@ -47,14 +47,15 @@ class TransactionCalls(KeyCalls[V]):
         timeout: Seconds | None = None,
         operation_id: str | OperationId | None = None,
     ) -> Item[V]:
-        """Atomically replace the value of `key` with `function(value)`.
+        """Atomically replace the value of `key` with `function(value)`, so that no concurrent update is lost.
 
-        This is a compare-and-swap loop: it reads the key strongly, calls `function`, writes the result if the key is
-        unchanged, and otherwise retries until the timeout. An exception from `function` propagates, and nothing is
+        The call reads the key strongly, calls `function`, and writes the result if the key is unchanged. If the key has
+        changed, the call starts again, until the timeout. An exception from `function` propagates, and nothing is
         changed.
 
-        Concurrent updates of one key in the same client are applied in order and batched into one write. Only the last
-        item of a batch has the key's current ETag.
+        Example:
+            item = await kv.update("cart:7", lambda cart: [*cart, "tea"], default=[])
+            print(item.value)  # prints: ['tea']
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
@@ -62,9 +63,9 @@ class TransactionCalls(KeyCalls[V]):
                 loop, so it must not block or have side effects.
             default: A copy of this is passed to `function` if the key does not exist.
             r: Number of replicas to read from, if more than the quorum.
-            ttl: Seconds until the new value expires, "never", or "keep" as for `put`. None uses the store's default,
-                not the old value's expiry.
-            timeout: Seconds until the call gives up. None uses the store's default.
+            ttl: Seconds until the new value expires, "never", or "keep" as for `put`. None uses the store's TTL,
+                which is "never" unless configured, so an update removes the old value's expiry.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
             operation_id: Idempotency key; a retry must pass the same function. To retry an update that raised
                 `OutcomeUnknown`, pass the id from that error. If the earlier update was applied, the call returns the
                 key's current item. Otherwise the call cancels the earlier update and runs it again. With such an id, or
@@ -78,10 +79,14 @@ class TransactionCalls(KeyCalls[V]):
             DeadlineExceeded: The update could not be applied in time, for example because of repeated conflicts.
             Overloaded: 16,384 updates of this key are already waiting in this client.
             InvalidRequest: An argument is invalid, or the result of `function` cannot be stored.
-            OutcomeUnknown: The update may or may not have been applied. If `operation_id` may have been used before,
-                this error also replaces an exception from `function`. The reason is that `function` may have been given
-                this update's own result.
+            OutcomeUnknown: The update may or may not have been applied.
             KvError: The write was not applied, for example because of `QuorumUnreachable` or `DeadlineExceeded`.
+
+        Concurrent updates of one key in the same client are applied in order and batched into one write. Only the last
+        item of a batch has the key's current ETag.
+
+        In a retry with an `operation_id` that may have been used before, `function` can be given the result of the
+        first attempt. If `function` raises an exception in such a retry, the call therefore raises `OutcomeUnknown`.
         """
         self._defaults.follow_settings()
         ttl_ms, keeps_ttl = self._defaults.put_ttl(ttl)
@@ -138,11 +143,13 @@ class TransactionCalls(KeyCalls[V]):
         operation_id: str | OperationId | None = None,
         lease: Lease | None = None,
     ) -> Item | dict[Any, Item | None] | None:
-        """Apply operations to one or more keys atomically, with strong consistency.
+        """Apply operations to one or more keys atomically, with strong consistency. Either all take effect, or none.
 
-        For example::
-
-            await kv.transact({"ada": Put(70, etag=ada.etag), "bob": Put(130), "old": Delete()})
+        Example:
+            ada = await kv.put("account/ada", 100, consistency="strong")
+            transfer = {"account/ada": kvclient.Put(70, etag=ada.etag), "account/bob": kvclient.Put(30, create=True)}
+            items = await kv.transact(transfer)  # raises EtagMismatch if a condition fails
+            print(items["account/bob"].value)  # prints: 30
 
         The operations are `Put`, `Delete`, `Check` and, in single-key transactions only, `Add`. The operations on one
         key run in order, each on the result of the previous one. A transaction has at most 4,096 operations. If it has
@@ -153,7 +160,7 @@ class TransactionCalls(KeyCalls[V]):
                 in another store. `store` is a name or a store object. A store object supplies its own model, merge
                 function and defaults.
             operations: One operation or a list of them, if `key` is a single key.
-            timeout: Seconds until the call gives up. None uses the store's default.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
             operation_id: Idempotency key, as for `put`. If a retry comes so late that the nodes no longer know the
                 versions, the returned items have no ETag.
             lease: A lease from `lock`. The transaction commits only while that lock is held. The lock's key counts as
@@ -190,14 +197,24 @@ class TransactionCalls(KeyCalls[V]):
     ) -> T:
         """Run `await function(tx)` as a serializable transaction, and return its result.
 
-        The transaction is optimistic. Its writes are committed atomically if nothing that it read has changed;
-        otherwise `function` runs again, until the timeout. An exception from `function` propagates, and nothing is
-        changed.
+        The function reads and writes keys through `tx`. Its writes are committed atomically if nothing that it read has
+        changed. Otherwise the function runs again, until the timeout. An exception from the function propagates, and
+        nothing is changed.
+
+        Example:
+            async def pay(tx):
+                ada = await tx.get("account/ada")
+                tx.put("account/ada", ada.value - 30)
+                tx.put("receipt/1", 30)
+                return ada.value - 30
+
+            await kv.put("account/ada", 100, consistency="strong")
+            print(await kv.atomically(pay))  # prints: 70
 
         Args:
             function: An async function that reads and writes through the `Transaction` passed to it. It may run several
                 times, so it must have no other side effects.
-            timeout: Seconds allowed for all runs together. None uses the store's default.
+            timeout: Seconds allowed for all runs together. None uses the store's timeout, which is 5 unless configured.
             lease: A lease from `lock`. The transaction commits only while that lock is held.
 
         Returns:
@@ -243,7 +260,7 @@ class TransactionCalls(KeyCalls[V]):
         Args:
             keys: The keys to read. A `(store, key)` tuple names a key in another store. `store` is a name or a store
                 object. A store object supplies its own model or merge function.
-            timeout: Seconds until the call gives up. None uses the store's default.
+            timeout: Seconds until the call gives up. None uses the store's timeout, which is 5 unless configured.
 
         Returns:
             For each key, its item, or None if the key does not exist.

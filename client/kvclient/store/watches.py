@@ -23,16 +23,20 @@ class WatchCalls(PrefixCalls[V]):
     ) -> AsyncIterator[Item[V] | None]:
         """Iterate over the states of `key`: first its current item, and then the latest item after each change.
 
-        Intermediate states may be skipped, but the latest is always delivered, and states never go back in time. The
-        one exception to this guarantee is an eventual write that reached only one replica, if that replica stays
-        unreachable for a long time.
+        A watch is no event log. It may skip intermediate states, but it delivers the latest one and never goes back in
+        time. It survives connection and node failures.
 
-        The watch polls one replica. If that replica misses a change, the watch detects the change within 30 s. The
-        watch survives connection and node failures.
+        Example:
+            await kv.put("job/7", "done", consistency="strong")  # usually another process does this later
+            async for item in kv.watch("job/7"):
+                if item is not None and item.value == "done":
+                    break
+            print(item.value)  # prints: done
 
         Args:
             key: The key, 1 to 1,024 bytes in UTF-8.
-            timeout: Seconds allowed for each strong read that the watch makes. None uses the store's default.
+            timeout: Seconds allowed for each strong read that the watch makes. None uses the store's timeout, which is
+                5 unless configured.
             wait_for_cluster: Keep waiting during an outage of any length, as `lock` does, and log a warning instead of
                 raising an error. Use this in a worker that must outlive outages.
 
@@ -43,6 +47,10 @@ class WatchCalls(PrefixCalls[V]):
             InvalidRequest: An argument is invalid.
             KvError: No quorum replied within `timeout`; raised during iteration. Iterate over the same object again to
                 continue without missing a change.
+
+        The watch polls one replica. If that replica misses a change, the watch detects the change within 30 s. The one
+        exception to these guarantees is an eventual write that reached only one replica, if that replica stays
+        unreachable for a long time.
         """
         timeout_s = self._defaults.timeout(timeout)
         name = self._defaults.row_name(key)
@@ -72,7 +80,8 @@ class WatchCalls(PrefixCalls[V]):
 
         Args:
             prefix: Watch the keys that start with this prefix. "" watches the whole store.
-            timeout: Seconds for which the watch retries a scan or read that fails. None uses the store's default.
+            timeout: Seconds for which the watch retries a scan or read that fails. None uses the store's timeout,
+                which is 5 unless configured.
             wait_for_cluster: Keep waiting during an outage of any length, as `lock` does, and log a warning instead of
                 raising an error. Use this in a worker that must outlive outages.
 

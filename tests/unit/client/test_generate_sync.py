@@ -22,7 +22,7 @@ def test_a_function_gets_the_signature_and_docstring_of_the_async_one() -> None:
         "def lock(self, key: str, *, ttl: Seconds | str, wait: Seconds | None = None, value: Any = None) -> Blocking"
         in source
     )
-    assert "`with kv.lock(" in source
+    assert "    with kv.lock(" in source
     assert "            ttl: Another description.\n            wait: Seconds to wait" in source
     assert "forward(key, ttl=ttl, wait=wait, value=1)" in source
 
