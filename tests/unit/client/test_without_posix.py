@@ -9,7 +9,8 @@ import pytest
 pytestmark = pytest.mark.slow
 
 WITHOUT_POSIX = """
-import asyncio, os, select, signal, socket, ssl, sys, time
+import asyncio, os, select, signal, socket, ssl, sys, sysconfig, time
+sysconfig.get_config_vars()  # it loads a module whose name depends on the platform
 sys.modules.update(dict.fromkeys(("fcntl", "grp", "pwd", "resource", "termios", "uvloop")))
 for module, names in {
     os: "fork register_at_fork getuid geteuid O_NONBLOCK O_CLOEXEC O_NOFOLLOW O_DIRECTORY",
