@@ -27,9 +27,8 @@ from kvclient.recording import Step
 from kvclient.wire.client_messages import ADD, CHECK_ABSENT, CHECK_ETAG, CHECK_NONE, DELETE, KEEP, PUT_KEEP_TTL
 from kvnode.testing.checker.operation import ANY_ETAG, KEEP_TTL, Function
 from kvnode.testing.history import callers
-from kvnode.testing.history.origins import ANY_TTL_MS
 from kvnode.testing.history.recorder import CRDTS, Pending, Recorder
-from kvnode.testing.history.records import Origin, Reason
+from kvnode.testing.history.records import ANY_TTL_MS, Origin, Reason
 from kvnode.testing.history.values import short_value
 
 Run = Callable[[], Awaitable[Any]]
@@ -185,6 +184,12 @@ class CallObserver:
     def transaction(self, lease: Lease | None, timeout_s: float) -> _Transaction:
         """Record an `atomically` or a `snapshot`."""
         return _Transaction(self.recorder, lease)
+
+
+class ObserverWrapper:
+    """An observer that sees each call first, and passes it on to the one that records it. The fault injector is one."""
+
+    inner: CallObserver
 
 
 class _Transaction:

@@ -10,8 +10,7 @@ from typing import Any, Final
 from kvclient import Store, sync
 from kvclient.lazy import LazyStore
 from kvnode.testing.history import callers
-from kvnode.testing.history.calls import CallObserver
-from kvnode.testing.history.injector import Injector
+from kvnode.testing.history.calls import CallObserver, ObserverWrapper
 from kvnode.testing.history.journal import Journal
 from kvnode.testing.history.log import Log, WorkerLog
 from kvnode.testing.history.recorder import SWITCHED, Recorder
@@ -79,7 +78,7 @@ def _here(log: Log) -> Log:
 def _attach_connected(store: Store, log: Log) -> None:
     context = store._context
     observer = context.hook.observer
-    if isinstance(observer, Injector):
+    if isinstance(observer, ObserverWrapper):
         observer = observer.inner
     if not isinstance(observer, CallObserver):
         context.hook.attach(CallObserver(Recorder(context, log)))

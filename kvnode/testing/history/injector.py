@@ -32,7 +32,7 @@ from kvnode.local.call_faults import CallFaults
 from kvnode.local.injections import Kind
 from kvnode.local.sites import Site, SiteCall
 from kvnode.testing.history import callers
-from kvnode.testing.history.calls import Arguments, CallObserver
+from kvnode.testing.history.calls import Arguments, CallObserver, ObserverWrapper
 from kvnode.testing.history.disturbance import Disturbance, unknown
 from kvnode.testing.history.log import Log
 from kvnode.testing.history.recorder import Recorder
@@ -116,7 +116,7 @@ def _inside(outer: _Outer) -> Iterator[None]:
             callers.inherited.reset(origin_token)
 
 
-class Injector:
+class Injector(ObserverWrapper):
     """The `kvclient.recording.Observer` of a client whose calls get faults."""
 
     disturbance = Disturbance

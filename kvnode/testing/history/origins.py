@@ -21,10 +21,8 @@ from kvnode.testing.checker.keyed import ABSENT, NEVER_NS, returned_ns, value_af
 from kvnode.testing.checker.operation import ANY_ETAG, KEEP_TTL, Operation, Value
 from kvnode.testing.checker.rules import Rule
 from kvnode.testing.history.merge import Call, Key
-from kvnode.testing.history.records import Reason
+from kvnode.testing.history.records import ANY_TTL_MS, Reason
 
-ANY_TTL_MS: Final = 1
-"""Stands for an unknown TTL. The checker allows an expiry at any time after a TTL."""
 EARLIER_VALUES_MAX: Final = 100
 """A key that shows more values before its first recorded write has a writer that is not recorded."""
 _EARLIER: Final = "before the recording"

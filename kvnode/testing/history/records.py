@@ -9,6 +9,9 @@ from msgspec import Struct
 from kvnode.testing.checker.keyed import NEVER_NS
 from kvnode.testing.checker.operation import Function, Mode, Status, Value
 
+ANY_TTL_MS: Final = 1
+"""Stands for an unknown TTL. The checker allows an expiry at any time after a TTL."""
+
 ReasonName = Literal[
     "listings",
     "watches",
