@@ -31,7 +31,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))  # `scripts` is import
 
 from kvnode.config.tables import STORAGE_ENGINES
 from kvnode.testing.checker.operation import describe
-from kvnode.testing.history import client_stats
+from kvnode.testing.history.reporting import client_stats
 from kvnode.tools.admin import output
 from kvnode.util import files
 from kvnode.util.sanitize import sanitize_line

@@ -12,7 +12,6 @@ MOVED = {
     "locks": "ops.locks.lock",
     "loop_end": "shutdown.loop_end",
     "merging": "crdt_store",
-    "net.routing": "net.routing_table",
     "ops.add": "ops.updates.add",
     "ops.all_replicas": "ops.listings.all_replicas",
     "ops.atomically": "ops.transactions.atomically",

@@ -22,11 +22,11 @@ from kvclient.item import Item, item_from_body
 from kvclient.lazy import LazyKv, LazySession, LazyStore, forward, lazy_client
 from kvclient.model import Model
 from kvclient.model_store import ModelStore
-from kvclient.net import credentials, url
-from kvclient.net.addresses import Seeds, parse_seeds
-from kvclient.net.credentials import Credentials, File
-from kvclient.net.outage import Outage
-from kvclient.net.pool import ConnectionPool
+from kvclient.net.addressing import credentials, url
+from kvclient.net.addressing.addresses import Seeds, parse_seeds
+from kvclient.net.addressing.credentials import Credentials, File
+from kvclient.net.routing.outage import Outage
+from kvclient.net.routing.pool import ConnectionPool
 from kvclient.operation_ids import SERIES_BYTES, OperationId
 from kvclient.ops.listings import scan as scans
 from kvclient.ops.listings.all_replicas import AllReplicas

@@ -20,7 +20,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 from kvclient import runtime, tasks
 from kvclient.errors import KvError, NotConnected
-from kvclient.net.outage import Outage
+from kvclient.net.routing.outage import Outage
 from kvclient.ops.watches.watch import report_outage
 from kvclient.shutdown import loop_end
 

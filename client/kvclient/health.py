@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from kvclient.consistency import plan_read, plan_write
-from kvclient.net.routing_table import Table
+from kvclient.net.routing.routing_table import Table
 from kvclient.options import Options, StoreSettings
 from kvclient.wire.status import DEGRADED_CAUSES
 

@@ -24,12 +24,12 @@ from kvclient.health import (
     serves_strong_calls,
 )
 from kvclient.item import item_content, item_expires_ms, item_from_body
-from kvclient.net.addresses import Address, parse_seeds
-from kvclient.net.pool import ConnectionPool
-from kvclient.net.replies import EXPIRED, UNSENT, ClientRequest, Reply
-from kvclient.net.routing_table import Table
-from kvclient.net.store_names import closest
-from kvclient.net.url import Url, from_environment, is_url, parse_url
+from kvclient.net.addressing.addresses import Address, parse_seeds
+from kvclient.net.addressing.store_names import closest
+from kvclient.net.addressing.url import Url, from_environment, is_url, parse_url
+from kvclient.net.connections.replies import EXPIRED, UNSENT, ClientRequest, Reply
+from kvclient.net.routing.pool import ConnectionPool
+from kvclient.net.routing.routing_table import Table
 from kvclient.operation_ids import BackdatedId
 from kvclient.ops.listings import folders
 from kvclient.ops.listings.all_replicas import AllReplicas

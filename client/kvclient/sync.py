@@ -34,7 +34,7 @@ from kvclient.guesses import GuessedMethods, created_by
 from kvclient.handle import Other, StoreHandle, store_name
 from kvclient.health import Health
 from kvclient.item import Item, V
-from kvclient.net.credentials import File
+from kvclient.net.addressing.credentials import File
 from kvclient.operation_ids import OperationId
 from kvclient.ops.listings.folders import Entry
 from kvclient.ops.listings.scan import next_chunk

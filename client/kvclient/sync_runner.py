@@ -30,8 +30,8 @@ from kvclient import runtime
 from kvclient.client import Connecting, Kv
 from kvclient.errors import ConfigError, DeadlineExceeded, InvalidRequest, KvError, NotConnected, OutcomeUnknown
 from kvclient.first_connection import CLOSED, FirstConnection, limit_s, wait_for_first_connection
-from kvclient.net import threads
-from kvclient.net.outage import Outage
+from kvclient.net.addressing import threads
+from kvclient.net.routing.outage import Outage
 from kvclient.shutdown.process_exit import parked_at_exit
 
 DEFAULT_WAIT_S: Final = 5.0

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from kvclient.errors import ConfigError
-from kvclient.net.files import parse_toml, read_text, resolve_path
+from kvclient.net.addressing.files import parse_toml, read_text, resolve_path
 from kvclient.wire.values import STORE_BYTES_MAX
 from kvnode.config.schema import (
     NAME,

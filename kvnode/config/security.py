@@ -13,7 +13,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from kvclient.errors import ConfigError
-from kvclient.net.files import resolve_path
+from kvclient.net.addressing.files import resolve_path
 from kvclient.wire.values import KEY_BYTES_MAX, STORE_BYTES_MAX
 from kvnode.config.schema import (
     NAME,

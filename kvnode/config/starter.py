@@ -6,7 +6,7 @@ import textwrap
 from collections.abc import Mapping
 from typing import Any
 
-from kvclient.net.files import OVERRIDABLE
+from kvclient.net.addressing.files import OVERRIDABLE
 from kvnode.config.cluster import Config, format_store
 from kvnode.config.descriptions import INTRODUCTION, Setting, describe, describe_edits
 from kvnode.config.schema import format_table, format_value, to_table

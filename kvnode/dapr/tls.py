@@ -20,8 +20,8 @@ import grpc
 from cryptography import x509
 
 from kvclient import ConfigError
-from kvclient.net.files import read_bytes
-from kvclient.net.tls import FIRST_BYTE, Channel, refuse_password
+from kvclient.net.addressing.files import read_bytes
+from kvclient.net.addressing.tls import FIRST_BYTE, Channel, refuse_password
 from kvnode.server.security import expiry
 from kvnode.server.security.diagnosis import pair_problem
 from kvnode.util import files

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from typing import Any, Final
 
-from kvnode.local import call_faults
-from kvnode.local.faults import Faults
+from kvnode.faults import call_faults
+from kvnode.faults.interface import Faults
 from kvnode.local.process_faults import ProcessFaults
 
 KINDS: Final = ("kill", "pause", "partition")

@@ -20,10 +20,10 @@ from pathlib import Path
 from kvclient.errors import ConfigError
 from kvnode import config as configuration
 from kvnode.config import Config
+from kvnode.faults.fault_log import FaultLog
+from kvnode.faults.interface import Faults
 from kvnode.local import daemon, plan, saved_config, statefile
 from kvnode.local.chaos import Chaos
-from kvnode.local.fault_log import FaultLog
-from kvnode.local.faults import Faults
 from kvnode.local.process_faults import ProcessFaults
 from kvnode.local.replication import Replication
 from kvnode.local.statefile import LocalError

@@ -12,8 +12,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from kvnode.config import Config
+from kvnode.faults.partition import Pair
 from kvnode.local import daemon, statefile
-from kvnode.local.partition import Pair
 from kvnode.server.process.process import FAULTS_VARIABLE
 from kvnode.util import files
 

@@ -21,7 +21,7 @@ from types import TracebackType
 from typing import Any
 
 from kvnode.config import Config
-from kvnode.local.partition import Pair
+from kvnode.faults.partition import Pair
 from kvnode.local.proxy import CLEAR, Condition, NetworkPath, Proxy
 from kvnode.local.statefile import LocalError
 from kvnode.util import files

@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+from kvnode.faults.fault_log import FaultLog
+from kvnode.faults.interface import Action, Faults
+from kvnode.faults.partition import Pair
 from kvnode.local import statefile
-from kvnode.local.fault_log import FaultLog
-from kvnode.local.faults import Action, Faults
-from kvnode.local.partition import Pair
 
 Request = Callable[..., dict[str, Any]]
 """Sends its keyword arguments to a supervisor, and returns the reply. Raises LocalError."""

@@ -24,8 +24,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, cast
 
-from kvclient.net.happy_eyeballs import connect_to_any
-from kvclient.net.resolver import resolve
+from kvclient.net.addressing.happy_eyeballs import connect_to_any
+from kvclient.net.addressing.resolver import resolve
 
 BUFFER_BYTES_MAX: Final = 4 << 20
 CONNECT_TIMEOUT_S: Final = 5.0

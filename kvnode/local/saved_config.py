@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from kvclient.errors import ConfigError
-from kvclient.net.files import parse_toml, read_text
+from kvclient.net.addressing.files import parse_toml, read_text
 from kvnode import config as configuration
 from kvnode.config import Config, NodeConfig, StoreConfig
 from kvnode.local.statefile import CONFIG_FILE, LOCK_FILE, STATE_FILE

@@ -25,7 +25,7 @@ from typing import Any
 import msgspec
 
 from kvclient.internal import runtime
-from kvclient.net.files import read_json
+from kvclient.net.addressing.files import read_json
 from kvnode.config.cluster import parent_hint
 from kvnode.local.overrides import Overrides
 from kvnode.util import files, shell

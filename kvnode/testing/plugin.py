@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from kvclient.net import credentials
+from kvclient.net.addressing import credentials
 from kvnode.config import Config, local
-from kvnode.local.faults import Faults
+from kvnode.faults.interface import Faults
 from kvnode.testing.real import Cluster, Processes, RealFaults
 from kvnode.testing.simulated import Simulator
 from kvnode.util.system import NODE_PLATFORMS

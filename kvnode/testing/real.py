@@ -18,10 +18,10 @@ from weakref import WeakValueDictionary
 
 import kvclient
 from kvnode.config import Config
+from kvnode.faults.fault_log import FaultLog
+from kvnode.faults.interface import Faults
 from kvnode.local import daemon, plan, statefile
 from kvnode.local.chaos import Chaos
-from kvnode.local.fault_log import FaultLog
-from kvnode.local.faults import Faults
 from kvnode.local.process_faults import ProcessFaults, running_nodes
 from kvnode.server.process import writers
 from kvnode.testing.simulated import SimulatedFaults

@@ -15,11 +15,11 @@ from itertools import permutations
 from typing import Any
 
 from kvnode.config import Config
-from kvnode.local import call_faults
+from kvnode.faults import call_faults
+from kvnode.faults.fault_log import FaultLog
+from kvnode.faults.interface import Action, Faults
+from kvnode.faults.partition import Pair, describe
 from kvnode.local.chaos import CALLS, Inject, chosen_kinds, draw_s, partitioning, schedule
-from kvnode.local.fault_log import FaultLog
-from kvnode.local.faults import Action, Faults
-from kvnode.local.partition import Pair, describe
 from kvnode.testing.simulation.world import MAIN, SimHost, SimWorld
 
 PARTITIONS_A_NODE = 4

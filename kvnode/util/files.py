@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import IO
 
 from kvclient.errors import ConfigError
-from kvclient.net.files import read_bytes
+from kvclient.net.addressing.files import read_bytes
 
 UMASK = 0o077
 _ROOT = 0

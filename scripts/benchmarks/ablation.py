@@ -83,7 +83,7 @@ CASES = {
         _lose_packets,
         lambda kv, key: kv.get(key, consistency="strong"),
     ),
-    "ejection": Case("kvclient.net.hedging.Outlier.strike", _delay_replies, lambda kv, key: kv.get(key)),
+    "ejection": Case("kvclient.net.connections.hedging.Outlier.strike", _delay_replies, lambda kv, key: kv.get(key)),
 }
 OPTIONS = options(
     mechanisms=some_of(CASES), seconds=number(10.0, "duration of the fault", 0.5), seeds=number(3, "number of seeds")

@@ -18,8 +18,8 @@ from typing import TypeVar
 import msgpack  # type: ignore[import-untyped]
 
 import kvclient.sync
-from kvclient.net.router import Router
-from kvclient.net.routing_table import Table
+from kvclient.net.routing.router import Router
+from kvclient.net.routing.routing_table import Table
 from kvnode import config as configuration
 from kvnode.server.cluster.view import View, table_for_clients
 from kvnode.tools.admin import output

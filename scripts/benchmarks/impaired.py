@@ -25,7 +25,7 @@ import psutil  # type: ignore[import-untyped]
 import uvloop
 
 import kvclient
-from kvclient.net.addresses import Address
+from kvclient.net.addressing.addresses import Address
 from kvnode import config as configuration
 from kvnode.local import daemon, plan
 from kvnode.local.fault_cluster import FAULTS, FaultCluster

@@ -26,7 +26,7 @@ from typing import Any, cast
 
 import uvloop
 
-from kvclient.net.routing_table import Table
+from kvclient.net.routing.routing_table import Table
 from kvclient.wire.frames import Decoder, encode
 from kvnode.server import messages as m
 from scripts.benchmarks import bursts

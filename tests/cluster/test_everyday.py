@@ -75,7 +75,7 @@ def test_listing_a_strong_store_without_a_quorum_warns(
     with kvclient.sync.connect(url) as kv:
         kv.store("listed").put("only", 1)
     monkeypatch.setattr("kvclient.ops.listings.scan_reader.read_quorum", lambda *_: 4)
-    monkeypatch.setattr("kvclient.net.routing_table.Table.remaining", lambda *_: 4)
+    monkeypatch.setattr("kvclient.net.routing.routing_table.Table.remaining", lambda *_: 4)
     monkeypatch.setenv("KVNODE_URL", f"{url}{'&' if '?' in url else '?'}consistency=strong")
     line = f"{command} --store listed --timeout 2"
     default, eventual = run(line), run(f"{line} --no-complete")

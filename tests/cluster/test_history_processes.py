@@ -71,7 +71,8 @@ def test_the_race_of_forked_workers_is_reported_with_its_lines(url):
 
 def test_a_killed_process_leaves_its_call_with_an_unknown_outcome(url):
     # The process dies when the reply has arrived, but before the recorder learns of it.
-    die = "import os, kvnode.testing.history.recorder as r\nr.Pending.end = lambda *_, **__: os.kill(os.getpid(), 9)"
+    die = "import os, kvnode.testing.history.recording.recorder as r\n"
+    die += "r.Pending.end = lambda *_, **__: os.kill(os.getpid(), 9)"
     with kvnode.History() as history, kvclient.sync.connect(url) as kv:
         kv.put("orders", 1)
         assert python(url, f"{die}\nkv.incr('orders')").returncode == -9

@@ -85,7 +85,7 @@ def test_a_compiled_build_beside_the_client_loads_its_recorder_but_no_node(
     for wheel in wheels.values():
         wheel.extractall(tmp_path)
     (tmp_path / "kvnode/_client/kvclient/compiled.so").touch()
-    assert python_with(tmp_path, "import kvclient, kvnode.testing.history.connections").stderr == ""
+    assert python_with(tmp_path, "import kvclient, kvnode.testing.history.recording.connections").stderr == ""
     assert "import kvnode before" in python_with(tmp_path, "import kvclient, kvnode; kvnode.LocalCluster").stderr
 
 

@@ -76,7 +76,7 @@ def test_the_fault_script_and_every_example_use_only_promised_names():
     [
         ("from kvnode.local import plan as p\np.free_ports(1)", "kvnode.local.plan.free_ports"),
         ("import kvclient\nkvclient.wire", "kvclient.wire"),
-        ("from kvclient.net.routing_table import Table", "kvclient.net.routing_table.Table"),
+        ("from kvclient.net.routing.routing_table import Table", "kvclient.net.routing.routing_table.Table"),
         ("BACKEND = 'kvclient.integrations._common.X'", "kvclient.integrations._common.X"),
     ],
 )

@@ -23,7 +23,7 @@ from support.real_clusters import RealCluster, run_cluster
 
 import kvclient
 import kvclient.sync
-from kvclient.net.tls import make_context
+from kvclient.net.addressing.tls import make_context
 from kvclient.wire import codes
 from kvclient.wire.frames import Decoder, encode
 from kvclient.wire.lock_keys import queue_key

@@ -19,7 +19,7 @@ import pytest
 from support.real_clusters import kvnode
 
 import kvclient.sync
-from kvclient.net.connection import NodeConnection
+from kvclient.net.connections.connection import NodeConnection
 from kvclient.wire import client_messages as m
 from kvclient.wire.values import NO_VERSION
 from kvclient.wire.write_flags import CONVERTIBLE, stamp_replaceable

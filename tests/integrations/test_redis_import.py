@@ -26,7 +26,7 @@ from support.real_clusters import RealCluster, kvnode, run_cluster
 
 import kvclient.sync
 from kvclient.errors import ConfigError, InvalidRequest
-from kvclient.net.addresses import parse_seeds
+from kvclient.net.addressing.addresses import parse_seeds
 from kvclient.ops.listings.glob import Glob
 from kvnode import config
 from kvnode.server.security import certificates

@@ -10,8 +10,8 @@ from simulation.small import CONFIG, inside, run, serving
 from support import simulated_backups
 
 import kvclient
-from kvclient.net.cluster_identity import ClusterIdentity
-from kvclient.net.pool import WARM_UP_S
+from kvclient.net.connections.cluster_identity import ClusterIdentity
+from kvclient.net.routing.pool import WARM_UP_S
 from kvnode.config import StoreConfig, local, store_tables
 from kvnode.core.membership import pack_ring
 from kvnode.dapr import configuration

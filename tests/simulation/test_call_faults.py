@@ -14,8 +14,8 @@ import kvnode
 from kvclient import DeadlineExceeded, KvError, OutcomeUnknown, Put
 from kvclient.call_kinds import CALLS, Access, CallKind, Quorum, Shape
 from kvnode.config import local
-from kvnode.local import call_faults
-from kvnode.local.fault_log import FaultLog
+from kvnode.faults import call_faults
+from kvnode.faults.fault_log import FaultLog
 from kvnode.testing.simulated import Simulator
 from kvnode.util import current_request
 

@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 import kvclient
-from kvclient.net.connection import BULK_BYTES
+from kvclient.net.connections.connection import BULK_BYTES
 from kvclient.ops.requests import connection_checks
 from kvclient.testing import Simulator
 from kvnode.config import local

@@ -14,7 +14,7 @@ from kvclient.call_kinds import CALLS
 from kvnode.config import local
 from kvnode.testing.checker.check import check_history
 from kvnode.testing.checker.ordering import Ordering, Verdict
-from kvnode.testing.history.calls import ONE_KEY, OTHERS
+from kvnode.testing.history.recording.calls import ONE_KEY, OTHERS
 from kvnode.testing.simulated import Simulator
 
 
@@ -36,7 +36,9 @@ async def count_to_ten(sim, kv, other, history):
 
 def test_every_call_of_a_store_is_recorded_or_counted():
     through_the_hook = {"get_many", "put_many", "delete_many", "lock", "atomically", "snapshot", "get_or_compute"}
-    assert set(CALLS) - {"explain"} == {*ONE_KEY, *OTHERS, *through_the_hook}, "edit kvnode/testing/history/calls.py"
+    assert set(CALLS) - {"explain"} == {*ONE_KEY, *OTHERS, *through_the_hook}, (
+        "edit kvnode/testing/history/recording/calls.py"
+    )
 
 
 def test_earlier_and_later_handles_sessions_batches_and_lazy_clients_are_recorded():
@@ -105,7 +107,7 @@ def test_a_counter_that_repeats_its_values_needs_no_extra_budget(monkeypatch):
     async def program(sim, kv, other, history):
         await asyncio.gather(*(work(kv) for _ in range(4)))
 
-    monkeypatch.setattr("kvnode.testing.history.check.check_history", partial(check_history, steps_max=0))
+    monkeypatch.setattr("kvnode.testing.history.checking.check.check_history", partial(check_history, steps_max=0))
     report_of(program).assert_passed()
 
 
@@ -279,7 +281,7 @@ def test_a_busy_key_is_checked_in_segments(monkeypatch, writes):
     async def program(sim, kv, other, history):
         await asyncio.gather(*(work(kv) for _ in range(3)))
 
-    monkeypatch.setattr("kvnode.testing.history.check.KEY_CALLS_MAX", 20)
+    monkeypatch.setattr("kvnode.testing.history.checking.check.KEY_CALLS_MAX", 20)
     report_of(program).assert_passed()
 
 
@@ -293,7 +295,7 @@ def test_a_value_keeps_its_ttl_across_cuts(monkeypatch, ttl, verdict):
         await other.delete("a")
         await kv.get("a", consistency="strong")
 
-    monkeypatch.setattr("kvnode.testing.history.check.KEY_CALLS_MAX", 10)
+    monkeypatch.setattr("kvnode.testing.history.checking.check.KEY_CALLS_MAX", 10)
     assert report_of(program).verdict == verdict
 
 
@@ -303,7 +305,7 @@ def test_no_cut_hides_an_extra_increment(monkeypatch, at):
         for number in range(25):
             await (other if number == at else kv).incr("n")
 
-    monkeypatch.setattr("kvnode.testing.history.check.KEY_CALLS_MAX", 10)
+    monkeypatch.setattr("kvnode.testing.history.checking.check.KEY_CALLS_MAX", 10)
     assert report_of(program).verdict == "unknown"
 
 

@@ -14,8 +14,8 @@ import kvnode
 from kvclient.wire.integers import operand_pack
 from kvnode.config import local
 from kvnode.testing.checker.ordering import Ordering
-from kvnode.testing.history import callers
-from kvnode.testing.history.records import Origin
+from kvnode.testing.history.recording import callers
+from kvnode.testing.history.recording.records import Origin
 from kvnode.testing.simulated import Simulator
 
 

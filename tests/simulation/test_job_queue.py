@@ -12,7 +12,7 @@ import pytest
 from support.real_clusters import ROOT
 
 import kvclient
-from kvclient.net.connection import NodeConnection
+from kvclient.net.connections.connection import NodeConnection
 from kvclient.testing import Simulator
 from kvnode.config import local
 

@@ -15,7 +15,7 @@ from support import simulated_backups
 from support.fixed_schedules import Case, both_ways, claim
 
 from kvclient import Delete, Put
-from kvclient.net.connection import NodeConnection
+from kvclient.net.connections.connection import NodeConnection
 from kvclient.wire.bitmaps import to_bitmap
 from kvclient.wire.client_messages import RangeScan
 from kvclient.wire.values import NO_BALLOT, TOMBSTONE, body_pack

@@ -14,7 +14,7 @@ import pytest
 
 import kvclient
 from kvclient import runtime
-from kvclient.net.connection import NodeConnection
+from kvclient.net.connections.connection import NodeConnection
 from kvclient.ops.listings import scan_reader
 from kvclient.ops.locks import lock_queue
 from kvclient.wire.lock_keys import is_queue_key

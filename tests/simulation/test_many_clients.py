@@ -11,8 +11,8 @@ import pytest
 from simulation.small import CONFIG, inside, serving
 
 import kvclient
-from kvclient.net.connection import BULK_BYTES
-from kvclient.net.liveness import TICK_S
+from kvclient.net.connections.connection import BULK_BYTES
+from kvclient.net.connections.liveness import TICK_S
 from scripts.harness.simulator.mutants import many_clients as mutants
 
 LIMIT = 8

@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 
 import kvclient
-from kvclient.net.hedge_timer import HedgeTimer
-from kvclient.net.hedging import BUDGET_MAX, BUDGET_SHARE
+from kvclient.net.connections.hedge_timer import HedgeTimer
+from kvclient.net.connections.hedging import BUDGET_MAX, BUDGET_SHARE
 from kvclient.ops.listings import delete_listing
 from kvclient.testing import Simulator
 from kvnode.config import local

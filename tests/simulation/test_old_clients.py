@@ -22,9 +22,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.patches]
 @pytest.fixture
 def as_release_0_8(monkeypatch) -> None:
     """Make the clients send what those of 0.8 send."""
-    hello = kvclient.net.connection.hello
+    hello = kvclient.net.connections.connection.hello
     monkeypatch.setattr(
-        "kvclient.net.connection.hello", lambda name, fields: hello(name, {**fields, "version": m.MIN_VERSION_OFFERS})
+        "kvclient.net.connections.connection.hello",
+        lambda name, fields: hello(name, {**fields, "version": m.MIN_VERSION_OFFERS}),
     )
     monkeypatch.setattr("kvclient.ops.requests.call.CONVERTIBLE", NOT_CONVERTIBLE)
     monkeypatch.setattr("kvclient.crdt_store.CONVERTIBLE", NOT_CONVERTIBLE)

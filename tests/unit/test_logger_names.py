@@ -31,3 +31,10 @@ def test_the_released_loggers_exist_and_none_is_named_after_its_module():
 @pytest.mark.parametrize("path", ["late_release", "ops.keep_alive", "ops.lock", "ops.retry", "ops.scan", "ops.watch"])
 def test_a_moved_module_of_the_client_logs_under_its_released_path(path):
     assert import_module(f"kvclient.{path}")._log.name == f"kvclient.{path}"
+
+
+@pytest.mark.parametrize(
+    ("folder", "module"), [("addressing", "store_names"), ("routing", "pool"), ("routing", "zone_router")]
+)
+def test_a_logger_of_the_clients_network_layer_is_named_without_its_folder(folder, module):
+    assert import_module(f"kvclient.net.{folder}.{module}")._log.name == f"kvclient.net.{module}"

@@ -14,7 +14,7 @@ from kvclient.client import CONNECT_TIMEOUT_S_MAX
 from kvclient.errors import InvalidRequest, KvError
 from kvclient.integrations._workers import to_thread
 from kvclient.item import Item
-from kvclient.net.url import DEFAULT_ADDRESS, FORM, from_environment, is_url, parse_url
+from kvclient.net.addressing.url import DEFAULT_ADDRESS, FORM, from_environment, is_url, parse_url
 from kvclient.options import Ttl
 from kvclient.wire.lock_keys import is_queue_key
 from kvclient.wire.values import TTL_MS_MAX

@@ -16,7 +16,7 @@ from typing import Final
 import kvclient
 from kvclient.integrations._common import CLIENTS_MAX, is_outage
 from kvclient.item import Item
-from kvclient.net import threads
+from kvclient.net.addressing import threads
 from kvclient.shutdown.process_exit import parked_at_exit
 
 WATCHES_MAX: Final = 256

@@ -23,7 +23,7 @@ from kvclient.errors import InvalidRequest, KvError
 from kvclient.integrations._chord import UNREADABLE, Chord, Outcome
 from kvclient.integrations._common import TIMEOUT_S, connect, fit_key, is_outage, read_many, resolve, to_seconds, to_ttl
 from kvclient.integrations._watches import Watches
-from kvclient.net.url import is_url, parse_url
+from kvclient.net.addressing.url import is_url, parse_url
 
 TRANSPORT_OPTIONS: Final = ("global_keyprefix", "result_chord_ordered", "retry_policy")
 EXPIRY_SETTINGS: Final = ("result_expires", "result_failure_expires", "result_chord_expires")

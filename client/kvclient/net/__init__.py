@@ -1,1 +1,1 @@
-"""Connections to the nodes: addresses, TLS, credentials, the connection pool and routing."""
+"""The way to the nodes: `routing` chooses one of the `connections`, and `addressing` says where each of them leads."""

@@ -16,7 +16,7 @@ from weakref import WeakMethod, ref
 
 from kvclient import runtime, tasks
 from kvclient.item import Item, item_content
-from kvclient.net.pool import ConnectionPool, Destination
+from kvclient.net.routing.pool import ConnectionPool, Destination
 
 UNCONFIRMED_MAX: Final = 32
 """More than the number of renewals that can fail in a row before a key expires."""

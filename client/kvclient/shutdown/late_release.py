@@ -11,8 +11,8 @@ from typing import Final
 from kvclient import runtime
 from kvclient.client import DEFAULT_STORE, Kv
 from kvclient.errors import EtagMismatch, KvError
-from kvclient.net.credentials import with_field
-from kvclient.net.pool import ConnectionPool, Destination
+from kvclient.net.addressing.credentials import with_field
+from kvclient.net.routing.pool import ConnectionPool, Destination
 from kvclient.options import Options
 from kvclient.shutdown import held_keys
 from kvclient.shutdown.held_keys import HeldKey

@@ -24,7 +24,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple
 
 from kvclient import runtime
-from kvclient.net import threads
+from kvclient.net.addressing import threads
 from kvclient.shutdown import late_release, loop_end
 
 PARK_S: Final = 1.0

@@ -24,8 +24,8 @@ from kvclient.consistency import (
 )
 from kvclient.errors import InvalidRequest
 from kvclient.item import Item
-from kvclient.net.connection import BULK_BYTES, BYTES_PER_S_MIN
-from kvclient.net.routing_table import Table
+from kvclient.net.connections.connection import BULK_BYTES, BYTES_PER_S_MIN
+from kvclient.net.routing.routing_table import Table
 from kvclient.ops.requests.call import Call, EventualWrite, Read, StrongKeyWrite
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.mutation import Mutation

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvclient.item import Item, V
-from kvclient.net.replies import UNSENT
+from kvclient.net.connections.replies import UNSENT
 from kvclient.operation_ids import OperationId
 from kvclient.ops.requests import results, strong_write
 from kvclient.ops.requests.dispatch import run_call

@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from kvclient import ConfigError
-from kvclient.net.files import read_json
+from kvclient.net.addressing.files import read_json
 from kvnode.dapr import options
 from kvnode.dapr.errors import Call, StateError
 from kvnode.dapr.field_names import TTL_NAME

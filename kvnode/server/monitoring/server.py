@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, cast
 
-from kvclient.net.tls import FIRST_BYTE, Channel
+from kvclient.net.addressing.tls import FIRST_BYTE, Channel
 from kvnode.server.net.listener import AddressError
 
 CONNECTIONS_MAX: Final = 16

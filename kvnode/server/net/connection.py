@@ -26,7 +26,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, cast
 
-from kvclient.net.tls import TlsError
+from kvclient.net.addressing.tls import TlsError
 from kvclient.wire import codes
 from kvclient.wire.client_messages import MIN_VERSION_ANY_STORED_SIZE
 from kvclient.wire.frames import (

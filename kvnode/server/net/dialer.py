@@ -31,8 +31,8 @@ from functools import partial
 from statistics import median
 from typing import Any, Final, NamedTuple
 
-from kvclient.net.happy_eyeballs import connect_to_any
-from kvclient.net.resolver import ResolveError, resolve
+from kvclient.net.addressing.happy_eyeballs import connect_to_any
+from kvclient.net.addressing.resolver import ResolveError, resolve
 from kvclient.wire import codes
 from kvnode.config import Limits
 from kvnode.server.messages import WELCOME_FIELDS, HeartbeatReply, Hello, Message, MessageError, Ping, Pong

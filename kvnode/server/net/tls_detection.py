@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, cast
 
-from kvclient.net.tls import FIRST_BYTE, Channel
+from kvclient.net.addressing.tls import FIRST_BYTE, Channel
 from kvnode.server.net.connection import SocketLink
 
 HANDSHAKES_PER_ITERATION: Final = 4

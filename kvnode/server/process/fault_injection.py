@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Literal, cast, get_args
 
 from kvclient.errors import ConfigError
-from kvclient.net.files import read_json
+from kvclient.net.addressing.files import read_json
 from kvnode.server.runtime import RealClock
 from kvnode.server.storage.database import Database
 from kvnode.server.storage.disk import DiskEngine

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from kvclient.errors import ConfigError
-from kvclient.net.files import read_json
+from kvclient.net.addressing.files import read_json
 from kvclient.wire.status import LocationStatus, NodeStatus
 from kvnode import __version__, is_compiled
 from kvnode.config import METRICS_VARIABLE, Config, is_loopback

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
 from typing import Any
 
-from kvclient.net.tls import certificate_uri, make_uri
+from kvclient.net.addressing.tls import certificate_uri, make_uri
 from kvclient.wire.codes import DENIED
 from kvnode.config import Config
 from kvnode.core.acl import User, make_user

@@ -1,9 +1,9 @@
 """Issue the cluster's certificates, and renew them before they expire (S2, S3).
 
 Anyone who holds `ca.key` can impersonate any node or user. A certificate identifies its holder by a URI
-(`kvclient.net.tls.make_uri`). Node certificates are valid for both server and client authentication, and user
-certificates only for client authentication, so a user cannot impersonate a node's server. Server certificates also list
-their host names, for curl, browsers and other clients that do not check the URI.
+(`kvclient.net.addressing.tls.make_uri`). Node certificates are valid for both server and client authentication, and
+user certificates only for client authentication, so a user cannot impersonate a node's server. Server certificates also
+list their host names, for curl, browsers and other clients that do not check the URI.
 
 Keys and certificates that the operator supplied are never replaced (see `provenance`).
 
@@ -31,8 +31,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvclient.errors import ConfigError
-from kvclient.net.files import read_bytes
-from kvclient.net.tls import make_uri
+from kvclient.net.addressing.files import read_bytes
+from kvclient.net.addressing.tls import make_uri
 from kvnode.config import GATEWAY_SERVER, Config
 from kvnode.config.schema import first_duplicate
 from kvnode.server.security import diagnosis, expiry, provenance

@@ -17,8 +17,8 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvclient.errors import ConfigError
-from kvclient.net.files import read_bytes
-from kvclient.net.tls import Channel, certificate_uri, make_context, make_uri
+from kvclient.net.addressing.files import read_bytes
+from kvclient.net.addressing.tls import Channel, certificate_uri, make_context, make_uri
 from kvnode.config import Config
 from kvnode.server.net.connection import SocketLink
 from kvnode.server.net.tls_detection import HandshakeLimiter, TlsDetector

@@ -15,7 +15,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from kvclient.net.files import read_bytes
+from kvclient.net.addressing.files import read_bytes
 from kvnode.server.security.provenance import is_generated, is_key_of, read_certificates
 
 

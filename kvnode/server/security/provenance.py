@@ -20,7 +20,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 
 from kvclient.errors import ConfigError
-from kvclient.net.files import read_bytes
+from kvclient.net.addressing.files import read_bytes
 from kvnode.util import files
 
 CA_PREFIX: Final = "kvnode CA "

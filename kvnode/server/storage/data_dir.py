@@ -32,7 +32,7 @@ from typing import IO, Any
 
 from crc32c import crc32c
 
-from kvclient.net.files import read_json
+from kvclient.net.addressing.files import read_json
 from kvnode.server.storage import backends, sectors
 from kvnode.server.storage.database import Backend, LastRun
 from kvnode.server.storage.errors import REPLACE_NODE_ADVICE, DamagedRow, StorageError

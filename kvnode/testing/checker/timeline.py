@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from kvnode.local.fault_log import Fault
+from kvnode.faults.fault_log import Fault
 from kvnode.testing.checker.keyed import NEVER_NS, returned_ns
 from kvnode.testing.checker.operation import RETURNS_VALUE, Operation, describe
 from kvnode.testing.checker.report import CheckerResult, Finding, Report

@@ -8,12 +8,12 @@ from collections.abc import Iterable
 from typing import Self, TypeVar
 
 from kvclient import recording
-from kvnode.local import fault_log
-from kvnode.testing.history import connections
-from kvnode.testing.history.check import check
-from kvnode.testing.history.log import Log
-from kvnode.testing.history.merge import Recording, merged
-from kvnode.testing.history.records import Reason
+from kvnode.faults import fault_log
+from kvnode.testing.history.checking.check import check
+from kvnode.testing.history.recording import connections
+from kvnode.testing.history.recording.log import Log
+from kvnode.testing.history.recording.merge import Recording, merged
+from kvnode.testing.history.recording.records import Reason
 from kvnode.testing.history.report import HistoryReport
 from kvnode.util.system import NODE_PLATFORMS
 

@@ -10,14 +10,15 @@ from functools import partial
 from textwrap import fill
 from typing import Any, Final, Literal
 
-from kvnode.local.injections import Untested
+from kvnode.faults.injections import Untested
 from kvnode.testing.checker import timeline
 from kvnode.testing.checker.timeline import escape
-from kvnode.testing.history import costs, injection_report, page
-from kvnode.testing.history.check import Results
-from kvnode.testing.history.findings import Finding, grouped
-from kvnode.testing.history.records import REASON_NAMES
-from kvnode.testing.history.wording import counted, repeats
+from kvnode.testing.history.checking import costs
+from kvnode.testing.history.checking.check import Results
+from kvnode.testing.history.checking.findings import Finding, grouped
+from kvnode.testing.history.checking.wording import counted, repeats
+from kvnode.testing.history.recording.records import REASON_NAMES
+from kvnode.testing.history.reporting import injection_report, page
 from kvnode.util.sanitize import sanitize
 
 PRINTED_MAX: Final = 10

@@ -77,7 +77,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     """The event loop that runs all simulated processes on virtual time."""
 
     connects_by_name = True
-    """Makes `kvclient.net.resolver` skip its lookups, because the simulated network addresses hosts by name."""
+    """Makes the client's `resolver` skip its lookups, because the simulated network addresses hosts by name."""
 
     def __init__(self, rng: random.Random, *, fifo: bool = False) -> None:
         self.fifo = fifo

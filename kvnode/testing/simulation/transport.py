@@ -21,7 +21,7 @@ from typing import Any, cast
 
 from xxhash import xxh3_64_intdigest
 
-from kvclient.net.tls import make_uri
+from kvclient.net.addressing.tls import make_uri
 from kvnode.testing.simulation.loop import SimLoop
 from kvnode.testing.simulation.processes import SimHandle, SimProcess
 

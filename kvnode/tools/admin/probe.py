@@ -15,10 +15,10 @@ from typing import Any, NamedTuple, cast
 
 from kvclient import AccessDenied
 from kvclient.internal import Table
-from kvclient.net import credentials
-from kvclient.net.happy_eyeballs import connect_to_any, race
-from kvclient.net.resolver import ResolveError, resolve
-from kvclient.net.tls import certificate_uri, describe_error
+from kvclient.net.addressing import credentials
+from kvclient.net.addressing.happy_eyeballs import connect_to_any, race
+from kvclient.net.addressing.resolver import ResolveError, resolve
+from kvclient.net.addressing.tls import certificate_uri, describe_error
 from kvclient.wire import client_messages as m
 from kvclient.wire import codes
 from kvclient.wire.frames import Decoder, FrameError, encode

@@ -20,8 +20,8 @@ from typing import Any
 
 from kvclient import ConfigError, InvalidRequest
 from kvclient.internal import Address, Url, from_environment, is_url, parse_seeds, parse_url
-from kvclient.net import credentials
-from kvclient.net.credentials import VARIABLES
+from kvclient.net.addressing import credentials
+from kvclient.net.addressing.credentials import VARIABLES
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.config.cluster import canonical_address, parent_hint

@@ -28,7 +28,7 @@ import msgspec
 from kvclient import InvalidRequest, Item, RawJson
 from kvclient.content import NESTING_MAX, checked_json, raw_json_at
 from kvclient.internal import item_content, item_expires_ms
-from kvclient.net.files import marked_encoding
+from kvclient.net.addressing.files import marked_encoding
 from kvclient.wire.values import TAG_JSON
 from kvnode.tools.admin.output import as_json
 

@@ -16,17 +16,17 @@ from typing import Final, NamedTuple
 
 import kvclient
 from kvclient.internal import each
-from kvclient.net import credentials
+from kvclient.net.addressing import credentials
 from kvnode import __version__
-from kvnode.local import call_faults
+from kvnode.faults import call_faults
+from kvnode.faults.fault_log import FaultLog
+from kvnode.faults.injections import Injection, Untested, last_faults
 from kvnode.local.chaos import CALLS
 from kvnode.local.embedded import LocalCluster
-from kvnode.local.fault_log import FaultLog
-from kvnode.local.injections import Injection, Untested, last_faults
 from kvnode.local.statefile import LocalError
 from kvnode.testing.history.history import History
-from kvnode.testing.history.journal import Journal
-from kvnode.testing.history.records import Entry
+from kvnode.testing.history.recording.journal import Journal
+from kvnode.testing.history.recording.records import Entry
 from kvnode.testing.history.report import HistoryReport
 from kvnode.tools.chaos import gateway
 from kvnode.tools.chaos.program import POLL_S, Program

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-from kvnode.local.fault_log import FaultLog
+from kvnode.faults.fault_log import FaultLog
 
 
 class Ticker:

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from kvnode.local.fault_log import FaultLog
-from kvnode.testing.history.journal import Journal
-from kvnode.testing.history.records import Entry
+from kvnode.faults.fault_log import FaultLog
+from kvnode.testing.history.recording.journal import Journal
+from kvnode.testing.history.recording.records import Entry
 
 OVERTIME_S: Final = 60.0
 STEP_S: Final = 0.5

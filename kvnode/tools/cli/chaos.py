@@ -179,7 +179,7 @@ def chaos(
     A sweep exits with 9 for an unclear run, a failure without any fault, or no injected fault.
     """
     from kvnode.local.embedded import LocalCluster
-    from kvnode.testing.history.records import REASON_NAMES
+    from kvnode.testing.history.recording.records import REASON_NAMES
     from kvnode.tools.admin.watchdog import restore_locale
     from kvnode.tools.chaos import run
 
@@ -239,7 +239,7 @@ def chaos(
 
 
 def _show(outcome: Outcome, plan: Plan, page: Path, code: int, problem: str, *, as_json: bool) -> None:
-    from kvnode.testing.history import injection_report
+    from kvnode.testing.history.reporting import injection_report
 
     if as_json:
         output.echo(output.as_json(_as_json(outcome, plan.seed, page, code, problem)))
@@ -436,7 +436,7 @@ def _as_json(outcome: Outcome, seed: int, page: Path, code: int, problem: str) -
 
 
 def _print(report: HistoryReport, *, is_clean: bool, err: bool) -> None:
-    from kvnode.testing.history.costs import HEADINGS
+    from kvnode.testing.history.checking.costs import HEADINGS
 
     if err or not output.is_terminal(sys.stdout):
         output.echo(str(report), err=err)

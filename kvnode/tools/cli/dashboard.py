@@ -18,7 +18,8 @@ import kvclient
 from kvclient.internal import Table, degraded_nodes, describe_cause
 from kvclient.wire.status import NodeStatus
 from kvnode.config import Config, is_loopback
-from kvnode.local import partition, statefile
+from kvnode.faults import partition
+from kvnode.local import statefile
 from kvnode.tools.admin import diagnosis, probe, store_summary, survival
 from kvnode.tools.admin.replica_versions import ReplicaVersions
 from kvnode.tools.cli import explain, status

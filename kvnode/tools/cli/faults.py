@@ -77,7 +77,7 @@ def partition(sides: tuple[str, ...], one_way: bool, config: Path | None, data_d
     Two nodes can communicate only if they share a side. Clients still reach every node. A new partition replaces the
     previous one, and `kvnode heal` removes it.
     """
-    from kvnode.local.partition import describe, links_to_cut, parse_sides
+    from kvnode.faults.partition import describe, links_to_cut, parse_sides
 
     directory = target.find_directory(config, data_dir)
     names = [node.id for node in statefile.running(directory).nodes]

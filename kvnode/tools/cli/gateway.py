@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
-from kvclient.net.credentials import VARIABLES
+from kvclient.net.addressing.credentials import VARIABLES
 from kvnode import config as configuration
 from kvnode.config import schema
 from kvnode.tools.admin import target

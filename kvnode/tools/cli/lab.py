@@ -15,7 +15,7 @@ from typing import Any
 import click
 
 from kvclient import ConfigError
-from kvclient.net import credentials
+from kvclient.net.addressing import credentials
 from kvnode.tools.admin import output
 from kvnode.tools.cli.base import command
 from kvnode.tools.cli.termination import interrupt

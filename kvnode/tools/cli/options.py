@@ -14,7 +14,7 @@ from click.core import ParameterSource
 
 from kvclient import NotConnected
 from kvclient.internal import parse_seconds, seconds
-from kvclient.net.files import resolve_path
+from kvclient.net.addressing.files import resolve_path
 from kvnode.config import is_loopback
 from kvnode.tools.admin import target
 from kvnode.tools.admin.advice import START_HINT, warn_if_unknown_store

@@ -16,7 +16,8 @@ import click
 
 from kvclient.wire.status import NodeStatus
 from kvnode.config.cluster import canonical_address
-from kvnode.local import partition, statefile
+from kvnode.faults import partition
+from kvnode.local import statefile
 from kvnode.tools.admin import output, target
 from kvnode.tools.admin.output import counted, duration, size
 from kvnode.tools.cli.base import command

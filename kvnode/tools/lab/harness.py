@@ -18,12 +18,12 @@ from typing import Any, TypeVar
 
 from kvclient import DeadlineExceeded, Kv, KvError, OutcomeUnknown, QuorumUnreachable, Store
 from kvclient.internal import Address, ConnectionPool, Options, Partitions, parse_seeds
-from kvclient.net.credentials import Credentials
+from kvclient.net.addressing.credentials import Credentials
 from kvclient.wire.client_messages import Kinds
 from kvnode import config as configuration
 from kvnode.config import StoreConfig
+from kvnode.faults.partition import describe, links_to_cut, parse_sides
 from kvnode.local import fault_cluster, plan
-from kvnode.local.partition import describe, links_to_cut, parse_sides
 from kvnode.server.process import message_trace
 from kvnode.server.process.process import TRACE_VARIABLE
 from kvnode.tools.lab.message_flow import DEFAULT_KINDS, Arrow, parse_trace

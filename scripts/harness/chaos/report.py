@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 import kvnode
 from kvnode.testing.checker import timeline
 from kvnode.testing.checker.timeline import escape
-from kvnode.testing.history import charts, client_stats
-from kvnode.testing.history.client_stats import SECOND_NS, Summary
+from kvnode.testing.history.reporting import charts, client_stats
+from kvnode.testing.history.reporting.client_stats import SECOND_NS, Summary
 from scripts.harness.chaos.run import RunLog, Window
 from scripts.harness.chaos.verdict import CheckResult, Verdict, Violation
 

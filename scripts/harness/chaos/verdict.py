@@ -29,7 +29,7 @@ from kvnode.testing.checker.guarantees import violations
 from kvnode.testing.checker.operation import Operation
 from kvnode.testing.checker.report import Finding
 from kvnode.testing.checker.rules import CLOCK_ERROR_S, WRONG_CLOCK_ERROR_S, Setup
-from kvnode.testing.history import client_stats
+from kvnode.testing.history.reporting import client_stats
 from scripts.harness.aimed_workload import store_of
 from scripts.harness.availability import SETTLE_S
 from scripts.harness.chaos import promise_check

@@ -21,8 +21,8 @@ from typing import Any, Final, NamedTuple
 
 import kvclient
 from kvclient import Kv, KvError, OutcomeUnknown
-from kvclient.net.addresses import parse_seeds
-from kvclient.net.pool import ConnectionPool
+from kvclient.net.addressing.addresses import parse_seeds
+from kvclient.net.routing.pool import ConnectionPool
 from kvclient.options import Options
 from kvnode.testing.checker.operation import Function, Mode
 from scripts.harness.aimed_workload import AimedWorkload

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 import kvclient
-from kvclient.net.hedging import CHECK_S, SAMPLES_MIN
+from kvclient.net.connections.hedging import CHECK_S, SAMPLES_MIN
 from kvnode.config import Config, Limits, NodeConfig, StoreConfig
 from kvnode.core.model.record import KeyState
 from kvnode.server.cluster.timings import TICK_S

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from kvclient.net import router, routing_table
+from kvclient.net.routing import router, routing_table
 from kvclient.wire import values
 from kvnode.server.cluster import view
 from scripts.harness.simulator.patching import Patcher

@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.testing.checker.operation import Operation, Status
-from kvnode.testing.history import client_stats
-from kvnode.testing.history.client_stats import SECOND_NS
+from kvnode.testing.history.reporting import client_stats
+from kvnode.testing.history.reporting.client_stats import SECOND_NS
 
 MS = 1_000_000
 

@@ -14,7 +14,7 @@ from kvnode.local import daemon, statefile
 from kvnode.local.child import Child
 from kvnode.testing.checker.operation import Mode, Operation
 from kvnode.testing.checker.report import CheckerResult, Report
-from kvnode.testing.history.client_stats import SECOND_NS
+from kvnode.testing.history.reporting.client_stats import SECOND_NS
 from scripts import chaos
 from scripts.harness.chaos import cluster, report, schedule, verdict
 from scripts.harness.chaos.cluster import LostDisk, NodeExit

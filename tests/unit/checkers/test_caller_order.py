@@ -2,7 +2,7 @@
 
 from unittest.mock import Mock
 
-from kvnode.testing.history import log
+from kvnode.testing.history.recording import log
 
 
 def test_a_caller_of_the_gateway_is_noted_before_its_first_record(monkeypatch):

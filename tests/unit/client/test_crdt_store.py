@@ -13,7 +13,7 @@ from support.scripted_cluster import DROP, ScriptedCluster
 
 import kvclient
 from kvclient import InvalidRequest, OperationRefused, OutcomeUnknown, runtime
-from kvclient.net.router import HOT_ADDS
+from kvclient.net.routing.router import HOT_ADDS
 from kvnode.server import messages as m
 
 

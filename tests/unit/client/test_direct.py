@@ -15,8 +15,8 @@ from support.scripted_cluster import set_hedging
 
 import kvclient
 import kvclient.sync
-from kvclient.net import direct
-from kvclient.net.direct_connection import DirectConnection
+from kvclient.net.connections import direct
+from kvclient.net.connections.direct_connection import DirectConnection
 from kvclient.wire.write_flags import is_convertible
 from kvnode.core.model.version import version_successor
 from kvnode.server import messages as m
@@ -142,7 +142,7 @@ def test_the_wait_for_a_turn_reaches_the_loop(served: Any, warm: kvclient.sync.K
         if wait_ms:
             table.resolve(number, m.Failed(number, kvclient.InvalidRequest.code, "not applied", 1, f"{wait_ms} ms"))
 
-    monkeypatch.setattr("kvclient.net.request_table.RequestTable.defer", defer)
+    monkeypatch.setattr("kvclient.net.connections.request_table.RequestTable.defer", defer)
     for node in served.nodes:
         node.rule = lambda message: m.Deferred(message.number, 700)
     with pytest.raises(kvclient.InvalidRequest, match="700 ms"):

@@ -10,7 +10,7 @@ import pytest
 
 import kvclient
 from kvclient.health import Health, evaluate
-from kvclient.net.routing_table import Table
+from kvclient.net.routing.routing_table import Table
 from kvnode.server import messages as m
 
 NAMES = ["n1", "n2", "n3", "n4", "n5"]

@@ -11,7 +11,7 @@ import pytest
 import uvloop
 
 import kvclient
-from kvclient.net import dial
+from kvclient.net.connections import dial
 
 pytestmark = pytest.mark.slow
 both_loops = pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])

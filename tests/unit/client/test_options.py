@@ -11,7 +11,7 @@ import pytest
 
 from kvclient.consistency import ReadPlan, WritePlan, plan_read, plan_write
 from kvclient.errors import ConfigError, InvalidRequest
-from kvclient.net.addresses import Address, parse_seeds
+from kvclient.net.addressing.addresses import Address, parse_seeds
 from kvclient.options import (
     Options,
     StoreSettings,

@@ -10,7 +10,7 @@ import pytest
 from support.scripted_cluster import ScriptedCluster
 
 from kvclient import InvalidRequest, Kv, Put
-from kvclient.net.store_names import closest
+from kvclient.net.addressing.store_names import closest
 from kvnode import config
 
 

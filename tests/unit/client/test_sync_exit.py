@@ -13,7 +13,7 @@ pytestmark = pytest.mark.starts_process
 
 CONNECT = """
 import kvclient.sync
-kvclient.net.pool.TICK_S = 1.0  # the loop must be idle while the interpreter is finalized
+kvclient.net.routing.pool.TICK_S = 1.0  # the loop must be idle while the interpreter is finalized
 kv = kvclient.sync.connect(sys.argv[1])
 kv.put("k", 1, consistency="strong")
 """

@@ -13,8 +13,8 @@ import pytest
 import kvclient
 import kvclient.sync
 from kvclient.lazy import LazyKv, LazyStore
-from kvclient.net.addresses import Address
-from kvclient.net.url import parse_url
+from kvclient.net.addressing.addresses import Address
+from kvclient.net.addressing.url import parse_url
 from kvnode.server import messages as m
 
 SECRET = "s3cr3t"

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvclient.errors import ConfigError
-from kvclient.net.addresses import parse_seeds
+from kvclient.net.addressing.addresses import parse_seeds
 from kvnode import config
 from kvnode.config import Config, GatewayConfig, Limits, StoreConfig
 from kvnode.config.schema import table_fields

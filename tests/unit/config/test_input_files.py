@@ -9,8 +9,8 @@ import pytest
 
 from kvclient.content import encode
 from kvclient.errors import ConfigError, InvalidRequest
-from kvclient.net import credentials, files
-from kvclient.net.addresses import parse_seeds
+from kvclient.net.addressing import credentials, files
+from kvclient.net.addressing.addresses import parse_seeds
 from kvnode import config
 from kvnode.dapr import component_files
 from kvnode.tools.bulk import jsonl

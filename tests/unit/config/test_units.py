@@ -6,7 +6,7 @@ import click
 import pytest
 
 from kvclient.errors import ConfigError, InvalidRequest
-from kvclient.net import url
+from kvclient.net.addressing import url
 from kvclient.options import parse_ttl_ms
 from kvnode import config
 from kvnode.tools.cli.options import Duration, WholeSeconds

@@ -49,7 +49,7 @@ from kvclient.integrations.langgraph._records import (
 )
 from kvclient.integrations.langgraph._versions import next_version, with_plain_versions
 from kvclient.item import Item
-from kvclient.net.url import is_url, parse_url
+from kvclient.net.addressing.url import is_url, parse_url
 from kvclient.transaction import Check, Put
 
 INLINE_BYTES_MAX: Final = 32 * 1024

@@ -13,9 +13,9 @@ from typing import Final
 
 from kvclient.errors import KvError
 from kvclient.item import Item, item_from_body
-from kvclient.net.connection import NodeConnection
-from kvclient.net.pool import ConnectionPool
-from kvclient.net.replies import UNSENT, Reply
+from kvclient.net.connections.connection import NodeConnection
+from kvclient.net.connections.replies import UNSENT, Reply
+from kvclient.net.routing.pool import ConnectionPool
 from kvclient.ops.listings.delete_listing import aligned, holdings
 from kvclient.ops.listings.own_writes import Row
 from kvclient.ops.listings.scan_reader import ScanReader, read_quorum

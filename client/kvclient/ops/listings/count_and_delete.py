@@ -13,7 +13,7 @@ from kvclient import tasks
 from kvclient.consistency import ReadPlan
 from kvclient.errors import InvalidRequest, KvError
 from kvclient.item import Item
-from kvclient.net.connection import NodeConnection
+from kvclient.net.connections.connection import NodeConnection
 from kvclient.ops.listings import scan as scans
 from kvclient.ops.listings.own_writes import OwnWrites
 from kvclient.ops.requests.batch import each

@@ -21,7 +21,7 @@ from operator import itemgetter
 from kvclient import tasks
 from kvclient.consistency import ONE_REPLICA, READ_QUORUM
 from kvclient.errors import KvError
-from kvclient.net.pool import ConnectionPool
+from kvclient.net.routing.pool import ConnectionPool
 from kvclient.ops.listings import scan as scans
 from kvclient.ops.listings.count_and_delete import Exists, Page
 from kvclient.ops.listings.glob import Glob

@@ -18,7 +18,7 @@ from typing import Final, TypeVar
 from kvclient.consistency import ONE_REPLICA, ReadPlan
 from kvclient.errors import DeadlineExceeded, InvalidRequest, KvError, NotConnected, QuorumUnreachable
 from kvclient.item import Item
-from kvclient.net.pool import ConnectionPool
+from kvclient.net.routing.pool import ConnectionPool
 from kvclient.ops.listings.glob import Glob
 from kvclient.ops.listings.own_writes import OwnWrites, Row
 from kvclient.ops.listings.scan_reader import Read, ScanReader, key_only, read_quorum

@@ -26,10 +26,10 @@ from typing import Any
 from kvclient.consistency import ReadPlan
 from kvclient.errors import InternalError, InvalidRequest, KvError, NotConnected, Overloaded, QuorumUnreachable
 from kvclient.item import Item, item_from_body
-from kvclient.net.connection import NodeConnection
-from kvclient.net.pool import ConnectionPool
-from kvclient.net.replies import LOST, Reply
-from kvclient.net.scan_plans import Share
+from kvclient.net.connections.connection import NodeConnection
+from kvclient.net.connections.replies import LOST, Reply
+from kvclient.net.routing.pool import ConnectionPool
+from kvclient.net.routing.scan_plans import Share
 from kvclient.ops.listings.agreement import merge_confirmed, merge_copies
 from kvclient.ops.listings.glob import Glob
 from kvclient.ops.listings.own_writes import OwnWrites, Row

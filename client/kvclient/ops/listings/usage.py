@@ -14,7 +14,7 @@ from typing import Any
 
 from kvclient import tasks
 from kvclient.errors import AccessDenied, InvalidRequest, NotConnected
-from kvclient.net.pool import ConnectionPool
+from kvclient.net.routing.pool import ConnectionPool
 from kvclient.ops.requests.connection_checks import ask
 from kvclient.ops.requests.retry import make_error
 from kvclient.wire.client_messages import MIN_VERSION_USAGE, Result, UsageRequest

@@ -15,7 +15,7 @@ from typing import Final
 from kvclient import tasks
 from kvclient.errors import KvError, NotConnected
 from kvclient.item import item_content
-from kvclient.net.pool import task_failure
+from kvclient.net.routing.pool import task_failure
 from kvclient.ops.requests import results, strong_write
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.mutation import Mutation

@@ -21,7 +21,7 @@ from kvclient import content as contents
 from kvclient import runtime, tasks
 from kvclient.errors import DeadlineExceeded, EtagMismatch, KvError, LockNotAcquired, NotConnected
 from kvclient.item import Item
-from kvclient.net.pool import task_failure
+from kvclient.net.routing.pool import task_failure
 from kvclient.ops.locks.lock_queue import RETRY_PAUSE_S, LockQueue, LockStore, Waiter, is_transient
 from kvclient.ops.requests.context import ClientContext
 from kvclient.shutdown import held_keys

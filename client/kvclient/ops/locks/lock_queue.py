@@ -37,7 +37,7 @@ from kvclient import content as contents
 from kvclient import runtime
 from kvclient.errors import EtagMismatch, InternalError, KvError, NotConnected, OutcomeUnknown
 from kvclient.item import Item
-from kvclient.net.pool import task_failure
+from kvclient.net.routing.pool import task_failure
 from kvclient.ops.requests.context import ClientContext
 from kvclient.options import Concurrency, Consistency, Ttl
 from kvclient.shutdown import held_keys

@@ -17,10 +17,10 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 from kvclient import tasks
 from kvclient.errors import InvalidRequest, KvError, Overloaded
-from kvclient.net.connection import NodeConnection
-from kvclient.net.hedging import READ
-from kvclient.net.replies import UNSENT, Late, NoReply, Reply
-from kvclient.net.send_queue import may_wait
+from kvclient.net.connections.connection import NodeConnection
+from kvclient.net.connections.hedging import READ
+from kvclient.net.connections.replies import UNSENT, Late, NoReply, Reply
+from kvclient.net.connections.send_queue import may_wait
 from kvclient.ops.requests.call import Call, Read
 from kvclient.ops.requests.dispatch import run_call
 from kvclient.wire.client_messages import (

@@ -18,9 +18,9 @@ from msgspec.structs import astuple
 from kvclient.consistency import READ_QUORUM, ReadPlan
 from kvclient.errors import DeadlineExceeded, KvError
 from kvclient.item import Item, item_from_body
-from kvclient.net.connection import NodeConnection
-from kvclient.net.hedging import LOCAL_WRITE, NEVER, READ, TRANSACTION, WRITE
-from kvclient.net.replies import ClientRequest, Reply
+from kvclient.net.connections.connection import NodeConnection
+from kvclient.net.connections.hedging import LOCAL_WRITE, NEVER, READ, TRANSACTION, WRITE
+from kvclient.net.connections.replies import ClientRequest, Reply
 from kvclient.operation_ids import OperationId
 from kvclient.ops.requests import connection_checks, refusal, results
 from kvclient.ops.requests.context import ClientContext

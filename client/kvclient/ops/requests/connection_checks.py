@@ -10,10 +10,10 @@ from collections.abc import Callable
 from typing import Final
 
 from kvclient.errors import DeadlineExceeded
-from kvclient.net.connection import NodeConnection
-from kvclient.net.liveness import TICK_S
-from kvclient.net.pool import ConnectionPool
-from kvclient.net.replies import LOST, ClientRequest, Reply
+from kvclient.net.connections.connection import NodeConnection
+from kvclient.net.connections.liveness import TICK_S
+from kvclient.net.connections.replies import LOST, ClientRequest, Reply
+from kvclient.net.routing.pool import ConnectionPool
 from kvclient.wire.client_messages import Result
 
 CONFIRMED_S: Final = 1.0

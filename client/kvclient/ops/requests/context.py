@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from functools import partial
 
-from kvclient.net.connection import BULK_BYTES, NodeConnection
-from kvclient.net.direct import DirectPool
-from kvclient.net.pool import ConnectionPool
-from kvclient.net.store_names import StoreNames
+from kvclient.net.addressing.store_names import StoreNames
+from kvclient.net.connections.connection import BULK_BYTES, NodeConnection
+from kvclient.net.connections.direct import DirectPool
+from kvclient.net.routing.pool import ConnectionPool
 from kvclient.operation_ids import IssuedIds
 from kvclient.options import Options
 from kvclient.recording import Hook

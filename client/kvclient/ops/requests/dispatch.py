@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Coroutine
 from typing import Any, TypeVar
 
-from kvclient.net.replies import Reply
+from kvclient.net.connections.replies import Reply
 from kvclient.ops.requests import eventual_write, read, retry, strong_write
 from kvclient.ops.requests.call import Call, EventualWrite, Read, StrongWrite
 

@@ -26,8 +26,8 @@ from typing import TypeVar, cast
 
 from kvclient.consistency import ReadPlan
 from kvclient.errors import KvError
-from kvclient.net.connection import NodeConnection
-from kvclient.net.replies import UNSENT, Late, Reply
+from kvclient.net.connections.connection import NodeConnection
+from kvclient.net.connections.replies import UNSENT, Late, Reply
 from kvclient.ops.requests import connection_checks, strong_write
 from kvclient.ops.requests.call import EventualWrite, RawWrite, can_get_timestamp, send_write
 from kvclient.ops.requests.context import ClientContext

@@ -13,9 +13,9 @@ from typing import Any
 from kvclient import tasks
 from kvclient.consistency import ReadPlan
 from kvclient.errors import AccessDenied
-from kvclient.net.hedging import NEVER
-from kvclient.net.pool import ConnectionPool
-from kvclient.net.replies import UNSENT, ClientRequest
+from kvclient.net.connections.hedging import NEVER
+from kvclient.net.connections.replies import UNSENT, ClientRequest
+from kvclient.net.routing.pool import ConnectionPool
 from kvclient.ops.requests import read
 from kvclient.ops.requests.call import send
 from kvclient.ops.requests.connection_checks import ask

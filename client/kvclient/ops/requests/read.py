@@ -12,8 +12,8 @@ from typing import cast
 
 from kvclient.consistency import READ_QUORUM, ReadPlan
 from kvclient.errors import InvalidRequest, KvError
-from kvclient.net.connection import NodeConnection
-from kvclient.net.replies import UNSENT, Late, Reply
+from kvclient.net.connections.connection import NodeConnection
+from kvclient.net.connections.replies import UNSENT, Late, Reply
 from kvclient.ops.requests import read_check
 from kvclient.ops.requests.call import send
 from kvclient.ops.requests.context import ClientContext

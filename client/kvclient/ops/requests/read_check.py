@@ -20,9 +20,9 @@ from contextlib import suppress
 from typing import Final, NamedTuple, cast
 
 from kvclient.errors import KvError
-from kvclient.net.connection import NodeConnection
-from kvclient.net.hedging import NEVER
-from kvclient.net.replies import Reply
+from kvclient.net.connections.connection import NodeConnection
+from kvclient.net.connections.hedging import NEVER
+from kvclient.net.connections.replies import Reply
 from kvclient.ops.requests.call import send
 from kvclient.ops.requests.context import ClientContext
 from kvclient.wire.client_messages import Get, ItemReply

@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec import msgpack
 
-from kvclient.net.routing_table import Table
+from kvclient.net.routing.routing_table import Table
 from kvclient.ops.requests.mutation import Mutation
 from kvclient.wire.client_messages import (
     ADD,

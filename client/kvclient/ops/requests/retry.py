@@ -43,8 +43,8 @@ from kvclient.errors import (
     Overloaded,
     QuorumUnreachable,
 )
-from kvclient.net.connection import NodeConnection
-from kvclient.net.replies import EXPIRED, LOST, UNSENT, Late, Reply
+from kvclient.net.connections.connection import NodeConnection
+from kvclient.net.connections.replies import EXPIRED, LOST, UNSENT, Late, Reply
 from kvclient.ops.requests import connection_checks
 from kvclient.ops.requests.call import Call
 from kvclient.ops.requests.context import ClientContext

@@ -24,8 +24,8 @@ from enum import Enum, auto
 from typing import Any, TypeVar, cast
 
 from kvclient.errors import InvalidRequest, KvError, OutcomeUnknown, Overloaded
-from kvclient.net.connection import NodeConnection
-from kvclient.net.replies import Late, Reply
+from kvclient.net.connections.connection import NodeConnection
+from kvclient.net.connections.replies import Late, Reply
 from kvclient.operation_ids import BackdatedId, OperationId, parse_operation_id
 from kvclient.ops.requests import retry, ttls
 from kvclient.ops.requests.call import RawWrite, StrongKeyWrite, StrongWrite, send_write

@@ -22,8 +22,8 @@ from kvclient.errors import (
     QuorumUnreachable,
     StoreFull,
 )
-from kvclient.net.connection import NodeConnection
-from kvclient.net.replies import UNSENT, Reply
+from kvclient.net.connections.connection import NodeConnection
+from kvclient.net.connections.replies import UNSENT, Reply
 from kvclient.ops.requests.context import ClientContext
 from kvclient.ops.requests.retry import PAUSE_S, Attempt, Failover, Won
 from kvclient.wire.client_messages import Failed, Merge, Mutate, Write

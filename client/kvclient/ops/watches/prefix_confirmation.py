@@ -16,7 +16,7 @@ from typing import Final
 
 from kvclient.errors import KvError
 from kvclient.item import Item
-from kvclient.net.replies import Reply
+from kvclient.net.connections.replies import Reply
 from kvclient.ops.watches.prefix_subscriptions import Subscriptions
 from kvclient.wire.client_messages import ChangedKeys
 

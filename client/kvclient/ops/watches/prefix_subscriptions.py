@@ -20,9 +20,9 @@ from functools import partial
 from typing import Final
 
 from kvclient.errors import Overloaded
-from kvclient.net.connection import NodeConnection
-from kvclient.net.pool import ConnectionPool
-from kvclient.net.replies import Reply
+from kvclient.net.connections.connection import NodeConnection
+from kvclient.net.connections.replies import Reply
+from kvclient.net.routing.pool import ConnectionPool
 from kvclient.ops.listings.scan_reader import read_quorum
 from kvclient.wire.client_messages import MIN_VERSION_WATCH_PREFIX, ChangedKeys, ReadVersions, WatchPrefix
 

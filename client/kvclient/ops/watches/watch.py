@@ -19,9 +19,9 @@ from typing import Final
 from kvclient import runtime
 from kvclient.errors import KvError, Overloaded
 from kvclient.item import Item, item_from_body
-from kvclient.net.connection import NodeConnection
-from kvclient.net.pool import ConnectionPool
-from kvclient.net.replies import EXPIRED, NoReply, Reply
+from kvclient.net.connections.connection import NodeConnection
+from kvclient.net.connections.replies import EXPIRED, NoReply, Reply
+from kvclient.net.routing.pool import ConnectionPool
 from kvclient.ops.locks.lock_queue import is_transient
 from kvclient.ops.requests import read
 from kvclient.ops.requests.context import ClientContext

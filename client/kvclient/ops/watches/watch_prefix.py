@@ -25,7 +25,7 @@ from typing import Final, Generic, NamedTuple, Self
 
 from kvclient.errors import KvError, NotConnected
 from kvclient.item import Item, V
-from kvclient.net.pool import ConnectionPool
+from kvclient.net.routing.pool import ConnectionPool
 from kvclient.ops.listings.scan_reader import read_quorum
 from kvclient.ops.watches.prefix_confirmation import read_confirmed
 from kvclient.ops.watches.prefix_subscriptions import Subscriptions

@@ -18,7 +18,7 @@ from itertools import chain
 from typing import IO, Any, NamedTuple
 
 from kvclient import InvalidRequest
-from kvclient.net.files import marked_encoding
+from kvclient.net.addressing.files import marked_encoding
 from kvnode.tools.bulk.jsonl import Line
 
 VIEW = "latin-1"

@@ -15,7 +15,7 @@ import msgpack  # type: ignore[import-untyped]
 import msgspec
 
 from kvclient import ConfigError
-from kvclient.net.files import read_json
+from kvclient.net.addressing.files import read_json
 from kvnode.core.membership import unpack
 from kvnode.server.cluster.identity import ProcessIdentity
 from kvnode.server.storage import backends, data_dir

@@ -2,5 +2,5 @@
 
 `command` leads through the `trials`, `runner` carries out each run, and `verdict` classifies it. `stores` resets the
 data, `streams` has the program's input and output, and `report` and `page` present the result.
-`kvnode.testing.history.sweep` injects the faults.
+`kvnode.testing.injection.aimed` injects the faults.
 """

@@ -8,7 +8,7 @@ from typing import Final
 
 from kvnode.testing.checker import timeline
 from kvnode.testing.checker.timeline import escape
-from kvnode.testing.history import page
+from kvnode.testing.history.reporting import page
 from kvnode.tools.chaos.sweep.report import Report, Section
 
 _STYLE: Final = """

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple, get_args
 
-from kvnode.local.injections import Kind
-from kvnode.local.sites import shown
-from kvnode.testing.history.sweep.trace import Aim, SweepSite
+from kvnode.faults.injections import Kind
+from kvnode.faults.sites import shown
+from kvnode.testing.injection.aimed.trace import Aim, SweepSite
 from kvnode.tools.admin.output import counted
 from kvnode.tools.chaos.sweep.runner import Findings
 from kvnode.tools.chaos.sweep.trials import ORDER, Trial

@@ -15,13 +15,13 @@ from typing import IO, Final
 
 from kvclient import KvError, sync
 from kvclient.internal import recording
-from kvnode.local import call_faults
+from kvnode.faults import call_faults
 from kvnode.local.embedded import LocalCluster
 from kvnode.local.statefile import LocalError
 from kvnode.testing.history.history import History
 from kvnode.testing.history.report import HistoryReport
-from kvnode.testing.history.sweep import injector
-from kvnode.testing.history.sweep.trace import CURRENT, HOLD_S_MAX, Aim, Answer, Call, Trace
+from kvnode.testing.injection.aimed import injector
+from kvnode.testing.injection.aimed.trace import CURRENT, HOLD_S_MAX, Aim, Answer, Call, Trace
 from kvnode.tools.admin import watchdog
 from kvnode.tools.chaos import run as random_run
 from kvnode.tools.chaos.program import POLL_S, Program

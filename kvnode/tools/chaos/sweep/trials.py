@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Final
 
 from kvclient import ConfigError
-from kvnode.local.injections import Kind
-from kvnode.testing.history.sweep.trace import HOLD_S_MAX, Aim, Call, Delivery, Hit
+from kvnode.faults.injections import Kind
+from kvnode.testing.injection.aimed.trace import HOLD_S_MAX, Aim, Call, Delivery, Hit
 from kvnode.tools.chaos.sweep.runner import Findings, Runner
 from kvnode.tools.chaos.sweep.verdict import Run, Verdict, classify
 

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple, TypeVar
 
-from kvnode.testing.history.sweep.trace import Aim, Call, Delivery, Event, Hit, SweepSite, Uncaught
+from kvnode.testing.injection.aimed.trace import Aim, Call, Delivery, Event, Hit, SweepSite, Uncaught
 
 Result = Literal["passed", "stopped", "failed", "unclear", "not tested"]
 E = TypeVar("E")

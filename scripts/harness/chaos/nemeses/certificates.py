@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from kvclient.net.tls import make_context
+from kvclient.net.addressing.tls import make_context
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.local import statefile

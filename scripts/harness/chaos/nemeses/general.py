@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from kvnode.local.partition import links_to_cut
+from kvnode.faults.partition import links_to_cut
 from scripts.harness.chaos.cluster import GC_GRACE_S
 from scripts.harness.chaos.nemeses.base import CLOCK_FREE, MAJORITY_SERVES, NOTHING_LOST, FaultContext, nemesis
 

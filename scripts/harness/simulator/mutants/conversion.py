@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import inf
 from typing import Any
 
-from kvclient.net.hedging import WRITE
+from kvclient.net.connections.hedging import WRITE
 from kvclient.ops.requests.eventual_write import PutAttempts, State
 from kvclient.ops.requests.strong_write import ConvertedAttempts, StrongAttempts
 from kvnode.core import eventual_write

@@ -6,7 +6,7 @@ from copy import copy
 from typing import Any
 
 from kvclient import consistency
-from kvclient.net.replies import UNSENT
+from kvclient.net.connections.replies import UNSENT
 from kvclient.ops.requests import eventual_write
 from kvclient.wire.crdt import Actor, decode, encode
 from kvclient.wire.values import ENTRY_CRDT, body_content, body_times, body_version

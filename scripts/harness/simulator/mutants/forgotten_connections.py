@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from math import inf
 
-from kvclient.net.pool import ConnectionPool
+from kvclient.net.routing.pool import ConnectionPool
 from kvclient.ops.requests import connection_checks
 from scripts.harness.simulator.patching import Patcher
 

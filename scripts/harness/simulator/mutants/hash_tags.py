@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvclient.net.router import Router
+from kvclient.net.routing.router import Router
 from kvnode.core import store_record
 from kvnode.server.cluster import view
 from kvnode.server.coordinator.page import PageReader

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvclient.net.routing_table import Table
+from kvclient.net.routing.routing_table import Table
 from kvclient.ops.listings.scan_reader import ScanReader, _Stream
 from kvnode.server import messages as m
 from kvnode.server.coordinator.page import PageReader

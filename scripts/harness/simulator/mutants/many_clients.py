@@ -5,8 +5,8 @@ No drawn scenario fills a node with clients, so the fixed schedules of tests/sim
 
 from __future__ import annotations
 
-from kvclient.net.activity import Activity
-from kvclient.net.pool import ConnectionPool
+from kvclient.net.connections.activity import Activity
+from kvclient.net.routing.pool import ConnectionPool
 from kvnode.server.net import connection_slots
 from scripts.harness.simulator.patching import Patcher
 

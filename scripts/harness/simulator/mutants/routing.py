@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvclient.net.connection import NodeConnection
-from kvclient.net.pool import ConnectionPool
+from kvclient.net.connections.connection import NodeConnection
+from kvclient.net.routing.pool import ConnectionPool
 from scripts.harness.simulator.patching import Patcher
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvclient.net.connection import NodeConnection
-from kvclient.net.zone_router import ZoneRouter
+from kvclient.net.connections.connection import NodeConnection
+from kvclient.net.routing.zone_router import ZoneRouter
 from kvnode.server.coordinator.contention import Contention
 from scripts.harness.simulator.patching import Patcher
 

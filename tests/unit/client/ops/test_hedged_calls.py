@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import kvclient
-from kvclient.net import connection, hedging
+from kvclient.net.connections import connection, hedging
 from kvclient.wire.write_flags import is_convertible, stamp_is_replaceable
 from kvnode.core.model.version import version_successor
 from kvnode.server import messages as m

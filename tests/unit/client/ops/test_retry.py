@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import astuple
 
 import kvclient
-from kvclient.net import node_health
+from kvclient.net.connections import node_health
 from kvclient.ops.requests import retry
 from kvclient.wire.bitmaps import from_bitmap
 from kvnode.server import messages as m

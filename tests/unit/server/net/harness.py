@@ -11,7 +11,7 @@ from typing import Any
 
 from unit.fakes import ManualClock, ManualTimers, manual_runtime
 
-from kvclient.net.tls import Channel
+from kvclient.net.addressing.tls import Channel
 from kvclient.wire.frames import Decoder, encode
 from kvnode.config import Limits, local
 from kvnode.local.plan import free_ports

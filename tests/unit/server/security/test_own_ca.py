@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from kvclient.errors import ConfigError
-from kvclient.net import credentials as client
-from kvclient.net.tls import make_uri
+from kvclient.net.addressing import credentials as client
+from kvclient.net.addressing.tls import make_uri
 from kvnode import config as configuration
 from kvnode.config import Config
 from kvnode.dapr.tls import ServerCertificate

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from kvclient.net.addresses import parse_seeds
+from kvclient.net.addressing.addresses import parse_seeds
 from kvnode.server import messages as m
 from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk import exporter, pipes

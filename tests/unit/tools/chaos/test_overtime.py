@@ -3,9 +3,9 @@
 import pytest
 
 from kvclient import recording
-from kvnode.local.fault_log import FaultLog
-from kvnode.testing.history.journal import Journal
-from kvnode.testing.history.records import Entry, Origin, OtherCluster, Settings
+from kvnode.faults.fault_log import FaultLog
+from kvnode.testing.history.recording.journal import Journal
+from kvnode.testing.history.recording.records import Entry, Origin, OtherCluster, Settings
 from kvnode.tools.chaos.timer import Timer
 
 NODE = "n1.invalid:1"

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from kvnode.testing.history.sweep.trace import Aim, Call, Delivery, Hit, SweepSite, Uncaught
+from kvnode.testing.injection.aimed.trace import Aim, Call, Delivery, Hit, SweepSite, Uncaught
 from kvnode.tools.chaos.sweep import runner
 from kvnode.tools.chaos.sweep.trials import aims_of
 from kvnode.tools.chaos.sweep.verdict import Run, classify

@@ -1,7 +1,7 @@
 """What `kvnode chaos` shows on a terminal while the program runs."""
 
-from kvnode.local.fault_log import FaultLog
-from kvnode.local.injections import Injection
+from kvnode.faults.fault_log import FaultLog
+from kvnode.faults.injections import Injection
 from kvnode.tools.chaos.ticker import Ticker
 
 

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from kvclient.errors import ConfigError
-from kvclient.net.credentials import VARIABLES
+from kvclient.net.addressing.credentials import VARIABLES
 from kvnode import config as configuration
 from kvnode.server.security.authentication import hash_token
 from kvnode.tools.admin import target

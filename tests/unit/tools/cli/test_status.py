@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from kvclient.net.routing_table import Table
+from kvclient.net.routing.routing_table import Table
 from kvnode import config as configuration
 from kvnode.tools.admin import diagnosis
 from kvnode.tools.cli import status

@@ -12,7 +12,7 @@ import pytest
 from support.scripted_cluster import ScriptedCluster
 
 from kvclient.errors import AccessDenied, OutcomeUnknown, QuorumUnreachable
-from kvclient.net.addresses import parse_seeds
+from kvclient.net.addressing.addresses import parse_seeds
 from kvnode.tools.admin.target import Target
 from kvnode.tools.bulk.importing import importer
 

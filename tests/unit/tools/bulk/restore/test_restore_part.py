@@ -13,7 +13,7 @@ from unit.tools.bulk.backup.test_backup import file, new, reject, running, take_
 
 import kvclient
 from kvclient.errors import InvalidRequest
-from kvclient.net.addresses import parse_seeds
+from kvclient.net.addressing.addresses import parse_seeds
 from kvnode.server import messages as m
 from kvnode.tools.admin.store_settings import Outcome
 from kvnode.tools.admin.target import Target

@@ -17,7 +17,7 @@ from support.world import World
 
 import kvclient
 from kvclient.errors import ConfigError
-from kvclient.net.addresses import parse_seeds
+from kvclient.net.addressing.addresses import parse_seeds
 from kvclient.wire.lock_keys import queue_key
 from kvclient.wire.values import NO_BALLOT, body_pack
 from kvnode.config import Limits, StoreConfig

@@ -1,0 +1,142 @@
+"""Connection URLs: `kvnode://[:TOKEN@]HOST[:PORT][,HOST[:PORT]...][/STORE][?OPTION=VALUE&...]`.
+
+In a malformed URL the token may be anywhere, so no error of this module quotes any part of its input, and none is
+chained to an exception that does.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeGuard, get_args
+from urllib.parse import unquote
+
+from kvclient.errors import InvalidRequest
+from kvclient.net.addressing.addresses import Address
+from kvclient.options import Concurrency, Consistency
+from kvclient.units import parse_bytes, parse_seconds
+
+VARIABLE: Final = "KVNODE_URL"
+DEFAULT_PORT: Final = 7401
+DEFAULT_ADDRESS: Final = f"127.0.0.1:{DEFAULT_PORT}"
+FORM: Final = "kvnode://[:TOKEN@]HOST[:PORT][,HOST...][/STORE][?OPTION=VALUE&...]"
+
+_SCHEME: Final = "kvnode://"
+_HOST: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]+(?:%[\w.-]+)?)\]|([\w.-]+))(?::([0-9]{1,5}))?")
+_FLAGS: Final = {"true": True, "1": True, "false": False, "0": False}
+
+
+@dataclass(frozen=True, slots=True)
+class Url:
+    """The parts of a connection URL."""
+
+    addresses: tuple[Address, ...]
+    store: str
+    """The default store; empty if the URL names none."""
+    options: Mapping[str, Any] = field(repr=False)
+    """Keyword arguments of `connect`, including the token."""
+
+
+def from_environment() -> str:
+    """Return the value of KVNODE_URL, or "" if it is not set."""
+    return os.environ.get(VARIABLE, "").strip()
+
+
+def is_url(where: object) -> TypeGuard[str]:
+    """Return whether `where` is meant as a URL, valid or not, and must therefore be kept out of messages."""
+    if not isinstance(where, str):
+        return False
+    return "://" in where or (not where.lower().endswith(".toml") and ("@" in where or "?" in where))
+
+
+def parse_url(text: str) -> Url:
+    """Parse a connection URL. Raises InvalidRequest."""
+    text = text.strip()
+    if text[: len(_SCHEME)].lower() != _SCHEME:
+        raise _invalid("it does not start with kvnode://")
+    user, at, rest = text[len(_SCHEME) :].rpartition("@")
+    if at and (not user.startswith(":") or "@" in user):
+        raise _invalid("only a colon and the token may come before the @, and any other @ must be written as %40")
+    rest, _, query = rest.partition("?")
+    hosts, _, store = rest.partition("/")
+    if "#" in rest + query or "/" in store:
+        raise _invalid("a # must be written as %23, and a / in the store's name as %2F")
+    options = _parse_query(query)
+    if user[1:]:
+        if "token" in options:
+            raise _invalid("it has a token both before the @ and as an option")
+        options["token"] = unquote(user[1:])
+    return Url(tuple(dict.fromkeys(map(_parse_host, hosts.split(",")))), unquote(store), options)
+
+
+def _invalid(reason: str) -> InvalidRequest:
+    return InvalidRequest(f"invalid connection URL: {reason}; the form is {FORM}")
+
+
+def _parse_host(text: str) -> Address:
+    found = _HOST.fullmatch(text)
+    if found is None or not 0 < (port := int(found[3] or DEFAULT_PORT)) < 1 << 16:
+        raise _invalid("each host must be a name or an address (IPv6 in brackets), with a port from 1 to 65535 or none")
+    return Address(found[1] or found[2], port)
+
+
+def _parse_query(query: str) -> dict[str, Any]:
+    options: dict[str, Any] = {}
+    for pair in filter(None, query.split("&")):
+        name, _, text = pair.partition("=")
+        if name not in _OPTIONS:
+            raise _invalid(f"it has an unknown option (the options are {', '.join(_OPTIONS)})")
+        if name in options:
+            raise _invalid(f"it has the option {name} twice")
+        parse, expected = _OPTIONS[name]
+        if (value := parse(unquote(text))) is None:
+            raise _invalid(f"the option {name} must be {expected}")
+        options[name] = value
+    return options
+
+
+_Option = tuple[Callable[[str], Any], str]
+"""How to parse one URL option: a parser that returns None for invalid text, and a description of valid text."""
+
+
+def _words(*words: str) -> _Option:
+    return (lambda text: text if text in words else None), f"one of {', '.join(words)}"
+
+
+def _or_word(option: _Option, word: str) -> _Option:
+    return (lambda text: text if text == word else option[0](text)), f"{option[1]}, or {word}"
+
+
+_TEXT: Final[_Option] = (lambda text: text or None), "given a value"
+_FLAG: Final[_Option] = (lambda text: _FLAGS.get(text.lower())), "true or false"
+_INTEGER: Final[_Option] = (lambda text: int(text) if re.fullmatch("[0-9]{1,18}", text) else None), "an integer"
+_SECONDS: Final[_Option] = (
+    (lambda text: float(text) if re.fullmatch(r"[0-9]*\.?[0-9]+", text) else parse_seconds(text)),
+    "a number of seconds or a duration such as 12h",
+)
+_BYTES: Final[_Option] = (
+    (lambda text: parse_bytes(f"{text}B" if text.isdigit() else text)),
+    "an integer or a size such as 16MiB",
+)
+_OPTIONS: Final[dict[str, _Option]] = {
+    "cluster": _TEXT,
+    "ca": _TEXT,
+    "cert": _TEXT,
+    "key": _TEXT,
+    "token": _TEXT,
+    "zone": _TEXT,
+    "consistency": _words(*get_args(Consistency)),
+    "concurrency": _words(*get_args(Concurrency)),
+    "r": _INTEGER,
+    "w": _or_word(_INTEGER, "any"),
+    "ttl": _or_word(_SECONDS, "never"),
+    "timeout": _SECONDS,
+    "exactly_once": _FLAG,
+    "max_age": _SECONDS,
+    "cache_bytes_max": _BYTES,
+    "connect_timeout": _SECONDS,
+    "fail_fast_after": _or_word(_SECONDS, "off"),
+    "tracing": _or_word(_FLAG, "keys"),
+}

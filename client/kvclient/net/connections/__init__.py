@@ -1,0 +1,1 @@
+"""The connections to one node, their requests and their health. Start with `connection`."""

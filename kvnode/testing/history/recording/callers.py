@@ -1,0 +1,213 @@
+"""Finds the thread or task that makes a call, and the program's line.
+
+`asyncio.gather` and its relatives run a call in a task of its own, whose stack does not reach the program. That task's
+callbacks lead to the task that waits for it, so a read and a write can be paired across them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import sysconfig
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from contextvars import Context, ContextVar, copy_context
+from functools import lru_cache, partial
+from inspect import CO_COROUTINE
+from itertools import count, dropwhile, takewhile
+from types import FrameType
+from typing import Any, Final
+from weakref import WeakKeyDictionary, ref
+
+import kvclient
+import kvnode
+from kvnode.testing.history.recording.records import Origin
+from kvnode.util import current_request
+
+WAITERS_MAX: Final = 16
+_WAITERS: Final = (asyncio.Future, asyncio.TaskGroup)
+_OBSERVERS: Final = tuple(os.path.join(kvnode.__path__[0], "testing", name, "") for name in ("history", "injection"))
+_OURS: Final = (os.path.dirname(kvclient.__file__) + os.sep, *_OBSERVERS, "<frozen ")
+_COMMANDS: Final = tuple(os.path.join(kvnode.__path__[0], "tools", name, "") for name in ("admin", "bulk", "cli"))
+_STANDARD: Final = os.path.dirname(threading.__file__) + os.sep
+_SCRIPTS: Final = sysconfig.get_path("scripts") + os.sep
+
+inherited: Final[ContextVar[Origin | None]] = ContextVar("origin of the recorded call", default=None)
+"""The origin of the calls that the client makes on the program's behalf, in its own threads and tasks."""
+_numbers: Final[WeakKeyDictionary[object, int]] = WeakKeyDictionary()
+_chains: Final[WeakKeyDictionary[object, tuple[tuple[int, ...], list[ref[Any]]]]] = WeakKeyDictionary()
+_counter: Final = count(1)
+
+
+def origin() -> Origin:
+    """Return the origin of the call that this function's caller is recording."""
+    given = inherited.get()
+    if given is not None and given.is_lock:
+        return given
+    task = _current_task()
+    caller = threading.current_thread() if task is None else task
+    callers, waiters = _chains.get(caller) or _chain(caller)
+    if request := current_request.served.get():
+        return Origin(callers, request.name, is_anonymous=True)
+    frame = sys._getframe(1)
+    outer = frame.f_back
+    # Usually the program itself has called. In a task, a frame that is no coroutine may be the event loop's.
+    if outer is not None and (task is None or outer.f_code.co_flags & CO_COROUTINE):
+        file, is_installed = _source(outer.f_code.co_filename)
+        if file and not is_installed:
+            return Origin(callers, f"{file}:{outer.f_lineno}")
+    site = _site(_running(frame, None)) if task is None else _site_in_task(frame, task, waiters)
+    if site.startswith(_COMMANDS):
+        return Origin(callers, _command(), is_anonymous=True)
+    return given if given is not None and not site else Origin(callers, site)
+
+
+def _command() -> str:
+    import click  # only the command line needs it
+
+    context = click.get_current_context(silent=True)
+    return "kvnode" if context is None else f"kvnode {context.command.name}"
+
+
+def full_origin() -> Origin:
+    """Return `origin` with its `called_from`, which costs a walk of the whole stack."""
+    found = origin()
+    if found.is_anonymous or found is inherited.get():
+        return found
+    # Beyond a suite there is only the script that has started the tests, such as Django's manage.py.
+    stack = takewhile(lambda frame: frame.f_globals.get("__name__") != "unittest.suite", _stack(sys._getframe(1)))
+    frames = [frame for frame in stack if _source(frame.f_code.co_filename)[0]]
+    outwards = list(dropwhile(lambda frame: _site([frame]) != found.site, frames))
+    # A test runner or a framework is no caller that the user would recognize.
+    own = (frame for frame in _beyond_function(outwards) if not _source(frame.f_code.co_filename)[1])
+    return found._replace(called_from=_site(own))
+
+
+def _stack(frame: FrameType) -> Iterator[FrameType]:
+    """Yield the frames of this thread or task from `frame` outwards, and then those of the tasks that wait for it."""
+    task = _current_task()
+    if task is None:
+        yield from _running(frame, None)
+        return
+    yield from _running_in_task(frame, task)
+    for reference in _chains[task][1]:
+        waiter = reference()
+        if isinstance(waiter, asyncio.TaskGroup):  # its parent runs on, so that line would depend on the timing
+            return
+        if isinstance(waiter, asyncio.Task):
+            yield from _suspended(waiter)
+
+
+def _beyond_function(frames: list[FrameType]) -> list[FrameType]:
+    """Return the callers of the first frame. A lambda or comprehension is part of the function that contains it."""
+    own = 0
+    for number, frame in enumerate(frames):
+        code = frames[own].f_code
+        if code.co_name.startswith("<") and code in frame.f_code.co_consts:
+            own = number
+    return frames[own + 1 :]
+
+
+def _current_task() -> asyncio.Task[Any] | None:
+    loop = asyncio._get_running_loop()
+    return None if loop is None else asyncio.current_task(loop)
+
+
+def _running_in_task(frame: FrameType, task: asyncio.Task[Any]) -> Iterator[FrameType]:
+    last = getattr(task.get_coro(), "cr_frame", None)
+    frames = _running(frame, last)
+    if last is None:  # a compiled coroutine has no frame that would mark the event loop's
+        return (frame for frame in frames if frame.f_code.co_flags & CO_COROUTINE)
+    return frames
+
+
+def _site_in_task(frame: FrameType, task: asyncio.Task[Any], waiters: list[ref[Any]]) -> str:
+    site = _site(_running_in_task(frame, task))
+    for reference in waiters:
+        if not site and isinstance(waiter := reference(), asyncio.Task):
+            site = _site(_suspended(waiter))
+    return site
+
+
+def context_with_origin(find: Callable[[], Origin] = full_origin) -> Context:
+    """Return a copy of this context, for a call that another thread is about to take over."""
+    context = copy_context()
+    context.run(inherited.set, find())
+    return context
+
+
+def _number(caller: object) -> int:
+    return _numbers.get(caller) or _numbers.setdefault(caller, next(_counter))
+
+
+def _chain(caller: object) -> tuple[tuple[int, ...], list[ref[Any]]]:
+    """Return `Origin.callers` for a thread or task, and the groups and tasks that wait for it at its first call."""
+    numbers = [_number(caller)]
+    waiters: list[ref[Any]] = []
+    waiter = _waiter(caller) if isinstance(caller, asyncio.Task) else None
+    while waiter is not None and len(waiters) < WAITERS_MAX:
+        number = _number(waiter)
+        numbers.append(number if isinstance(waiter, asyncio.Task) else -number)
+        waiters.append(ref(waiter))
+        waiter = _waiter(waiter)
+    chain = _chains[caller] = tuple(numbers), waiters
+    return chain
+
+
+def _waiter(awaited: object) -> object:
+    """Return the task, task group or future that waits for `awaited`, or None. asyncio has no public way to ask."""
+    if isinstance(awaited, asyncio.TaskGroup):
+        return getattr(awaited, "_parent_task", None)
+    for callback, _ in getattr(awaited, "_callbacks", None) or ():
+        found = [each for each in _referents(callback) if isinstance(each, _WAITERS) and each is not awaited]
+        if found:  # a callback may know the waiting task too, but only its future shows which tasks run side by side
+            return min(found, key=lambda each: isinstance(each, asyncio.Task))
+    return None
+
+
+def _referents(callback: object) -> Iterator[object]:
+    yield getattr(callback, "__self__", None)
+    if isinstance(callback, partial):
+        yield from callback.args
+    for cell in getattr(callback, "__closure__", None) or ():
+        with suppress(ValueError):  # the variable has no value yet
+            yield cell.cell_contents
+
+
+def _running(frame: FrameType | None, last: FrameType | None) -> Iterator[FrameType]:
+    """Yield the frames from `frame` outwards. Those beyond a task's `last` one only run the event loop."""
+    while frame is not None:
+        yield frame
+        frame = None if frame is last else frame.f_back
+
+
+def _suspended(task: asyncio.Task[Any]) -> Iterator[FrameType]:
+    frames: list[FrameType] = []
+    awaited: Any = task.get_coro()
+    while (frame := getattr(awaited, "cr_frame", None)) is not None:
+        frames.append(frame)
+        awaited = awaited.cr_await
+    return reversed(frames)
+
+
+def _site(frames: Iterable[FrameType]) -> str:
+    """Return the innermost line of the program, or else that of an installed package, such as a framework."""
+    fallback = ""
+    for frame in frames:
+        file, is_installed = _source(frame.f_code.co_filename)
+        if file and not is_installed:
+            return f"{file}:{frame.f_lineno}"
+        if file and not fallback:
+            fallback = f"{file}:{frame.f_lineno}"
+    return fallback
+
+
+@lru_cache(maxsize=4096)
+def _source(path: str) -> tuple[str, bool]:
+    """Return a file's name, or nothing for the client and the standard library, and whether pip has installed it."""
+    is_installed = f"-packages{os.sep}" in path or path.startswith((_SCRIPTS, *_COMMANDS))
+    if path.startswith(_OURS) or (path.startswith(_STANDARD) and not is_installed):
+        return "", False
+    return path.encode(errors="replace").decode(), is_installed

@@ -1,5 +1,0 @@
-"""The part of `kvnode chaos --sweep` that runs inside the program and the gateway.
-
-`injector` intercepts the calls. `aimed_faults` writes them to the run's `trace`, and gives one of them the run's fault.
-`stale_reads` decides what a read may miss, `runners` recognizes test runners, and `handling` follows the error.
-"""

@@ -1,0 +1,138 @@
+"""Gives the one fault of a sweep's run to its call, in place of the random choice of `CallFaults`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Collection
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from kvclient.internal import CALLS, Quorum, runtime
+from kvclient.ops.requests.context import ClientContext
+from kvnode.faults import sites
+from kvnode.faults.call_faults import CallFaults
+from kvnode.faults.injections import Kind
+from kvnode.testing.history.recording import callers
+from kvnode.testing.injection.aimed import handling, runners
+from kvnode.testing.injection.aimed.stale_reads import KeyStates, Stale
+from kvnode.testing.injection.aimed.trace import CURRENT, HOLD_S_MAX, Call, Delivery, Hit, SweepSite, Trace
+from kvnode.util import current_request
+
+_POLL_S: Final = 0.02
+_UNLOCKS: Final = ("POST /v1.0-alpha1/unlock", "gRPC UnlockAlpha1")
+
+
+@dataclass
+class Details:
+    """What the trace needs to know about a call besides its site."""
+
+    method: str = ""
+    name: str = ""
+    is_delete: bool = False
+    is_create: bool = False
+    w: int = 0
+    stale: Stale | None = None
+
+
+details: Final[ContextVar[Details | None]] = ContextVar("the details of the program's call", default=None)
+
+
+class AimedFaults(CallFaults):
+    """The faults of a sweep, as one process sees them."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self.trace = Trace((directory / CURRENT).readlink())
+        self._begin_run()
+
+    def _begin_run(self) -> None:
+        self.keys = KeyStates(self.trace)
+        self.undelivered: Call | None = None
+        """The call that has met the fault, until its caller gets an error."""
+        self._drawn: Call | None = None
+        self.rng.seed(0)
+
+    def follow(self) -> None:
+        """Move on to the run in progress, which only the gateway lives to see."""
+        with suppress(OSError):  # between two runs
+            if (current := (self.directory / CURRENT).readlink()) != self.trace.directory:
+                self.trace = Trace(current)
+                self._begin_run()
+
+    def family(self, line: str, key: str) -> str:
+        """Return the family of a key. One that the first run did not have is a random token that looks like a word."""
+        family = super().family(line, key)
+        known = self.trace.known_lines
+        return family if not known or f"{line} ({family})" in known else sites.ANY
+
+    def draw(self, call: sites.SiteCall, possible: Collection[Kind]) -> Kind | None:
+        """Trace a call, and return the run's fault if it is for this call."""
+        is_anonymous = (callers.inherited.get() or callers.origin()).is_anonymous
+        test = runners.CurrentTest() if current_request.served.get() else runners.current_test()
+        given = details.get() or Details()
+        kinds: list[Kind] = [kind for kind in possible if kind != "delay"]
+        if "lost reply" in possible and not is_anonymous and not runners.is_runner():
+            kinds.append("crash")
+        traced = Call(
+            at_s=runtime.monotonic_s(),
+            site=SweepSite(*call.site, test=test.name),
+            name=given.name,
+            process=0 if is_anonymous else os.getpid(),
+            callers=call.callers,
+            possible=tuple(kinds),
+            is_cleanup=test.is_teardown or handling.stack().is_handling or call.site.line.startswith(_UNLOCKS),
+            is_delete=given.is_delete,
+            is_create=given.is_create,
+            is_late=not self.trace.is_armed,
+        )
+        kind = self.trace.draw(traced)
+        if kind is not None:
+            self._drawn = traced
+            self.rng.seed(str(traced.site))  # the class of an error varies with the site, but not between runs
+        return kind
+
+    def put_back(self, call: sites.SiteCall, kind: Kind) -> None:
+        """Keep the fault for the site's next call, because this one has written nothing."""
+        self.trace.put_back()
+
+    def note(self, kind: Kind, method: str, site: str, error: str = "") -> None:
+        """Record that the fault happens now."""
+        if self._drawn is None:  # the request belongs to a run that has ended
+            return
+        self.trace.add(Hit(self._drawn))
+        if self._drawn.process:
+            handling.report_uncaught(self.trace)
+        if method in CALLS and CALLS[method].quorum is Quorum.LISTING:  # it fails later, when it is iterated
+            self.trace.add(Delivery(runtime.monotonic_s()))
+        else:
+            self.undelivered = self._drawn
+
+    async def deliver(self, context: ClientContext) -> None:
+        """Record that the fault reaches the caller. If the run asks for that, first let all other callers finish."""
+        self.undelivered = None
+        trace = self.trace
+        is_quiet = False
+        try:
+            if trace.aim is not None and trace.aim.quiet_s:
+                await context.pool.enter_loop()
+                is_quiet = await _becomes_quiet(trace, trace.aim.quiet_s)
+        finally:  # the caller's own timeout may end the wait
+            trace.add(Delivery(runtime.monotonic_s(), is_quiet))
+
+
+async def _becomes_quiet(trace: Trace, quiet_s: float) -> bool:
+    count = 0
+    active_s = runtime.monotonic_s()
+    until_s = active_s + HOLD_S_MAX
+    while (now_s := runtime.monotonic_s()) < until_s:
+        if events := trace.events(count):
+            count += len(events)
+            active_s = now_s
+        if now_s - active_s >= quiet_s:
+            return True
+        await asyncio.sleep(_POLL_S)
+    return False

@@ -1,0 +1,217 @@
+"""Extends the injector of random faults for a sweep: it can crash a process or answer with a stale value.
+
+It also notes when an error reaches the program, which one for a single key of a batch may never do.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
+from functools import cache, partial, wraps
+from pathlib import Path
+from typing import Any, Final, TypeVar, cast
+
+from kvclient import Item, KvError, Lease, OutcomeUnknown, Store, tasks
+from kvclient.ops.requests.context import ClientContext
+from kvclient.recording import Step, TransactionObserver
+from kvclient.wire.client_messages import CHECK_ABSENT
+from kvnode.faults.injections import Kind
+from kvnode.testing.history.recording import callers, connections
+from kvnode.testing.history.recording.calls import Arguments, CallObserver
+from kvnode.testing.history.recording.recorder import CRDTS
+from kvnode.testing.history.recording.records import Entry
+from kvnode.testing.injection.aimed import handling, stale_reads
+from kvnode.testing.injection.aimed.aimed_faults import AimedFaults, Details, details
+from kvnode.testing.injection.aimed.trace import CURRENT
+from kvnode.testing.injection.disturbance import Disturbance
+from kvnode.testing.injection.injector import Injector, attach, refused
+
+copy_context = handling.copy_context
+
+_DELETES: Final = ("delete", "delete_many", "delete_prefix")
+_BULK_GETS: Final = ("POST /v1.0/state", "PUT /v1.0/state", "gRPC GetBulkState")
+"""The requests whose reply is successful even if a `get` fails."""
+T = TypeVar("T")
+
+
+def join(client: Store, directory: Path) -> None:
+    """Let a client of the temporary cluster take part in the sweep of `directory`. `kvclient` calls this."""
+    if (directory / CURRENT).is_symlink():  # a client from before the first run belongs to the sweep's own process
+        attach(client, _opened(directory, os.getpid()), SweepInjector)
+
+
+@cache
+def _opened(directory: Path, process: int) -> AimedFaults:
+    """Return what a process's clients share. A forked child needs its own, because a lock in it may be held."""
+    return AimedFaults(directory)
+
+
+class _SweepDisturbance(Disturbance):
+    async def read(self, step: Step[T], timeout_s: float, *, needs_quorum: bool) -> T:
+        if self.kind != "stale read":
+            return await super().read(step, timeout_s, needs_quorum=needs_quorum)
+        self.note()
+        given = cast(Details, details.get())
+        assert given.stale is not None
+        if given.method == "count":
+            return cast(T, max(0, cast(int, await step()) + given.stale.count_change))
+        # Neither the cluster nor the history sees the call.
+        return cast(T, given.stale.item is not None if given.method == "exists" else given.stale.item)
+
+    async def write(self, step: Step[T], timeout_s: float, error: OutcomeUnknown, *, needs_quorum: bool) -> T:
+        if self.kind == "crash":
+            self.note()
+            try:
+                await cast(AimedFaults, self.faults).deliver(self.context)
+            finally:
+                os.kill(os.getpid(), signal.SIGKILL)
+        return await super().write(step, timeout_s, error, needs_quorum=needs_quorum)
+
+
+class SweepInjector(Injector):
+    """The `kvclient.recording.Observer` of a client in a sweep."""
+
+    disturbance = _SweepDisturbance
+
+    def __init__(self, context: ClientContext, inner: CallObserver, faults: AimedFaults) -> None:
+        super().__init__(context, inner, faults)
+        self.copy_context = copy_context
+        self._aimed = faults
+        self._run = faults.trace.directory
+
+    def _follow(self) -> None:
+        """Prepare for a call. For each run, the gateway forgets all keys and joins a new history."""
+        self._aimed.follow()
+        if self._run != self._aimed.trace.directory:
+            connections.logs.pop((os.getpid(), self._run), None)
+            self._run = self._aimed.trace.directory
+            self._context.seen.clear()
+            self._context.cache.clear()
+            with suppress(OSError):  # the run has just ended
+                connections.join(self._context.hook.stores()[0], self._run)
+        self.inner.recorder.on_answer = self._note_answer
+
+    def _note_answer(self, entry: Entry, wrote: Item | None) -> None:
+        if not entry.origin.is_lock and entry.excluded != CRDTS:
+            w = (details.get() or Details()).w
+            self._aimed.trace.add(stale_reads.answer_of(entry, self._context.pool.client_id, wrote, w))
+
+    def _wrap_call(self, store: Store, method: str) -> Callable[..., Any]:
+        disturbed = super()._wrap_call(store, method)
+
+        @wraps(disturbed)
+        async def call(*arguments: Any, **options: Any) -> Any:
+            self._follow()
+            key = arguments[0] if arguments else options.get("key")
+            given = self._details(store, method, key, options)
+            result = await self.step(partial(disturbed, *arguments, **options), given)
+            if method == "update" and options.get("operation_id") is not None and store.type == "value":
+                self._aimed.trace.add(stale_reads.answer_of_update(store, result, given.w))
+            return result
+
+        return call
+
+    def _wrap_listing(self, store: Store, method: str) -> Callable[..., Any]:
+        disturbed = super()._wrap_listing(store, method)
+
+        @wraps(disturbed)
+        def call(*arguments: Any, **options: Any) -> Any:
+            self._follow()
+            return disturbed(*arguments, **options)
+
+        return call
+
+    def _list(self, store: Store, method: str, run: partial[Any], listing: AsyncIterator[Any]) -> AsyncIterator[Any]:
+        options = run.keywords
+        prefix = run.args[0] if run.args else options.get("prefix", "")
+        stale = None
+        if method == "scan":
+            stale = self._aimed.keys.stale_in_listing(store, prefix, options, values=options.get("values", True))
+        if stale is None:
+            return super()._list(store, method, run, listing)
+        fault = self.draw(method, callers.full_origin(), ["refusal", "stale read"])
+        if fault is None:
+            return listing
+        if fault.kind == "refusal":
+            return refused(fault)
+        fault.note()
+        return stale.scan(run)
+
+    def _details(self, store: Store, method: str, key: object, options: Arguments) -> Details:
+        w = options.get("w") or store._options.w
+        name = f"{store.name}\0{key}" if isinstance(key, str) else ""
+        given = Details(method, name, is_delete=method in _DELETES, w=w if isinstance(w, int) else 0)
+        with suppress(KvError):  # the call itself reports an invalid argument
+            if method == "put":
+                given.is_create = store._defaults.write_plan(options).check == CHECK_ABSENT
+            elif method == "count":
+                prefix = str(key or options.get("prefix", ""))
+                given.stale = self._aimed.keys.stale_in_listing(store, prefix, options, values=False)
+            elif method in ("get", "exists") and isinstance(key, str) and not options.get("explain"):
+                plan = store._defaults.plans.for_read(options.get("consistency"), options.get("r"))
+                given.stale = self._aimed.keys.stale(store, key, plan)
+        return given
+
+    async def _possible(self, store: Store, method: str, options: Arguments) -> Sequence[Kind]:
+        possible = await super()._possible(store, method, options)
+        return (*possible, "stale read") if cast(Details, details.get()).stale else possible
+
+    async def step(self, step: Step[T], given: Details) -> T:
+        """Make a call, or a part of one."""
+        is_outermost = details.get() is None
+        details_token = details.set(given)
+        stack_token = handling.inherited.set(handling.stack())  # a blocking call may change its thread
+        try:
+            return await step()
+        except Exception as error:
+            if is_outermost:
+                await self._deliver(error)
+            raise
+        finally:
+            with suppress(ValueError):  # the garbage collector closes a coroutine in any context
+                details.reset(details_token)
+                handling.inherited.reset(stack_token)
+
+    async def _deliver(self, error: BaseException) -> None:
+        """Note that the program is about to get `error`, if that is the effect of the run's fault."""
+        hit = self._aimed.undelivered
+        aim = self._aimed.trace.aim
+        if hit is None or aim is None or (hit.site.method == "get" and hit.site.line.startswith(_BULK_GETS)):
+            return
+        if aim.kind == "lost lock" and not (callers.inherited.get() or callers.origin()).is_lock:
+            handling.mark(error)
+        if handling.is_injected(error):
+            await self._aimed.deliver(self._context)
+
+    @tasks.context_manager
+    async def lock(
+        self, name: bytes, hold: AbstractAsyncContextManager[Lease], *, may_fail: bool
+    ) -> AsyncIterator[Lease]:
+        """Hold a lock. A holder that notices its loss may raise any error, or exit."""
+        if not may_fail:
+            self.draw("lock", callers.full_origin(), possible=())  # the trace must show who waits
+        try:
+            async with super().lock(name, hold, may_fail=may_fail) as lease:
+                yield lease
+        except (Exception, SystemExit) as error:
+            await self._deliver(error)
+            raise
+
+    def transaction(self, lease: Lease | None, timeout_s: float) -> TransactionObserver:
+        """Disturb an `atomically` or a `snapshot`."""
+        self._follow()
+        return _Transaction(self, super().transaction(lease, timeout_s))
+
+
+class _Transaction:
+    def __init__(self, injector: SweepInjector, disturbed: TransactionObserver) -> None:
+        self._injector = injector
+        self._disturbed = disturbed
+
+    async def read(self, name: bytes, step: Step[bytes]) -> bytes:
+        return await self._injector.step(partial(self._disturbed.read, name, step), Details())
+
+    async def commit(self, bodies: Mapping[Any, bytes | None], step: Step[Any]) -> Any:
+        return await self._injector.step(partial(self._disturbed.commit, bodies, step), Details())

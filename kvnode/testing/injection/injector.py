@@ -1,0 +1,406 @@
+"""Intercepts a client's calls for `kvnode.faults.call_faults`, and knows which faults each call can have.
+
+The injector wraps the recorder, so a history has what really happened: a refused call is missing, and a write whose
+reply was lost has succeeded. Only the program's own call is disturbed, never those that the client makes for it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence, Sized
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from contextvars import Context, ContextVar
+from dataclasses import dataclass, field
+from functools import partial, wraps
+from inspect import signature
+from pathlib import Path
+from typing import Any, Final, cast
+from weakref import WeakKeyDictionary
+
+from kvclient import EtagMismatch, Item, Kv, KvError, Lease, NotConnected, OperationId, OutcomeUnknown, Store, tasks
+from kvclient.call_kinds import CALLS, Shape
+from kvclient.operation_ids import parse_operation_id
+from kvclient.ops.requests import results
+from kvclient.ops.requests.context import ClientContext
+from kvclient.ops.requests.strong_write import mutate
+from kvclient.ops.transactions.transact import KeySteps
+from kvclient.ops.updates.update import Update
+from kvclient.recording import Step, TransactionObserver
+from kvclient.wire.client_messages import Applied
+from kvnode.faults import call_faults
+from kvnode.faults.call_faults import CallFaults
+from kvnode.faults.injections import Kind
+from kvnode.faults.sites import Site, SiteCall
+from kvnode.testing.history.recording import callers
+from kvnode.testing.history.recording.calls import Arguments, CallObserver, ObserverWrapper
+from kvnode.testing.history.recording.log import Log
+from kvnode.testing.history.recording.recorder import Recorder
+from kvnode.testing.history.recording.records import Origin
+from kvnode.testing.injection.disturbance import Disturbance, unknown
+from kvnode.util import current_request
+
+copy_context = callers.context_with_origin
+
+_READ: Final[tuple[Kind, ...]] = ("delay", "refusal")
+_REPEATED_WRITE: Final[tuple[Kind, ...]] = ("delay", "lost request", "lost reply")
+_WRITE: Final[tuple[Kind, ...]] = (*_REPEATED_WRITE, "refusal")
+_EXPIRED_S: Final = 0.001
+
+
+@dataclass
+class _Outer:
+    """A call of the program, as the calls that the client makes for it see it."""
+
+    method: str
+    origin: Origin
+    countdown: int = 0
+    """In a batch, the number of keys up to the only one that may get a fault."""
+    hidden_update: tuple[Disturbance, OperationId] | None = None
+    """The fault that hides the outcome of an `update`, and the id for its write."""
+
+
+@dataclass
+class _Request:
+    """A request to the gateway. It counts as one call at each of its sites, and gets at most one fault."""
+
+    sites: set[Site] = field(default_factory=set)
+    has_fault: bool = False
+
+
+_requests: Final[WeakKeyDictionary[current_request.Request, _Request]] = WeakKeyDictionary()
+_outer: Final[ContextVar[_Outer | None]] = ContextVar("the program's call", default=None)
+_leases: Final[dict[Lease, tuple[int, CallFaults]]] = {}
+"""The locks of this process, each with the thread or task that holds it."""
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_leases.clear)  # the parent renews them, so a child cannot take them away
+
+
+def join(client: Store, directory: Path) -> None:
+    """Disturb a client's calls if it belongs to the cluster of the faults in `directory`. `kvclient` calls this."""
+    attach(client, call_faults.opened(directory), Injector)
+
+
+def attach(client: Store, faults: CallFaults, kind: type[Injector]) -> None:
+    """Give a client an injector of this kind, if it belongs to the cluster of `faults`."""
+    context = client._context
+    if not _belongs(context, faults):
+        return
+    observer = context.hook.observer
+    if isinstance(observer, Injector):
+        observer.blocks = [*(each for each in observer.blocks if each.is_active), faults]
+        return
+    if not isinstance(observer, CallObserver):  # it records nothing until a history takes it over
+        context.hook.attach(observer := CallObserver(Recorder(context, Log(0))))
+    injector = kind(context, observer, faults)
+    context.hook.observer = injector
+    for store in context.hook.stores():
+        injector.wrap(store)
+
+
+def _belongs(context: ClientContext, faults: CallFaults) -> bool:
+    addresses = list(map(str, context.router.table.addresses))
+    is_other_simulation = ".invalid:" in addresses[0] and context.loop is not faults.loop
+    return not (context.pool.is_closed or is_other_simulation or faults.addresses.isdisjoint(addresses))
+
+
+@contextmanager
+def _inside(outer: _Outer) -> Iterator[None]:
+    """Mark the calls of the block as parts of `outer`. They keep its line if a blocking call changes its thread."""
+    outer_token = _outer.set(outer)
+    origin_token = callers.inherited.set(outer.origin)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the garbage collector closes a coroutine in any context
+            _outer.reset(outer_token)
+            callers.inherited.reset(origin_token)
+
+
+class Injector(ObserverWrapper):
+    """The `kvclient.recording.Observer` of a client whose calls get faults."""
+
+    disturbance = Disturbance
+
+    def __init__(self, context: ClientContext, inner: CallObserver, faults: CallFaults) -> None:
+        self._context = context
+        self.inner = inner
+        self.blocks = [faults]
+        """The faults of each `chaos` block that the client is in, of which the innermost counts."""
+        self.copy_context: Callable[[], Context] = copy_context
+        self.batch = inner.batch
+        self.computation = inner.computation
+
+    def instrument(self, store: Store) -> None:
+        """Replace the public methods of a new store."""
+        self.inner.instrument(store)
+        self.wrap(store)
+
+    def wrap(self, store: Store) -> None:
+        """Wrap the recorder's methods. From then on, a batch calls them for each of its keys."""
+        for method, kind in CALLS.items():
+            if kind.shape in (Shape.SINGLE, Shape.BATCH):
+                setattr(store, method, self._wrap_call(store, method))
+            elif kind.shape is Shape.ITERATOR:
+                setattr(store, method, self._wrap_listing(store, method))
+
+    def _faults(self) -> CallFaults | None:
+        while len(self.blocks) > 1 and not self.blocks[-1].is_active:
+            self.blocks = self.blocks[:-1]
+        faults = self.blocks[-1]
+        return faults if faults.is_active and _belongs(self._context, faults) else None
+
+    def draw(self, method: str, origin: Origin, possible: Sequence[Kind], key: object = None) -> Disturbance | None:
+        """Return the fault of a call, if one is due. A write can also lose its caller's lock."""
+        faults = self._faults()
+        if faults is None or origin.is_lock or not origin.site:
+            return None
+        held = (each for each, (holder, of) in _leases.copy().items() if of is faults and holder in origin.callers)
+        lease = next((each for each in held if not each.lost), None)
+        if lease is not None and "lost reply" in possible:
+            possible = (*possible, "lost lock")
+        call = _site_call(faults, method, origin, key)
+        served = current_request.served.get()
+        request = _Request() if served is None else _requests.setdefault(served, _Request())
+        if request.has_fault or call.site in request.sites:
+            return None
+        kind = faults.draw(call, possible)
+        request.sites.add(call.site)
+        request.has_fault = kind is not None
+        return kind and self.disturbance(faults, self._context, kind, call, lease)
+
+    def _wrap_call(self, store: Store, method: str) -> Callable[..., Any]:
+        real = getattr(store, method)
+
+        @wraps(real)
+        async def call(*arguments: Any, **options: Any) -> Any:
+            run = partial(real, *arguments, **options)
+            outer = _outer.get()
+            key = arguments[0] if arguments else options.get("key")
+            if (faults := self._faults()) is None or store._is_internal(key):
+                return await run()
+            if outer is not None:
+                outer.countdown -= 1
+                if outer.countdown:
+                    return await run()
+            own = _Outer(method, callers.full_origin()) if outer is None else _Outer(outer.method, outer.origin)
+            with _inside(own):
+                if CALLS[method].shape is Shape.SINGLE:
+                    return await self._call(store, method, own, key, run)
+                keys = len(key) if isinstance(key, Sized) and not isinstance(key, str) else 1
+                own.countdown = faults.rng.randint(1, keys or 1)
+                return await run()
+
+        return call
+
+    async def _call(self, store: Store, method: str, outer: _Outer, key: Any, run: partial[Any]) -> Any:
+        options = run.keywords
+        try:
+            is_strong = store._level(method, options) == "strong"
+            timeout_s = store._defaults.timeout(options.get("timeout"))
+        except KvError:  # the call itself reports an invalid argument
+            return await run()
+        possible = await self._possible(store, method, options)
+        fault = self.draw(outer.method, outer.origin, possible, key) if possible else None
+        if fault is None:
+            return await run()
+        if not _is_valid(store, method, run):
+            fault.put_back()
+            return await run()
+        needs_quorum = is_strong and store._defaults.settings.replicas > 1
+        if not CALLS[method].writes:
+            return await fault.read(run, timeout_s, needs_quorum=needs_quorum)
+        operation_id = options.get("operation_id")
+        if fault.hides_outcome and is_strong and operation_id is None:
+            return await self._hide_outcome(store, method, fault, key, run, timeout_s)
+        if fault.kind == "lost request" and isinstance(operation_id, OperationId):
+            self._context.issued.claim(operation_id)  # a real client would have sent it
+        # An eventual change of a CRDT would be applied twice if it were repeated.
+        error = unknown(operation_id, retryable=is_strong or store.type == "value")
+        return await fault.write(run, timeout_s, error, needs_quorum=needs_quorum)
+
+    async def _possible(self, store: Store, method: str, options: Arguments) -> Sequence[Kind]:
+        if not CALLS[method].writes:
+            max_age = store._defaults.max_age_s if options.get("max_age") is None else options["max_age"]
+            return () if method == "get" and max_age else _READ  # an answer from the cache cannot fail
+        operation_id = options.get("operation_id")
+        if isinstance(lease := options.get("lease"), Lease) and lease.lost:
+            return ()  # the client reports the loss, whatever else goes wrong
+        # "Not applied" would speak for all calls under the id, so it needs an id that was certainly never sent.
+        if isinstance(operation_id, OperationId) and method != "update":
+            await self._context.pool.enter_loop()
+            return _WRITE if self._context.issued.is_unsent(operation_id) else _REPEATED_WRITE
+        return _WRITE if operation_id is None else _REPEATED_WRITE
+
+    async def _hide_outcome(
+        self, store: Store, method: str, fault: Disturbance, key: Any, run: partial[Any], timeout_s: float
+    ) -> Any:
+        """Lose the request or reply of a strong write. It gets an id, with which the program can learn its outcome."""
+        await self._context.pool.enter_loop()
+        # A real call usually gives up at the deadline of its id, so that a retry can no longer apply the write.
+        is_expired = fault.kind == "lost request" and fault.faults.rng.random() < 0.5
+        try:
+            operation_id = Kv.new_operation_id(cast(Kv, store), timeout=_EXPIRED_S if is_expired else timeout_s)
+        except NotConnected:
+            fault.put_back()
+            return await run()
+        hide = partial(fault.write, timeout_s=timeout_s, error=unknown(operation_id), needs_quorum=False)
+        if method == "update":
+            cast(_Outer, _outer.get()).hidden_update = fault, operation_id
+            return await run()
+        if CALLS[method].takes_operation_id:
+            return await hide(partial(run, operation_id=operation_id))
+        if method != "pop":  # without an id, the program can neither learn the outcome nor safely repeat the call
+            return await hide(run, error=unknown(None, retryable=False))
+        # Only a pop that finds the key writes, and its error has the id of that delete.
+        if (item := await store.get(key, consistency="strong", max_age=0, timeout=timeout_s)) is not None:
+            with suppress(EtagMismatch):
+                await hide(partial(store.delete, key, etag=item.etag, timeout=timeout_s, operation_id=operation_id))
+        fault.put_back()
+        return await run()
+
+    async def update(self, submit: Callable[[Any], Awaitable[Any]], call: Update) -> Any:
+        """Submit an update. One whose outcome is to be hidden bypasses the queue, which lets nodes forget outcomes."""
+        outer = _outer.get()
+        if outer is None or outer.hidden_update is None:
+            return await self.inner.update(submit, call)
+        fault, operation_id = outer.hidden_update
+        error = unknown(operation_id._replace(part=1))
+        is_hidden = False
+
+        async def submit_alone(call: Update) -> Any:
+            nonlocal is_hidden
+            base = await call.read(call.r, call.left_s())
+            if _has_result(call, base):
+                if fault.kind == "lost request":
+                    call.raised = error  # tells the recorder that nothing was written
+                    raise fault.noted(error)
+                if (item := await self._write_update(call, base, operation_id)) is not None:
+                    is_hidden = True
+                    return item
+            fault.put_back()
+            return await submit(call)
+
+        item = await self.inner.update(submit_alone, call)
+        if is_hidden:
+            raise fault.noted(error)
+        return item
+
+    async def _write_update(self, call: Update, base: Item | None, operation_id: OperationId) -> Item | None:
+        """Write an update's result as the queue writes a batch of one. Return None after a conflict."""
+        change = call.change(base)
+        try:
+            reply, issued_at_ms = await mutate(self._context, change, call.left_s(), operation_id)
+        except OutcomeUnknown as error:
+            error.operation_id = str(operation_id._replace(part=1))
+            raise
+        if not isinstance(reply, Applied):
+            return None
+        return results.item_applied(self._context.seen, call.key, change, reply, issued_at_ms)
+
+    def _wrap_listing(self, store: Store, method: str) -> Callable[..., Any]:
+        real = getattr(store, method)
+
+        @wraps(real)
+        def call(*arguments: Any, **options: Any) -> Any:
+            run = partial(real, *arguments, **options)
+            listing = run()  # validates the arguments
+            return listing if _outer.get() else self._list(store, method, run, listing)
+
+        return call
+
+    def _list(self, store: Store, method: str, run: partial[Any], listing: AsyncIterator[Any]) -> AsyncIterator[Any]:
+        fault = self.draw(method, callers.full_origin(), ["refusal"])
+        return listing if fault is None else refused(fault)
+
+    @tasks.context_manager
+    async def lock(
+        self, name: bytes, hold: AbstractAsyncContextManager[Lease], *, may_fail: bool
+    ) -> AsyncIterator[Lease]:
+        """Hold a lock, which its holder's writes may lose."""
+        origin = callers.full_origin()
+        if may_fail and (fault := self.draw("lock", origin, ["refusal"])):
+            raise fault.refusal(needs_quorum=False)
+        async with self.inner.lock(name, hold, may_fail=may_fail) as lease:
+            _leases[lease] = origin.callers[0], self.blocks[-1]
+            try:
+                yield lease
+            finally:
+                _leases.pop(lease, None)
+
+    def transaction(self, lease: Lease | None, timeout_s: float) -> TransactionObserver:
+        """Disturb an `atomically` or a `snapshot`."""
+        return _Transaction(self, self.inner.transaction(lease, timeout_s), lease, timeout_s)
+
+
+def _site_call(faults: CallFaults, method: str, origin: Origin, key: object) -> SiteCall:
+    if isinstance(key, Mapping):  # a transaction
+        key = min(map(str, key), default="")
+    name = key if isinstance(key, str) else ""
+    line = origin.site
+    if origin.is_anonymous and name:
+        line += f" ({faults.family(line, name)})"
+    return SiteCall(Site(line, method, origin.called_from), name, origin.callers)
+
+
+def _is_valid(store: Store, method: str, run: partial[Any]) -> bool:
+    """Check a call's signature, key, value and operation id. A call with a wrong one never reaches a cluster."""
+    try:
+        given = signature(run.func).bind(*run.args, **run.keywords).arguments
+        if "key" in given and not isinstance(given["key"], Mapping):
+            store._defaults.row_name(given["key"])
+        if method == "put" and store.type == "value" and "value" in given:
+            store._defaults.encode(given["value"])
+        if (operation_id := run.keywords.get("operation_id")) is not None:
+            parse_operation_id(operation_id)
+    except (KvError, TypeError):
+        return False
+    return True
+
+
+def _has_result(call: Update, base: Item | None) -> bool:
+    try:
+        call.apply(base)
+    except Exception:  # the queue runs the function again, and delivers its exception
+        return False
+    return True
+
+
+async def refused(fault: Disturbance) -> AsyncIterator[Any]:
+    """Return a listing that fails."""
+    raise fault.refusal(needs_quorum=False)
+    yield  # type: ignore[unreachable]  # a listing fails when it is iterated
+
+
+class _Transaction:
+    """Disturbs the first read and the commits of a transaction. With more, a large one would hardly ever succeed."""
+
+    def __init__(self, injector: Injector, inner: TransactionObserver, lease: Lease | None, timeout_s: float) -> None:
+        self._injector = injector
+        self._inner = inner
+        self._lease = lease
+        self._timeout_s = timeout_s
+        self._has_read = False
+
+    def _draw(self, method: str, possible: Sequence[Kind]) -> Disturbance | None:
+        if self._lease is not None and self._lease.lost:  # the client reports the loss, whatever else goes wrong
+            return None
+        return self._injector.draw(method, callers.full_origin(), possible)
+
+    async def read(self, name: bytes, step: Step[bytes]) -> bytes:
+        run = partial(self._inner.read, name, step)
+        fault = None if self._has_read else self._draw("tx.get", _READ)
+        self._has_read = True
+        return await (run() if fault is None else fault.read(run, self._timeout_s, needs_quorum=False))
+
+    async def commit(self, bodies: Mapping[KeySteps, bytes | None], step: Step[Any]) -> Any:
+        run = partial(self._inner.commit, bodies, step)
+        error = unknown(None, retryable=False)
+        writes = any(part.last_write is not None for part in bodies)
+        if not writes or (fault := self._draw("atomically", _WRITE)) is None:
+            return await run()
+        if fault.kind != "lost reply":
+            return await fault.write(run, self._timeout_s, error, needs_quorum=False)
+        if await run() is not None:
+            raise fault.noted(error)
+        fault.put_back()
+        return None  # the function runs again after this conflict

@@ -1,0 +1,76 @@
+"""Client credentials: arguments take precedence over the environment (S5)."""
+
+from __future__ import annotations
+
+import socket
+from pathlib import Path
+
+import pytest
+
+from kvclient.errors import ConfigError, InvalidRequest
+from kvclient.net.addressing import credentials
+from kvclient.net.addressing.tls import FIRST_BYTE, make_uri
+from kvclient.net.connections.direct_connection import DirectConnection
+from kvnode.config import Config, local
+from kvnode.server import messages as m
+from kvnode.server.security import certificates
+
+
+@pytest.fixture(autouse=True)
+def no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in credentials.VARIABLES:
+        monkeypatch.delenv(name, raising=False)
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> Config:
+    made = local(1, tmp_path)
+    certificates.make(made, users=["shop"])
+    return made
+
+
+def test_a_direct_connection_begins_a_tls_handshake_if_there_is_a_ca(config: Config) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        connection = DirectConnection(server.getsockname(), credentials.find(ca=str(config.ca)))
+        with server.accept()[0] as node:
+            connection.greet(m.Hello({}))
+            assert node.recv(1)[0] == FIRST_BYTE
+        connection.close()
+
+
+def test_arguments_override_the_environment_which_overrides_the_cluster_file(
+    config: Config, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    ca, (cert, key) = str(config.ca), map(str, config.pair("shop"))
+    assert credentials.find() == ("", "", "", "")
+    assert credentials.find(known_ca=ca).ca == ca
+    (tmp_path / "token").write_text("abc\n")
+    monkeypatch.setenv("KVNODE_TOKEN_FILE", str(tmp_path / "token"))
+    monkeypatch.setenv("KVNODE_CA", ca)
+    assert credentials.find(known_ca="absent") == (ca, "", "", "abc")
+    assert credentials.find(cert=cert, key=key) == (ca, cert, key, ""), "a certificate argument overrides the token too"
+
+
+def test_credentials_require_tls(config: Config) -> None:
+    for given in ({"token": "abc"}, {"cert": config.pair("shop")[0]}):
+        with pytest.raises(InvalidRequest, match="requires TLS: pass ca="):
+            credentials.find(**given)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("cluster", ["local", "node", "a/node/b"])
+def test_only_a_node_certificate_is_accepted_from_the_server(cluster: str) -> None:
+    assert not credentials.check_node_uri(make_uri(cluster, "node", "user"))
+    assert "not a node certificate" in credentials.check_node_uri(make_uri(cluster, "user", "node"))
+    assert "no kvnode URI" in credentials.check_node_uri("")
+
+
+def test_the_error_names_the_unusable_file(config: Config, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"absent\.pem: No such file"):
+        credentials.find(ca=tmp_path / "absent.pem")
+    with pytest.raises(ConfigError, match=r"shop\.pem"):
+        credentials.find(ca=config.ca, cert=config.pair("shop")[0], key=config.pair("n1")[1])
+
+
+def test_repr_omits_the_token() -> None:
+    """S8: tracebacks must not reveal the token."""
+    assert "marked" not in repr(credentials.Credentials("ca.pem", token="marked"))
