@@ -143,6 +143,11 @@ class Summary(msgspec.Struct, omit_defaults=True):
         """The total number of keys in all stores, including the fencing token counters. Each has one line."""
         return sum(tally.keys for tally in self.stores.values())
 
+    @property
+    def lines(self) -> int:
+        """The number of lines in the backup: one for each key, the header, and this summary."""
+        return self.keys + 2
+
     def stats(self) -> dict[str, Any]:
         """Return the summary as a dictionary for `--json` output."""
         return {"keys": self.keys, **msgspec.to_builtins(self)}

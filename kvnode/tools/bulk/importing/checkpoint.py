@@ -32,6 +32,7 @@ class Source:
     digest: str
     lines: int
     store: str
+    """The destination store. A partial restore puts all of its options here, as JSON, so that they must match too."""
     consistency: str
     nodes: dict[str, int]
     """Ids of the reachable nodes, by name. A wiped cluster has new ids and counts as a different destination."""
@@ -67,6 +68,13 @@ class Checkpoint:
         self._locked_file: IO[bytes] | None = None  # the open file that holds the lock
         self._file_bytes = 0
         """The size of the checkpoint file if this object has written it, and otherwise 0."""
+
+    def save_less_often(self, concurrency: int) -> None:
+        """Lengthen `step` for a restore that writes `concurrency` lines at a time.
+
+        It is harmless for a restore to repeat a line, and saving every `STEP` lines would take a tenth of its time.
+        """
+        self.step += 4 * concurrency
 
     def advance(self, done: int) -> None:
         """Record that all lines up to `done` are done, saving every `step` lines. Raises ConfigError."""

@@ -55,12 +55,9 @@ async def run_restore(kv: Kv, target: Target, job: ImportJob, file: IO[bytes], s
         if name not in missing:
             check_type(kv, name, expected[name])
     nodes = await importer.identities(target, job.timeout)
-    progress = await _open_checkpoint(
-        kv, job, names, Source(summary.sha256, summary.keys + 2, "", job.consistency, nodes)
-    )
+    progress = await _open_checkpoint(kv, job, names, Source(summary.sha256, summary.lines, "", job.consistency, nodes))
     is_resumed = progress.done > 0
-    # Save less often: rewriting a line is harmless, and saving would take a tenth of the time.
-    progress.step += 4 * job.concurrency
+    progress.save_less_often(job.concurrency)
     with closing(progress):
         declare.note_differences(declare.cluster_tables(kv), summary)
         declare.note_quorums(declare.current_settings(kv), summary, summary.stores)

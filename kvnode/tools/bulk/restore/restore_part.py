@@ -60,6 +60,12 @@ class Part(NamedTuple):
         """The name of the store in the cluster."""
         return self.store if self.into is None else self.into
 
+    def as_json(self) -> str:
+        """Return the text by which a checkpoint recognizes a restore of this part."""
+        if self.into is None:  # the releases without `into` wrote three fields, and their checkpoints must still match
+            return output.as_json((self.store, self.prefix, self.overwrite))
+        return output.as_json(self)
+
     def includes(self, line: Line | None) -> bool:
         """Return whether a parsed line of the backup belongs to this part."""
         return line is not None and line.store == self.store and line.key.startswith(self.prefix)
@@ -167,20 +173,23 @@ async def restore_part(
     Raises the errors of `prepare` before any write. Also raises ConfigError.
     """
     name = part.destination
-    lines = summary.keys + 2
+    lines = summary.lines  # of the whole file; `prepare` reduces the summary to one store
     summary, is_new = await prepare(kv, target, summary, part)
-    is_added = name in Partitions(kv).table.added_stores  # perhaps by an interrupted run
-    asked = output.as_json(part[:3] if part.into is None else part)
+    is_added = name in Partitions(kv).table.added_stores
+    asked = part.as_json()
     source = Source(summary.sha256, lines, asked, job.consistency, await importer.identities(target, job.timeout))
     path = job.progress or restore.progress_path(job.file, source, f".{xxh3_64_hexdigest(asked.encode())[:8]}")
     with closing(_open_checkpoint(path, source)) as progress:
-        progress.step += 4 * job.concurrency
+        progress.save_less_often(job.concurrency)
         entries = formats.backup_lines(archive.decompressed(file), importer.LINE_BYTES_MAX).entries
         entries = _without_earlier_others(entries, progress.done, part)
         restorer = _PartRestorer(job, kv, progress, entries, part, summary.stores[name].lock_tokens)
         progress.save()
         report = await restorer.run("restore")
-        if report.is_complete and (is_new or (report.before and is_added)):
+        # A store that the restore has declared gets its budget last, so that no restored key is refused or evicted.
+        # A resumed run finds the store already there, and assumes that the interrupted run has added it.
+        was_declared_earlier = bool(report.before) and is_added
+        if report.is_complete and (is_new or was_declared_earlier):
             await declare.set_budgets(kv, target, summary, [name])
         progress.end(is_complete=report.is_complete)
     if report.is_complete and not (restorer.counts or report.before):
@@ -285,7 +294,7 @@ class _PartRestorer(Importer):
         if line.key == TOKENS and self._lock_tokens is not None:
             outcome = await self._raise_counter(store, current, self._lock_tokens)
         else:
-            outcome = reason_to_skip(line, current, self._kv.new_operation_id().issued_at_ms)
+            outcome = reason_to_skip(line, current, self._cluster_time_ms())
             outcome = outcome or await self._restore(store, line, current)
         self.counts[outcome] += 1
 
@@ -296,13 +305,22 @@ class _PartRestorer(Importer):
             return await self._put_line(store, line, current, concurrency="last-write")
         if current is None:
             return await self._put_line(store, line, current, create=True)
-        return "created" if self._is_resumed and await self._add_siblings(store, line, current) else "kept"
+        # Siblings are written one by one, so an interrupted run may have created only a part of this key. In a first
+        # run, an existing key is not the restore's own, and must stay as it is.
+        if self._is_resumed and await self._add_siblings(store, line, current):
+            return "created"
+        return "kept"
 
     def _has_expired(self, line: Line) -> bool:
-        return ttl_of(line, self._kv.new_operation_id().issued_at_ms) == EXPIRED
+        return ttl_of(line, self._cluster_time_ms()) == EXPIRED
+
+    def _cluster_time_ms(self) -> int:
+        """Return the time by which keys expire. The client tells it only as the issue time of an operation id."""
+        return self._kv.new_operation_id().issued_at_ms
 
     async def _put_line(self, store: Store, line: Line, current: Item | None, **options: Any) -> str:
         """Write a backup line's values. Return what happened: "created", "replaced", "kept" or "expired"."""
+        # With this kind of id, the TTL counts from the id's issue time, so the key gets its exact expiry time (R217).
         operation_id = BackdatedId(*self._kv.new_operation_id(timeout=self._job.timeout))
         if (ttl := ttl_of(line, operation_id.issued_at_ms)) == EXPIRED:
             return "expired"
@@ -331,7 +349,7 @@ class _PartRestorer(Importer):
             return False
         for value in (*line.older, line.value)[len(held) :]:
             # This is not retried, because a resent sibling would appear twice. The next run reads the key again.
-            if (ttl := ttl_of(line, self._kv.new_operation_id().issued_at_ms)) != EXPIRED:
+            if (ttl := ttl_of(line, self._cluster_time_ms())) != EXPIRED:
                 await self._put(store, line, value, {"ttl": ttl, **importer.BESIDE_AT_MAJORITY})
         return True
 
