@@ -6,7 +6,17 @@ serializer. kvnode's backend (`kvclient.integrations.django`) reads pickles and 
 in the data and undoes them.
 
 The serializer cannot be recognized with certainty: the byte "7" is the integer 7 in JSON, but 55 in msgpack. It is
-guessed, with a notice, only if the user does not name it.
+guessed, with a notice, only if the user does not name it. If it is named, a value is stored as follows:
+
+    Serializer    From Django's backend    From django-redis
+    pickle        unchanged                unchanged
+    json          as JSON                  as JSON
+    msgpack       unchanged                as a pickle
+    custom        unchanged                unchanged
+
+The columns differ because a site that used Django's backend gives kvnode's cache the same `serializer` option, which
+then reads the old bytes. The serializers that come with django-redis need no such option, so their output is converted
+to a format that kvnode's cache reads by default.
 """
 
 from __future__ import annotations
@@ -79,12 +89,18 @@ def convert(
     if serializer == "custom" or (backend, serializer) == ("django", "msgpack"):
         note("the values keep their serializer's bytes; give kvnode's cache the same serializer option")
         return key, data
-    if serializer == "pickle" and data.endswith(pickle.STOP):
-        return key, data
-    if serializer == "json" and (text := checked_json(data)):
-        return key, text
-    if serializer != "pickle" and (pickled := _repickled(data, json.loads if serializer == "json" else msgpack.loads)):
-        return key, data if backend == "django" else pickled
+    if serializer == "pickle":
+        if data.endswith(pickle.STOP):
+            return key, data
+    elif serializer == "json":
+        if text := checked_json(data):
+            return key, text
+        # Python's `json` also writes NaN, which is not valid JSON. The bytes can stay as they are only if
+        # kvnode's cache gets the old serializer.
+        if pickled := _repickled(data, json.loads):
+            return key, (data if backend == "django" else pickled)
+    elif pickled := _repickled(data, msgpack.loads):
+        return key, pickled
     raise InvalidRequest(f"the value is not in the format {serializer}; check --serializer and --convert")
 
 

@@ -41,7 +41,7 @@ _WRAPPERS_MAX = 4
 
 def starts_with_item(head: str) -> bool:
     """Return whether `head`, the start of a file, begins with an item without a wrapper, or an array of such items."""
-    members, _, _ = first_object(head.lstrip().removeprefix("["))
+    members = first_object(head.lstrip().removeprefix("[")).members
     values = list(members.values())
     if len(values) > 1 and head.endswith(values[-1]):  # it may be cut off before its type
         values.pop()
@@ -62,7 +62,7 @@ def starts_with_wrapper(head: str) -> bool:
     with suppress(InvalidRequest):
         for _ in Wrappers(json, [], lambda _: None).items():
             return starts_with_item(json.upcoming(len(head)))
-        names = first_object(head)[0].keys()  # only its field names identify a reply without items
+        names = first_object(head).members.keys()  # only its field names identify a reply without items
         return names >= {"Items", "ScannedCount"} or names >= {"Responses", "UnprocessedKeys"}
     return False
 

@@ -3,6 +3,8 @@
 If the same run wrote the key from an earlier row, the last row wins, and that version is deleted by its ETag. Any other
 version stays and is reported. It may be a permanent copy from an earlier import, but it may also be a login that was
 renewed after the export, and the import cannot tell which.
+
+Such a report is a *doubt*: a warning that the store may not match the input. The import still counts as complete.
 """
 
 from __future__ import annotations
@@ -34,11 +36,14 @@ class ExpiredKeys:
         self._progress = progress
         self._retry = retry
         self._had_doubts = progress.has_expired_keys
+        """True if the interrupted run that this one resumes had a doubt. Its checkpoint does not name the keys."""
         self._written: dict[int, Version] = {}
         self._remaining: dict[int, str] = {}
         """The name of each remaining key, or "" beyond `NAMES_MAX`."""
-        self._has_more = False
+        self._has_uncounted = False
+        """True if a key remained while `_remaining` was full."""
         self._unchecked = 0
+        """Number of expired rows whose keys could not be checked, because of `_failure` or an earlier error."""
         self._has_missed_own = False
         """True if a delete did not find this run's write, which may still be on its way to the majority."""
         self._failure: KvError | None = None
@@ -53,7 +58,10 @@ class ExpiredKeys:
             self._written[digest] = item.version
 
     async def expire(self, store: Store, key: str) -> None:
-        """Handle an expired row of `key`. A failure becomes a doubt, because the row has nothing to import."""
+        """Handle an expired row of `key`.
+
+        If the cluster returns an error, the row does not fail, because it has nothing to import. `doubts` reports it.
+        """
         try:
             key_bytes(key)
         except InvalidRequest:  # no store has such a key
@@ -76,7 +84,7 @@ class ExpiredKeys:
     def doubts(self) -> Iterator[str]:
         """Yield the reasons why the store may have keys that the input calls expired."""
         if count := len(self._remaining):
-            keys = ("at least " if self._has_more else "") + output.counted(count, "key")
+            keys = ("at least " if self._has_uncounted else "") + output.counted(count, "key")
             example = "".join(f", such as {name}" for name in self.names()[:1])
             yield (
                 f"{keys} that the input calls expired {'remains' if count == 1 else 'remain'}{example}; a stored key"
@@ -87,17 +95,19 @@ class ExpiredKeys:
                 f"the keys of {output.counted(self._unchecked, 'expired row')} may remain, because they could not be"
                 f" checked: {error_text.format_error(self._failure)}"
             )
-        if self._had_doubts or self._has_missed_own or (self._has_more and not count):
+        # "At least" covers the uncounted keys, unless later rows have overwritten all the counted ones.
+        has_only_uncounted = self._has_uncounted and not count
+        if self._had_doubts or self._has_missed_own or has_only_uncounted:
             yield "the keys of some expired rows may remain, and are not listed; import again to list them"
 
     def _note_remaining(self, digest: int, name: str) -> None:
         if len(self._remaining) < KEYS_MAX:
             self._remaining.setdefault(digest, name if len(self._remaining) < NAMES_MAX else "")
         else:
-            self._has_more = True
+            self._has_uncounted = True
 
     def _update_checkpoint(self) -> None:
-        has_unlisted = self._had_doubts or self._has_more or self._has_missed_own
+        has_unlisted = self._had_doubts or self._has_uncounted or self._has_missed_own
         self._progress.has_expired_keys = bool(has_unlisted or self._remaining or self._unchecked)
 
     async def _remains(self, store: Store, key: str, own: Version | None, left_s: float) -> bool:

@@ -1,7 +1,14 @@
 """Detect the format of an import's input, and read it as a stream of entries.
 
 Detection looks at the first 64 KiB and at the file's extension. If a file could be read in two ways, the user must
-choose with --format.
+choose with --format. For example:
+
+    {"key": "a", "value": 1}      jsonl, with one such entry on each line
+    [{"key": "a", "value": 1}]    json-array
+    {"a": 1, "b": 2}              json-object
+    key,value                     csv
+
+A sequence of indented objects, as jq prints them, also counts as "json-array", although it has no brackets.
 """
 
 from __future__ import annotations
@@ -108,7 +115,7 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
     doubts: Sequence[str] = ()
     if found == "dynamodb":
         _check_dynamodb_options(options)
-        reader = JsonReader(text.stream, value_bytes_max, None, note)
+        reader = JsonReader(text.stream, value_bytes_max, kind=None, note=note)
         records = RecordParser(options.columns, value_bytes_max, note)
         description = f"DynamoDB's {records.describe()}"
         gaps = reader.gaps
@@ -121,7 +128,7 @@ def read(file: IO[bytes], name: str, options: ReadOptions, value_bytes_max: int,
             description += f", values as {options.kind or 'bytes'}"
         reader = JsonReader(text.stream, value_bytes_max, options.kind, note)
         reader.is_detected = options.format is None
-        if (start := text.head.lstrip()).startswith("{") and not first_object(start)[2]:  # the file is a single object
+        if (start := text.head.lstrip()).startswith("{") and not first_object(start).is_followed:
             reader.advice = "; if each member is a key, pass --format json-object"
         if options.columns != Columns():
             records = RecordParser(options.columns, value_bytes_max, note)
@@ -184,14 +191,14 @@ def _detect(head: str, suffix: str, columns: Columns) -> str:
     # Without --key-column, an item that has no wrapper is an ordinary object of keys and values.
     if dynamodb.starts_with_wrapper(start) or (columns.keys and dynamodb.starts_with_item(start)):
         return "dynamodb"
-    if re.match(r'\[\s*(?:[\[\]{"]|$)', start):
+    if re.match(r'\[\s*(?:[\[\]{"]|$)', start):  # a JSON array
         if columns != Columns():
             return "json-array"
-        names = first_object(start[1:])[0].keys()
+        names = first_object(start[1:]).members.keys()
         return "consul" if {"key", "flags", "value"} <= names or {"Key", "Flags", "Value"} <= names else "json-array"
-    if re.match(r'\{\s*(?:["}]|$)', start):
-        if columns != Columns():
-            return "jsonl" if first_object(start)[1] == 1 else "json-array"
+    if re.match(r'\{\s*(?:["}]|$)', start):  # a JSON object
+        if columns != Columns():  # column options say that the objects are records, so only their layout is open
+            return "jsonl" if first_object(start).lines == 1 else "json-array"
         return _detect_object(start, suffix)
     if suffix in (".csv", ".tsv") or columns != Columns():
         return "csv"
@@ -213,28 +220,37 @@ def _detect_object(start: str, suffix: str) -> str:
         r'"(?:cluster_id|raft_term|revision|mod_revision)"', members.get("header", "") + members.get("kvs", "")
     ):
         return "etcd"
-    names = {name.lower() for name in members}
-    is_entry = "key" in names or (bool(names) and (names <= jsonl.LINE_FIELDS or members.keys() <= _MARKERS))
-    is_entry = is_entry and len(names) <= _FIELDS_MAX
-    is_sequence = is_followed or re.search(r'[\r\n]\{\s*"key"', start) is not None
-    if lines > 1 and is_followed:
+    if lines > 1 and is_followed:  # indented objects, as jq prints them
         return "json-array"
+    # If the first object is invalid, `is_followed` is False, but a later line may still begin an entry.
+    is_sequence = is_followed or re.search(r'[\r\n]\{\s*"key"', start) is not None
     if not is_sequence and len(members) == 1 and members.keys() <= {jsonl.BEGIN, jsonl.END}:
         raise InvalidRequest(  # as JSON Lines, it would be skipped
             f'line 1: the JSON object is ambiguous; pass --format json-object if "{min(members)}" is a key, and'
             " otherwise copy the file again, because it has only one line of a backup"
         )
-    if is_sequence or (lines <= 1 and (is_entry or suffix in (".jsonl", ".ndjson"))):
+    if is_sequence:
         return "jsonl"
-    if is_entry:
+    is_entry = _looks_like_entry(members)
+    if lines <= 1 and (is_entry or suffix in (".jsonl", ".ndjson")):  # JSON Lines with a single line
+        return "jsonl"
+    if is_entry:  # an indented {"key": "a", "value": 1} could also be the two keys "key" and "value"
         raise InvalidRequest(
             "line 1: the JSON object is ambiguous; pass --format json-array if it is one entry, or --format"
             " json-object if each member is a key"
         )
     for name, value in members.items():
-        if re.match(r'\[\s*\{[^{}]*"key"\s*:', value):
+        if re.match(r'\[\s*\{[^{}]*"key"\s*:', value):  # such as {"items": [{"key": "a", "value": 1}]}
             raise InvalidRequest(
                 f'the JSON object is ambiguous, because "{name:.80}" holds an array of entries; import that array alone'
                 " (jq can extract it), or pass --format json-object to store it under one key"
             )
     return "json-object"
+
+
+def _looks_like_entry(members: dict[str, str]) -> bool:
+    """Return whether an object with these `members` looks like a line of an export or a backup, even a faulty one."""
+    names = {name.lower() for name in members}
+    if not 0 < len(names) <= _FIELDS_MAX:
+        return False
+    return "key" in names or names <= jsonl.LINE_FIELDS or members.keys() <= _MARKERS

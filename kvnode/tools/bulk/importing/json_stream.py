@@ -13,7 +13,7 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import suppress
 from copy import copy
-from typing import IO
+from typing import IO, NamedTuple
 
 from kvclient import InvalidRequest
 from kvclient.content import NESTING_MAX
@@ -343,12 +343,19 @@ class JsonStream:
         self._at = to
 
 
-def first_object(start: str) -> tuple[dict[str, str], int, bool]:
-    """Inspect the JSON object at the beginning of `start`, which may be cut off or invalid.
+class FirstObject(NamedTuple):
+    """What could be read of the JSON object with which a file begins."""
 
-    Return a tuple of three things: a dictionary from each member's name to its JSON text, the number of lines that were
-    read, and whether another object follows this one.
-    """
+    members: dict[str, str]
+    """The JSON text of each member, by name."""
+    lines: int
+    """The number of lines that were read."""
+    is_followed: bool
+    """True if another object follows this one."""
+
+
+def first_object(start: str) -> FirstObject:
+    """Inspect the JSON object at the beginning of `start`, which may be cut off or invalid."""
     stream = JsonStream(io.StringIO(start, newline=""), len(start))
     members = {}
     with suppress(InvalidRequest):
@@ -356,5 +363,5 @@ def first_object(start: str) -> tuple[dict[str, str], int, bool]:
             members[name[1:-1]] = stream.upcoming(1024)  # kept if the value is cut off
             members[name[1:-1]] = stream.value()
         lines = stream.line
-        return members, lines, stream.peek() == "{"
-    return members, stream.line, False
+        return FirstObject(members, lines, is_followed=stream.peek() == "{")
+    return FirstObject(members, stream.line, is_followed=False)
