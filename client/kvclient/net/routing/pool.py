@@ -143,6 +143,29 @@ class ConnectionPool:
         """Error of the latest connection attempt to each address; None if it succeeded."""
         self._changed: asyncio.Future[None] = self.loop.create_future()
 
+    @property
+    def table(self) -> Table:
+        """The current routing table."""
+        return self.router.table
+
+    @property
+    def client_id(self) -> str:
+        """The id by which the nodes know all connections of this client, or "" if it has none."""
+        return self._credentials.hello_fields.get("client", "")
+
+    @property
+    def destination(self) -> Destination:
+        """How to reach this cluster again. It lists all nodes, because the seeds may be down by then."""
+        addresses = tuple(dict.fromkeys([*self.seeds.addresses, *self.table.addresses]))
+        return Destination(Seeds(addresses, self.table.cluster, self.seeds.ca), self._credentials)
+
+    @property
+    def links(self) -> dict[str, NodeConnection]:
+        """The open connections by node name."""
+        return {} if self._router is None else self._router.links
+
+    # -- opening
+
     @classmethod
     async def open(
         cls,
@@ -173,214 +196,6 @@ class ConnectionPool:
             raise
         return pool
 
-    @property
-    def table(self) -> Table:
-        """The current routing table."""
-        return self.router.table
-
-    @property
-    def client_id(self) -> str:
-        """The id by which the nodes know all connections of this client, or "" if it has none."""
-        return self._credentials.hello_fields.get("client", "")
-
-    @property
-    def destination(self) -> Destination:
-        """How to reach this cluster again. It lists all nodes, because the seeds may be down by then."""
-        addresses = tuple(dict.fromkeys([*self.seeds.addresses, *self.table.addresses]))
-        return Destination(Seeds(addresses, self.table.cluster, self.seeds.ca), self._credentials)
-
-    @property
-    def links(self) -> dict[str, NodeConnection]:
-        """The open connections by node name."""
-        return {} if self._router is None else self._router.links
-
-    async def close(self) -> None:
-        """Close all connections and stop all background tasks. Requests in flight fail as lost. Idempotent."""
-        if self.loop.is_closed():
-            self.is_closed = True  # the tasks and connections ended with the loop
-            return
-        self.check_loop()
-        self._is_closing = True
-        try:
-            await self._release_and_end()
-        except asyncio.CancelledError:
-            # Closing the connections now would leave the locks held until they expire.
-            self._closer = self._closer or tasks.start(self._release_and_end())
-            raise
-        if self._tasks:
-            await asyncio.wait(self._tasks)
-
-    async def _release_and_end(self) -> None:
-        if self.before_close is not None:
-            await self.before_close()
-        self._end()
-
-    def _needs_loop(self) -> bool:
-        return self.has_leases()  # it is set only after the first connections have opened
-
-    def _abort(self) -> None:
-        """Close the pool while its loop is stopped, and leave its tasks to `tasks.unwind_all`."""
-        self._end()
-        for link in [*self.links.values(), *self._lanes]:
-            link.discard_unsent()
-        for task in list(self._tasks):
-            if task.remove_done_callback(self._on_task_done):
-                del self._tasks[task]
-
-    def new_owner(self) -> object:
-        """Return an object whose garbage collection closes the pool."""
-        owner = _Owner()
-        process = os.getpid()
-
-        def on_collected(_: object) -> None:
-            if self._tasks and process == os.getpid():  # a forked child leaves its parent's sockets alone
-                with suppress(RuntimeError):  # the loop is closed
-                    self.loop.call_soon_threadsafe(self._end)
-
-        self._owner_reference = runtime.when_collected(owner, on_collected)
-        return owner
-
-    def _end(self) -> None:
-        if self.is_closed:
-            return
-        self.is_closed = self._is_closing = True
-        self.stalls.expect_tick(inf)
-        for link in [*self.links.values(), *self._lanes]:
-            link.close("the client was closed")
-        if self.direct is not None:
-            self.direct.close()
-        self.on_change()
-        for task in self._tasks:
-            task.cancel()
-
-    def check_loop(self) -> None:
-        """Raise InvalidRequest unless the caller runs on the client's event loop.
-
-        A call from another loop would never receive its reply.
-        """
-        if asyncio.get_running_loop() is not self.loop:
-            raise InvalidRequest(
-                "this client belongs to another event loop (each asyncio.run creates a new one): "
-                "connect on the loop that uses it, or use kvclient.sync"
-            )
-
-    async def enter_loop(self) -> None:
-        """Make sure that the calling coroutine continues on the client's event loop.
-
-        A sync client starts a call on the caller's thread, and moves it to the loop the first time that it suspends.
-        """
-        if self.direct is not None and not self.direct.is_on_loop():
-            await asyncio.sleep(0)
-
-    def use_direct_connections(self) -> None:
-        """Let the threads of a sync client send requests on sockets of their own, bypassing the event loop.
-
-        Retries still run on the loop, whose clock must be `runtime.monotonic_s`.
-        """
-        self.direct = DirectPool(self.table.cluster, self._credentials, self._dial_s)
-
-    def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run `work` as a background task of this client. Raises NotConnected if the client is closed."""
-        if self.is_closed or self._is_closing:
-            work.close()
-            raise NotConnected("the client is closed: connect again")
-        task = tasks.start(work)
-        self._tasks[task] = None
-        task.add_done_callback(self._on_task_done)
-        return task
-
-    def on_change(self) -> None:
-        """Refresh the routes and wake waiters after a connection has opened, closed or changed state."""
-        if self._router is not None:
-            self._router.refresh()
-            self._update_outage()
-            if any(link.is_open and link.needs_ticks for link in self.links.values()):
-                self._activity.end_rest()
-            for callback in list(self.on_routes):
-                callback()
-        self._notify_waiters()
-
-    def _update_outage(self) -> None:
-        links = self.links.values()
-        self._has_usable_node = any(link.is_usable for link in links)
-        is_suspicious = any(link.health.is_suspect for link in links)
-        if self._has_usable_node:
-            self.outage.end()
-            if is_suspicious and self.outage.fail_fast_after_s < inf:
-                for link in links:  # otherwise silent nodes would be found only one after another
-                    link.ping()
-        elif is_suspicious:  # the outage began with the first unanswered request after the last sign of life
-            unanswered_s = max(link.liveness.unanswered_s for link in links)
-            self.outage.begin(self.loop.time() - min(unanswered_s, *(link.liveness.silent_s for link in links)))
-        else:
-            self.outage.begin(self.loop.time())
-
-    def _notify_waiters(self) -> None:
-        if not self._changed.done():
-            self._changed.set_result(None)
-
-    async def _next_change(self, timeout_s: float) -> None:
-        if self._changed.done():
-            self._changed = self.loop.create_future()
-        await asyncio.wait((self._changed,), timeout=timeout_s)
-
-    async def wait_for_change(self, timeout_s: float) -> None:
-        """Wait until a connection changes state, for at most `timeout_s`.
-
-        This also starts any reconnections that were postponed while the client was idle.
-        """
-        self.wake()
-        self._waiters += 1
-        try:
-            await self._next_change(timeout_s)
-        finally:
-            self._waiters -= 1
-
-    async def wait_for_node(self, timeout_s: float) -> None:
-        """Wait up to `timeout_s` for a connection to change state.
-
-        Raises NotConnected once no node has been usable for `fail_fast_after`.
-        """
-        self.wake()
-        await self.wait_for_change(min(timeout_s, self.outage.wait_left_s(self.loop.time())))
-
-    def wake(self) -> None:
-        """Start the connection attempts that were postponed while the client was idle, because it now has a request."""
-        self._activity.note_request()
-        if not self._woken.done():
-            self._woken.set_result(None)
-            if self.idle_closed:  # the nodes were not unreachable, but were not tried
-                self.outage.end()
-                self._update_outage()
-
-    async def reconnect_idle(self, deadline_s: float) -> None:
-        """Reopen the connections that stayed closed while the client was idle, and wait briefly for them.
-
-        Call this before an operation that queries every node.
-        """
-        now_s = self.loop.time()
-        until_s = now_s + min(WARM_UP_S, (deadline_s - now_s) / 2)
-        while self._postponed and not self.is_closed and (left_s := until_s - self.loop.time()) > 0:
-            await self.wait_for_change(left_s)
-
-    # -- background tasks
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        del self._tasks[task]
-        if not self._tasks:  # `_monitor` runs until the pool is closed
-            self._cancel_loop_hook()
-        if not task.cancelled():
-            with self._reporting_errors():
-                task.result()
-
-    @contextmanager
-    def _reporting_errors(self) -> Iterator[None]:
-        """A context manager that suppresses an exception and reports it to the event loop's exception handler."""
-        try:
-            yield
-        except Exception as error:
-            self.loop.call_exception_handler({"message": "a background task of kvclient failed", "exception": error})
-
     async def _wait_for_first_node(self, warm_up_s: float, *, keep_trying: bool) -> None:
         """Wait until one seed has completed the handshake, and then briefly for the other nodes."""
         seeds = self.seeds.addresses
@@ -408,6 +223,84 @@ class ConnectionPool:
             return False  # the table comes from a node that is not serving, whose cluster file may be wrong (R154)
         return addresses.issubset(self._failures)
 
+    def use_direct_connections(self) -> None:
+        """Let the threads of a sync client send requests on sockets of their own, bypassing the event loop.
+
+        Retries still run on the loop, whose clock must be `runtime.monotonic_s`.
+        """
+        self.direct = DirectPool(self.table.cluster, self._credentials, self._dial_s)
+
+    # -- what calls wait for
+
+    def check_loop(self) -> None:
+        """Raise InvalidRequest unless the caller runs on the client's event loop.
+
+        A call from another loop would never receive its reply.
+        """
+        if asyncio.get_running_loop() is not self.loop:
+            raise InvalidRequest(
+                "this client belongs to another event loop (each asyncio.run creates a new one): "
+                "connect on the loop that uses it, or use kvclient.sync"
+            )
+
+    async def enter_loop(self) -> None:
+        """Make sure that the calling coroutine continues on the client's event loop.
+
+        A sync client starts a call on the caller's thread, and moves it to the loop the first time that it suspends.
+        """
+        if self.direct is not None and not self.direct.is_on_loop():
+            await asyncio.sleep(0)
+
+    async def wait_for_node(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` for a connection to change state.
+
+        Raises NotConnected once no node has been usable for `fail_fast_after`.
+        """
+        self.wake()
+        await self.wait_for_change(min(timeout_s, self.outage.wait_left_s(self.loop.time())))
+
+    async def wait_for_change(self, timeout_s: float) -> None:
+        """Wait until a connection changes state, for at most `timeout_s`.
+
+        This also starts any reconnections that were postponed while the client was idle.
+        """
+        self.wake()
+        self._waiters += 1
+        try:
+            await self._next_change(timeout_s)
+        finally:
+            self._waiters -= 1
+
+    async def reconnect_idle(self, deadline_s: float) -> None:
+        """Reopen the connections that stayed closed while the client was idle, and wait briefly for them.
+
+        Call this before an operation that queries every node.
+        """
+        now_s = self.loop.time()
+        until_s = now_s + min(WARM_UP_S, (deadline_s - now_s) / 2)
+        while self._postponed and not self.is_closed and (left_s := until_s - self.loop.time()) > 0:
+            await self.wait_for_change(left_s)
+
+    def wake(self) -> None:
+        """Start the connection attempts that were postponed while the client was idle, because it now has a request."""
+        self._activity.note_request()
+        if not self._woken.done():
+            self._woken.set_result(None)
+            if self.idle_closed:  # the nodes were not unreachable, but were not tried
+                self.outage.end()
+                self._update_outage()
+
+    async def _next_change(self, timeout_s: float) -> None:
+        if self._changed.done():
+            self._changed = self.loop.create_future()
+        await asyncio.wait((self._changed,), timeout=timeout_s)
+
+    def _notify_waiters(self) -> None:
+        if not self._changed.done():
+            self._changed.set_result(None)
+
+    # -- one task for each address
+
     def _maintain(self, address: Address) -> None:
         """Start a task that keeps a connection to `address` open, unless there already is one."""
         if address not in self._reconnect_tasks and not self._is_closing:
@@ -434,29 +327,6 @@ class ConnectionPool:
         del self._reconnect_tasks[address]  # the node has left the cluster
         self._postponed.discard(address)
         self.outage.failures.pop(address, None)
-
-    async def _pause_while_idle(self, address: Address) -> None:
-        """Delay a reconnection to `address` by a random time of up to `RECONNECT_IDLE_S`, if the client is idle.
-
-        The delay ends early if the client becomes active or has no usable node left.
-        """
-        until_s = self.loop.time() + (RECONNECT_IDLE_S * runtime.fraction() if self._activity.is_idle else 0.0)
-        while self._activity.is_idle and self._has_usable_node and (left_s := until_s - self.loop.time()) > 0:
-            self._postponed.add(address)
-            await self._next_change(left_s)
-
-    async def _wait_for_demand(self, address: Address, ended: NodeConnection) -> None:
-        """Wait until the client has a request to send."""
-        if self._waiters:
-            return
-        if self._woken.done():
-            self._woken = self.loop.create_future()
-        self.idle_closed[ended.name] = ended
-        self._postponed.add(address)
-        try:
-            await asyncio.wait((self._woken,))
-        finally:
-            self.idle_closed.pop(ended.name, None)
 
     async def _stay_connected(self, address: Address) -> NodeConnection | None:
         """Connect, and return the connection once it has closed. Return None if the node is unreachable."""
@@ -496,6 +366,31 @@ class ConnectionPool:
             self.outage.failures[address] = failure
             _log.debug("%r; retrying", str(failure))
         self._notify_waiters()
+
+    async def _pause_while_idle(self, address: Address) -> None:
+        """Delay a reconnection to `address` by a random time of up to `RECONNECT_IDLE_S`, if the client is idle.
+
+        The delay ends early if the client becomes active or has no usable node left.
+        """
+        until_s = self.loop.time() + (RECONNECT_IDLE_S * runtime.fraction() if self._activity.is_idle else 0.0)
+        while self._activity.is_idle and self._has_usable_node and (left_s := until_s - self.loop.time()) > 0:
+            self._postponed.add(address)
+            await self._next_change(left_s)
+
+    async def _wait_for_demand(self, address: Address, ended: NodeConnection) -> None:
+        """Wait until the client has a request to send."""
+        if self._waiters:
+            return
+        if self._woken.done():
+            self._woken = self.loop.create_future()
+        self.idle_closed[ended.name] = ended
+        self._postponed.add(address)
+        try:
+            await asyncio.wait((self._woken,))
+        finally:
+            self.idle_closed.pop(ended.name, None)
+
+    # -- new connections and routing tables
 
     def _adopt(self, link: NodeConnection) -> None:
         """Start using a new connection and its node's routing table. Raises NotConnected if the table is invalid."""
@@ -549,23 +444,6 @@ class ConnectionPool:
                 other.close("the cluster was replaced")
         self._identity.learn(stats)
 
-    def _open_lane(self, main: NodeConnection) -> NodeConnection:
-        """Return a second connection to the node of `main`, and complete its handshake in the background."""
-        lane = BulkLane(main, self.table.cluster, self._credentials.hello_fields)
-        host = main.peer[0] if main.peer else main.address.host
-
-        async def connect() -> None:
-            try:
-                await handshake(lane, self._credentials, host, self._dial_s, self._dial_s)
-            except NotConnected as error:  # the lane is closed, so its requests fail over
-                _log.debug("cannot open a second connection: %r", str(error))
-
-        self.start(connect())
-        self._lanes.append(lane)
-        self._activity.note_request()
-        lane.lost.add_done_callback(lambda _: self._lanes.remove(lane))
-        return lane
-
     def _adopt_table(self, stats: dict[str, Any]) -> None:
         """Adopt the routing table in the fields `stats` of a node's WELCOME message, unless the table is outdated.
 
@@ -583,6 +461,51 @@ class ConnectionPool:
         for name, address in zip(self.table.names, self.table.addresses, strict=True):
             if name not in self.links:
                 self._maintain(address)
+
+    def on_change(self) -> None:
+        """Refresh the routes and wake waiters after a connection has opened, closed or changed state."""
+        if self._router is not None:
+            self._router.refresh()
+            self._update_outage()
+            if any(link.is_open and link.needs_ticks for link in self.links.values()):
+                self._activity.end_rest()
+            for callback in list(self.on_routes):
+                callback()
+        self._notify_waiters()
+
+    def _update_outage(self) -> None:
+        links = self.links.values()
+        self._has_usable_node = any(link.is_usable for link in links)
+        is_suspicious = any(link.health.is_suspect for link in links)
+        if self._has_usable_node:
+            self.outage.end()
+            if is_suspicious and self.outage.fail_fast_after_s < inf:
+                for link in links:  # otherwise silent nodes would be found only one after another
+                    link.ping()
+        elif is_suspicious:  # the outage began with the first unanswered request after the last sign of life
+            unanswered_s = max(link.liveness.unanswered_s for link in links)
+            self.outage.begin(self.loop.time() - min(unanswered_s, *(link.liveness.silent_s for link in links)))
+        else:
+            self.outage.begin(self.loop.time())
+
+    def _open_lane(self, main: NodeConnection) -> NodeConnection:
+        """Return a second connection to the node of `main`, and complete its handshake in the background."""
+        lane = BulkLane(main, self.table.cluster, self._credentials.hello_fields)
+        host = main.peer[0] if main.peer else main.address.host
+
+        async def connect() -> None:
+            try:
+                await handshake(lane, self._credentials, host, self._dial_s, self._dial_s)
+            except NotConnected as error:  # the lane is closed, so its requests fail over
+                _log.debug("cannot open a second connection: %r", str(error))
+
+        self.start(connect())
+        self._lanes.append(lane)
+        self._activity.note_request()
+        lane.lost.add_done_callback(lambda _: self._lanes.remove(lane))
+        return lane
+
+    # -- periodic checks
 
     async def _monitor(self) -> None:
         """Periodically check the liveness of each connection, and probe nodes that are not serving."""
@@ -616,6 +539,15 @@ class ConnectionPool:
         if self._router is not None and not self._has_usable_node:
             self._update_outage()  # a link may have been suspected before the others had counted this tick
 
+    def _probe(self, link: NodeConnection) -> None:
+        def on_status(future: asyncio.Future[Reply]) -> None:
+            reply = None if future.cancelled() else future.result()
+            if isinstance(reply, Result) and reply.stats.get("state") == "serving":
+                link.note_serving(True)
+
+        with suppress(Overloaded):  # the next probe tries again
+            link.send_request(Status(0), self.loop.time() + PROBE_TICKS * TICK_S).add_done_callback(on_status)
+
     def _check_silent_links(self) -> None:
         """Find out whether a silent node has failed, or a firewall has forgotten the connections (R195)."""
         if self._activity.is_idle or self._is_closing:
@@ -637,11 +569,91 @@ class ConnectionPool:
             await asyncio.sleep(TICK_S)  # a node that was only stalled now answers on both
             silent.abort_if_silent()
 
-    def _probe(self, link: NodeConnection) -> None:
-        def on_status(future: asyncio.Future[Reply]) -> None:
-            reply = None if future.cancelled() else future.result()
-            if isinstance(reply, Result) and reply.stats.get("state") == "serving":
-                link.note_serving(True)
+    # -- background tasks
 
-        with suppress(Overloaded):  # the next probe tries again
-            link.send_request(Status(0), self.loop.time() + PROBE_TICKS * TICK_S).add_done_callback(on_status)
+    def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run `work` as a background task of this client. Raises NotConnected if the client is closed."""
+        if self.is_closed or self._is_closing:
+            work.close()
+            raise NotConnected("the client is closed: connect again")
+        task = tasks.start(work)
+        self._tasks[task] = None
+        task.add_done_callback(self._on_task_done)
+        return task
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        del self._tasks[task]
+        if not self._tasks:  # `_monitor` runs until the pool is closed
+            self._cancel_loop_hook()
+        if not task.cancelled():
+            with self._reporting_errors():
+                task.result()
+
+    @contextmanager
+    def _reporting_errors(self) -> Iterator[None]:
+        """A context manager that suppresses an exception and reports it to the event loop's exception handler."""
+        try:
+            yield
+        except Exception as error:
+            self.loop.call_exception_handler({"message": "a background task of kvclient failed", "exception": error})
+
+    # -- closing
+
+    async def close(self) -> None:
+        """Close all connections and stop all background tasks. Requests in flight fail as lost. Idempotent."""
+        if self.loop.is_closed():
+            self.is_closed = True  # the tasks and connections ended with the loop
+            return
+        self.check_loop()
+        self._is_closing = True
+        try:
+            await self._release_and_end()
+        except asyncio.CancelledError:
+            # Closing the connections now would leave the locks held until they expire.
+            self._closer = self._closer or tasks.start(self._release_and_end())
+            raise
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    async def _release_and_end(self) -> None:
+        if self.before_close is not None:
+            await self.before_close()
+        self._end()
+
+    def _end(self) -> None:
+        if self.is_closed:
+            return
+        self.is_closed = self._is_closing = True
+        self.stalls.expect_tick(inf)
+        for link in [*self.links.values(), *self._lanes]:
+            link.close("the client was closed")
+        if self.direct is not None:
+            self.direct.close()
+        self.on_change()
+        for task in self._tasks:
+            task.cancel()
+
+    def _needs_loop(self) -> bool:
+        return self.has_leases()  # it is set only after the first connections have opened
+
+    def _abort(self) -> None:
+        """Close the pool while its loop is stopped, and leave its tasks to `tasks.unwind_all`."""
+        self._end()
+        for link in [*self.links.values(), *self._lanes]:
+            link.discard_unsent()
+        for task in list(self._tasks):
+            if task.remove_done_callback(self._on_task_done):
+                del self._tasks[task]
+
+    def new_owner(self) -> object:
+        """Return an object whose garbage collection closes the pool."""
+        owner = _Owner()
+        process = os.getpid()
+
+        def on_collected(_: object) -> None:
+            if self._tasks and process == os.getpid():  # a forked child leaves its parent's sockets alone
+                with suppress(RuntimeError):  # the loop is closed
+                    self.loop.call_soon_threadsafe(self._end)
+
+        self._owner_reference = runtime.when_collected(owner, on_collected)
+        return owner
