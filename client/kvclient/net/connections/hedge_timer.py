@@ -80,14 +80,14 @@ class HedgeTimer:
     def check(self) -> None:
         """Give each overdue request the interim result `Late`, so that its caller can hedge it on another replica.
 
-        Each hedge uses up part of the client's hedging budget. The budget is not charged if this connection's node is
-        unhealthy. Such hedges stop by themselves, because routing sends new requests to other nodes.
+        Each hedge uses up part of the client's hedging budget. The budget is not charged if routing avoids this
+        connection's node (R105) and has a better one. Such hedges stop by themselves, because new requests go there.
         """
         self._is_running = False
         self.needs_sample = True
         policy = self.policy
         requests = self._requests
-        is_leaving = policy.has_healthy_node and self._is_avoided()
+        prefers_other_node = policy.has_healthy_node and self._is_avoided()
         if self._answered() != self._answered_at_late_batch:
             policy.silent.discard(self)
         is_transferring = self._is_transferring()
@@ -100,15 +100,13 @@ class HedgeTimer:
             if entry.is_reported or (is_transferring and not is_free):
                 continue
             delay_s = policy.delays_s[entry.hedge]
+            # A transaction's delay is so long that it could exceed the timeout. Once the wait equals the time that is
+            # left, half of the timeout has passed.
             if entry.hedge == TRANSACTION:
                 delay_s = min(delay_s, entry.deadline_s - self._loop.time())
             if entry.waited_s < delay_s:
                 entry.waited_s += CHECK_S
-            elif (
-                is_leaving
-                or is_free
-                or (entry.hedge != TRANSACTION and requests.large.get(number, 0) <= FLUSH_BYTES and policy.spend())
-            ):
+            elif prefers_other_node or is_free or (self._is_cheap_to_repeat(number, entry.hedge) and policy.spend()):
                 future = entry.future
                 entry.future = self._loop.create_future()
                 entry.is_reported = True
@@ -117,3 +115,11 @@ class HedgeTimer:
             self._loop.call_later(CHECK_S, self.check)
         else:
             policy.silent.discard(self)
+
+    def _is_cheap_to_repeat(self, number: int, hedge: int) -> bool:
+        """Return whether request `number`, of the kind `hedge`, may be hedged although its node seems healthy.
+
+        There, a transaction or a large value is probably slow because of its own size or the load, to which a second
+        copy would add (R104). "Large" means the same as for the connection, which allows such a value extra time.
+        """
+        return hedge != TRANSACTION and self._requests.large.get(number, 0) <= FLUSH_BYTES
